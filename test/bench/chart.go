@@ -3,6 +3,7 @@ package main
 import (
 	"fmt"
 	"math"
+	"slices"
 	"strings"
 )
 
@@ -102,4 +103,41 @@ func (c chart) draw(r *results) string {
 		}
 	}
 	return fmt.Sprintf(chartFrame, c.title, c.subtitle, svg.String())
+}
+
+const overloadChart = "images/performance-overload.svg"
+
+// drawOverload returns a line chart of the committed against the offered load. Both axes start at zero.
+func drawOverload(r *results) string {
+	const left, bottom, width, height = 24, 232, 284, 150
+	lines := []struct{ label, system, class, color string }{
+		{"Concordat", withConcordat, "concordat", "#3b82f6"}, {"Narayana, JDBC store", withJDBCStore, "other", "#8c959f"},
+	}
+	committed := func(system string, factor float64) float64 {
+		return median(r.values(system, timesCapacity(factor), commitRate))
+	}
+	xOf := func(factor float64) float64 { return left + width*factor/slices.Max(offeredLoads) }
+
+	var svg strings.Builder
+	highest := 0.0
+	for _, factor := range offeredLoads {
+		highest = max(highest, committed(withConcordat, factor), committed(withJDBCStore, factor))
+		fmt.Fprintf(&svg, `<text x="%.0f" y="%d" text-anchor="middle">%g</text>`+"\n", xOf(factor), bottom+16, factor)
+	}
+	fmt.Fprintf(&svg, `<path d="M%d %dV%dh%d" fill="none" stroke="#8c959f"/>`+"\n", left, bottom-height, bottom, width)
+	fmt.Fprintf(&svg, `<text x="168" y="%d" text-anchor="middle">Offered load, in multiples of each system's capacity</text>`+"\n", bottom+34)
+
+	for i, line := range lines {
+		points := ""
+		for _, factor := range offeredLoads {
+			value := committed(line.system, factor)
+			x, y := xOf(factor), bottom-height*value/highest
+			points += fmt.Sprintf("%.0f,%.0f ", x, y)
+			fmt.Fprintf(&svg, `<circle class="%s" cx="%.0f" cy="%.0f" r="3"/>`, line.class, x, y)
+			fmt.Fprintf(&svg, `<text x="%.0f" y="%.0f" text-anchor="end">%s</text>`+"\n", x, y-7, number(value))
+		}
+		fmt.Fprintf(&svg, `<polyline points="%s" fill="none" stroke="%s" stroke-width="2"/>`+"\n", points, line.color)
+		fmt.Fprintf(&svg, `<circle class="%s" cx="%d" cy="285" r="4"/><text x="%d" y="289">%s</text>`+"\n", line.class, 56+100*i, 66+100*i, line.label)
+	}
+	return fmt.Sprintf(chartFrame, "Throughput under overload", "Commits per second, CPU-bound. Higher is better.", svg.String())
 }

@@ -97,6 +97,7 @@ func (r *results) quotientTable() (table string) {
 func (r *results) summary() string {
 	tables := []string{r.table(perSecond, p50, p99, nodeCPU, otherCPU, diskWritten, memory), r.networkTable(), r.branchTable(), r.serializableTable(), r.table(failedTransactions, commitRate, p99), r.table(requestsEach), r.table(idleCPU),
 		r.table(openConnections, statementRate, writeRate, nodesShare, memory), r.table(untilAnswer), r.table(untilCommit, longestCall, failedCalls), r.table(untilSettled), r.table(untilDrained),
+		r.table(shareOfCapacity, capacityRate, commitRate, untilRecovered, longest, unknownOutcomes),
 		r.table(commitsHeld, longestCall, failedCalls), r.table(syncs, p50), r.table(preparedAtKill, untilUnlocked, stillLocked), r.table(peakUnderLoad, peakAtRestart, untilRestarted), r.quotientTable(), r.comparison()}
 	return strings.Join(slices.DeleteFunc(tables, func(t string) bool { return t == "" }), "\n")
 }
@@ -183,6 +184,9 @@ func (r *results) writePages(docs string) error {
 			check(os.WriteFile(path, []byte(r.renew(string(must(os.ReadFile(path))))), 0o644))
 		}
 
+		if own, complete := r.within("overload-spring"); complete {
+			check(os.WriteFile(filepath.Join(docs, overloadChart), []byte(drawOverload(own)), 0o644))
+		}
 		for _, c := range charts {
 			if own, complete := r.within(c.experiments); complete {
 				check(os.WriteFile(filepath.Join(docs, c.file), []byte(c.draw(own)), 0o644))

@@ -108,6 +108,7 @@ type spring struct {
 	*testbed
 	classPath string
 	threads   int
+	poolSize  int
 }
 
 // buildSpring compiles the application, with sdk/java of the same tree.
@@ -131,7 +132,7 @@ func (b *bench) newSpring(ctx context.Context, threads int) spring {
 			b.results.Programs = append(b.results.Programs, name)
 		}
 	}
-	return spring{b.newTestbed("spring"), classPath, threads}
+	return spring{b.newTestbed("spring"), classPath, threads, threads}
 }
 
 // startWithConcordat starts a cluster, and the application with two new databases.
@@ -153,6 +154,7 @@ func (s spring) startOn(ctx context.Context, sys *system, db *server, dsns [2]st
 // command runs the application on two or four databases, with options for the JVM.
 func (s spring) command(dsns []string, options ...string) []string {
 	command := []string{"java", "-XX:CompileThresholdScaling=0.2"} // so that a short warm-up is enough
+	command = append(command, fmt.Sprint("-Dbench.connections=", s.poolSize))
 	for i, dsn := range dsns {
 		command = append(command, fmt.Sprintf("-Dbench.ledger%d=%s", i+1, jdbcURL(dsn)))
 	}

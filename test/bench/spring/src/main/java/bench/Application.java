@@ -36,6 +36,8 @@ import org.springframework.transaction.jta.JtaTransactionManager;
 /** Transfers between databases, with the profile concordat or narayana. See spring.go and application.go. */
 @SpringBootApplication
 public class Application {
+    private static final int POOL_SIZE = Integer.getInteger("bench.connections");
+
     @Value("${bench.clients}")
     private int threads;
 
@@ -51,7 +53,7 @@ public class Application {
     private static void useJdbcStore(String url) {
         HikariDataSource pool = new HikariDataSource();
         pool.setJdbcUrl(url);
-        pool.setMaximumPoolSize(Integer.parseInt(System.getenv("BENCH_CLIENTS")));
+        pool.setMaximumPoolSize(POOL_SIZE);
         pool.setAutoCommit(false); // Narayana commits itself
 
         // The default store has the transaction log. Narayana's other two stores stay in files, and a commit does not use them.
@@ -101,7 +103,7 @@ public class Application {
             HikariDataSource pool = new HikariDataSource();
             pool.setPoolName(name);
             pool.setJdbcUrl(url);
-            pool.setMaximumPoolSize(threads);
+            pool.setMaximumPoolSize(POOL_SIZE);
             return pool;
         };
     }
@@ -111,8 +113,8 @@ public class Application {
     @Profile("narayana")
     Pools agroal(JtaTransactionManager jta, XAResourceRecoveryRegistry recovery) {
         return (name, url) -> AgroalDataSource.from(new AgroalDataSourceConfigurationSupplier()
-                .connectionPoolConfiguration(pool -> pool.minSize(threads)
-                        .maxSize(threads)
+                .connectionPoolConfiguration(pool -> pool.minSize(POOL_SIZE)
+                        .maxSize(POOL_SIZE)
                         .transactionIntegration(new NarayanaTransactionIntegration(
                                 jta.getTransactionManager(),
                                 jta.getTransactionSynchronizationRegistry(),
