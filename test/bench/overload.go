@@ -177,6 +177,7 @@ func (b *bench) awaitRecovery(ctx context.Context, l *load, rate float64) (recov
 	for second := time.Duration(0); second < recovery+3*time.Second; second += time.Second {
 		from, to := now+second, now+second+time.Second
 		sleep(ctx, to+promptCommit-time.Since(l.began))
+		check(ctx.Err())
 		prompt := l.count(func(a answer) bool { return from <= a.due && a.due < to && a.ended-a.due <= promptCommit })
 		if prompt < recoveredShare*rate {
 			recovery = second + time.Second
