@@ -6,7 +6,9 @@ updates:
     directories: [/, /test/*, /docs/examples/*]
     schedule: { interval: monthly }
     groups:
-      gomod: { update-types: [minor, patch] }
+      gomod:
+        update-types: [minor, patch]
+        exclude-patterns: [github.com/hashicorp/raft*] # review each update against cluster/RAFT.md
 
   - package-ecosystem: maven
     directories: [/sdk/java, /test/sdk/apps/java]

@@ -30,6 +30,8 @@ jobs:
       GIT_CONFIG_COUNT: 1
       GIT_CONFIG_KEY_0: safe.directory
       GIT_CONFIG_VALUE_0: "*"
+    outputs:
+      artifact: ${{ steps.upload.outputs.artifact-id }}
     steps:
       - uses: actions/checkout@v5
         with:
@@ -42,10 +44,12 @@ jobs:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
       - run: make release
-      - uses: actions/upload-artifact@v4
+      - id: upload
+        uses: actions/upload-artifact@v4
         with: { name: build, path: bin/release }
 
   # Every upload depends on this job, so nothing is published unless the gate has passed on this commit.
+  # The gate runs third-party code, and any job can replace an artifact under its name. So all downloads are by id.
   sign:
     if: github.event_name == 'push'
     needs: [gate, build]
@@ -56,18 +60,21 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 10
     environment: release
+    outputs:
+      artifact: ${{ steps.upload.outputs.artifact-id }}
     steps:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
       - uses: actions/download-artifact@v5
-        with: { name: build, path: bin/release }
+        with: { artifact-ids: "${{ needs.build.outputs.artifact }}", path: bin/release }
       - run: make release STEPS='sign checksums'
         env:
           RELEASE_GPG_KEY: ${{ secrets.RELEASE_GPG_KEY }}
       - uses: actions/attest-build-provenance@v3
         with: { subject-checksums: bin/release/checksums.txt }
-      - uses: actions/upload-artifact@v4
+      - id: upload
+        uses: actions/upload-artifact@v4
         with: { name: release, path: bin/release }
 
   # Most registries accept a version only once. Each has its own job, so that a failed upload can be repeated alone.
@@ -80,7 +87,7 @@ jobs:
       deployment: ${{ steps.upload.outputs.deployment }}
     steps:
       - uses: actions/download-artifact@v5
-        with: { name: release }
+        with: { artifact-ids: "${{ needs.sign.outputs.artifact }}" }
       - id: upload
         shell: bash # with pipefail
         run: |
@@ -112,7 +119,7 @@ jobs:
           TOKEN: ${{ secrets.MAVEN_CENTRAL_TOKEN }}
 
   pypi:
-    needs: maven-validation
+    needs: [sign, maven-validation]
     runs-on: ubuntu-latest
     timeout-minutes: 10
     environment: release
@@ -120,12 +127,12 @@ jobs:
       id-token: write # trusted publishing
     steps:
       - uses: actions/download-artifact@v5
-        with: { name: release }
+        with: { artifact-ids: "${{ needs.sign.outputs.artifact }}" }
       - run: mkdir dist && mv concordat_tx-* dist
       - uses: pypa/gh-action-pypi-publish@release/v1
 
   npm:
-    needs: maven-validation
+    needs: [sign, maven-validation]
     runs-on: ubuntu-latest
     timeout-minutes: 10
     environment: release
@@ -133,7 +140,7 @@ jobs:
       id-token: write # provenance
     steps:
       - uses: actions/download-artifact@v5
-        with: { name: release }
+        with: { artifact-ids: "${{ needs.sign.outputs.artifact }}" }
       - uses: actions/setup-node@v5
         with:
           node-version: 24
@@ -146,14 +153,14 @@ jobs:
           TOKEN: ${{ secrets.NPM_TOKEN }}
 
   image-and-chart:
-    needs: maven-validation
+    needs: [sign, maven-validation]
     runs-on: ubuntu-latest
     timeout-minutes: 10
     permissions:
       packages: write
     steps:
       - uses: actions/download-artifact@v5
-        with: { name: release }
+        with: { artifact-ids: "${{ needs.sign.outputs.artifact }}" }
       - run: |
           version=${GITHUB_REF_NAME#v}
           skopeo login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$TOKEN"
@@ -163,27 +170,26 @@ jobs:
         env:
           TOKEN: ${{ github.token }}
 
-  go-tags-and-files:
-    needs: maven-validation
+  github-release:
+    needs: [sign, maven-validation]
     runs-on: ubuntu-latest
     timeout-minutes: 10
     permissions:
       contents: write
     steps:
-      - uses: actions/checkout@v5
       - uses: actions/download-artifact@v5
-        with: { name: release, path: bin/release }
-      - run: sed 's|^|HEAD:refs/tags/|' bin/release/go-tags.txt | xargs git push --atomic origin
+        with: { artifact-ids: "${{ needs.sign.outputs.artifact }}", path: bin/release }
       - run: |
           changelog=$GITHUB_SERVER_URL/$GITHUB_REPOSITORY/blob/$GITHUB_REF_NAME/CHANGELOG.md
           gh release create "$GITHUB_REF_NAME" --verify-tag --prerelease="$PRERELEASE" --notes "See the [changelog]($changelog)." bin/release/*
         env:
+          GH_REPO: ${{ github.repository }}
           GH_TOKEN: ${{ github.token }}
 
   # The site tells readers which version to install, so a candidate replaces it only until there is a stable release.
   site:
     if: ${{ !contains(github.ref_name, '-rc.') || startsWith(github.ref_name, 'v0.1.0-') }}
-    needs: maven-validation
+    needs: [sign, maven-validation]
     runs-on: ubuntu-latest
     timeout-minutes: 10
     environment: github-pages
@@ -192,7 +198,7 @@ jobs:
       id-token: write
     steps:
       - uses: actions/download-artifact@v5
-        with: { name: release }
+        with: { artifact-ids: "${{ needs.sign.outputs.artifact }}" }
       - run: tar -xzf concordat-site-*.tar.gz
       - uses: actions/upload-pages-artifact@v4
         with: { path: site }

@@ -43,7 +43,6 @@ func TestReleaseFiles(t *testing.T) {
 		"concordat-VERSION.tgz":                `tar -xzf $f && node -e 'require("./package/dist"); assert.equal(require("./package/package.json").version, "VERSION")'`,
 		"concordat-chart-VERSION.tgz":          `tar -xzOf $f concordat/Chart.yaml | grep -x "version: VERSION"`,
 		"concordat-go-VERSION.tar.gz":          `tar -tzf $f concordat-go/go.mod`,
-		"go-tags.txt":                          `grep -x sdk/go/vVERSION $f && grep -x sdk/go/concordatpgx/vVERSION $f`,
 		"concordat-maven-VERSION.zip":          `jar -xf $f && javap -cp io/*/*/*/VERSION/concordat-core-VERSION.jar io.github.concordattx.Concordat`,
 		"maven-signing-key.asc":                `grep 'BEGIN PGP PUBLIC KEY' $f`,
 		"concordat-image-VERSION.tar":          `tar -tf $f oci-layout`,
