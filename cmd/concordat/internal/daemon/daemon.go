@@ -14,6 +14,10 @@ import (
 func Init() {
 	tuneGC()
 	localcluster.ExitWithParent() // if the demo or a test has started it
+
+	// Go would end the process at its first log line after the reader of the log has exited. Unlike an ignored signal, a
+	// handled one is not inherited by child processes.
+	signal.Notify(make(chan os.Signal, 1), syscall.SIGPIPE)
 }
 
 // OnHangup calls reload after each SIGHUP, until ctx is done.
