@@ -159,6 +159,26 @@ func TestSecretsAreRefusedOnTheCommandLine(t *testing.T) {
 	}
 }
 
+func TestSecretInPlaceOfAPathIsNotShown(t *testing.T) {
+	t.Chdir(t.TempDir())
+	const server = "server --id a --data-dir d --peers a=127.0.0.1:1 "
+	const pem = "-----BEGIN PRIVATE KEY----- hunter2"
+	for line, secret := range map[string]string{
+		"tx list --credentials":                           pem,
+		"config print tx list --credentials":              "LS0tLS1CRUdJTiBhunter2",
+		"tx list --config":                                "dsn: hunter2\n",
+		"doctor --credentials":                            "cct_" + strings.Repeat("hunter2", 5),
+		server + "--credentials":                          pem,
+		server + "--databases-file":                       "a:\n  postgres: password=hunter2",
+		"agent postgres --name a --dsn x --password-file": "hunter2",
+		"agent http --name a --data-dir d --secret-file":  "hunter2",
+	} {
+		if r := run(t, append(strings.Fields(line), secret)...); r.status != exitUsage || strings.Contains(r.stdout+r.stderr, "hunter2") {
+			t.Errorf("%s: %+v", line, r)
+		}
+	}
+}
+
 func TestDocumentedConfigurationIsValid(t *testing.T) {
 	page, err := os.ReadFile("../../docs/operate/configuration.md")
 	if err != nil {

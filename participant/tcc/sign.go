@@ -54,7 +54,8 @@ func NewSecret(text []byte) (Secret, error) {
 func ReadSecret(path string) (Secret, error) {
 	b, err := os.ReadFile(path)
 	if err != nil {
-		return Secret{}, err
+		// The path is left out, because it may be the secret itself.
+		return Secret{}, fmt.Errorf("cannot read the secret's file: %w", errors.Unwrap(err))
 	}
 	s, err := NewSecret(b)
 	if err != nil {

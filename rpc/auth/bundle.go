@@ -39,6 +39,9 @@ func isSecret(dir string) bool { return exists(filepath.Join(dir, chainFile)) }
 // readSource reads a file or the directory of a TLS Secret. Kubernetes may replace all three files between two
 // reads, so it reads until it gets the same content twice.
 func readSource(path string) (source, error) {
+	if err := CheckPath(path); err != nil {
+		return source{}, err
+	}
 	if !isDirectory(path) {
 		data, err := os.ReadFile(path)
 		return source{pair: string(data)}, err

@@ -8,6 +8,7 @@ import (
 	"net"
 	"os"
 	"path/filepath"
+	"regexp"
 	"slices"
 )
 
@@ -16,6 +17,18 @@ const Variable = "CONCORDAT_CREDENTIALS"
 
 // InsecureWarning is what a server logs when it starts without credentials.
 const InsecureWarning = "--insecure: TLS and access control are off; any process that can reach a port can read and change all data"
+
+// content matches several lines, PEM, PEM in Base64 as in a Kubernetes Secret, and a token.
+var content = regexp.MustCompile(`\n|-----BEGIN|LS0tLS1CRUdJT|\bcct_\w{30}`)
+
+// CheckPath returns an error if path looks like the content of a file. The error does not contain it, unlike that of
+// opening it.
+func CheckPath(path string) error {
+	if content.MatchString(path) {
+		return errors.New("expected a path, but got what looks like a secret or the content of a file; write it to a file, and specify the path")
+	}
+	return nil
+}
 
 // Locate returns path or, if that is empty, the value of Variable, or else the directory concordat in the user's
 // configuration directory.

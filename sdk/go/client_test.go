@@ -400,6 +400,12 @@ func TestCredentials(t *testing.T) {
 		}
 	}
 
+	for _, config := range []Config{{Nodes: nodes, Credentials: "hunter2"}, {Nodes: nodes, CA: "hunter2"}} {
+		if got := get(config); !strings.Contains(got, "cannot find") || strings.Contains(got, "hunter2") {
+			t.Errorf("a secret in place of a path: %s", got)
+		}
+	}
+
 	t.Setenv("CONCORDAT_HTTP_NODES", strings.Join(slices.Repeat(nodes, 2), ", "))
 	t.Setenv("CONCORDAT_CREDENTIALS", file)
 	c, err := NewClient(Config{})

@@ -21,6 +21,14 @@ import concordat.testing
 from concordat._internal.caller.client import _name
 
 
+@pytest.mark.parametrize("variable", ["CONCORDAT_CREDENTIALS", "CONCORDAT_CA"])
+def test_a_secret_in_place_of_a_path_is_not_shown(variable: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(variable, "hunter2")
+    with pytest.raises(FileNotFoundError, match="cannot find") as raised:
+        concordat.Client()
+    assert "hunter2" not in "".join(traceback.format_exception(raised.value))
+
+
 def test_a_decorated_function_joins_without_a_client() -> None:
     @concordat.transaction
     def double(n: int) -> int:

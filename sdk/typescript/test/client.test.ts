@@ -4,6 +4,7 @@ import assert from "node:assert/strict";
 import { AsyncLocalStorage } from "node:async_hooks";
 import { type TestContext, test } from "node:test";
 import { setTimeout as delay } from "node:timers/promises";
+import { inspect } from "node:util";
 import * as concordat from "concordat";
 import { plugin } from "concordat/fastify";
 import { enableTestMode, type TestModeOptions } from "concordat/testing";
@@ -16,6 +17,15 @@ function inTestMode(t: TestContext, options?: TestModeOptions) {
   t.after(mode.disable);
   return { mode, client: new concordat.Client({ nodes: [] }) };
 }
+
+test("a secret in place of a path is not shown", () => {
+  for (const path of [{ credentials: "hunter2" }, { ca: "hunter2" }]) {
+    assert.throws(
+      () => new concordat.Client({ nodes: ["https://node"], ...path }),
+      (error) => inspect(error).includes("cannot find") && !inspect(error).includes("hunter2"),
+    );
+  }
+});
 
 test("a client without nodes works only while test mode is enabled", async (t) => {
   const doNothing = () => {};

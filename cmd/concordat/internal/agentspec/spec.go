@@ -114,7 +114,8 @@ func (s Spec) PasswordSource() func(context.Context) (string, error) {
 func (s Spec) passwordFromFile(context.Context) (string, error) {
 	content, err := os.ReadFile(s.PasswordFile)
 	if err != nil {
-		return "", err
+		// The path is left out, because an operator may have written the password in its place.
+		return "", fmt.Errorf("cannot read the password file: %w", errors.Unwrap(err))
 	}
 	password := strings.TrimRight(string(content), "\r\n")
 	if password == "" {

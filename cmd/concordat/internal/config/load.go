@@ -10,6 +10,8 @@ import (
 	"github.com/agnivade/levenshtein"
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
+
+	"github.com/concordat-tx/concordat/rpc/auth"
 )
 
 // Load completes the parsed flags of cmd from the environment, and then from the configuration file.
@@ -24,12 +26,19 @@ func Load(cmd *cobra.Command, getenv func(string) string) error {
 			}
 		}
 	}
-	if file, _ := flags.GetString("config"); file != "" {
+	if file, _ := flags.GetString("config"); file != "" && auth.CheckPath(file) == nil {
 		errs = append(errs, applyFile(cmd, file))
 	}
 	if f := flags.Lookup("otlp-endpoint"); f != nil && !f.Changed && getenv(OTLPVariable) != "" {
 		errs = append(errs, set(flags, f, OTLPVariable, getenv(OTLPVariable)))
 	}
+
+	flags.VisitAll(func(f *pflag.Flag) {
+		isPath := pathSetting.MatchString(f.Name) || slices.Contains([]string{"ca", "config", "dir"}, f.Name)
+		if err := auth.CheckPath(f.Value.String()); isPath && err != nil {
+			errs = append(errs, fmt.Errorf("--%s: %w", f.Name, err))
+		}
+	})
 
 	insecure, _ := flags.GetBool("insecure")
 	for _, f := range settings {

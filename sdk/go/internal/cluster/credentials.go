@@ -43,6 +43,9 @@ func (c Config) dial(ctx context.Context, network, address string, secure bool) 
 func (c Config) tls() (*tls.Config, error) {
 	config := &tls.Config{MinVersion: tls.VersionTLS12, VerifyConnection: verifyRole}
 	var authorities []byte
+	if err := cmp.Or(checkPath("credentials", c.Credentials), checkPath("CAs", c.CA)); err != nil {
+		return nil, err
+	}
 
 	if c.Credentials != "" {
 		identity, cas, err := readCredentials(c.Credentials)
@@ -80,6 +83,14 @@ func (c Config) tls() (*tls.Config, error) {
 		}
 	}
 	return config, nil
+}
+
+// checkPath fails if a path is set and leads nowhere. It may then be the file's content, so the error leaves it out.
+func checkPath(what, path string) error {
+	if _, err := os.Stat(path); path != "" && err != nil {
+		return fmt.Errorf("cannot find the %s (%w); the path is not shown, because it may be a secret", what, errors.Unwrap(err))
+	}
+	return nil
 }
 
 // readCredentials reads either a single PEM file, or a directory with tls.crt, tls.key and ca.crt. identity contains

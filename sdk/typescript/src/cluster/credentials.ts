@@ -1,7 +1,7 @@
 // Loads the TLS credentials with which a client connects to the cluster, and verifies that the server is a Concordat
 // node.
 
-import { readFileSync, statSync } from "node:fs";
+import { existsSync, readFileSync, statSync } from "node:fs";
 import { join } from "node:path";
 import * as tls from "node:tls";
 
@@ -28,6 +28,11 @@ export interface ClusterOptions {
 
 /** Returns the TLS options. Rereads the files on every call, so that a new connection gets renewed credentials. */
 export function tlsOptions({ credentials, token, ca }: ClusterOptions): tls.ConnectionOptions {
+  for (const [what, path] of Object.entries({ credentials, CAs: ca })) {
+    if (path && !existsSync(path))
+      throw new Error(`cannot find the ${what}; the path is not shown, because it may be a secret`);
+  }
+
   const options: tls.ConnectionOptions = { checkServerIdentity, rejectUnauthorized: true };
   if (credentials) {
     // `texts` is [certificate, key, CAs] for a directory. A single file contains all three, and its first certificate

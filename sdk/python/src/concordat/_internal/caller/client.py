@@ -69,8 +69,9 @@ class Client:
 
         if isinstance(nodes, str):
             raise TypeError("nodes must be a list of URLs, not a string")
-        for path in filter(None, [credentials, ca]):
-            os.stat(path)  # a wrong path would otherwise look like an unreachable cluster
+        for what, path in (("credentials", credentials), ("CAs", ca)):
+            if path and not os.path.exists(path):  # a wrong path would otherwise look like an unreachable cluster
+                raise FileNotFoundError(f"cannot find the {what}; the path is not shown, because it may be a secret")
 
         self._cluster = Cluster([Node(url, credentials, token, ca) for url in nodes])
         self._keys = load_keys(signing_keys)

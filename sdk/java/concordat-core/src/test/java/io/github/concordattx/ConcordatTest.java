@@ -89,8 +89,12 @@ class ConcordatTest {
         assertThatThrownBy(() -> Concordat.builder().nodes(List.of("node:7201")))
                 .hasMessageContaining("https://");
         Concordat.Builder builder =
-                Concordat.builder().nodes(List.of("https://node")).credentials(Path.of("missing.pem"));
-        assertThatThrownBy(() -> builder.build().get("id")).hasMessageContaining("missing.pem");
+                Concordat.builder().nodes(List.of("https://node")).credentials(Path.of("hunter2"));
+        assertThatThrownBy(() -> builder.build().get("id"))
+                .hasMessageContaining("cannot find the credentials")
+                .hasMessageNotContaining("hunter2")
+                .rootCause()
+                .hasMessageNotContaining("hunter2");
     }
 
     @Test

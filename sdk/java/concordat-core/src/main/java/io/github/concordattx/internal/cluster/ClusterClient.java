@@ -419,7 +419,7 @@ public final class ClusterClient {
                 connector = new Connector(read, newHttpClient(read.toContext()));
             }
         } catch (IOException | GeneralSecurityException | IllegalArgumentException e) {
-            String message = "cannot use the credentials " + credentialsPath + " and the CAs " + caPath + ": " + e;
+            String message = "cannot use the credentials or the CAs: " + e;
             if (last == null) {
                 throw new ConcordatException.ClusterError(id, "UNAUTHENTICATED", message, e);
             }

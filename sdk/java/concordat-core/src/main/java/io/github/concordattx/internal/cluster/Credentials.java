@@ -35,6 +35,9 @@ record Credentials(String identity, String authorities) {
 
     /** Reads the files. Either path may be null. */
     static Credentials read(Path credentials, Path ca) throws IOException {
+        checkPath("credentials", credentials);
+        checkPath("CAs", ca);
+
         String identity = "";
         String authorities = "";
         if (credentials != null && Files.isDirectory(credentials)) {
@@ -46,6 +49,13 @@ record Credentials(String identity, String authorities) {
             authorities = identity;
         }
         return new Credentials(identity, ca != null ? Files.readString(ca) : authorities);
+    }
+
+    /** A path that leads nowhere may be the file's content, so the error leaves it out. */
+    private static void checkPath(String what, Path path) throws IOException {
+        if (path != null && !Files.exists(path)) {
+            throw new IOException("cannot find the " + what + "; the path is not shown, because it may be a secret");
+        }
     }
 
     SSLContext toContext() throws GeneralSecurityException, IOException {
