@@ -35,17 +35,26 @@ func (n *Node) setLeading(leading bool) {
 // stopTimeout is how long shutdown waits for pending HTTP responses.
 const stopTimeout = 500 * time.Millisecond
 
-// openGateway creates the HTTP handler. It restricts the Host header only on a loopback listener; otherwise
-// clients may legitimately use names that the node does not know.
-func (n *Node) openGateway() (err error) {
-	var hosts []string
-	if tcp, ok := n.cfg.HTTPListener.Addr().(*net.TCPAddr); ok && tcp.IP.IsLoopback() {
-		for _, address := range []string{n.cfg.Cluster.HTTPAddress, n.cfg.Cluster.RPCAddress} {
-			if host, _, err := net.SplitHostPort(address); err == nil {
-				hosts = append(hosts, strings.ToLower(host))
-			}
+// acceptedHosts returns the value of gateway.Config.Hosts for a node that listens on an address and advertises others.
+// With TLS, a browser rejects the node's certificate after DNS rebinding, so clients on other machines may use any name.
+func acceptedHosts(listener net.Addr, withTLS bool, advertised ...string) *gateway.Hosts {
+	tcp, ok := listener.(*net.TCPAddr)
+	if !ok || withTLS && !tcp.IP.IsLoopback() {
+		return nil
+	}
+
+	hosts := &gateway.Hosts{Private: !tcp.IP.IsLoopback()}
+	for _, address := range advertised {
+		if host, _, err := net.SplitHostPort(address); err == nil {
+			hosts.Names = append(hosts.Names, strings.ToLower(host))
 		}
 	}
+	return hosts
+}
+
+// openGateway creates the HTTP handler.
+func (n *Node) openGateway() (err error) {
+	hosts := acceptedHosts(n.cfg.HTTPListener.Addr(), n.cfg.Credentials != nil, n.cfg.Cluster.HTTPAddress, n.cfg.Cluster.RPCAddress)
 	self := []string{n.cfg.RPCListener.Addr().String()}
 	n.console = console.ForNode(console.NodeConfig{
 		ID: n.cfg.Cluster.NodeID, Guard: n.guard,

@@ -7,6 +7,7 @@ import (
 	"net"
 	"net/http"
 	"net/netip"
+	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -57,9 +58,8 @@ type Config struct {
 	Pages map[string]http.Handler
 	// Console serves the paths below ConsolePath. It does its own access control.
 	Console http.Handler
-	// Hosts lists the accepted Host headers, in addition to IP addresses and localhost. If nil, all are accepted.
-	// This prevents DNS rebinding, in which a browser sends the attacker's host name.
-	Hosts []string
+	// Hosts restricts the Host header. If nil, all are accepted.
+	Hosts *Hosts
 	// Index returns the node's position in the cluster's history, which is the `since` of ids that the gateway generates.
 	Index func() uint64
 	// Call is rpc.Server.Call of the server that serves Listener.
@@ -174,6 +174,16 @@ func (g *Gateway) page(path string) http.HandlerFunc {
 	return nil
 }
 
+// Hosts are the accepted Host headers, in addition to IP addresses and localhost. The restriction prevents DNS rebinding,
+// in which a browser sends the attacker's host name.
+type Hosts struct {
+	Names []string // in lower case
+	// Private adds the names that nobody can register in the public DNS, such as those of services in containers.
+	Private bool
+}
+
+var privateName = regexp.MustCompile(`^[\w-]+$|\.(svc|local|internal)$`)
+
 // allowsHost reports whether a Host header is acceptable. An empty one is, because browsers always send it.
 func (g *Gateway) allowsHost(host string) bool {
 	if g.cfg.Hosts == nil || host == "" {
@@ -184,7 +194,7 @@ func (g *Gateway) allowsHost(host string) bool {
 	}
 	name := strings.TrimSuffix(strings.ToLower(strings.Trim(host, "[]")), ".")
 	_, err := netip.ParseAddr(name)
-	return err == nil || name == "localhost" || slices.Contains(g.cfg.Hosts, name)
+	return err == nil || name == "localhost" || slices.Contains(g.cfg.Hosts.Names, name) || g.cfg.Hosts.Private && privateName.MatchString(name)
 }
 
 // serve authorizes and reads a request, and makes its gRPC call.

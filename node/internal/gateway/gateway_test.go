@@ -62,14 +62,25 @@ func TestDefaultTimeout(t *testing.T) {
 }
 
 func TestHosts(t *testing.T) {
-	g := &Gateway{cfg: Config{Hosts: []string{"node-1.example"}}}
+	g := &Gateway{cfg: Config{Hosts: &Hosts{Names: []string{"node-1.example"}}}}
 	for host, want := range map[string]bool{
 		"": true, "127.0.0.1": true, "127.0.0.1:7201": true, "[::1]:7201": true, "localhost:7201": true, "LOCALHOST": true, "localhost.": true,
 		"node-1.example:7201": true, "Node-1.Example.": true,
 		"attacker.example": false, "attacker.example:7201": false, "127.0.0.1.attacker.example": false, "localhost.attacker.example:80": false, "x:y:z": false,
+		"concordat": false,
 	} {
 		if got := g.allowsHost(host); got != want {
 			t.Errorf("%q: %v", host, got)
+		}
+	}
+
+	g.cfg.Hosts.Private = true
+	for host, want := range map[string]bool{
+		"concordat:7201": true, "shop_n1_1": true, "concordat.shop.svc": true, "concordat.shop.svc.cluster.local.": true, "host.docker.internal": true,
+		"attacker.example": false, "svc.attacker.example": false, "a.local.attacker.example": false, "attacker.notlocal": false,
+	} {
+		if got := g.allowsHost(host); got != want {
+			t.Errorf("with private names, %q: %v", host, got)
 		}
 	}
 	if !(&Gateway{}).allowsHost("anything.example") {
