@@ -48,7 +48,7 @@ func (c *testCluster) remove(node *testNode, force bool) (err error) {
 	eventually.Within(c.t, waitLimit, "removal of "+node.id, func() bool {
 		leader := c.leader().replica
 		if err = leader.RemoveMember(limited(c.t), node.id, math.MaxUint64, force); errors.Is(err, ErrRemovesLeader) {
-			_ = leader.TransferLeadership(limited(c.t))
+			_ = leader.TransferLeadershipTo(limited(c.t), c.others(node)[0].id)
 		}
 		return err == nil || errors.Is(err, ErrChangeRefused) || errors.Is(err, ErrRemovalPending)
 	})

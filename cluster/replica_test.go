@@ -133,20 +133,6 @@ func TestStatus(t *testing.T) {
 	})
 }
 
-func TestTransferAtShutdown(t *testing.T) {
-	withCluster(t, 3, func(t *testing.T, c *testCluster) {
-		if err := c.follower().replica.TransferLeadership(limited(t)); err != nil {
-			t.Errorf("a follower has nothing to transfer: %v", err)
-		}
-		old := c.leader().replica
-		check(t, old.TransferLeadership(limited(t)))
-		if old.Status().Role == raft.Leader.String() {
-			t.Error("the node still leads")
-		}
-		c.announce("y")
-	})
-}
-
 // Close does not close the log during a write, even if its context is done.
 func TestCloseWaitsForTheDisk(t *testing.T) {
 	withNodes(t, 1, func(t *testing.T, c *testCluster) {

@@ -53,18 +53,3 @@ func (r *Replica) TransferLeadershipTo(ctx context.Context, id string) error {
 	r.fail.stop(errStuck)
 	return errStuck
 }
-
-// TransferLeadership transfers leadership to any other node, if this node leads. Use it only just before the
-// process exits, because a failed transfer can leave a leader that rejects all proposals (raft#696).
-func (r *Replica) TransferLeadership(ctx context.Context) error {
-	if err := r.fail.error(); err != nil {
-		return err // Raft's main loop may have exited
-	}
-	if r.raft.Load().State() != raft.Leader {
-		return nil
-	}
-	if err := r.await(ctx, func() error { return r.raft.Load().LeadershipTransfer().Error() }); err != nil {
-		return fmt.Errorf("transfer leadership: %w", err)
-	}
-	return nil
-}

@@ -222,9 +222,7 @@ func (n *Node) close() error {
 	ctx, cancel := context.WithTimeout(context.Background(), n.cfg.DrainTimeout)
 	defer cancel()
 	if n.Leads() && len(n.replica.MemberNodes()) > 1 {
-		if err := n.replica.TransferLeadership(ctx); err != nil {
-			n.log.Warn("leadership transfer failed; the other nodes will hold an election", "error", err)
-		}
+		n.stepDown(ctx)
 	}
 	n.cancel()
 	n.gateway.EndStreams()
@@ -238,6 +236,19 @@ func (n *Node) close() error {
 	n.cfg.Agents.Stop()
 	n.wg.Wait()
 	return err
+}
+
+// stepDown transfers the leadership to a healthy node, if there is one. It returns when ctx ends at the latest: after a
+// failed transfer, the replica waits for its log, which may be stuck.
+func (n *Node) stepDown(ctx context.Context) {
+	ctx, done := context.WithCancel(ctx)
+	n.wg.Go(func() {
+		defer done()
+		if _, err := n.api.StepDown(ctx, ""); err != nil {
+			n.log.Warn("leadership transfer failed; the other nodes will hold an election", "error", err)
+		}
+	})
+	<-ctx.Done()
 }
 
 // release is set by the linker: see .goreleaser.yaml.

@@ -160,6 +160,33 @@ func TestTransferLeadership(t *testing.T) {
 	})
 }
 
+// A leader that is stopped passes over a follower whose API is blocked, and stops promptly if all are.
+func TestStoppingLeaderChoosesAHealthySuccessor(t *testing.T) {
+	t.Parallel()
+	for _, blocked := range [][]int{{1}, {2}, {1, 2}} { // counted from the leader
+		inVirtualTime(t, func(t *testing.T) {
+			env := newEnv(t, options{nodes: 3}, "p")
+			old := env.leader()
+			env.waitUntil("all nodes have announced their addresses", func() bool {
+				st, err := env.client.Status(env.ctx(), env.members[old].address)
+				return err == nil && !slices.ContainsFunc(st.GetNodes(), func(n *pb.NodeInfo) bool { return n.GetRpcAddress() == "" })
+			})
+			for _, i := range blocked {
+				env.network.set(anyProcess, env.members[(old+i)%3].address, blackhole)
+			}
+
+			start := time.Now()
+			env.stopNode(old)
+			if took := time.Since(start); took > 3*time.Second {
+				t.Errorf("blocked %v: the leader has stopped after %v", blocked, took)
+			}
+			if len(blocked) == 1 && env.leader() == (old+blocked[0])%3 {
+				t.Errorf("blocked %v: that node leads", blocked)
+			}
+		})
+	}
+}
+
 // A leader whose disk is nearly full transfers the leadership to a node with free space.
 func TestLeaderWithoutDiskSpace(t *testing.T) {
 	t.Parallel()

@@ -3,6 +3,9 @@ package api
 import (
 	"context"
 	"errors"
+	"slices"
+	"strings"
+	"sync"
 	"time"
 
 	"github.com/concordat-tx/concordat/cluster"
@@ -38,22 +41,31 @@ func (s *Server) HandOver(ctx context.Context, to string) (*pb.TransferLeadershi
 	if to == self {
 		return &pb.TransferLeadershipResponse{Leader: self, Former: self}, nil
 	}
-	to, err := s.successor(ctx, to)
+	term := s.Replica.Status().Term
+	to, err := s.StepDown(ctx, to)
 	if err != nil {
 		return nil, err
 	}
-	term := s.Replica.Status().Term
-	err = s.Replica.TransferLeadershipTo(ctx, to)
-	switch {
-	case errors.Is(err, cluster.ErrNotLeading):
-		return nil, replicated.NotLeader(s.Replica)
-	case errors.Is(err, cluster.ErrNotMember):
-		return nil, rpc.FieldErrorf("node", "another node of this cluster", "%q", to)
-	case err != nil:
-		return nil, rpc.Errorf(rpc.ReasonNotReady, "the leadership was not handed over to %s and stays here: %w", to, err)
-	}
 	s.Log.Warn("the leadership was handed over", "node", to)
 	return awaitSuccessor(ctx, s.Replica.Status, to, term)
+}
+
+// StepDown is HandOver to another node, but does not wait until that node leads. It returns the node's id.
+func (s *Server) StepDown(ctx context.Context, to string) (string, error) {
+	to, err := s.successor(ctx, to)
+	if err != nil {
+		return "", err
+	}
+
+	switch err := s.Replica.TransferLeadershipTo(ctx, to); {
+	case errors.Is(err, cluster.ErrNotLeading):
+		return "", replicated.NotLeader(s.Replica)
+	case errors.Is(err, cluster.ErrNotMember):
+		return "", rpc.FieldErrorf("node", "another node of this cluster", "%q", to)
+	case err != nil:
+		return "", rpc.Errorf(rpc.ReasonNotReady, "the leadership was not handed over to %s and stays here: %w", to, err)
+	}
+	return to, nil
 }
 
 // awaitSuccessor waits until another node leads, after this node stepped down in term. If this node is re-elected
@@ -76,27 +88,45 @@ func awaitSuccessor(ctx context.Context, status func() cluster.Status, to string
 // decisions, so it must not target an unresponsive node.
 func (s *Server) successor(ctx context.Context, name string) (string, error) {
 	own := s.Replica.Status()
-	best := ""
-	furthest := uint64(0)
+	candidates := slices.DeleteFunc(slices.Clone(own.Members), func(m cluster.Member) bool {
+		return m.ID == own.NodeID || !m.Voter || name != "" && m.ID != name
+	})
+
+	statuses := make([]*pb.StatusResponse, len(candidates))
+	failures := make([]error, len(candidates))
+	var calls sync.WaitGroup
+	for i, m := range candidates {
+		calls.Go(func() { statuses[i], failures[i] = ask(ctx, s, m.ID, pb.ClusterClient.Status, &pb.StatusRequest{}) })
+	}
+	calls.Wait()
+
+	best := -1
 	err := rpc.FieldErrorf("node", "another voting node of this cluster", "%q", name)
-	for _, p := range own.Members {
-		if p.ID == own.NodeID || !p.Voter || name != "" && p.ID != name {
-			continue
-		}
-		switch st, failed := ask(ctx, s, p.ID, pb.ClusterClient.Status, &pb.StatusRequest{}); {
-		case failed != nil:
-			err = rpc.Errorf(rpc.ReasonNotReady, "node %s does not answer, so it cannot lead: %w", p.ID, failed)
+	for i, m := range candidates {
+		switch st := statuses[i]; {
+		case failures[i] != nil:
+			err = rpc.Errorf(rpc.ReasonNotReady, "node %s does not answer, so it cannot lead: %w", m.ID, failures[i])
 		case st.GetDiskLow():
-			err = rpc.Errorf(rpc.ReasonDiskReserve, "the disk of node %s is nearly full, so it should not lead: free disk space there", p.ID)
+			err = rpc.Errorf(rpc.ReasonDiskReserve, "the disk of node %s is nearly full, so it should not lead: free disk space there", m.ID)
 		case st.GetLastIndex()+transferLag < own.LastIndex:
-			err = rpc.Errorf(rpc.ReasonNotReady, "node %s is %d entries behind: wait until it has caught up", p.ID, own.LastIndex-st.GetLastIndex())
-		case best == "" || st.GetLastIndex() > furthest:
-			best = p.ID
-			furthest = st.GetLastIndex()
+			err = rpc.Errorf(rpc.ReasonNotReady, "node %s is %d entries behind: wait until it has caught up", m.ID, own.LastIndex-st.GetLastIndex())
+		case best < 0 || isBetterSuccessor(st, statuses[best]):
+			best = i
 		}
 	}
-	if best == "" {
+	if best < 0 {
 		return "", err
 	}
-	return best, nil
+	return candidates[best].ID, nil
+}
+
+// isBetterSuccessor prefers a node that does not report itself as impaired, and then the longer log.
+func isBetterSuccessor(a, b *pb.StatusResponse) bool {
+	isImpaired := func(st *pb.StatusResponse) bool {
+		return slices.ContainsFunc(st.GetAlerts(), func(text string) bool { return strings.HasPrefix(text, "impaired ") })
+	}
+	if isImpaired(a) != isImpaired(b) {
+		return isImpaired(b)
+	}
+	return a.GetLastIndex() > b.GetLastIndex()
 }
