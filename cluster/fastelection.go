@@ -74,6 +74,9 @@ func (r *Replica) elect(lost lostLeader) {
 	if rank < 0 {
 		return // a learner never campaigns
 	}
+	if r.health.backsOff() {
+		rank += len(others) // it may still be impaired
+	}
 	if !r.awaitPreVote(lost) {
 		return
 	}

@@ -25,7 +25,7 @@ const (
 type handover struct {
 	at      time.Time
 	reason  string
-	backoff time.Duration // until it may give way again
+	backoff time.Duration // see health.backsOff
 }
 
 // watchOwnLeadership checks the followers whenever this node leads, and gives way if this node is impaired.
@@ -43,7 +43,7 @@ func (r *Replica) watchOwnLeadership() {
 			compareAt = time.Time{}
 			continue
 		}
-		if time.Now().Before(compareAt) || h.backsOff() {
+		if time.Now().Before(compareAt) || h.allBackOff() {
 			continue
 		}
 		if reason := r.diagnose(term); reason != "" && r.leads(term) {
@@ -84,6 +84,13 @@ func (h *health) isUnreachableFor(n int) bool {
 	return h.countFollowers(func(f *followerHealth) bool { return f.leaderUnreachable >= h.sustained }) >= n
 }
 
+// allBackOff reports whether this leader and all followers that answer have given way recently. The cause then probably
+// moves with the leadership, as overload does, and another handover would not help.
+func (h *health) allBackOff() bool {
+	return h.backsOff() && h.countFollowers(func(f *followerHealth) bool { return f.checks.began.IsZero() && !f.backsOff }) == 0
+}
+
+// backsOff reports whether this node has given way recently. It then lets the other nodes campaign first.
 func (h *health) backsOff() bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -104,7 +111,10 @@ func (r *Replica) diagnose(term uint64) (reason string) {
 func (r *Replica) compareWithFollowers(term uint64) (reason string) {
 	h := r.health
 	followers := r.followersIn(term)
-	theirTime, healthy := r.testFollowers(term, followers)
+
+	// A follower's earlier slow write may excuse a leader that is slow, but not one that commits nothing.
+	withEarlierWrites := h.stuckFor() < h.sustained
+	theirTime, healthy := r.testFollowers(term, followers, withEarlierWrites)
 	if !healthy {
 		return ""
 	}
@@ -112,14 +122,22 @@ func (r *Replica) compareWithFollowers(term uint64) (reason string) {
 		return "the other nodes could not reach its API"
 	}
 
-	// The followers are tested again afterwards, because a stall of all disks may have begun in between.
 	limit := max(h.slow, slowerFactor*theirTime)
-	timedOut := errors.Is(r.selfTest(limit), context.DeadlineExceeded)
-	stuck := h.stuckFor() >= max(h.sustained, limit)
-	if !timedOut && !stuck {
+	if withEarlierWrites && limit > h.sustained {
+		return "" // a leader that slow counts as stuck in a later comparison, which a long self-test would only delay
+	}
+	isStuck := func() bool { return h.stuckFor() >= max(h.sustained, limit) }
+	if isStuck() {
+		r.sleep(h.slow) // so that the comparisons are apart
+		if !isStuck() {
+			return ""
+		}
+	} else if timedOut := errors.Is(r.selfTest(limit), context.DeadlineExceeded); !timedOut && !isStuck() {
 		return ""
 	}
-	if theirTime, healthy = r.testFollowers(term, followers); !healthy || theirTime > limit {
+
+	// The followers are tested again, because a stall of all disks may have begun in between.
+	if theirTime, healthy = r.testFollowers(term, followers, withEarlierWrites); !healthy || theirTime > limit {
 		return ""
 	}
 
@@ -131,7 +149,7 @@ func (r *Replica) compareWithFollowers(term uint64) (reason string) {
 
 // testFollowers reports whether a majority of the voters, not counting the leader, could take over. If so, it returns how
 // long the slowest node of the fastest such majority needs for a write.
-func (r *Replica) testFollowers(term uint64, followers []Member) (_ time.Duration, healthy bool) {
+func (r *Replica) testFollowers(term uint64, followers []Member, withEarlierWrites bool) (_ time.Duration, healthy bool) {
 	committed := r.raft.Load().CommitIndex()
 	passed := make(chan time.Duration, len(followers))
 	for _, m := range followers {
@@ -139,8 +157,11 @@ func (r *Replica) testFollowers(term uint64, followers []Member) (_ time.Duratio
 			start := time.Now()
 			reply, err := r.trans.CheckHealth(m.memberID(), term, true)
 			took := time.Since(start)
+			if withEarlierWrites {
+				took = max(took, reply.SlowWrite)
+			}
 			if err == nil && reply.LastIndex >= committed && r.reachAPI(m.memberID()) == nil {
-				passed <- max(took, reply.SlowWrite)
+				passed <- took
 			}
 		})
 	}

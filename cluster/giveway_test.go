@@ -249,22 +249,72 @@ func TestFailedHandover(t *testing.T) {
 	}
 }
 
-func TestRepeatedHandoversBackOff(t *testing.T) {
+func TestImpairedNodeGivesWayWheneverItLeads(t *testing.T) {
 	withImpairable(t, 3, nil, func(t *testing.T, c *impairable) {
 		impaired := c.leader()
 		c.blockAPI(impaired)
 		c.awaitHandover(impaired, waitLimit)
 
-		for _, backoff := range []time.Duration{10 * time.Second, 20 * time.Second} {
-			start := time.Now()
+		for range 3 {
 			c.replicate("successor")
 			check(t, c.leader().replica.TransferLeadershipTo(limited(t), impaired.id))
 			eventually.Within(t, waitLimit, "the impaired node leads", func() bool { return c.leader() == impaired })
+			c.awaitHandover(impaired, 5*time.Second)
+		}
+	})
+}
 
-			c.awaitHandover(impaired, waitLimit)
-			if took := time.Since(start); (took - backoff).Abs() > time.Second {
-				t.Errorf("the node has given way again after %v, want %v", took, backoff)
-			}
+// Whichever node leads is slow, so no handover helps.
+func TestFutileHandoversBackOff(t *testing.T) {
+	withImpairable(t, 3, nil, func(t *testing.T, c *impairable) {
+		for _, node := range c.nodes {
+			running := node.replica.raft.Load()
+			c.delays.Store(node.id, func() time.Duration {
+				if running.State() == raft.Leader {
+					return slowWrite
+				}
+				return 0
+			})
+		}
+
+		c.commitsDuring(4 * time.Minute)
+		before := c.leader().term()
+		c.commitsDuring(4 * time.Minute)
+		if handovers := c.leader().term() - before; before < 4 || handovers > 6 {
+			t.Errorf("%d terms in the first four minutes, and %d in the next", before, handovers)
+		}
+	})
+}
+
+func TestHungLeaderGivesWayAfterAFollowersSlowWrite(t *testing.T) {
+	for _, beforeHanging := range []time.Duration{0, slowWrite} {
+		withImpairable(t, 3, nil, func(t *testing.T, c *impairable) {
+			leader := c.leader()
+			c.delayWrites(3*time.Second, c.follower())
+			c.commitsDuring(time.Second)
+			c.delays.Clear()
+			c.commitsDuring(3 * time.Second)
+
+			c.delayWrites(beforeHanging, leader)
+			c.commitsDuring(beforeHanging)
+			c.hungDisk(leader)
+			c.awaitHandover(leader, 4*time.Second)
+		})
+	}
+}
+
+// Late acknowledgments are all that a leader sees of its own slow link.
+func TestLeaderWithSlowCommitsIsNamedAndStays(t *testing.T) {
+	withImpairable(t, 3, nil, func(t *testing.T, c *impairable) {
+		leader := c.leader()
+		term := leader.term()
+		c.delayWrites(300*time.Millisecond, c.others(leader)...)
+		c.awaitImpairment("the commits of the leader " + leader.id + " are slow")
+
+		c.delays.Clear()
+		eventually.Within(t, waitLimit/2, "no report", func() bool { return c.impairments() == "" })
+		if !leader.replica.leads(term) {
+			t.Error("the leader has given way")
 		}
 	})
 }

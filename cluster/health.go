@@ -28,9 +28,9 @@ type thresholds struct {
 	maxComparePause  time.Duration // between comparisons in which the leader was not the slow node
 
 	standAside             time.Duration // how long a node that has given way does not campaign
-	minBackoff, maxBackoff time.Duration // until it may give way again
+	minBackoff, maxBackoff time.Duration // see health.backsOff
 
-	reportDiskAfter   time.Duration // how long writes must be slow until Impairments reports them
+	reportSlowAfter   time.Duration // how long writes or commits must be slow until Impairments reports them
 	reportOutageAfter time.Duration // the same for a peer that does not answer, which may only be restarting
 	reportHandover    time.Duration // how long Impairments reports that this node has given way
 }
@@ -46,7 +46,7 @@ func newThresholds(heartbeat time.Duration) thresholds {
 		standAside:        4 * heartbeat,
 		minBackoff:        10 * heartbeat,
 		maxBackoff:        320 * heartbeat,
-		reportDiskAfter:   5 * heartbeat,
+		reportSlowAfter:   5 * heartbeat,
 		reportOutageAfter: 30 * heartbeat,
 		reportHandover:    60 * heartbeat,
 	}
@@ -83,6 +83,7 @@ type followerHealth struct {
 	checkDue, apiDue  time.Time
 	checks, api       outage
 	leaderUnreachable time.Duration // see transport.Health
+	backsOff          bool
 }
 
 // outage is a series of consecutive failed calls. The zero value means that the last call has succeeded.
@@ -195,7 +196,7 @@ func (r *Replica) answerHealthCheck(term uint64, selfTest bool) (transport.Healt
 		}
 	}
 
-	reply := transport.Health{LastIndex: r.raft.Load().LastIndex(), SlowWrite: h.writes.Read().LastSlow}
+	reply := transport.Health{LastIndex: r.raft.Load().LastIndex(), SlowWrite: h.writes.Read().LastSlow, BacksOff: h.backsOff()}
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	if h.leaderAPITerm == term {
@@ -267,6 +268,7 @@ func (r *Replica) checkFollower(id string, f *followerHealth, withAPI bool) {
 	f.checking = false
 	f.checks.record(start, err)
 	f.leaderUnreachable = reply.LeaderUnreachable
+	f.backsOff = reply.BacksOff
 	f.api.record(start, apiErr)
 	if withAPI && apiErr == nil {
 		f.apiDue = start.Add(h.followerAPIEvery)
@@ -279,11 +281,13 @@ func (r *Replica) Impairments() (list []string) {
 	self := r.cfg.NodeID
 	add := func(format string, args ...any) { list = append(list, fmt.Sprintf(format, args...)) }
 
-	if writes := h.writes.Read(); writes.SlowFor >= h.reportDiskAfter {
+	if writes := h.writes.Read(); writes.SlowFor >= h.reportSlowAfter {
 		add("the disk of %s is slow: a log write has taken %s", self, writes.LastSlow.Round(time.Millisecond))
 	}
 	if stuck := h.stuckFor(); stuck >= h.sustained {
 		add("the log of the leader %s has been stuck for %s", self, stuck.Round(time.Second))
+	} else if commits := h.commits.Read(); commits.SlowFor >= h.reportSlowAfter && r.leading.Load() != nil {
+		add("the commits of the leader %s are slow: an entry has taken %s", self, commits.LastSlow.Round(time.Millisecond))
 	}
 
 	voters := r.voters()

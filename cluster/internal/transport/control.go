@@ -30,6 +30,8 @@ type Health struct {
 	SlowWrite time.Duration `json:"slow_write,omitempty"`
 	// LeaderUnreachable is for how long the follower has failed to reach the leader's API, or 0.
 	LeaderUnreachable time.Duration `json:"leader_unreachable,omitempty"`
+	// BacksOff means that the follower has itself given way recently.
+	BacksOff bool `json:"backs_off,omitempty"`
 }
 
 var (
