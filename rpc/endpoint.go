@@ -42,5 +42,5 @@ func AgentOf(ctx context.Context) string {
 	return ""
 }
 
-// ProblemNoDatabase is the EndpointState.problem of an agent that answers the leader, but whose pings fail.
+// ProblemNoDatabase is the EndpointState.problem of an agent that answers the leader, but whose pings or logins fail.
 const ProblemNoDatabase = "does not reach the database"

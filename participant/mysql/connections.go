@@ -6,6 +6,7 @@ import (
 	"database/sql/driver"
 	"time"
 
+	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
 	"github.com/concordat-tx/concordat/participant/internal/sqldb"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -44,6 +45,7 @@ func sizePools(maxBranches, limit int) poolSizes {
 // gets its connection.
 type poolConnector struct {
 	*connector
+	db         *sql.DB
 	connecting chan struct{}    // a semaphore for the attempts
 	unclaimed  chan driver.Conn // unbuffered; has the connections whose callers have left
 }
@@ -54,25 +56,30 @@ func (p *poolConnector) Connect(ctx context.Context) (driver.Conn, error) {
 		return c, nil
 	default:
 	}
-	select {
-	case c := <-p.unclaimed:
-		return c, nil
-	case p.connecting <- struct{}{}:
-	case <-ctx.Done():
-		return nil, ctx.Err()
-	}
 
 	ctx, leave := context.WithCancel(ctx)
 	defer leave()
+	connecting := p.connecting
 	result := make(chan attempt)
-	go p.attempt(result, ctx.Done())
-	select {
-	case a := <-result:
-		return a.conn, a.err
-	case c := <-p.unclaimed:
-		return c, nil
-	case <-ctx.Done():
-		return nil, ctx.Err()
+	for slow := time.Tick(sqlbranch.SlowLogin); ; {
+		select {
+		case connecting <- struct{}{}:
+			connecting = nil
+			go p.attempt(result, ctx.Done())
+		case a := <-result:
+			if othersAreOpen := !p.oneUse && p.db.Stats().OpenConnections > 1; othersAreOpen && errorNumber(a.err) == errAccessDenied {
+				return nil, participant.Transient(a.err)
+			}
+			return a.conn, a.err
+		case c := <-p.unclaimed:
+			return c, nil
+		case <-slow:
+			if p.db.Stats().Idle > 0 {
+				return nil, driver.ErrBadConn // database/sql then takes the connection that has become free
+			}
+		case <-ctx.Done():
+			return nil, ctx.Err()
+		}
 	}
 }
 
@@ -109,6 +116,11 @@ func (p *poolConnector) attempt(result chan<- attempt, left <-chan struct{}) {
 	}
 	_ = c.Close()
 }
+
+var _ sqldb.LoginReporter = (*manager)(nil)
+
+// Logins implements sqldb.LoginReporter.
+func (m *manager) Logins() *sqldb.Logins { return &m.logins }
 
 var _ sqldb.Warmer = (*manager)(nil)
 

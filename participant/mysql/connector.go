@@ -21,7 +21,7 @@ type connector struct {
 }
 
 func (k *connector) Connect(ctx context.Context) (driver.Conn, error) {
-	plain, err := k.Connector.Connect(ctx)
+	plain, err := k.logIn(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -34,6 +34,22 @@ func (k *connector) Connect(ctx context.Context) (driver.Conn, error) {
 		return nil, errors.Join(err, plain.Close())
 	}
 	return c, nil
+}
+
+// logIn opens a connection of the driver. It records the result if the connection is for a pool.
+func (k *connector) logIn(ctx context.Context) (driver.Conn, error) {
+	if k.anyInstance {
+		return k.Connector.Connect(ctx)
+	}
+
+	ended := k.m.logins.Begin()
+	plain, err := k.Connector.Connect(ctx)
+	if isAtConnectionLimit(err) {
+		ended(nil)
+	} else {
+		ended(err)
+	}
+	return plain, err
 }
 
 func (k *connector) setUp(ctx context.Context, c *conn) error {

@@ -21,14 +21,17 @@ import (
 const (
 	errTooManyConnections = 1040
 	errDatabaseDenied     = 1044
+	errAccessDenied       = 1045
 	errNotNull            = 1048
 	errNoSuchDatabase     = 1049
 	errDuplicateKey       = 1062
 	errNoSuchThread       = 1094
 	errKillDenied         = 1095
 	errTableDenied        = 1142
+	errUserConnections    = 1203
 	errLockTimeout        = 1205
 	errDeadlock           = 1213
+	errUserLimit          = 1226
 	errPrivilegeDenied    = 1227
 	errUnknownXID         = 1397 // XAER_NOTA
 	errXARolledBack       = 1402 // XA_RBROLLBACK
@@ -68,9 +71,9 @@ var classes = []struct {
 	{class{pb.Reason_EXHAUSTED, "the disk or the table is full; free up space, then retry"}, []uint16{1021, 1114}},
 	{class{pb.Reason_EXHAUSTED, "out of memory; " + mayRetry}, []uint16{1037, 1041}},
 	{class{pb.Reason_EXHAUSTED, "out of sort memory; raise sort_buffer_size"}, []uint16{1038}},
-	{class{pb.Reason_EXHAUSTED, "too many connections; raise max_connections or lower the agent's max-connections (Options.MaxConnections); " + mayRetry}, []uint16{errTooManyConnections, 1203}},
+	{class{pb.Reason_EXHAUSTED, "too many connections; raise max_connections or lower the agent's max-connections (Options.MaxConnections); " + mayRetry}, []uint16{errTooManyConnections, errUserConnections}},
 	{class{pb.Reason_EXHAUSTED, "the lock table is full; raise innodb_buffer_pool_size"}, []uint16{1206}},
-	{class{pb.Reason_EXHAUSTED, "the user's resources are used up; " + mayRetry}, []uint16{1226}},
+	{class{pb.Reason_EXHAUSTED, "the user's resources are used up; " + mayRetry}, []uint16{errUserLimit}},
 	{class{pb.Reason_TIMEOUT, "the statement was interrupted; " + mayRetry}, []uint16{1317}},
 	{class{pb.Reason_TIMEOUT, "the server's statement timeout was exceeded; " + mayRetry}, []uint16{errStatementTimeout, errQueryTimeout}},
 	{class{pb.Reason_UNSUPPORTED, "this statement does not support arguments; " + noRetry}, []uint16{1295}},
@@ -112,6 +115,11 @@ func isDenied(err error) bool {
 	return slices.Contains([]uint16{errDatabaseDenied, errNoSuchDatabase, errTableDenied, errPrivilegeDenied, errInvalidRole, errRoleNotGranted}, errorNumber(err))
 }
 
+// isAtConnectionLimit reports whether err says that the server or the user may have no more connections.
+func isAtConnectionLimit(err error) bool {
+	return slices.Contains([]uint16{errTooManyConnections, errUserConnections, errUserLimit}, errorNumber(err))
+}
+
 // voteFor returns the ABORTED vote for a failed, unprepared branch, or an error if the branch should be retried.
 func voteFor(ctx context.Context, err error) (resource.Vote, error) {
 	abort, aborted := errors.AsType[*resource.Refusal](err)
@@ -133,7 +141,7 @@ func voteFor(ctx context.Context, err error) (resource.Vote, error) {
 // isTransient reports whether err is a connection or concurrency error, so that a retry may succeed.
 func isTransient(err error) bool {
 	if e, ok := errors.AsType[*mysql.MySQLError](err); ok {
-		return classOf(e) == unavailable || slices.Contains([]uint16{errLockTimeout, errDeadlock, errTooManyConnections, errStatementTimeout, errQueryTimeout}, e.Number)
+		return classOf(e) == unavailable || isAtConnectionLimit(err) || slices.Contains([]uint16{errLockTimeout, errDeadlock, errStatementTimeout, errQueryTimeout}, e.Number)
 	}
 	if _, ok := errors.AsType[net.Error](err); ok || participant.IsTransient(err) {
 		return true

@@ -95,6 +95,7 @@ type manager struct {
 	sizes                     poolSizes
 	plain                     driver.Connector // makes the new connections of ListInstances, before they are set up
 
+	logins         sqldb.Logins
 	sockets        sqlbranch.Sockets
 	looks          sqlbranch.Looks
 	dialTimeout    time.Duration
@@ -197,10 +198,11 @@ func (m *manager) open(ctx context.Context, cfg *mysql.Config) error {
 		err = errors.Join(err, invalid)
 		k.Connector = plain
 		k.m = m
-		db := sql.OpenDB(&poolConnector{&k, make(chan struct{}, maxConnecting), make(chan driver.Conn)})
-		db.SetMaxOpenConns(size)
-		db.SetMaxIdleConns(size)
-		return db
+		p := &poolConnector{connector: &k, connecting: make(chan struct{}, maxConnecting), unclaimed: make(chan driver.Conn)}
+		p.db = sql.OpenDB(p)
+		p.db.SetMaxOpenConns(size)
+		p.db.SetMaxIdleConns(size)
+		return p.db
 	}
 	control.Params["wait_timeout"] = controlWaitTimeout
 	control.Params["lock_wait_timeout"] = tableLockTimeout

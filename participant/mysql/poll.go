@@ -18,6 +18,11 @@ func (m *manager) Poll(ctx context.Context) (result sqldb.PollResult, _ error) {
 	query := m.server.selectWithin(ctx, "incarnation, EXISTS (SELECT 1 FROM "+m.server.SQLRunningSessions()+"),"+
 		" (SELECT COALESCE(SUM(CRC32(branch) + 1), 0) FROM concordat_marker WHERE participant = ?) FROM concordat_participant WHERE name = ?")
 	err := m.poller.QueryRowContext(ctx, query, m.options.Name, m.options.Name).Scan(&result.Incarnation, &running, &markers)
+	if isAtConnectionLimit(err) || errorNumber(err) == errAccessDenied {
+		// The control connections may still work. The Server's other loops then find the branches, only later.
+		id, err := m.Identity(ctx)
+		return sqldb.PollResult{Incarnation: id.Incarnation}, err
+	}
 	if err != nil {
 		result.Branches = errorNumber(err) == errLockTimeout // the holder of the lock may be waiting for one
 		return result, wrap("look for branches", explainMissingRow(err))

@@ -185,11 +185,16 @@ func (s *store) finishApplications(ctx context.Context, calls []*applicationCall
 }
 
 func (s *store) finishApplication(ctx context.Context, c *applicationCall) (none resource.Settlement, _ error) {
-	conn, err := s.acquire(ctx, s.settlers)
+	conn, err := s.acquireSettler(ctx)
 	if err != nil {
-		return none, err
+		if conn, err = s.acquire(ctx, s.control); err != nil {
+			return none, err
+		}
 	}
 	defer conn.Release()
+	if conn.pool == s.control {
+		defer resetRole(ctx, conn.Conn())
+	}
 
 	// A restore brings committed branches back as prepared. So the session that rolls back makes sure that the cluster
 	// has looked for those on its server (F5).
@@ -217,6 +222,15 @@ func (s *store) finishApplication(ctx context.Context, c *applicationCall) (none
 		return none, err
 	}
 	return resource.Done, nil
+}
+
+// resetRole undoes setRole, or else closes the session.
+func resetRole(ctx context.Context, conn *pgx.Conn) {
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), cleanTimeout)
+	defer cancel()
+	if setRole(ctx, conn, "") != nil {
+		_ = conn.Close(ctx)
+	}
 }
 
 // Markers returns a page of the markers that no service watches. It deletes those that name no branch, which an

@@ -95,7 +95,7 @@ func (s *store) commitBatch(refs map[string]resource.Ref) (confirmed map[resourc
 		if err != nil {
 			return nil, err
 		}
-		committed, err := s.finishAll(ctx, refs, sqlbranch.Commit)
+		committed, err := s.finishAll(ctx, conn, refs, sqlbranch.Commit)
 		maps.DeleteFunc(results, func(id string, _ []byte) bool { return !committed[refs[id]] })
 		if err != nil || len(results) == 0 {
 			return committed, err
@@ -127,7 +127,7 @@ func (s *store) rollbackBatch(refs map[string]resource.Ref) (confirmed map[resou
 			delete(refs, id)
 			delete(results, id)
 		}
-		if _, err := s.finishAll(ctx, refs, sqlbranch.Rollback); err != nil {
+		if _, err := s.finishAll(ctx, conn, refs, sqlbranch.Rollback); err != nil {
 			return nil, err
 		}
 		return s.writeTombstones(ctx, conn, refs, results)
@@ -178,18 +178,22 @@ func (s *store) readResults(ctx context.Context, conn *pgx.Conn, batch *pgx.Batc
 }
 
 // finishAll commits or rolls back each branch on a separate session, so that they share WAL syncs. It returns the
-// branches for which the server reported success.
-func (s *store) finishAll(ctx context.Context, refs map[string]resource.Ref, d sqlbranch.Decision) (finished map[resource.Ref]bool, err error) {
+// branches for which the server reported success. Those that get no session take turns on control.
+func (s *store) finishAll(ctx context.Context, control *pgx.Conn, refs map[string]resource.Ref, d sqlbranch.Decision) (finished map[resource.Ref]bool, err error) {
 	finished = map[resource.Ref]bool{}
-	var mu sync.Mutex
+	var mu, usingControl sync.Mutex
 	var all sync.WaitGroup
 	finish := func(ref resource.Ref) {
-		conn, err := s.acquire(ctx, s.settlers)
-		if err != nil {
-			return
+		conn := control
+		if settler, err := s.acquireSettler(ctx); err == nil {
+			defer settler.Release()
+			conn = settler.Conn()
+		} else {
+			usingControl.Lock()
+			defer usingControl.Unlock()
 		}
-		defer conn.Release()
-		if s.finishAs(ctx, conn.Conn(), "", d, quoteGID(s.owner(), ref)) == nil {
+
+		if s.finishAs(ctx, conn, "", d, quoteGID(s.owner(), ref)) == nil {
 			mu.Lock()
 			defer mu.Unlock()
 			finished[ref] = true
@@ -205,8 +209,7 @@ func (s *store) finishAll(ctx context.Context, refs map[string]resource.Ref, d s
 	return finished, err
 }
 
-// finishAs runs COMMIT PREPARED or ROLLBACK PREPARED on a session of s.settlers. gid is an SQL literal, and role as
-// for setRole.
+// finishAs runs COMMIT PREPARED or ROLLBACK PREPARED. gid is an SQL literal, and role as for setRole.
 func (s *store) finishAs(ctx context.Context, conn *pgx.Conn, role string, d sqlbranch.Decision, gid string) error {
 	err := setRole(ctx, conn, role)
 	if err == nil {
@@ -218,7 +221,7 @@ func (s *store) finishAs(ctx context.Context, conn *pgx.Conn, role string, d sql
 	return err
 }
 
-// setRole makes a session of s.settlers act as role, or as the agent if role is empty. Only the role that has prepared
+// setRole makes a session act as role, or as the agent if role is empty. Only the role that has prepared
 // a transaction may settle it. The session keeps the role, because the next branch usually has the same.
 func setRole(ctx context.Context, conn *pgx.Conn, role string) error {
 	data := conn.PgConn().CustomData()

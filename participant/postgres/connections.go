@@ -72,7 +72,9 @@ func (s *store) limitAttempts(config *pgxpool.Config) {
 		case <-ctx.Done():
 			return ctx.Err()
 		}
+		loginEnded := s.logins.Begin()
 		if err := s.beforeConnect(ctx, c); err != nil {
+			loginEnded(err)
 			<-connecting
 			return err
 		}
@@ -82,7 +84,11 @@ func (s *store) limitAttempts(config *pgxpool.Config) {
 		if !limitedByDSN {
 			c.ConnectTimeout = limit
 		}
-		c.Tracer = &tracer{connectEnded: func() {
+		c.Tracer = &tracer{connectEnded: func(err error) {
+			if isCode(err, tooManyConnections) {
+				err = nil
+			}
+			loginEnded(err)
 			s.connectTimeout.Observe(min(time.Since(start), limit)) // the limit is for each host
 			<-connecting
 		}}
@@ -100,14 +106,21 @@ func (s *store) limitAttempts(config *pgxpool.Config) {
 // tracer is the pgx tracer of one connection of a pool.
 type tracer struct {
 	failures
-	connectEnded func()
+	connectEnded func(error)
 }
 
 func (*tracer) TraceConnectStart(ctx context.Context, _ pgx.TraceConnectStartData) context.Context {
 	return ctx
 }
 
-func (t *tracer) TraceConnectEnd(context.Context, pgx.TraceConnectEndData) { t.connectEnded() }
+func (t *tracer) TraceConnectEnd(_ context.Context, data pgx.TraceConnectEndData) {
+	t.connectEnded(data.Err)
+}
+
+var _ sqldb.LoginReporter = (*store)(nil)
+
+// Logins implements sqldb.LoginReporter.
+func (s *store) Logins() *sqldb.Logins { return &s.logins }
 
 var _ sqldb.ConnectionLimiter = (*store)(nil)
 

@@ -25,6 +25,7 @@ const (
 	insufficientPrivilege = "42501"
 	undefinedGID          = "42704"
 	duplicateGID          = "42710"
+	tooManyConnections    = "53300"
 	lockNotAvailable      = "55P03"
 )
 
@@ -106,7 +107,7 @@ func (s *store) markTransient(err error) error {
 	case errors.Is(err, context.DeadlineExceeded), errors.Is(err, context.Canceled):
 	case !isConnLost(err):
 		return err
-	case s.control != nil:
+	case s.control != nil && !isConnectError(err):
 		s.control.Reset() // the other connections are probably broken too
 	}
 	return participant.Transient(err)
@@ -117,10 +118,16 @@ func fatal(e *pgconn.PgError) bool {
 	return e.SeverityUnlocalized == "FATAL" || e.SeverityUnlocalized == "PANIC"
 }
 
+// isConnectError reports whether err comes from an attempt to connect. It says nothing about the open connections.
+func isConnectError(err error) bool {
+	_, ok := errors.AsType[*pgconn.ConnectError](err)
+	return ok
+}
+
 // isConnLost reports whether err means that the connection is broken.
 func isConnLost(err error) bool {
 	_, network := errors.AsType[net.Error](err)
-	_, connecting := errors.AsType[*pgconn.ConnectError](err)
+	connecting := isConnectError(err)
 	if e, ok := errors.AsType[*pgconn.PgError](err); ok && !network && !connecting {
 		return fatal(e)
 	}
@@ -159,7 +166,9 @@ func (s *store) voteOn(ctx context.Context, err error) (resource.Vote, error) {
 		return resource.Aborted(pb.Reason_TIMEOUT, "the branch exceeded its time budget"+retryHint), nil
 	}
 	if isConnLost(err) {
-		s.work.Reset()
+		if !isConnectError(err) {
+			s.work.Reset()
+		}
 		return resource.Vote{}, participant.Transient(err)
 	}
 	return resource.Vote{}, err

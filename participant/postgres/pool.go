@@ -2,12 +2,15 @@ package postgres
 
 import (
 	"context"
+	"errors"
 	"sync/atomic"
 	"time"
 
 	"github.com/jackc/pgx/v5/pgxpool"
 	"golang.org/x/time/rate"
 
+	"github.com/concordat-tx/concordat/internal/retry"
+	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
 	"github.com/concordat-tx/concordat/participant/internal/sqldb"
 )
@@ -22,6 +25,9 @@ import (
 // growEvery is how often the pools of a store open another session while the open ones are serving the queue. Logins
 // slow those down, so unlimited growth would make the queue longer, and cause still more logins.
 const growEvery = 100 * time.Millisecond
+
+// sessionWait is how long a caller waits for a session of a pool that may be unable to grow.
+const sessionWait = time.Second
 
 // pool is a pgxpool.Pool that causes no connection storm. Get its connections with store.acquire.
 type pool struct {
@@ -58,6 +64,12 @@ func (c pooledConn) Release() {
 	}
 }
 
+// open returns the number of sessions that have logged in.
+func (p *pool) open() int32 {
+	stat := p.Stat()
+	return stat.IdleConns() + stat.AcquiredConns()
+}
+
 // wouldGrow reports whether Acquire would open a connection now.
 func (p *pool) wouldGrow() bool {
 	stat := p.Stat()
@@ -91,17 +103,50 @@ func (p *pool) awaitTurn(ctx context.Context, growth *rate.Limiter) (done func()
 	return func() {}, nil
 }
 
-// acquire gets a connection from p, subject to the dialLimit.
+// acquire gets a connection from p. If a login hangs or fails, the caller gets one of the open sessions instead.
 func (s *store) acquire(ctx context.Context, p *pool) (pooledConn, error) {
+	for {
+		conn, err := s.tryAcquire(ctx, p)
+		if err == errSessionIsFree {
+			continue
+		}
+		if !isConnectError(err) || p.open() == 0 {
+			return conn, err
+		}
+
+		select {
+		case <-p.released:
+		case <-time.After(sessionWait):
+			return conn, participant.Transient(err)
+		case <-ctx.Done():
+			return conn, participant.Transient(err)
+		}
+	}
+}
+
+var errSessionIsFree = errors.New("an open session has become free")
+
+// tryAcquire calls Acquire once, subject to the dialLimit. It leaves a slow login with errSessionIsFree.
+func (s *store) tryAcquire(ctx context.Context, p *pool) (pooledConn, error) {
 	done, err := p.awaitTurn(ctx, s.growth)
 	if err != nil {
 		return pooledConn{}, err
 	}
 	defer done()
 
-	if err := s.dials.check(time.Now()); err != nil {
+	if err := s.dials.check(time.Now()); err != nil && p.Stat().IdleConns() == 0 {
 		return pooledConn{}, err
 	}
+
+	ctx, leave := context.WithCancelCause(ctx)
+	defer leave(nil)
+	defer time.AfterFunc(sqlbranch.SlowLogin, func() {
+		for range retry.Tries(ctx, growEvery, growEvery) {
+			if stat := p.Stat(); stat.ConstructingConns() > 0 && stat.IdleConns() > 0 {
+				leave(errSessionIsFree)
+			}
+		}
+	}).Stop()
 
 	// An attempt that Use has ended says nothing about the new instance, and must not fail the first calls to it.
 	sameInstance := s.sockets.Context()
@@ -109,7 +154,25 @@ func (s *store) acquire(ctx context.Context, p *pool) (pooledConn, error) {
 	if sameInstance.Err() == nil {
 		s.dials.report(err)
 	}
+	if err != nil && context.Cause(ctx) == errSessionIsFree {
+		err = errSessionIsFree
+	}
 	return pooledConn{conn, p}, err
+}
+
+// acquireSettler gets a session of s.settlers. It does not wait long for the pool's first login: prepared branches hold
+// locks, so the caller should then settle them on a control session.
+func (s *store) acquireSettler(ctx context.Context) (pooledConn, error) {
+	if s.settlers.open() > 0 {
+		return s.acquire(ctx, s.settlers)
+	}
+	if err := s.logins.Problem(); err != nil {
+		return pooledConn{}, err
+	}
+
+	ctx, cancel := context.WithTimeout(ctx, sessionWait)
+	defer cancel()
+	return s.acquire(ctx, s.settlers)
 }
 
 var _ sqldb.Warmer = (*store)(nil)

@@ -99,3 +99,24 @@ func TestTakeoverUsesOpenSessions(t *testing.T) {
 	answer()
 	must(t, callers.Wait())
 }
+
+func TestOneSessionSettlesBatchesWhileLoginsFail(t *testing.T) {
+	t.Parallel()
+	b, _ := openStore(t, Options{})
+	var refuses atomic.Bool
+	s := mustOpen(t, Options{DSN: b.dsn, dial: func(ctx context.Context, network, address string) (net.Conn, error) {
+		if refuses.Load() {
+			return nil, &net.DNSError{Err: "no such host"}
+		}
+		return new(net.Dialer).DialContext(ctx, network, address)
+	}})
+	_, toCommit := prepareMany(t, s, "c", 3)
+	_, toRollBack := prepareMany(t, s, "r", 3)
+
+	refuses.Store(true)
+	if committed, rolledBack := s.commitBatch(toCommit), s.rollbackBatch(toRollBack); len(committed) != 3 || len(rolledBack) != 3 {
+		t.Errorf("committed %v, rolled back %v", committed, rolledBack)
+	}
+	b.mustCount("c0", 1)
+	b.mustCount("r0", 0)
+}

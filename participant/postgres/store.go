@@ -16,6 +16,7 @@ import (
 
 	"github.com/concordat-tx/concordat/internal/retry"
 	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
+	"github.com/concordat-tx/concordat/participant/internal/sqldb"
 	"github.com/concordat-tx/concordat/participant/resource"
 )
 
@@ -29,6 +30,7 @@ type store struct {
 	work, control, settlers *pool
 	sizes                   poolSizes
 	dials                   dialLimit
+	logins                  sqldb.Logins
 	sockets                 sqlbranch.Sockets
 	looks                   sqlbranch.Looks
 	connectTimeout          retry.Timeout
@@ -138,12 +140,11 @@ func (d *dialLimit) check(now time.Time) error {
 // report records the result of an attempt. Only a failure to connect starts the limit. While it lasts, other failures
 // replace that error, because the server may be back and have another problem, which the operator must see.
 func (d *dialLimit) report(err error) {
-	_, connectFailed := errors.AsType[*pgconn.ConnectError](err)
 	callerGaveUp := errors.Is(err, context.Canceled) || errors.Is(err, context.DeadlineExceeded)
 
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	if limited := d.err != nil; connectFailed || limited && !callerGaveUp {
+	if limited := d.err != nil; isConnectError(err) || limited && !callerGaveUp {
 		d.err = err
 	}
 }

@@ -2370,8 +2370,10 @@ type DescribeResponse struct {
 	Orphans []*Orphan `protobuf:"bytes,14,rep,name=orphans,proto3" json:"orphans,omitempty"`
 	// This process does not reach its database now, so the leader prefers another endpoint; optional.
 	DatabaseUnreachable bool `protobuf:"varint,30,opt,name=database_unreachable,json=databaseUnreachable,proto3" json:"database_unreachable,omitempty"`
-	unknownFields       protoimpl.UnknownFields
-	sizeCache           protoimpl.SizeCache
+	// This process cannot open new connections to its database, so the leader prefers an endpoint that can; optional.
+	CannotConnect bool `protobuf:"varint,31,opt,name=cannot_connect,json=cannotConnect,proto3" json:"cannot_connect,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *DescribeResponse) Reset() {
@@ -2491,6 +2493,13 @@ func (x *DescribeResponse) GetOrphans() []*Orphan {
 func (x *DescribeResponse) GetDatabaseUnreachable() bool {
 	if x != nil {
 		return x.DatabaseUnreachable
+	}
+	return false
+}
+
+func (x *DescribeResponse) GetCannotConnect() bool {
+	if x != nil {
+		return x.CannotConnect
 	}
 	return false
 }
@@ -2800,7 +2809,7 @@ const file_concordat_v1_participant_proto_rawDesc = "" +
 	"\n" +
 	"NodesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xdc\x03\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x83\x04\n" +
 	"\x10DescribeResponse\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04kind\x18\x02 \x01(\tR\x04kind\x12 \n" +
@@ -2818,7 +2827,8 @@ const file_concordat_v1_participant_proto_rawDesc = "" +
 	" \x01(\bR\bdatabase\x12+\n" +
 	"\x05floor\x18\r \x01(\v2\x15.concordat.v1.AttemptR\x05floor\x12.\n" +
 	"\aorphans\x18\x0e \x03(\v2\x14.concordat.v1.OrphanR\aorphans\x121\n" +
-	"\x14database_unreachable\x18\x1e \x01(\bR\x13databaseUnreachable\"\xb9\x01\n" +
+	"\x14database_unreachable\x18\x1e \x01(\bR\x13databaseUnreachable\x12%\n" +
+	"\x0ecannot_connect\x18\x1f \x01(\bR\rcannotConnect\"\xb9\x01\n" +
 	"\x06Orphan\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12)\n" +
 	"\x10prepared_seconds\x18\x02 \x01(\x01R\x0fpreparedSeconds\x12'\n" +

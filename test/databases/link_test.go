@@ -28,6 +28,7 @@ type link struct {
 	state atomic.Int32
 
 	connectTime, roundTrip atomic.Int64 // time.Durations
+	refuses                atomic.Bool  // new connections
 	// moves counts how often the address has moved. Earlier connections stay open, and silent.
 	moves atomic.Int64
 
@@ -59,6 +60,11 @@ func newLink(t testing.TB, server string) *link {
 }
 
 func (l *link) serve(in net.Conn, server string) {
+	if l.refuses.Load() {
+		_ = in.Close()
+		return
+	}
+
 	time.Sleep(time.Duration(l.connectTime.Load() + l.roundTrip.Load())) // paces the connection; TCP's handshake is one round trip
 	out, err := net.Dial("tcp", server)
 	if err != nil {

@@ -34,7 +34,7 @@ func (s *Server) Describe(ctx context.Context, req *pb.DescribeRequest) (*pb.Des
 	b := s.fence.binding.Load()
 	prepared, oldest := s.oldest()
 	return &pb.DescribeResponse{
-		Database: s.fence.epoch.db != nil, DatabaseUnreachable: s.reach.unreachable(),
+		Database: s.fence.epoch.db != nil, DatabaseUnreachable: s.reach.unreachable(), CannotConnect: s.loginProblem() != nil,
 		Name: s.cfg.Name, Kind: s.fence.identity.Kind, Incarnation: s.fence.identity.Incarnation,
 		ClusterId: b.ClusterID, Generation: b.Generation, Term: b.Term, Floor: rpc.AttemptProto(*s.fence.floor.Load()),
 		Prepared: uint32(prepared), OldestPreparedSeconds: oldest.Seconds(), Alerts: s.alerts.list(), Orphans: s.apps.orphans(time.Now()),

@@ -28,7 +28,7 @@ var errSilent error = &TransientError{Err: fmt.Errorf("the database has not answ
 // Ping is the result of a ping.
 type Ping struct {
 	Incarnation string // as the database has it now; empty if there was no answer
-	Err         error  // also set if the answer came late
+	Err         error  // also set if the answer came late, or if new connections fail
 }
 
 // reachability is what the pings and the settlements have shown.
@@ -149,6 +149,9 @@ func (p *pinger) recordPing(result Ping) {
 		p.rescanSoon() // a restart or a failover may have brought branches back
 	}
 
+	if result.Err == nil {
+		result.Err = p.loginProblem()
+	}
 	if !p.cfg.InNode { // a node logs this together with the other problems of its agent
 		p.outageLog.Report(result.Err)
 	}

@@ -125,6 +125,9 @@ func (s *Server) startLoops() {
 		s.spawn(func(ctx context.Context) { orphans.orphanLoop(ctx, db) })
 		s.spawn(func(ctx context.Context) { markers.markerLoop(ctx, db) })
 	}
+	if db, ok := s.rm.(sqldb.LoginReporter); ok {
+		s.spawn(func(ctx context.Context) { s.loginLoop(ctx, db) })
+	}
 	if db, ok := s.rm.(sqldb.SessionEnder); ok {
 		s.spawn(func(ctx context.Context) { s.expiryLoop(ctx, db) })
 	}

@@ -21,6 +21,8 @@ const (
 	ConnectTimeout = 5 * time.Second
 	// MaxConnecting is how many connection attempts a pool makes at a time.
 	MaxConnecting = 2
+	// SlowLogin is how long a caller waits for its own login before it takes a session that has become free.
+	SlowLogin = 250 * time.Millisecond
 	// lingerTimeout is how long a connection that was given up waits for the server to close it.
 	lingerTimeout = time.Minute
 )

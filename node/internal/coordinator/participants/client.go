@@ -195,7 +195,7 @@ func (p *Client) update(change func()) {
 // switch fails the calls in flight. The caller holds p.mu.
 func (p *Client) bestEndpoint() string {
 	mayReachServer := func(e Endpoint) bool { return e.Usable() && !e.otherServer }
-	for _, good := range []func(Endpoint) bool{Endpoint.healthy, mayReachServer, Endpoint.Usable} {
+	for _, good := range []func(Endpoint) bool{Endpoint.healthy, Endpoint.reachesDatabase, mayReachServer, Endpoint.Usable} {
 		if e := p.endpoint(p.inUse); e != nil && good(*e) {
 			return p.inUse
 		}

@@ -21,6 +21,8 @@ type Endpoint struct {
 	// noDatabase means that the process answers, but does not reach its database. The leader still calls it if no
 	// endpoint is better: the database may only be slow, and then all its agents say this.
 	noDatabase bool
+	// cannotConnect means that the process has only the connections that are already open. They can still settle branches.
+	cannotConnect bool
 	// otherServer means that the process reaches only another server than the cluster uses, as of the last survey.
 	otherServer bool
 	// toldStandby is when the last probe began that said that another endpoint is in use.
@@ -30,7 +32,9 @@ type Endpoint struct {
 // Usable reports whether the endpoint may be called.
 func (e Endpoint) Usable() bool { return e.Problem == nil }
 
-func (e Endpoint) healthy() bool { return e.Usable() && !e.noDatabase && !e.otherServer }
+func (e Endpoint) healthy() bool { return e.reachesDatabase() && !e.cannotConnect }
+
+func (e Endpoint) reachesDatabase() bool { return e.Usable() && !e.noDatabase && !e.otherServer }
 
 // InNode reports whether the endpoint is an agent inside a node.
 func (e Endpoint) InNode() bool {

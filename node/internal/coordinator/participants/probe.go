@@ -172,7 +172,7 @@ func (p *Client) probe(ctx context.Context, e Endpoint) (err error) {
 		if raised(d, "nodes") != nil {
 			return errNoNodes
 		}
-		p.recordDatabase(address, d.GetDatabaseUnreachable())
+		p.recordDatabase(address, d)
 		p.bind(ctx, conn)
 	case e.Problem == nil && !IsUnreachable(err): // it was identified before, and it still responds
 		return nil
@@ -220,17 +220,19 @@ func (p *Client) identify(d *pb.DescribeResponse) error {
 }
 
 // recordDatabase stores whether the process at an endpoint reaches its database. recordProbe then acts on it.
-func (p *Client) recordDatabase(address string, unreachable bool) {
+func (p *Client) recordDatabase(address string, d *pb.DescribeResponse) {
+	unreachable := d.GetDatabaseUnreachable()
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if e := p.endpoint(address); e != nil {
-		if unreachable && e.healthy() {
+		if (unreachable || d.GetCannotConnect()) && e.healthy() {
 			e.since = time.Now()
 		}
 		if unreachable && address == p.inUse {
 			p.NoteFailure()
 		}
 		e.noDatabase = unreachable
+		e.cannotConnect = d.GetCannotConnect()
 	}
 }
 
