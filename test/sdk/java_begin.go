@@ -28,7 +28,7 @@ var javaBeginCases = []Case{
 	{Name: "Spring/the first statement of JdbcTemplate carries the begin", Only: "jdbctemplate+restclient", On: []Engine{Postgres}, Thorough: true, Run: func(c *C) {
 		f := startFirstStatements(c)
 		y := c.Row("b")
-		got := settledCount(2, func() int {
+		got := fewestTrips(func() int {
 			f.counter.trips.Store(0)
 			f.post(Transaction(y.Add(1), Fail(500))).Fails("other", "failed on purpose")
 			return int(f.counter.trips.Load())
