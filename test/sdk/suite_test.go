@@ -32,7 +32,7 @@ func TestMain(m *testing.M) { os.Exit(Main(m)) }
 var cases = slices.Concat(slowCases, headerCases, reasonCases, exceptionCases, signingCases, sqlCases, clusterCases, requestCases, overlapCases, localRollbackCases,
 	sharedReadCases, subtransactionCases, responseCases, secondCallCases, aloneCases, conflictCases, settingCases, tenantCases, sessionLockCases,
 	afterCommitCases, callbackCases, timeoutCases, chosenIDCases, routeCases, gatewayCases, protectedReadCases, reportCases, onePhaseCases, serializableCases,
-	holdCases, concurrencyLimitCases, loadCases)
+	holdCases, replayCases, concurrencyLimitCases, loadCases)
 
 var (
 	onPostgres = []Engine{Postgres, Pgbouncer}

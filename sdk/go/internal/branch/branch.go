@@ -95,6 +95,10 @@ type callState struct {
 
 	// Writes tracks whether the current request has written in the branch.
 	Writes Writes
+
+	// SentOwnSQL means that the library has sent SQL since the application's last statement. In MariaDB and MySQL, that
+	// overwrites values such as ROW_COUNT().
+	SentOwnSQL bool
 }
 
 // PassTo assigns a held branch to a request and resets the per-request state. It can also be called for the request
@@ -122,6 +126,7 @@ func (b *Branch) IsBroken() bool {
 
 // Exec runs statements until one fails, in one round trip if the dialect allows that.
 func (b *Branch) Exec(ctx context.Context, statements ...string) error {
+	b.SentOwnSQL = b.SentOwnSQL || len(statements) > 0
 	if len(statements) > 1 && b.Dialect.batchesStatements {
 		return b.Conn.Exec(ctx, strings.Join(statements, "; "))
 	}
@@ -141,6 +146,7 @@ func (b *Branch) Send(statements ...string) error {
 
 // Ask executes one of the library's own queries, and returns its first value.
 func (b *Branch) Ask(query string, args ...any) (string, error) {
+	b.SentOwnSQL = true
 	return first(b.Conn.Query(b.scope.Ctx, query, args...))
 }
 

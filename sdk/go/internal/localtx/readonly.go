@@ -6,17 +6,14 @@ package localtx
 import (
 	"slices"
 
-	"github.com/concordat-tx/concordat/sdk/go/internal/branch"
 	"github.com/concordat-tx/concordat/sdk/go/internal/localtx/sqltext"
 )
 
 // mayChangeReadOnlyDefault reports whether a statement with these traits could change the session's read-only default.
-// In PostgreSQL, the statement must set default_transaction_read_only, or a setting whose name the SQL does not reveal.
-// In MariaDB and MySQL (where RollbackUndoesSettings is false), the library does not track settings by name, so any
-// change to the session counts.
-func mayChangeReadOnlyDefault(traits sqltext.Traits, d *branch.Dialect) bool {
-	named := slices.Contains(traits.SessionSettings, "default_transaction_read_only")
-	return traits.Session && (!d.RollbackUndoesSettings || named || traits.UnknownSetting || traits.UnknownSessionSetting)
+// It must name that default, or in PostgreSQL change a setting whose name the SQL does not reveal.
+func mayChangeReadOnlyDefault(traits sqltext.Traits) bool {
+	named := traits.NamesReadOnly || slices.Contains(traits.SessionSettings, "default_transaction_read_only")
+	return traits.Session && (named || traits.UnknownSetting || traits.UnknownSessionSetting)
 }
 
 // followsReadOnlyDefault reports whether the library must apply the session's default to this transaction. That is the

@@ -167,7 +167,12 @@ func (scope *Scope) start(s *Statement, from Source, batch []sqltext.SQL) error 
 	if err := s.keepLocks(from.Handle); err != nil {
 		return err
 	}
-	return s.record()
+	if err := s.record(); err != nil {
+		return err
+	}
+
+	// This check comes last, because any of the steps above may send SQL.
+	return s.checkLastValues(from.Handle)
 }
 
 // checkText rejects statements that cannot work inside a branch.
@@ -227,7 +232,7 @@ func (s *Statement) record() error {
 		tx.settings.changes++
 	}
 
-	b.session.readOnlyMayDiffer = b.session.readOnlyMayDiffer || mayChangeReadOnlyDefault(traits, b.Dialect)
+	b.session.readOnlyMayDiffer = b.session.readOnlyMayDiffer || mayChangeReadOnlyDefault(traits)
 	b.Queried = b.Queried || traits.NonDML
 	tx.read = tx.read || traits.Read
 	s.noteInHistory()

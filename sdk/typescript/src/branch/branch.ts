@@ -105,6 +105,8 @@ export class Branch implements BranchState {
   ownLockTimeout = false;
   /** The session may have leftover state, such as a role, that the connection's next user must not inherit. */
   dirtySession = false;
+  /** The library has sent SQL since the application's last statement, which overwrites values such as ROW_COUNT(). */
+  sentOwnSql = false;
 
   /**
    * Whether an earlier local transaction or call chose the isolation level. If so, the level may be weaker than the
@@ -342,6 +344,7 @@ export class Branch implements BranchState {
   async #sendAll(statements: string[]): Promise<string> {
     const texts = this.dialect.batchesStatements && statements.length > 1 ? [statements.join("; ")] : statements;
 
+    this.sentOwnSql ||= texts.length > 0;
     let rows: string[] = [];
     for (const text of texts) rows = await this.send((connection) => this.pool.query(connection, text));
     return rows.join(" ");

@@ -29,6 +29,7 @@
 // See docs/design/libraries/localtx.md.
 
 import type { Branch } from "../branch/branch.js";
+import { LastValues } from "./last-values.js";
 import { Scheduler } from "./overlap.js";
 import { Savepoints } from "./savepoint.js";
 import type { Session, SharedConnection } from "./session.js";
@@ -43,6 +44,7 @@ export class LocalBranch implements SharedConnection {
   readonly branch: Branch;
   readonly savepoints: Savepoints;
   readonly scheduler: Scheduler;
+  readonly lastValues: LastValues;
   /** The connections that the application has checked out. In reality, they all share the branch's connection. */
   readonly sessions = new Set<Session>();
 
@@ -54,6 +56,7 @@ export class LocalBranch implements SharedConnection {
     this.branch = statements.branch;
     this.savepoints = new Savepoints(statements, turns);
     this.scheduler = new Scheduler(this.savepoints, turns);
+    this.lastValues = new LastValues(this.branch, this.sessions);
     turns.sessionsOfBranches.push(this.sessions);
   }
 

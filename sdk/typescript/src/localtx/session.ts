@@ -10,6 +10,7 @@ import type { Dialect } from "../branch/dialect.js";
 import { abortedTransactionError, isFromDatabase, NOTIFY_ADVICE, unknownSavepointError } from "../branch/sql-error.js";
 import { Mutex } from "../support/mutex.js";
 import type { Failures } from "../wire/failures.js";
+import type { LastValues } from "./last-values.js";
 import type { Job, Scheduler } from "./overlap.js";
 import type { Savepoints } from "./savepoint.js";
 import type { Control, Mode } from "./sqltext/control.js";
@@ -38,6 +39,7 @@ export interface SharedConnection {
   readonly turns: Turns;
   readonly savepoints: Savepoints;
   readonly scheduler: Scheduler;
+  readonly lastValues: LastValues;
   readonly sessions: Set<Session>;
 }
 
@@ -56,6 +58,9 @@ export class Session {
    */
   hasForeignState: boolean;
   tookSessionLock = false;
+  // Whether another connection may have overwritten these values. See last-values.ts.
+  lostId = false;
+  lostDiagnostics = false;
 
   /** The mode requested by SET TRANSACTION, which in MariaDB and MySQL applies to the next transaction. */
   #nextMode: Mode = {};
@@ -145,6 +150,7 @@ export class Session {
         );
       }
 
+      this.shared.lastValues.check(this, statement);
       const result = await send();
       if (statement.traits.has("session")) this.#noteChangedState();
       return result;

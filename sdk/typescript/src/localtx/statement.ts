@@ -53,11 +53,12 @@ export class Statements {
 
     // Record changes to the session. In PostgreSQL (`rollbackUndoesSettings`), the library can restore any setting
     // whose name it knows. In MariaDB and MySQL, it does not know what a SET has changed, so it assumes that the change
-    // is irreversible and may affect the read-only default.
+    // is irreversible.
     const hasUnknownSetting = [...localSettings, ...sessionSettings].includes(UNKNOWN_SETTING);
     this.irreversibleChange ||= rollbackUndoesSettings ? hasUnknownSetting : traits.has("session");
     const namesReadOnly = hasUnknownSetting || sessionSettings.includes("default_transaction_read_only");
-    this.readOnlyMayDiffer ||= traits.has("session") && (!rollbackUndoesSettings || namesReadOnly);
+    this.readOnlyMayDiffer ||=
+      traits.has("session") && (rollbackUndoesSettings ? namesReadOnly : /only/i.test(statement.text));
 
     // Record reads and writes before sending, because even a statement that fails may have had an effect.
     branch.mayHaveRead ||= !statement.onlyModifiesRows;

@@ -53,6 +53,12 @@ func (mysql) clause(a *analysis, ts tokens, i int) {
 	case t.is(":") && after.is("="), t.is("into") && after.is("@"):
 		// A user variable is assigned, as in @total := 1 or SELECT 1 INTO @total, and outlives the statement.
 		a.Session = true
+	case t.is("only") && before.is("read"), strings.HasSuffix(t.name(), "_read_only"):
+		a.NamesReadOnly = true
+	case t.is("found_rows", "row_count") && after.is("("), t.is("warning_count", "error_count") && before.is("@"),
+		t.is("warnings", "errors") && ts[0].is("show") && before.is("show", ")"), t.is("diagnostics") && ts[0].is("get"):
+		// Nothing can come between the statements of one string, so only the first is at risk.
+		a.ReadsDiagnostics = a.ReadsDiagnostics || a.isFirst
 	}
 }
 

@@ -33,6 +33,11 @@ type Traits struct {
 
 	AdvisoryLock, AdvisoryUnlock bool // takes or releases a PostgreSQL session-level advisory lock
 
+	ReadsID          bool // reads the session's last generated id, as LAST_INSERT_ID() and currval do
+	GeneratesID      bool // calls a function that changes that id, such as nextval; any write may change it too
+	ReadsDiagnostics bool // asks about the previous statement, as ROW_COUNT() does in MariaDB and MySQL
+	NamesReadOnly    bool // contains READ ONLY or the variable for it, in MariaDB and MySQL
+
 	// The PostgreSQL settings changed for the transaction and for the session. The names are safe in SQL literals.
 	LocalSettings, SessionSettings []string
 	UnknownSetting                 bool // may change a local setting whose name or scope is not a constant
@@ -64,7 +69,8 @@ func Analyze(syntax branch.Syntax, batch ...SQL) Traits {
 	onlyPlainReads := true
 	for _, sql := range batch {
 		a.args = sql.Args
-		for _, statement := range tokenize(sql.Text, a.grammar).statements() {
+		for i, statement := range tokenize(sql.Text, a.grammar).statements() {
+			a.isFirst = i == 0
 			a.command(statement)
 			a.clauses(statement)
 			onlyPlainReads = onlyPlainReads && a.grammar.isPlainRead(statement)
@@ -109,6 +115,7 @@ type analysis struct {
 	Traits
 	grammar grammar
 	args    []any // the arguments of the SQL being scanned
+	isFirst bool  // the statement being scanned is the first of its SQL string
 }
 
 // command classifies a statement by its first words.
@@ -167,6 +174,11 @@ func (a *analysis) clauses(ts tokens) {
 			a.ContainsDML = true
 		case t.is("nowait"):
 			a.OwnWait = true
+		case t.is("nextval", "setval", "last_insert_id") && after.is("(") && !ts.at(i+2).is(")"), t.is("value") && before.is("next") && after.is("for"):
+			a.GeneratesID = true
+		case t.is("currval", "lastval") && after.is("("), t.is("value") && before.is("previous") && after.is("for"),
+			t.is("last_insert_id"), t.is("identity") && before.is("@"):
+			a.ReadsID = true
 		default:
 			a.grammar.clause(a, ts, i)
 		}

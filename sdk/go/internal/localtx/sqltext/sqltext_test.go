@@ -21,7 +21,10 @@ func (t Traits) words() (words []string) {
 		return []string{"session-lock"}
 	}
 
-	for word, has := range map[string]bool{"write": t.Write, "session": t.Session, "own-wait": t.OwnWait, "advisory-lock": t.AdvisoryLock, "advisory-unlock": t.AdvisoryUnlock} {
+	for word, has := range map[string]bool{
+		"write": t.Write, "session": t.Session, "own-wait": t.OwnWait, "advisory-lock": t.AdvisoryLock, "advisory-unlock": t.AdvisoryUnlock,
+		"reads-id": t.ReadsID, "generates-id": t.GeneratesID, "reads-diagnostics": t.ReadsDiagnostics,
+	} {
 		if has {
 			words = append(words, word)
 		}

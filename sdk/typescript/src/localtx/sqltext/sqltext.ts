@@ -18,9 +18,22 @@ import { argumentsAt, keyword, outline, splitCommands, type Token, tokenize } fr
  * - `write`: may write or lock rows.
  * - `session`: changes the session's state, as SET does.
  * - `own-wait`: sets its own limit on lock waits, as NOWAIT does.
+ * - `reads-id`: reads the session's last generated id, as LAST_INSERT_ID() and currval do.
+ * - `generates-id`: calls a function that changes that id, such as nextval. Any write may change it too.
+ * - `reads-diagnostics`: asks about the previous statement, as ROW_COUNT() does in MariaDB and MySQL.
  */
 export type Trait =
-  "control" | "notify" | "session-lock" | "advisory-lock" | "advisory-unlock" | "write" | "session" | "own-wait";
+  | "control"
+  | "notify"
+  | "session-lock"
+  | "advisory-lock"
+  | "advisory-unlock"
+  | "write"
+  | "session"
+  | "own-wait"
+  | "reads-id"
+  | "generates-id"
+  | "reads-diagnostics";
 
 /** Stands for a setting whose name or scope cannot be determined from the text. */
 export const UNKNOWN_SETTING = "?";
@@ -35,6 +48,10 @@ const CONTROL: Record<Syntax, RegExp> = {
 const READ = /^(\( )*(select|with|show|values|table|savepoint|release|rollback)\b/;
 const WRITING_CLAUSE = / (insert|update|delete|merge into|for share|for key share|in share mode|into(?! @))( |$)/;
 const SETTING = /^(set(?! (constraints|statement) )|reset|use) /;
+const READS_ID = /\s((currval|lastval) \(|last_insert_id\b(?! \( [^)])|previous value for |@ identity\b)/;
+const GENERATES_ID = /\s((nextval|setval|last_insert_id) \( [^)]|next value for )/;
+const READS_DIAGNOSTICS =
+  /\s(found_rows|row_count) \(|@ (warning|error)_count\b|^show (count \( \* \) )?(warnings|errors)\b|^get /;
 /** Special forms of SET, mapped to the setting that each one changes. */
 const SETTING_ALIASES = {
   schema: "search_path",
@@ -89,6 +106,12 @@ export class Statement {
       const words = outline(command);
       if (CONTROL[syntax].test(words)) this.traits.add("control");
       if (/ (nowait|wait \d+)( |$)/.test(words)) this.traits.add("own-wait");
+      if (READS_ID.test(words)) this.traits.add("reads-id");
+      if (GENERATES_ID.test(words)) this.traits.add("generates-id");
+
+      // Nothing can come between the commands of one string, so only the first is at risk.
+      if (syntax === "mysql" && command === first && READS_DIAGNOSTICS.test(words))
+        this.traits.add("reads-diagnostics");
 
       const looksLikeRead = READ.test(words) && !WRITING_CLAUSE.test(words);
       if (!looksLikeRead && !SETTING.test(words)) this.traits.add("write");

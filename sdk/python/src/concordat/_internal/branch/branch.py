@@ -127,6 +127,8 @@ class Branch(ABC):
         # settings.
         self.tracks_settings = False
         self.read_only_may_differ = False  # the session's read-only default may have changed since the branch began
+        # True if the library has sent SQL since the application's last statement, which overwrites ROW_COUNT().
+        self.sent_own_sql = False
 
         # State that ``end`` passes on to ``close``.
         self._settled = False
@@ -460,11 +462,13 @@ class Branch(ABC):
     def flush(self) -> None:
         statements, self._deferred = self._deferred, []
         if statements:
+            self.sent_own_sql = True
             with self.breaking_on_error():
                 self._batch(*statements)
 
     def query(self, sql: str) -> list[tuple[Any, ...]]:
         self.flush()
+        self.sent_own_sql = True
         return self._send(sql)
 
     @contextmanager

@@ -57,7 +57,7 @@ class _MySQL(Dialect):
         return super().prevents_lost_updates(level, query)
 
     def may_change_read_only(self, statement: Statement) -> bool:
-        return True  # the library's SQL scanner does not report which variables a statement sets
+        return statement.mentions_read_only
 
     def begin_ordinary(self, lease: Lease, isolation: Isolation | None) -> list[str]:
         return [f"SET TRANSACTION ISOLATION LEVEL {isolation}", "BEGIN"] if isolation else ["BEGIN"]

@@ -18,7 +18,22 @@ from typing import Final, Literal
 # - write: may write or lock rows.
 # - session: changes the session's state, as SET does.
 # - own-wait: sets its own limit on lock waits, as NOWAIT does.
-Trait = Literal["control", "notify", "session-lock", "advisory-lock", "advisory-unlock", "write", "session", "own-wait"]
+# - reads-id: reads the session's last generated id, as LAST_INSERT_ID() and currval do.
+# - generates-id: calls a function that changes that id, such as nextval. Any write may change it too.
+# - reads-diagnostics: asks about the previous statement, as ROW_COUNT() does in MariaDB and MySQL.
+Trait = Literal[
+    "control",
+    "notify",
+    "session-lock",
+    "advisory-lock",
+    "advisory-unlock",
+    "write",
+    "session",
+    "own-wait",
+    "reads-id",
+    "generates-id",
+    "reads-diagnostics",
+]
 
 UNKNOWN: Final = "?"  # stands for a setting whose name or scope cannot be determined from the text
 
@@ -32,6 +47,7 @@ class Statement:
     session: list[str] = field(default_factory=list)  # the PostgreSQL settings changed for the session
     # True if the text contains the word "isolation", and so may change the session's default level.
     mentions_isolation: bool = False
+    mentions_read_only: bool = False  # the same for "only", and the default access mode
     names_transaction_lock: bool = False  # the text acquires a transaction-level advisory lock in PostgreSQL
     # A PostgreSQL query that is very unlikely to have side effects, as defined by sdk/testdata/plain-reads.json.
     is_plain_read: bool = False

@@ -33,6 +33,7 @@ from ..branch.state import RunState
 from ..branch.statement import Statement
 from ..wire.errors import ConflictError, Error
 from ..wire.failure import LOCK_TIMEOUT, Failure
+from .last_values import LastValues
 from .savepoint import Savepoints
 from .settings import Settings
 from .shared_reads import SharedReads
@@ -67,6 +68,7 @@ class Scheduler:
 
         self.checkouts: set[Checkout] = set()  # the connections that the application has not closed yet
         self._settings = Settings(branch, self.checkouts)
+        self._last_values = LastValues(branch, self.checkouts)
         self.savepoints = Savepoints(branch, self._settings, self._history.shared_reads)
         self._sending: set[LocalTransaction] = set()  # transactions with a statement that is running or waiting
         self._numbers = itertools.count(1)
@@ -132,6 +134,7 @@ class Scheduler:
 
             try:
                 with savepoint:
+                    self._last_values.check(transaction.checkout, statement)
                     yield
             except Exception:
                 self._history.shared_reads.note_possible_write()

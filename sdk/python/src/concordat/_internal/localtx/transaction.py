@@ -37,6 +37,9 @@ class Checkout:
     has_foreign_state: bool = False  # another checkout changed the session while this one was open
     # True if this checkout took a session-level advisory lock.
     took_session_lock: bool = False
+    # True if another checkout may have overwritten these values; see ``last_values``.
+    lost_id: bool = False
+    lost_diagnostics: bool = False
 
 
 @dataclass

@@ -30,6 +30,11 @@ _READ = re.compile(r"(\( )*(select|show|with|values|table) ")
 _QUERY = re.compile(r"(\( )*(select|with|values|table) ")
 _WRITING_CLAUSE = re.compile(r" (insert|update|delete|merge into|for (key )?share|in share mode) ")
 _OWN_WAIT = re.compile(r" (nowait|wait [0-9]+) ")
+_READS_ID = re.compile(r" ((currval|lastval) \(|last_insert_id(?! \( [^)])|previous value for|@ identity) ")
+_GENERATES_ID = re.compile(r" ((nextval|setval|last_insert_id) \( [^)]|next value for )")
+_READS_DIAGNOSTICS = re.compile(
+    r" (found_rows|row_count) \(|@ (warning|error)_count |^show (count \( \* \) )?(warnings|errors) |^get "
+)
 
 _SESSION_LOCK = re.compile(r"pg_(try_)?advisory_lock(_shared)?")
 _SESSION_UNLOCK = re.compile(r"pg_advisory_(unlock|unlock_shared|unlock_all)")
@@ -72,7 +77,12 @@ def analyze(sql: str, dialect: Dialect, parameters: object = None) -> Statement:
 
 def _analyze(sql: str, postgres: bool, parameters: object = None) -> Statement:
     statements = split(sql, postgres)
-    result = Statement(mentions_isolation="isolation" in sql.lower(), is_plain_read=postgres and bool(statements))
+    lowered = sql.lower()
+    result = Statement(
+        mentions_isolation="isolation" in lowered,
+        mentions_read_only="only" in lowered,
+        is_plain_read=postgres and bool(statements),
+    )
 
     for tokens in statements:
         outline = "".join(f"{token.keyword or '?'} " for token in tokens)
@@ -88,6 +98,14 @@ def _analyze(sql: str, postgres: bool, parameters: object = None) -> Statement:
             result.traits.add("control")
         if _OWN_WAIT.search(outline):
             result.traits.add("own-wait")
+        if _READS_ID.search(outline):
+            result.traits.add("reads-id")
+        if _GENERATES_ID.search(outline):
+            result.traits.add("generates-id")
+
+        # Nothing can come between the statements of one string, so only the first is at risk.
+        if not postgres and tokens is statements[0] and _READS_DIAGNOSTICS.search(outline):
+            result.traits.add("reads-diagnostics")
 
         if postgres:
             _read_postgres(result, [_bind(token, sql, parameters) for token in tokens], outline)

@@ -72,6 +72,8 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
      */
     private boolean readOnlyMayDiffer;
 
+    private boolean sentOwnSql;
+
     Dialect(Product product, Connection connection, Pool pool, RunState state) {
         this.product = product;
         this.connection = connection;
@@ -302,13 +304,25 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
 
     // Local transactions
 
+    /**
+     * Returns whether the library has sent SQL since this method was last called. In MariaDB and MySQL, that overwrites
+     * values such as ROW_COUNT().
+     */
+    public boolean getAndClearSentOwnSql() {
+        boolean sent = sentOwnSql;
+        sentOwnSql = false;
+        return sent;
+    }
+
     public boolean readOnlyMayDiffer() {
         return readOnlyMayDiffer;
     }
 
-    /** Notes a statement that may change the session's read-only default. */
-    public void watchReadOnlyDefault() {
-        readOnlyMayDiffer = true;
+    /** Notes whether a statement may change the session's read-only default. */
+    public void watchReadOnlyDefault(SqlText text) {
+        // In MariaDB and MySQL, the scanner reports every setting as unknown.
+        boolean isRuledOut = product == Product.MYSQL && !text.has(SqlText.Form.NAMES_READ_ONLY);
+        readOnlyMayDiffer |= text.mayChangeReadOnlyDefault() && !isRuledOut;
     }
 
     /** Sets a savepoint. Sending it may be deferred until the application's next statement. */
@@ -506,6 +520,7 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
     }
 
     public final List<String> run(String sql) throws SQLException {
+        sentOwnSql = true;
         return run(connection, sql);
     }
 

@@ -39,7 +39,13 @@ public record SqlText(
         /** Changes the state of the session. */
         SESSION,
         /** Sets its own lock timeout, for example with NOWAIT. */
-        OWN_WAIT
+        OWN_WAIT,
+        /** Reads the session's last generated id, as LAST_INSERT_ID() and currval do. */
+        READS_ID,
+        /** Calls a function that changes that id, such as nextval. Any write may change it too. */
+        GENERATES_ID,
+        /** Asks about the previous statement, as ROW_COUNT() does in MariaDB and MySQL. */
+        READS_DIAGNOSTICS
     }
 
     /** A savepoint statement. The verb is "savepoint", "release" or "rollback", and the name is a quoted identifier. */
@@ -57,6 +63,8 @@ public record SqlText(
         CONTAINS_DML,
         READS_TABLES,
         SETS_ISOLATION,
+        /** Contains READ ONLY, or the name of a variable for it. */
+        NAMES_READ_ONLY,
         /** Takes a PostgreSQL transaction-level advisory lock. */
         TRANSACTION_LOCK,
         /** Is a query whose function calls, if any, are all to built-in functions that have no side effects. */

@@ -58,6 +58,7 @@ final class Overlap {
     private final Branch branch;
 
     private final Condition currentEnded;
+    private final LastValues lastValues;
     private final Set<SavepointTransaction> open = new HashSet<>();
     /** Saves round trips by letting consecutive auto-commit queries use one savepoint. */
     private final SharedReads sharedReads;
@@ -80,6 +81,7 @@ final class Overlap {
         this.currentEnded = currentEnded;
         sharedReads = new SharedReads(branch);
         sharedState = new SharedState(branch);
+        lastValues = new LastValues(branch);
     }
 
     /** Inherits the state of the previous call in the same hold. */
@@ -216,9 +218,8 @@ final class Overlap {
 
         // A BeginCarrier is a statement that can share a round trip with the SQL that begins the branch.
         branch.ownRun(() -> branch.dialect().beforeStatement(text, method instanceof BeginCarrier));
-        if (text.mayChangeReadOnlyDefault()) {
-            branch.dialect().watchReadOnlyDefault();
-        }
+        branch.dialect().watchReadOnlyDefault(text);
+        lastValues.check(session, text);
     }
 
     /** Makes a transaction the current one. Returns false if its statement must run beside a writer instead. */

@@ -53,6 +53,10 @@ public final class Session {
     /** The branch's physical connection. */
     public final Connection connection;
 
+    // Whether another session may have overwritten these values; see LastValues.
+    boolean lostId;
+    boolean lostDiagnostics;
+
     private final LocalBranch local;
     /** The shared branch. The library sends its own SQL through {@code ownRun}, which fails the run on error. */
     private final Branch branch;

@@ -46,6 +46,8 @@ public final class SqlTextScanner {
     private final boolean mysql;
     /** The statement that is being examined. */
     private List<Token> tokens;
+    /** Whether the scanner has passed the end of a statement. */
+    private boolean hasEarlierStatement;
 
     private SqlTextScanner(Syntax syntax) {
         mysql = syntax == Syntax.MYSQL;
@@ -71,6 +73,7 @@ public final class SqlTextScanner {
             examineForm();
             examineWords();
             examineCommand();
+            hasEarlierStatement |= !statement.isEmpty();
         }
 
         // To undo SET LOCAL when a local transaction ends, the library must save the setting's previous value. That is
@@ -195,8 +198,11 @@ public final class SqlTextScanner {
                 case "innodb_lock_wait_timeout", "lock_wait_timeout" ->
                     addIf(Trait.OWN_WAIT, mysql && is(i + 1, "=", ":="));
                 case "from" -> forms.add(Form.READS_TABLES);
-                default -> {}
+                case "only" -> addIf(Form.NAMES_READ_ONLY, is(i - 1, "read"));
+                case ";" -> hasEarlierStatement = true;
+                default -> examineLastValue(i);
             }
+            addIf(Form.NAMES_READ_ONLY, mysql && token(i).name().endsWith("_read_only"));
 
             // A MySQL user variable is session state that the library cannot restore.
             boolean assignsVariable = mysql && (is(i, ":=") || (is(i, "into") && is(i + 1, "@")));
@@ -207,6 +213,29 @@ public final class SqlTextScanner {
                 examineCall(token(i).name(), i + 2);
             }
         }
+    }
+
+    /** Recognizes the words that read or change what the session remembers of earlier statements. */
+    private void examineLastValue(int i) {
+        switch (token(i).syntax()) {
+            case "currval", "lastval" -> addIf(Trait.READS_ID, is(i + 1, "("));
+            case "nextval", "setval" -> addIf(Trait.GENERATES_ID, is(i + 1, "("));
+            case "previous" -> addIf(Trait.READS_ID, is(i + 1, "value") && is(i + 2, "for"));
+            case "next" -> addIf(Trait.GENERATES_ID, is(i + 1, "value") && is(i + 2, "for"));
+            case "identity" -> addIf(Trait.READS_ID, is(i - 1, "@"));
+            case "last_insert_id" ->
+                traits.add(is(i + 1, "(") && !is(i + 2, ")") ? Trait.GENERATES_ID : Trait.READS_ID);
+            case "found_rows", "row_count" -> readsDiagnosticsIf(is(i + 1, "("));
+            case "warning_count", "error_count" -> readsDiagnosticsIf(is(i - 1, "@"));
+            case "warnings", "errors" -> readsDiagnosticsIf(is(0, "show") && is(i - 1, "show", ")"));
+            case "diagnostics" -> readsDiagnosticsIf(is(0, "get"));
+            default -> {}
+        }
+    }
+
+    /** Nothing can come between the statements of one string, so only the first is at risk. */
+    private void readsDiagnosticsIf(boolean condition) {
+        addIf(Trait.READS_DIAGNOSTICS, condition && mysql && !hasEarlierStatement);
     }
 
     /** Recognizes the built-in functions that take locks, change settings or send notifications. */

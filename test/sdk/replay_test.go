@@ -1,0 +1,62 @@
+package sdk
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+)
+
+// replayCases are the shrunken programs with which differential testing has found bugs in every library. Those for one
+// library are among its own cases, in the same group.
+var replayCases = []Case{
+	{Name: "replay/a connection reads the id that it has generated", Layer: DatabaseRule, BothRoles: true, Run: func(c *C) {
+		insert, lastID := serialTable(c)
+		otherReads := onConnection("a", Query("a", "SELECT '1'"))
+		c.Request(insert, lastID).OK("1")
+		c.Request(Begin("a", insert, lastID)).OK("2")
+		c.Request(insert, onConnection("a", insert, otherReads, lastID)).OK("4")
+		c.Request(onConnection("a", insert, onConnection("a", insert, lastID))).OK("6")
+	}},
+	{Name: "replay/a connection cannot read the id that another has generated", Layer: DatabaseRule, BothRoles: true, Run: func(c *C) {
+		insert, lastID := serialTable(c)
+		other := onConnection("a", insert)
+		c.Request(onConnection("a", insert, other, Try(lastID))).Fails("rollback-only", "RETURNING")
+		c.Request(onConnection("a", insert, other, c.Row("a").Exec(1), Try(lastID))).Fails("rollback-only", "RETURNING")
+	}},
+	{Name: "replay/a SET does not change FOUND_ROWS or ROW_COUNT", Layer: DatabaseRule, On: onInnoDB, BothRoles: true, Run: func(c *C) {
+		x := c.Row("a")
+		set := Exec("a", "SET @unused = NULL")
+		counts := []Step{firstOfThree("a"), foundRows("a"), x.Exec(1), rowCount("a")}
+		want := []string{"3", "1", "1"}
+		c.Request(set, x.Read(), Begin("a", counts...)).OK(want...)
+		x.Is(101)
+
+		if c.autocommits() {
+			c.Request(onConnection("a", slices.Insert(counts, 0, set)...)).OK(want...)
+			x.Is(102)
+		}
+	}},
+	{Name: "replay/FOUND_ROWS is refused after a statement of another connection or of the library", Layer: DatabaseRule, On: onInnoDB, BothRoles: true, Run: func(c *C) {
+		other := onConnection("a", Query("a", "SELECT '1'"))
+		c.Request(onConnection("a", firstOfThree("a"), other, Try(foundRows("a")))).Fails("rollback-only", "wrong statement")
+		c.Request(firstOfThree("a"), Try(Begin("a", foundRows("a")))).Fails("rollback-only", "wrong statement")
+	}},
+}
+
+// autocommits reports whether a statement outside the step begin runs without a local transaction.
+func (target *Target) autocommits() bool { return !strings.HasPrefix(target.Variant, "sqlalchemy") }
+
+// serialTable creates a table whose ids count from 1. It returns steps that insert a row, and that yield the last id.
+func serialTable(c *C) (insert, lastID Step) {
+	table := Unique("serials")
+	c.A.Define(c, "CREATE TABLE "+table+" (id serial PRIMARY KEY, n int)")
+	return Exec("a", "INSERT INTO "+table+" (n) VALUES (0)"), Query("a", c.Dialect(fmt.Sprintf("SELECT currval('%s_id_seq')", table), "SELECT LAST_INSERT_ID()"))
+}
+
+// firstOfThree is a query after which foundRows yields 3.
+func firstOfThree(pool string) Step {
+	return Query(pool, "SELECT SQL_CALC_FOUND_ROWS n FROM (SELECT 1 AS n UNION SELECT 2 UNION SELECT 3) AS numbers ORDER BY n LIMIT 1")
+}
+
+func foundRows(pool string) Step { return Query(pool, "SELECT FOUND_ROWS()") }
+func rowCount(pool string) Step  { return Query(pool, "SELECT ROW_COUNT()") }
