@@ -60,6 +60,11 @@ func Begin(db string, steps ...Step) Step {
 	return Op("begin", steps...).With("db", db).With("end", "commit")
 }
 
+// onConnection runs steps on one connection of a pool.
+func onConnection(pool string, steps ...Step) Step {
+	return Op("connection", steps...).With("db", pool)
+}
+
 func Call(url string, steps ...Step) Step { return Op("call", steps...).With("url", url) }
 func Try(steps ...Step) Step              { return Op("try", steps...) }
 func Outside(steps ...Step) Step          { return Op("outside", steps...) }

@@ -107,11 +107,6 @@ var settingCases = []Case{
 	}},
 }
 
-// onConnection runs steps on one connection of a pool.
-func onConnection(pool string, steps ...Step) Step {
-	return Op("connection", steps...).With("db", pool)
-}
-
 // visibleDocuments yields the owners of the rows that row-level security lets through.
 func visibleDocuments(pool string) Step {
 	return Query(pool, "SELECT coalesce(string_agg(owner, ' '), 'nothing') FROM documents")

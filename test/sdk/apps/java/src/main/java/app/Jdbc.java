@@ -1,7 +1,9 @@
 package app;
 
+import com.fasterxml.jackson.databind.JsonNode;
 import io.github.concordattx.Action;
 import java.sql.Connection;
+import java.sql.PreparedStatement;
 import java.sql.SQLException;
 import java.sql.Savepoint;
 import java.util.ArrayDeque;
@@ -96,6 +98,33 @@ record Jdbc(Function<String, DataSource> pools) implements Access {
             }
         }
         connection.releaseSavepoint(savepoint);
+    }
+
+    /** Runs a step that calls the connection of an enclosing step directly. */
+    static void onHeld(String db, JsonNode step, Action<Exception> steps) throws Exception {
+        Connection connection = held(db).peek();
+        switch (step.get("op").asText()) {
+            case "auto_commit" -> connection.setAutoCommit(step.get("on").asBoolean());
+            case "set_read_only" -> connection.setReadOnly(true);
+            case "rollback" -> connection.rollback();
+            case "savepoint" -> {
+                Savepoint savepoint = connection.setSavepoint(step.get("name").asText());
+                steps.run();
+                if (step.get("end").asText().equals("rollback")) {
+                    connection.rollback(savepoint);
+                } else {
+                    connection.releaseSavepoint(savepoint);
+                }
+            }
+            case "prepare_early" -> {
+                String sql = step.get("sql").asText();
+                try (PreparedStatement statement = connection.prepareStatement(sql)) {
+                    steps.run();
+                    statement.executeUpdate();
+                }
+            }
+            default -> throw new UnsupportedOperationException(step.toString());
+        }
     }
 
     void connection(String db, String schema, Action<Exception> steps) throws Exception {

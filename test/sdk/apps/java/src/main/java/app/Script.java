@@ -226,6 +226,7 @@ final class Script {
             case "outer" -> access(db).outer(db, steps);
             case "socket_timeout" -> Jdbc.held(db).peek().setNetworkTimeout(Runnable::run, 200);
             case "client_info" -> Jdbc.held(db).peek().setClientInfo("ApplicationName", "ann");
+            case "auto_commit", "set_read_only", "rollback", "savepoint", "prepare_early" -> Jdbc.onHeld(db, s, steps);
             case "bind" -> bind(db, s);
             case "prepared" -> give(access(db).withConnection(db, connection -> Prepared.run(connection, s)));
             case "cancel_prepared" -> Prepared.cancelLatest();

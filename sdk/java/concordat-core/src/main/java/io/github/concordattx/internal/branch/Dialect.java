@@ -131,6 +131,16 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
         return product == Product.POSTGRES;
     }
 
+    /** Returns whether the driver also applies setReadOnly in auto-commit mode. */
+    public final boolean appliesReadOnlyInAutoCommit() {
+        return product == Product.MYSQL;
+    }
+
+    /** Returns whether a savepoint removes an older one with the same name, instead of hiding it. */
+    public final boolean replacesSavepoints() {
+        return product == Product.MYSQL;
+    }
+
     /** Returns whether the driver sends a query to learn the connection's schema. */
     public final boolean queriesSchema() {
         return product != Product.MYSQL;

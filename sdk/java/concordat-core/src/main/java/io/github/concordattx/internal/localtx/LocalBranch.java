@@ -209,11 +209,16 @@ public final class LocalBranch {
          * <p>If there is no lender and exactly one session changed settings, that session keeps the connection. For
          * example, a session selects a tenant and stays open after the run, as with open-in-view. It needs the same
          * physical connection, both to run further statements as that tenant and to reset the tenant afterwards. This
-         * rule does not apply in a service, or after the branch was rolled back.
+         * rule does not apply in a service, after the branch was rolled back, or if the session's handle still has a
+         * connection of its own, and so cannot take another.
          */
         private Session nextOwner(boolean finished) {
             boolean mayOutliveRun = finished && run.role != RunState.Role.SERVICE;
-            return lender == null && mayOutliveRun ? settings.soleOwner() : lender;
+            if (lender != null || !mayOutliveRun) {
+                return lender;
+            }
+            Session owner = settings.soleOwner();
+            return owner != null && owner.handle.ownIfAny() == null ? owner : null;
         }
 
         /**

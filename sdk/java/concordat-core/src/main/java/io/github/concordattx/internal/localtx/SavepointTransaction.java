@@ -7,7 +7,9 @@ import io.github.concordattx.internal.branch.SqlText;
 import java.sql.SQLException;
 import java.sql.Savepoint;
 import java.util.ArrayList;
+import java.util.HashMap;
 import java.util.List;
+import java.util.Map;
 
 /**
  * Emulates one local transaction, or one auto-commit statement, with savepoints in a branch. A rollback returns to the
@@ -50,6 +52,8 @@ final class SavepointTransaction {
     final Scope scope;
     /** The application's open savepoints, oldest first. */
     final List<Mark> marks = new ArrayList<>();
+    /** The names that the application passed to setSavepoint. The database sees generated names instead. */
+    private final Map<Mark, String> givenNames = new HashMap<>();
 
     /** The thread that executed the latest statement, or null before the first statement. */
     Thread thread;
@@ -281,6 +285,26 @@ final class SavepointTransaction {
         Mark mark = new Mark(id, name != null ? name : "concordat_" + id, local.beginScope(), keptWrites);
         marks.add(mark);
         return mark;
+    }
+
+    /** Records the name of a new savepoint. In MariaDB and MySQL, it replaces an older savepoint with that name. */
+    void nameMark(Mark mark, String name) {
+        if (branch.dialect().replacesSavepoints()) {
+            marks.removeIf(older -> name.equals(givenNames.get(older)));
+        }
+        givenNames.put(mark, name);
+    }
+
+    /**
+     * Returns the open savepoint that the driver would use for {@code mark}, or null. Drivers send only the name, which
+     * refers to the latest savepoint that has it.
+     */
+    Mark resolve(Mark mark) {
+        String name = givenNames.get(mark);
+        return marks.stream()
+                .filter(open -> name == null ? open.equals(mark) : name.equals(givenNames.get(open)))
+                .reduce((earlier, later) -> later)
+                .orElse(null);
     }
 
     /** Discards the savepoints set after {@code mark}. A release discards the mark too, while a rollback keeps it. */

@@ -170,14 +170,28 @@ public final class Session {
     private <T> T executeAutoCommit(SqlText text, Statement statement, Work<T, SQLException> method)
             throws SQLException {
         SavepointTransaction single = overlap.begin(Kind.STATEMENT);
+        single.readOnly = handle.readOnly() && dialect.appliesReadOnlyInAutoCommit() && text.mayChangeRows();
         try {
             T result = overlap.execute(this, single, text, statement, method);
             overlap.commit(single);
             return result;
         } catch (Throwable e) {
-            overlap.rollback(single);
+            if (isUnexpectedResult(e) && overlap.isCurrent(single) && !single.isAborted()) {
+                overlap.commit(single);
+            } else {
+                overlap.rollback(single);
+            }
             throw e;
         }
+    }
+
+    /**
+     * Returns whether the driver rejected the result of a statement that succeeded, as when executeUpdate gets rows.
+     * In real auto-commit mode, the statement has committed by then. The SQLSTATE classes are "warning" and "no data".
+     */
+    private static boolean isUnexpectedResult(Throwable e) {
+        String state = e instanceof SQLException error ? error.getSQLState() : null;
+        return state != null && (state.startsWith("01") || state.startsWith("02"));
     }
 
     /** Rejects statements that cannot work inside a branch, and begins the branch if necessary. */
@@ -311,7 +325,8 @@ public final class Session {
         });
     }
 
-    public Savepoint setSavepoint() throws SQLException {
+    /** Sets a savepoint. {@code name} is null for an unnamed one. */
+    public Savepoint setSavepoint(String name) throws SQLException {
         return use(() -> {
             if (handle.autoCommit()) {
                 throw new SQLException("a savepoint needs a local transaction", "25P01");
@@ -319,6 +334,9 @@ public final class Session {
             checkNotAborted();
 
             Mark mark = openTransaction().addMark(null);
+            if (name != null) {
+                transaction.nameMark(mark, name);
+            }
 
             // If the transaction is not using the connection now, the savepoint is sent before its next statement.
             if (overlap.isCurrent(transaction)) {
@@ -334,7 +352,8 @@ public final class Session {
             return; // The whole run will roll back, and another error would mask the first.
         }
         use(() -> {
-            if (!(savepoint instanceof Mark mark) || transaction == null || !transaction.marks.contains(mark)) {
+            Mark mark = transaction != null && savepoint instanceof Mark given ? transaction.resolve(given) : null;
+            if (mark == null) {
                 throw new SQLException("the savepoint no longer exists", "3B001");
             }
 

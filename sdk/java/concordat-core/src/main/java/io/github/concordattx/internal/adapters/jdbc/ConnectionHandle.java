@@ -199,8 +199,10 @@ public final class ConnectionHandle implements InvocationHandler {
      * Tracks transactions and setting changes outside a run. This is called for every statement, so it parses only SQL
      * that looks as if it might change a setting.
      */
-    void beforeStatementOutside(String sql) {
+    void beforeStatementOutside(String sql) throws SQLException {
         checkUseOutsideRun();
+        handle.own(); // The statement may be older than a run that changed flags such as auto-commit. This applies
+        // them.
         handle.setInOwnTransaction(!handle.autoCommit());
         if (SETTING.matcher(sql).lookingAt() || SqlTextScanner.callsSetConfigForSession(sql)) {
             handle.changedSettings();
@@ -243,7 +245,7 @@ public final class ConnectionHandle implements InvocationHandler {
             case "isReadOnly" -> handle.readOnly();
             case "getTransactionIsolation" -> IsolationLevels.toJdbc(current.getIsolation());
             case "getSchema" -> current.getSchema();
-            case "setSavepoint" -> current.setSavepoint();
+            case "setSavepoint" -> current.setSavepoint(args == null ? null : (String) args[0]);
             // The application may write through the driver's own interface, so the branch must begin first.
             case "unwrap" -> current.execute(SqlText.of(SqlText.Trait.WRITE), null, driver);
             default -> method.getName().startsWith("set") ? current.configure(driver) : current.use(driver);
