@@ -41,6 +41,12 @@ var replayCases = []Case{
 		c.Request(onConnection("a", firstOfThree("a"), other, Try(foundRows("a")))).Fails("rollback-only", "wrong statement")
 		c.Request(firstOfThree("a"), Try(Begin("a", foundRows("a")))).Fails("rollback-only", "wrong statement")
 	}},
+	{Name: "replay/a savepoint replaces an older one with its name", Layer: DatabaseRule, On: onInnoDB, Run: func(c *C) {
+		savepoint := Exec("a", "SAVEPOINT s")
+		program := Begin("a", savepoint, c.Row("a").Exec(1), savepoint, Exec("a", "RELEASE SAVEPOINT s"), Exec("a", "ROLLBACK TO SAVEPOINT s"))
+		c.Script(program).Fails(Any, "does not exist")
+		c.Transaction(program).Fails(Any, "does not exist")
+	}},
 }
 
 // autocommits reports whether a statement outside the step begin runs without a local transaction.

@@ -80,8 +80,12 @@ var sqlCases = []Case{
 	}},
 	{Name: "SQL/the application's own COMMIT or ROLLBACK forbids the commit", Layer: DatabaseRule, On: onPostgres, BothRoles: true, Run: func(c *C) {
 		x, y := c.Rows()
-		c.Request(y.Add(1), x.Add(1), Try(Exec("a", "ROLLBACK"))).Fails("rollback-only")
-		for _, statement := range []string{"COMMIT", "ROLLBACK", "COMMIT AND CHAIN", "ROLLBACK AND CHAIN"} {
+		statements := []string{"COMMIT", "COMMIT AND CHAIN", "ROLLBACK AND CHAIN"}
+		if c.Language != "typescript" { // its drivers have no other way to roll back, so a redundant ROLLBACK does nothing
+			statements = append(statements, "ROLLBACK")
+			c.Request(y.Add(1), x.Add(1), Try(Exec("a", "ROLLBACK"))).Fails("rollback-only")
+		}
+		for _, statement := range statements {
 			y.Unlocked()
 			c.Request(y.Add(1), Try(Exec("a", statement)), Try(x.Add(1))).Fails("rollback-only")
 		}

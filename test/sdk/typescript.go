@@ -65,6 +65,19 @@ func buildTypeScript(dir string) ([]string, error) {
 // TEST_MODE turns on the library's test mode with a forced retry, and TYPEORM_SUBSCRIBER that ORM's hooks for after_commit and after_rollback.
 var typeScriptCases = []Case{
 	jobQueueCase("pg-boss", "drizzle+express"),
+	{Name: "replay/a ROLLBACK without a transaction does nothing", BothRoles: true, Run: func(c *C) {
+		x := c.Row("a")
+		rollback := Exec("a", "ROLLBACK")
+		c.Request(onConnection("a", rollback, x.Exec(1), rollback, Begin("a", x.Exec(2)), rollback)).OK()
+		x.Is(103)
+	}},
+	{Name: "replay/a ROLLBACK that would undo a write without the library is refused", BothRoles: true, Run: func(c *C) {
+		rollback := Try(Exec("a", "ROLLBACK"))
+		c.Request(Exec("a", "BEGIN"), c.Row("a").Exec(1), rollback).Fails("rollback-only")
+		if !c.Engine.IsPostgres() {
+			c.Request(onConnection("a", Exec("a", "SET autocommit = 0"), c.Row("a").Exec(1), rollback)).Fails("rollback-only")
+		}
+	}},
 	{Name: "TypeScript/a pool that is not wrapped cannot write in a run", BothRoles: true, Run: func(c *C) {
 		x := c.Row("a")
 		update := Step{"op": "unwrapped", "db": "a", "sql": x.Update(1)}

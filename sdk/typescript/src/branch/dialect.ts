@@ -45,6 +45,8 @@ export interface Dialect {
   readonly applyReadOnlyDefault?: string;
   /** A query that returns "1" if the session defaults to read-only. For databases without read-only savepoints. */
   readonly selectReadOnlyDefault?: string;
+  /** A query that returns "1" if the session is in autocommit mode. Absent if it always is. */
+  readonly selectAutocommit?: string;
   readonly selectDefaultIsolation: string;
   /** A query that returns "ON" if REPEATABLE READ prevents lost updates. Absent if that level always does. */
   readonly selectSnapshotIsolation?: string;

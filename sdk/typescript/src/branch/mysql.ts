@@ -40,6 +40,7 @@ export const MYSQL: Dialect = {
   // Every query sets its own row limit, so that the session's sql_select_limit cannot suppress the result. In MySQL,
   // SHOW VARIABLES is avoided because it may write to a temporary table, which would change the write counters.
   selectReadOnlyDefault: "SELECT /*M! @@tx_read_only */ /*!80000 @@transaction_read_only */ LIMIT 1",
+  selectAutocommit: "SELECT @@autocommit LIMIT 1",
   selectDefaultIsolation: "SELECT /*M! @@tx_isolation */ /*!80000 @@transaction_isolation */ LIMIT 1",
   selectSnapshotIsolation:
     "/*M! SET STATEMENT sql_select_limit = 1 FOR SHOW VARIABLES LIKE 'innodb_snapshot_isolation' */" +

@@ -47,6 +47,7 @@ export class LocalBranch implements SharedConnection {
   readonly lastValues: LastValues;
   /** The connections that the application has checked out. In reality, they all share the branch's connection. */
   readonly sessions = new Set<Session>();
+  releasedInTransaction = false;
 
   /** `statements` lasts as long as the branch. `turns` is the request's mutex, and tracks its work in progress. */
   constructor(

@@ -41,6 +41,8 @@ export interface SharedConnection {
   readonly scheduler: Scheduler;
   readonly lastValues: LastValues;
   readonly sessions: Set<Session>;
+  /** Whether a connection went back to the pool with an open transaction, as after `pool.query("BEGIN")`. */
+  releasedInTransaction: boolean;
 }
 
 /**
@@ -250,14 +252,17 @@ export class Session {
       return command;
     }
 
+    if (!scope && command === "ROLLBACK" && !savepoint && (await this.#hasNothingToRollBack())) return command;
     if (!scope) throw this.#failControl(text);
     if (command === "SAVEPOINT") {
+      const older = scope.path.findLast((outer) => outer.savepoint === savepoint);
+      if (older && !this.#dialect.nestsSavepoints) older.replaced = true;
       this.scope = new Scope(scope.transaction, scope, savepoint);
       return command;
     }
 
     // Find the scope to end. A plain COMMIT or ROLLBACK names no savepoint, and so matches the transaction itself.
-    const target = scope.path.findLast((outer) => outer.savepoint === savepoint);
+    const target = scope.path.findLast((outer) => outer.savepoint === savepoint && !outer.replaced);
     if (!target && scope.failed && savepoint === this.#refusedSavepoint) {
       // Sequelize rolls back to a savepoint even if setting it failed. Do not fail the run, because rolling back to an
       // outer savepoint can still rescue the transaction.
@@ -284,6 +289,19 @@ export class Session {
     await this.#end(target, rollsBack ? "rollBack" : "commit");
     if (rollsBack && savepoint) this.scope = new Scope(scope.transaction, target.parent, savepoint);
     return rollsBack ? "ROLLBACK" : command;
+  }
+
+  /**
+   * Reports whether the database would ignore a ROLLBACK without BEGIN, as from a `finally` block. It might undo writes
+   * if the application has sent BEGIN through the pool, or has turned autocommit off.
+   */
+  async #hasNothingToRollBack(): Promise<boolean> {
+    const { branch, turns, releasedInTransaction } = this.shared;
+    const query = this.#dialect.selectAutocommit;
+    if (releasedInTransaction) return false;
+    if (!query || branch.state === "new") return true;
+
+    return (await turns.inTurn(() => branch.interruptible(() => branch.step(query)))) === "1";
   }
 
   #end(scope: Scope, how: "commit" | "rollBack"): Promise<void> {
@@ -313,6 +331,7 @@ export class Session {
     const { branch, sessions, turns } = this.shared;
     if (this.#released) return;
     this.#released = true;
+    if (this.scope && !discard) this.shared.releasedInTransaction = true;
 
     // The real connection cannot be discarded yet, because the branch still needs it. Any change that this Session
     // made, such as SET ROLE, therefore stays in effect. If the application discards a Session after such a change,

@@ -62,6 +62,8 @@ export class Scope {
   /** Whether a statement has failed, after which PostgreSQL would accept only a rollback. */
   failed = false;
   rolledBack = false;
+  /** Whether a later savepoint has the same name, which in MariaDB and MySQL removes this one. */
+  replaced = false;
   /** Whether another local transaction may have read this scope's uncommitted writes. */
   seenByReader = false;
 

@@ -40,6 +40,9 @@ class Dialect:
     set_transaction_applies_to_next = False
     """Whether SET TRANSACTION outside a transaction applies to the next transaction, instead of being ignored."""
 
+    replaces_savepoints = False
+    """Whether a savepoint removes an older one with the same name, instead of hiding it."""
+
     has_late_results = False
     """Whether a write can return additional results, which the driver reads only when the cursor is closed."""
 

@@ -44,7 +44,7 @@ _SNAPSHOT_ISOLATION = (
 
 class _MySQL(Dialect):
     has_postgres_syntax = False
-    set_transaction_applies_to_next = has_late_results = True
+    set_transaction_applies_to_next = replaces_savepoints = has_late_results = True
     destination = "SELECT @@hostname, @@port, DATABASE(), CURRENT_USER() LIMIT 1"
 
     def session_level(self, lease: Lease, query: Query) -> Isolation | None:

@@ -43,6 +43,9 @@ class Savepoints:
     def set_savepoint(self, transaction: LocalTransaction, name: str) -> None:
         with self._branch.lock:
             assert transaction.scope
+            for older in transaction.savepoints:
+                if older.name == name and self._dialect.replaces_savepoints:
+                    older.name = ""  # it keeps its place in the list, which determines the names in the database
             transaction.savepoints.append(Savepoint(name, transaction.scope.for_savepoint(), transaction.kept_writes))
             if self.has_savepoints(transaction):
                 self._branch.defer(f"SAVEPOINT concordat_{len(transaction.savepoints)}")
