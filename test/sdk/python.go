@@ -81,8 +81,26 @@ func chooseSchema(schema string) Step { return Op("tenant").With("schema", schem
 
 var chosenSchema = Query("tenants", "SELECT concat(current_schema())")
 
+// insertMany inserts accounts with executemany. Each row should have an id and a balance.
+func insertMany(rows ...[]int64) Step {
+	return Step{"op": "executemany", "db": "a", "sql": "INSERT INTO accounts VALUES (%s, %s)", "rows": rows}
+}
+
 var pythonCases = []Case{
 	jobQueueCase("Procrastinate", "django+wsgi+requests"),
+	{Name: "replay/an error of the driver alone undoes nothing", Only: "sqlalchemy-psycopg2+*", BothRoles: true, Run: func(c *C) {
+		x, y := c.Row("a"), c.AbsentRow("a")
+		tooShort := []int64{0}
+		c.Request(Begin("a", x.Add(1), Try(insertMany(tooShort)), x.Add(2))).OK("other")
+		c.Request(Try(insertMany([]int64{y.ID, 7}, tooShort))).OK("other")
+		x.Is(103)
+		y.Is(7)
+	}},
+	{Name: "replay/the rows before an error in executemany are not lost silently", Only: "sqlalchemy-psycopg2+*", BothRoles: true, Run: func(c *C) {
+		row := []int64{c.AbsentRow("a").ID, 7}
+		c.Request(Try(insertMany(row, row))).Fails("rollback-only", "executemany")
+		c.Request(Try(Begin("a", insertMany(row, row)))).OK("other")
+	}},
 	{Name: "Python/a service without a key does not start", On: []Engine{Postgres}, Run: func(c *C) {
 		command, env := c.System.appCommand(c, c.Language, c.Variant, c.Pools, freePort(c), []string{KeysVariable + "=", "ROUTES_WITHOUT_KEY=1"})
 		app := exec.CommandContext(c.ctx, command[0], command[1:]...)

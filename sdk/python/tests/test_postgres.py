@@ -51,7 +51,7 @@ class Server(Database):
     def execute(self, sql: str) -> None:
         self.sent.append(sql)
         if sql == FAILING_READ:
-            raise ZeroDivisionError
+            raise ServerError("22012")
         if "begin_branch" in sql and self.has_list and self.sent[-2] != REMEMBER:
             raise ServerError("YC006")
 
@@ -88,7 +88,7 @@ class Call:
 
     def send(self, *statements: str) -> "Call":
         for sql in statements:
-            with suppress(ZeroDivisionError):
+            with suppress(ServerError):
                 self.connection.execute(sql)
         return self
 

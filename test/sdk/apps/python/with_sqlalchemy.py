@@ -260,6 +260,15 @@ class Database:
             if (row := next(cursor)) != (f"<{step['n']}>",):
                 raise AssertionError(f"the cursor's own type has not converted {row}")
 
+    async def executemany(self, scope, step):
+        """Run SQL with each list of parameters in "rows", in the open transaction or else in autocommit mode."""
+        rows = [tuple(row) for row in step["rows"]]
+        if session := scope.begun.get(step["db"]):
+            session.connection().exec_driver_sql(step["sql"], rows)
+            return
+        with self.engines[step["db"]].connect() as connection:
+            connection.execution_options(isolation_level="AUTOCOMMIT").exec_driver_sql(step["sql"], rows)
+
     async def shared(self, scope, step):
         """Run steps with one session, and commit it after them, as a dependency does."""
         async with entered(self.Session(self.engines["a"], expire_on_commit=False)) as session:

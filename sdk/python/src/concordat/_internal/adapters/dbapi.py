@@ -16,6 +16,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
 from ..branch.isolation import Isolation, parse_level
+from ..branch.sqlerror import error_code
 from ..branch.statement import Statement, Trait
 from ..context import context
 from ..localtx.overlap import Scheduler
@@ -32,6 +33,11 @@ _SET_TRANSACTION = re.compile(
     r"set transaction (isolation level (?P<level>serializable|\w+ \w+) |read (?P<access>only|write) |, )+"
 )
 _UNSEEN = Statement({"write"})  # stands for driver operations whose SQL the library cannot inspect
+
+_LOST_BATCH = (
+    "executemany failed in autocommit mode, and the rows before the error were rolled back, although psycopg2 "
+    "would have kept them: put a local transaction around it, or execute each row separately"
+)
 
 # The kinds of statement that cannot run in a branch, with the error message for each.
 _REFUSALS: dict[Trait, str] = {
@@ -168,6 +174,15 @@ class Connection:
             by_name = {each.name.strip('"`'): each for each in transaction.savepoints}
             to = by_name.get(savepoint or "")
             self._scheduler.savepoints.note_silent_rollback(transaction, to)
+
+    def note_failed_batch(self) -> None:
+        """Record that the database has rejected a row in psycopg2's ``executemany``.
+
+        In autocommit mode, that driver commits each row. Here all rows share a savepoint, so the earlier ones are lost.
+        """
+        if self._commits_each_statement:
+            state = self.request.state
+            state.before_vote.append(lambda: state.forbid(_LOST_BATCH))
 
     def close(self) -> None:
         self._scheduler.checkouts.discard(self._checkout)
@@ -369,6 +384,14 @@ def _psycopg2_cursor_class(base: Any) -> type[Cursor]:
             if cursor.string_types is None:
                 cursor.string_types = {}
             base.string_types.__set__(self, cursor.string_types)
+
+        def executemany(self, query: Any, *args: Any, **options: Any) -> Any:
+            try:
+                return Cursor.executemany(self, query, *args, **options)
+            except Exception as error:
+                if error_code(error):
+                    self._connection.note_failed_batch()
+                raise
 
         def __getattribute__(self, name: str) -> Any:
             return object.__getattribute__(self, name) if name in own else self.__getattr__(name)

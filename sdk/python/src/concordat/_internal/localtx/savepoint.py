@@ -16,6 +16,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
 from ..branch.branch import Branch
+from ..branch.sqlerror import error_code
 from ..branch.statement import Statement
 from .settings import Settings
 from .shared_reads import SharedReads
@@ -158,9 +159,9 @@ class Savepoints:
         try:
             with self._branch.executing(statement):
                 yield
-        except Exception:
+        except Exception as error:
             transaction.wrote = True  # assume a write, because the database cannot be queried after an error
-            transaction.aborted = self._dialect.error_aborts_transaction
+            transaction.aborted = self._dialect.error_aborts_transaction and not self._survives(error)
             raise
 
         if "write" in statement.traits and not statement.is_locking_read:
@@ -172,6 +173,16 @@ class Savepoints:
             self._branch.keep_settings(statement)
             if values_before is None or values_before != self._settings.session_values(statement):
                 self._settings.note_session_change(transaction.checkout)
+
+    def _survives(self, error: Exception) -> bool:
+        """Return whether PostgreSQL still accepts statements, as it does if only the driver has raised the error."""
+        if error_code(error) or not self._branch.running:
+            return False
+        try:
+            self._branch.query("SELECT 1")
+        except Exception:
+            return False
+        return True
 
     def _needs_savepoint(self, transaction: LocalTransaction) -> bool:
         """Return whether to set a savepoint. An autocommit statement needs one only if errors abort the branch."""
