@@ -290,6 +290,7 @@ test("a statement that is interrupted in MariaDB or MySQL is killed from another
       },
     });
   const pool = Object.create({
+    __proto__: Object(mysql).Pool.prototype,
     config: {},
     _connectionQueue: [],
     emit() {},
@@ -552,6 +553,34 @@ test("Drizzle on postgres.js is refused with the import that works", () => {
   assert.throws(() => wrap(require("drizzle-orm/postgres-js").drizzle(url).$client), refusal);
 
   wrap(require("drizzle-orm/node-postgres").drizzle(url).$client);
+});
+
+/** Loads a second copy of a driver, as a bundler would. */
+function secondCopy(name: string) {
+  const cached = { ...require.cache };
+  for (const path of Object.keys(cached)) if (path.includes(`/node_modules/${name}`)) delete require.cache[path];
+  const copy = require(name);
+  Object.assign(require.cache, cached);
+  return copy;
+}
+
+test("a pool from a second copy of mysql2 is refused", () => {
+  const pool = secondCopy("mysql2").createPool({});
+  assert.throws(() => wrapMysql(pool), /serverExternalPackages/);
+  assert.throws(() => wrapMysql(pool.promise()), /serverExternalPackages/);
+  wrapMysql(require("mysql2/promise").createPool({}));
+});
+
+test("a second copy of pg cannot write outside the transaction", async (t) => {
+  const copy = secondCopy("pg");
+  wrap(new copy.Pool());
+  const unwrapped = new copy.Client();
+  await unwrapped.end(); // a statement that reaches it fails at once
+
+  const call = await serve(t, async (_req, res) => {
+    res.send(await unwrapped.query("DELETE FROM orders").catch(String));
+  });
+  assert.match(String(await call()), /its pool is not wrapped/);
 });
 
 test("wrong options are refused by name", async () => {

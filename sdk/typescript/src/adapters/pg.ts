@@ -9,6 +9,11 @@ import type { PoolOptions } from "./drivers/pool.js";
  */
 export function wrap<P extends pg.Pool>(pool: P, options: PoolOptions = {}): P {
   instrumentPg(pg);
+
+  // The pool may come from a second copy of the driver, for example in a bundle.
+  const { Client, constructor: Pool } = Object(pool);
+  if (Client && !(pool instanceof pg.Pool)) instrumentPg({ Client, Pool });
+
   wrapPgPool(pool, options);
   return pool;
 }

@@ -1,0 +1,5 @@
+import { placeOrder } from "./actions.js";
+
+export default function Page() {
+  return <form action={placeOrder} />;
+}
