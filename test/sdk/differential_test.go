@@ -1,6 +1,7 @@
 package sdk
 
 import (
+	"cmp"
 	"flag"
 	"fmt"
 	"math/rand/v2"
@@ -14,40 +15,6 @@ import (
 )
 
 var handlers = flag.Int("handlers", 30, "how many handlers of each kind the differential test generates")
-
-// A feature is a reason for which a library may refuse a handler. README.md documents this list, and what may differ.
-type feature string
-
-const (
-	overlappingWriters feature = "overlapping writers"
-	dirtyRead          feature = "a read beside a writer that rolls back"
-	sessionLock        feature = "a session lock"
-	notification       feature = "a notification"
-	stricterIsolation  feature = "a stricter isolation level later"
-	deferredViolation  feature = "a violated deferred constraint"
-	undeclaredSetting  feature = "a function that changes an undeclared setting"
-	readOnlyWrite      feature = "a write in a read-only session of InnoDB"
-	sharedSnapshot     feature = "a second snapshot in InnoDB"
-	viewWrite          feature = "a failing read after a view's write"
-	viewSetting        feature = "a view that changes a setting among plain reads"
-	ignoredError       feature = "an ignored error after a write"
-)
-
-// refusalSays has a word of each refusal, so that a feature does not excuse a failure with another cause.
-var refusalSays = map[feature]string{
-	overlappingWriters: "overlap",
-	dirtyRead:          "overlap",
-	sessionLock:        "session",
-	notification:       "notif",
-	stricterIsolation:  "isolation",
-	deferredViolation:  "deferred_n_key",
-	undeclaredSetting:  "declare",
-	readOnlyWrite:      "read-only",
-	sharedSnapshot:     "snapshot",
-	viewWrite:          "a read had a side effect",
-	viewSetting:        "shared its savepoint",
-	ignoredError:       "ignored a later error",
-}
 
 // testDifferential runs generated handlers with and without a global transaction, and compares what they do.
 func testDifferential(t *testing.T, shared *Target) {
@@ -73,12 +40,13 @@ func newLanes(t *testing.T, shared *Target, env ...string) []*lane {
 	pools.A.Size = 3
 	pools.B.Size = 1
 	app := shared.System.StartApp(t, shared.Language, shared.Variant, pools, env...)
-	target := &Target{System: shared.System, App: app, Language: shared.Language, Engine: shared.Engine, A: shared.A, B: shared.B}
+	target := &Target{System: shared.System, App: app, Language: shared.Language, Variant: shared.Variant, Engine: shared.Engine, A: shared.A, B: shared.B}
 	target.Run(t, warmUp, false)
 
 	lanes := []*lane{
 		{Target: target, name: "overlapping", generate: (*generator).overlappingHandler, pool: "a", size: pools.A.Size, db: target.A},
 		{Target: target, name: "sequential", generate: (*generator).sequentialHandler, pool: "b", size: pools.B.Size, db: target.B, functions: functions},
+		{Target: target, name: "mixed", generate: (*generator).mixedHandler, pool: "a", size: pools.A.Size, db: target.A},
 	}
 	if shared.Engine.IsPostgres() { // a pool of one connection cannot hold
 		lanes = append(lanes, &lane{Target: target, name: "held", generate: (*generator).heldHandler, pool: "a", size: pools.A.Size, db: target.A})
@@ -96,15 +64,20 @@ type lane struct {
 	db        *Database
 	functions storedFunctions // only for the database b in PostgreSQL
 
-	firstID  int64
-	views    laneViews   // only in PostgreSQL
-	inGlobal atomic.Bool // the running handler has a global transaction
-	initial  state
-	refusal  feature // for which the library has refused the last handler, or ""
+	firstID   int64
+	serials   string       // a table with generated ids, whose rows never lock each other
+	callbacks atomic.Int64 // the sum of the numbers of the commit callbacks that have run
+	views     laneViews    // only in PostgreSQL
+	inGlobal  atomic.Bool  // the running handler has a global transaction
+	initial   state
+	refusal   feature // for which the library has refused the last handler, or ""
 }
 
 // state is what a request leaves behind.
-type state struct{ rows, connections string }
+type state struct {
+	rows, connections string
+	callbacks         int64
+}
 
 // outcome is what a request has done.
 type outcome struct {
@@ -113,7 +86,7 @@ type outcome struct {
 }
 
 func (o outcome) String() string {
-	return fmt.Sprintf("%v\n    rows: %s\n    connections: %s", o.Message, o.rows, o.connections)
+	return fmt.Sprintf("%v\n    rows: %s\n    connections: %s\n    callbacks: %d", o.Message, o.rows, o.connections, o.callbacks)
 }
 
 func (l *lane) setUp(t *testing.T) {
@@ -122,6 +95,7 @@ func (l *lane) setUp(t *testing.T) {
 	for _, offset := range []int64{0, firstRow, secondRow, simpleRow, absentRow + 1, sharedRow} {
 		l.db.Do(t, fmt.Sprintf("INSERT INTO accounts VALUES (%d, 100)", l.firstID+offset))
 	}
+	l.serials = serialTable(t, l.db)
 	if l.Engine.IsPostgres() {
 		l.defineViews(t)
 	}
@@ -157,27 +131,26 @@ func (l *lane) test(t *testing.T) {
 	t.Logf("%d of %d handlers were refused (%d %%): %v", refused, tested, 100*refused/max(tested, 1), refusals)
 }
 
-// check reports a handler that differs, without the parts that are not needed to show it.
+// check reports a handler that differs, without the steps that are not needed to show it.
 func (l *lane) check(c *C, handler []part) {
 	difference := l.compare(c, handler)
 	if difference == "" {
 		return
 	}
 
-	for i := len(handler) - 1; i >= 0; i-- {
-		smaller := slices.Delete(slices.Clone(handler), i, i+1)
-		if d := l.compare(c, smaller); d != "" {
-			handler = smaller
-			difference = d
-		}
-	}
+	handler = shrink(handler, func(smaller []part) bool {
+		c.timeout.Reset(caseTimeout)
+		d := l.compare(c, smaller)
+		difference = cmp.Or(d, difference)
+		return d != ""
+	})
 	c.Errorf("this handler differs (in a service: %t):\n%s%s", c.InService, outline(stepsOf(handler), "    "), difference)
 }
 
 // compare describes how a handler differs in a global transaction. It returns "" if the outcome is allowed.
 func (l *lane) compare(c *C, handler []part) string {
 	l.refusal = ""
-	got := outcome{l.inGlobalTransaction(c, stepsOf(handler)), l.inspectAndReset(c)}
+	got := outcome{l.inGlobalTransaction(c, stepsOf(handler), true), l.inspectAndReset(c)}
 	difference := fmt.Sprint("with a global transaction: ", got)
 
 	failed := got.Status != http.StatusOK
@@ -185,7 +158,7 @@ func (l *lane) compare(c *C, handler []part) string {
 		return fmt.Sprintf("%s\nthe run has failed, and must leave the state as it was: %v", difference, l.initial)
 	}
 	for _, p := range handler {
-		if failed && p.feature != "" && refusesFor(got.Response, p.feature) {
+		if failed && refusesFor(got.Response, p.feature) {
 			l.refusal = p.feature
 			return ""
 		}
@@ -193,6 +166,14 @@ func (l *lane) compare(c *C, handler []part) string {
 	if failed && refusesFor(got.Response, ignoredError) && mayIgnoreError(stepsOf(handler), false) {
 		l.refusal = ignoredError
 		return ""
+	}
+
+	if !failed {
+		// A service returns its connection before the decision, with any setting that the handler has left on purpose.
+		undone := outcome{l.inGlobalTransaction(c, stepsOf(handler), false), l.inspectAndReset(c)}
+		if undone.state != l.initial && undone.state != (state{rows: l.initial.rows, connections: got.connections}) {
+			return fmt.Sprintf("after a global rollback: %v\nit must leave the state as it was: %v", undone, l.initial)
+		}
 	}
 
 	references := referencesOf(handler)
@@ -205,7 +186,7 @@ func (l *lane) compare(c *C, handler []part) string {
 			continue
 		}
 
-		// The writes before an error status stay only without a global transaction.
+		// The writes before an error status stay only without a global transaction: see failedRequest.
 		want := outcome{response, l.inspectAndReset(c)}
 		if same && (failed || got.state == want.state) {
 			return ""
@@ -233,29 +214,30 @@ func inCalls(c *C, steps []Step) (calls []Step) {
 	return append(calls, c.Call(steps...))
 }
 
-// inGlobalTransaction runs steps once, as a caller's function, a service's handler or the calls of a hold. It commits if they succeed.
-func (l *lane) inGlobalTransaction(c *C, steps []Step) Response {
+// inGlobalTransaction runs steps once, as a caller's function, a service's handler or the calls of a hold.
+// If they succeed, commit decides the outcome.
+func (l *lane) inGlobalTransaction(c *C, steps []Step, commit bool) Response {
 	l.inGlobal.Store(true)
 	defer l.inGlobal.Store(false)
 
+	var end []Step
+	if !commit {
+		end = []Step{Fail(500)}
+	}
 	if slices.ContainsFunc(steps, isNextCall) {
-		return c.Script(Holding(inCalls(c, steps)...).With("max_retries", 0)).Response
+		return c.Script(Holding(slices.Concat(inCalls(c, steps), end)...).With("max_retries", 0)).Response
 	}
 	if !c.InService {
-		return c.Script(Transaction(steps...).With("max_retries", 0)).Response
+		return c.Script(Transaction(slices.Concat(steps, end)...).With("max_retries", 0)).Response
 	}
 
 	run := c.NewRun()
 	r := run.Call(steps...)
-	if len(run.receipts) > 0 {
+	if commit && len(run.receipts) > 0 {
 		run.Commit(1)
 	}
 	run.Release()
 	return r.Response
-}
-
-func refusesFor(r Response, f feature) bool {
-	return strings.Contains(strings.ToLower(string(r.Body)), refusalSays[f])
 }
 
 // mayIgnoreError reports whether a local transaction catches the error of a statement without a savepoint around it.
@@ -298,7 +280,7 @@ func referencesOf(handler []part) (scripts [][]Step) {
 
 // inspectAndReset returns the lane's state, and restores the initial one for the next request.
 func (l *lane) inspectAndReset(c *C) state {
-	return state{l.readAndResetRows(c), l.readAndResetConnections(c)}
+	return state{l.readAndResetRows(c), l.readAndResetConnections(c), l.callbacks.Swap(0)}
 }
 
 func (l *lane) readAndResetRows(c *C) string {
@@ -308,7 +290,13 @@ func (l *lane) readAndResetRows(c *C) string {
 	l.db.Do(c, fmt.Sprint("DELETE FROM accounts WHERE id = ", l.firstID+absentRow))
 	l.db.Do(c, "UPDATE accounts SET balance = 100"+inLane+" AND balance <> 100")
 	l.db.Do(c, fmt.Sprint("UPDATE accounts SET balance = 100 WHERE id = ", l.firstID+sharedRow))
-	return strings.Join(rows, " ")
+
+	// The ids are left out, because a rollback does not return them.
+	inserted := l.db.Column(c, "SELECT n FROM "+l.serials+" ORDER BY id")
+	if len(inserted) > 0 {
+		l.db.Do(c, "DELETE FROM "+l.serials)
+	}
+	return fmt.Sprint(rows, inserted)
 }
 
 func (l *lane) readAndResetConnections(c *C) string {
@@ -372,7 +360,7 @@ func outline(steps []Step, indent string) string {
 	var text strings.Builder
 	for _, step := range steps {
 		fmt.Fprint(&text, indent, step["op"])
-		for _, field := range []string{"separate", "isolation", "end", "schema", "row", "n", "status", "sql"} {
+		for _, field := range []string{"separate", "isolation", "read_only", "mode", "framework", "then", "end", "schema", "row", "n", "status", "sql"} {
 			if value, ok := step[field]; ok {
 				fmt.Fprintf(&text, " %s=%v", field, value)
 			}

@@ -75,7 +75,7 @@ func (g *generator) throughView(view string) Step { return Query(g.pool, "SELECT
 
 // inSession catches a failing read between first and last, all on one connection.
 func (g *generator) inSession(first Step, last ...Step) part {
-	return part{steps: []Step{onConnection(g.pool, slices.Concat(g.reads(), []Step{first}, g.caughtRead(), last)...)}}
+	return part{steps: []Step{essential(onConnection(g.pool, slices.Concat(g.reads(), []Step{first}, g.caughtRead(), last)...))}}
 }
 
 // afterWrite catches a failing read after a write that the handler believes committed.

@@ -12,7 +12,7 @@ type part struct {
 	steps []Step
 	// references are the scripts whose results, without a global transaction, are correct for overlapping steps.
 	references [][]Step
-	// feature lets a library refuse the handler.
+	// feature selects the entry of knownDifferences that applies, if any.
 	feature feature
 }
 
@@ -24,6 +24,7 @@ type generator struct {
 	number   int  // of the handler
 	readOnly bool // such a branch is not prepared, and so ends in another way
 	held     bool // the handler is spread over several calls
+	mixed    bool // it also has the less common statements
 	labels   int
 }
 
@@ -144,6 +145,8 @@ func (g *generator) failure() Step {
 
 func (g *generator) statement() Step {
 	switch {
+	case g.mixed && g.oneIn(2):
+		return g.uncommonStatement()
 	case g.oneIn(8):
 		return Try(g.failure())
 	case g.Engine.IsPostgres() && g.oneIn(4):
@@ -203,7 +206,7 @@ func (g *generator) connection() Step {
 			reset = g.call(g.functions.customer, "")
 		}
 	}
-	return onConnection(g.pool, slices.Concat([]Step{set}, work, []Step{reset})...)
+	return onConnection(g.pool, slices.Concat([]Step{set}, work, []Step{essential(reset)})...)
 }
 
 // lastingSetting leaves a setting on the pooled connection. Before or after it, a local one may have the same name.
@@ -218,7 +221,7 @@ func (g *generator) readOnlySession() part {
 		return part{} // its driver sends nothing but queries on a read-only session, not even the reset
 	}
 
-	work := []Step{g.setAccessMode("READ ONLY"), g.read(), Try(g.update()), g.setAccessMode("READ WRITE")}
+	work := []Step{g.setAccessMode("READ ONLY"), g.read(), Try(g.update()), essential(g.setAccessMode("READ WRITE"))}
 	p := part{steps: []Step{onConnection(g.pool, work...)}}
 	if !g.Engine.IsPostgres() {
 		p.feature = readOnlyWrite
@@ -289,7 +292,7 @@ func (g *generator) refusable() []part {
 	}
 	locked := onConnection(g.pool, lock("pg_advisory_lock(%d)", "GET_LOCK('%d', 0)"), g.update(), lock("pg_advisory_unlock(%d)", "RELEASE_LOCK('%d')"))
 	parts := []part{
-		{feature: sessionLock, steps: []Step{Try(locked)}},
+		{feature: sessionLock, steps: []Step{essential(Try(locked))}},
 		{feature: stricterIsolation, steps: []Step{g.read(), Try(serializable(g.pool, g.write()))}},
 	}
 	if g.Engine.IsPostgres() {
@@ -297,7 +300,7 @@ func (g *generator) refusable() []part {
 		duplicates := Exec(g.pool, fmt.Sprintf("INSERT INTO deferred VALUES (%[1]d), (%[1]d)", g.firstID))
 		chooseSchema := onConnection(g.pool, g.call(g.functions.schema, ""), g.settings(), Exec(g.pool, "RESET search_path"))
 		parts = append(parts,
-			part{feature: undeclaredSetting, steps: []Step{Try(chooseSchema)}},
+			part{feature: undeclaredSetting, steps: []Step{essential(Try(chooseSchema))}},
 			part{feature: notification, steps: []Step{Try(Exec(g.pool, "NOTIFY orders"))}},
 			part{feature: deferredViolation, steps: []Step{Try(Begin(g.pool, g.write(), duplicates))}})
 	}
@@ -386,7 +389,7 @@ func (g *generator) writerInWriter() part {
 }
 
 // watchedWriter reads before, during and after another transaction's writes. The reader may see each write as soon as
-// it is made, which no serial order explains: README.md lists that difference.
+// it is made, which no serial order explains: knownDifferences lists that.
 func (g *generator) watchedWriter() part {
 	before := g.read()
 	during := g.read()
@@ -394,5 +397,5 @@ func (g *generator) watchedWriter() part {
 	first := g.write()
 	second := g.write()
 	steps := []Step{g.ended(before, separate(Begin(g.pool, first, outer(g.pool, during), second)), after)}
-	return part{steps: steps, references: [][]Step{steps, {before, first, during, second, after}}}
+	return part{feature: uncommittedRead, steps: steps, references: [][]Step{steps, {before, first, during, second, after}}}
 }

@@ -278,7 +278,7 @@ var javaCases = []Case{
 	{Name: "Spring/REQUIRES_NEW commits alone if the property or Concordat.outside says so", Layer: AdapterRule, BothRoles: true, Run: func(c *C) {
 		x, audit := c.Row("a"), c.Row("a")
 		method := Op("requires_new", audit.Add(1))
-		template := Op("requires_new_template", audit.Add(10))
+		template := Op("propagation", audit.Add(10)).With("db", "a").With("mode", "REQUIRES_NEW")
 		c.Request(Begin("a", template)).Fails("rollback-only", "Concordat.outside")
 		c.Request(method, Begin("a", x.Add(1), method, Outside(template), x.Add(1)), method, x.Add(1), Fail(500)).Fails("other", "failed on purpose")
 		x.Unlocked()

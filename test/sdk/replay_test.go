@@ -10,7 +10,7 @@ import (
 // library are among its own cases, in the same group.
 var replayCases = []Case{
 	{Name: "replay/a connection reads the id that it has generated", Layer: DatabaseRule, BothRoles: true, Run: func(c *C) {
-		insert, lastID := serialTable(c)
+		insert, lastID := idSteps(c)
 		otherReads := onConnection("a", Query("a", "SELECT '1'"))
 		c.Request(insert, lastID).OK("1")
 		c.Request(Begin("a", insert, lastID)).OK("2")
@@ -18,7 +18,7 @@ var replayCases = []Case{
 		c.Request(onConnection("a", insert, onConnection("a", insert, lastID))).OK("6")
 	}},
 	{Name: "replay/a connection cannot read the id that another has generated", Layer: DatabaseRule, BothRoles: true, Run: func(c *C) {
-		insert, lastID := serialTable(c)
+		insert, lastID := idSteps(c)
 		other := onConnection("a", insert)
 		c.Request(onConnection("a", insert, other, Try(lastID))).Fails("rollback-only", "RETURNING")
 		c.Request(onConnection("a", insert, other, c.Row("a").Exec(1), Try(lastID))).Fails("rollback-only", "RETURNING")
@@ -52,11 +52,22 @@ var replayCases = []Case{
 // autocommits reports whether a statement outside the step begin runs without a local transaction.
 func (target *Target) autocommits() bool { return !strings.HasPrefix(target.Variant, "sqlalchemy") }
 
-// serialTable creates a table whose ids count from 1. It returns steps that insert a row, and that yield the last id.
-func serialTable(c *C) (insert, lastID Step) {
+// serialTable creates a table whose ids count from 1, and returns its name.
+func serialTable(t T, db *Database) string {
 	table := Unique("serials")
-	c.A.Define(c, "CREATE TABLE "+table+" (id serial PRIMARY KEY, n int)")
-	return Exec("a", "INSERT INTO "+table+" (n) VALUES (0)"), Query("a", c.Dialect(fmt.Sprintf("SELECT currval('%s_id_seq')", table), "SELECT LAST_INSERT_ID()"))
+	db.Define(t, "CREATE TABLE "+table+" (id serial PRIMARY KEY, n int)")
+	return table
+}
+
+// lastID returns the expression for the id that the session has last generated in a serialTable.
+func (target *Target) lastID(table string) string {
+	return target.Dialect(fmt.Sprintf("currval('%s_id_seq')", table), "LAST_INSERT_ID()")
+}
+
+// idSteps returns steps that insert a row into a new serialTable, and that yield the last id.
+func idSteps(c *C) (insert, lastID Step) {
+	table := serialTable(c, c.A)
+	return Exec("a", "INSERT INTO "+table+" (n) VALUES (0)"), Query("a", "SELECT "+c.lastID(table))
 }
 
 // firstOfThree is a query after which foundRows yields 3.

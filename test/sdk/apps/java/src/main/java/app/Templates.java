@@ -15,6 +15,7 @@ import org.springframework.jdbc.core.JdbcTemplate;
 import org.springframework.jdbc.support.incrementer.MySQLMaxValueIncrementer;
 import org.springframework.transaction.PlatformTransactionManager;
 import org.springframework.transaction.TransactionDefinition;
+import org.springframework.transaction.annotation.Propagation;
 import org.springframework.transaction.event.TransactionPhase;
 import org.springframework.transaction.interceptor.TransactionAspectSupport;
 import org.springframework.transaction.support.DefaultTransactionDefinition;
@@ -79,6 +80,10 @@ class Templates implements Access {
             Script.await(task);
             return;
         }
+        execute(template, end, steps);
+    }
+
+    private static void execute(TransactionTemplate template, String end, Action<Exception> steps) {
         template.executeWithoutResult(status -> {
             Script.unchecked(steps);
             if (end.equals("rollback")) {
@@ -112,9 +117,11 @@ class Templates implements Access {
                         TransactionPhase.valueOf(step.get("phase").asText()), steps));
             case "annotated" -> annotated.transaction(steps);
             case "requires_new" -> annotated.requiresNew(steps);
-            case "requires_new_template" ->
-                template("a", TransactionDefinition.PROPAGATION_REQUIRES_NEW)
-                        .executeWithoutResult(status -> Script.unchecked(steps));
+            case "propagation" -> {
+                int mode = Propagation.valueOf(step.get("mode").asText()).value();
+                String end = step.path("end").asText("commit");
+                execute(template(step.get("db").asText(), mode), end, steps);
+            }
             case "async" -> Script.await(annotated.async(steps));
             case "annotated_hold" -> annotated.holding(steps);
             case "expect_tenant" ->
