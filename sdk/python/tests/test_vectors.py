@@ -8,13 +8,20 @@ import pytest
 
 from concordat._internal.branch.mysql import MYSQL
 from concordat._internal.branch.postgres import POSTGRES
+from concordat._internal.cluster.nodes import names_other_role
 from concordat._internal.localtx.sqltext.sqltext import PLAIN_WORDS, analyze
 from concordat._internal.wire.signing import load_keys, verify_request
 
 TESTDATA = Path(__file__).parents[2] / "testdata"
 HEADERS = json.loads((TESTDATA / "headers.json").read_text())
+IDENTITIES = json.loads((TESTDATA / "identities.json").read_text())
 STATEMENTS = json.loads((TESTDATA / "statements.json").read_text())["cases"]
 PLAIN_READS = json.loads((TESTDATA / "plain-reads.json").read_text())
+
+
+@pytest.mark.parametrize("uri", IDENTITIES["nodes"] + IDENTITIES["others"] + IDENTITIES["unrelated"])
+def test_identity(uri: str) -> None:
+    assert names_other_role(uri) == (uri in IDENTITIES["others"])
 
 
 @pytest.mark.parametrize("case", HEADERS["requests"], ids=lambda case: case["name"])

@@ -11,7 +11,7 @@ import (
 	"net"
 	"os"
 	"path/filepath"
-	"strings"
+	"regexp"
 	"time"
 )
 
@@ -107,13 +107,14 @@ func readCredentials(path string) (identity, authorities []byte, err error) {
 	return append(append(certificate, '\n'), key...), authorities, cmp.Or(err1, err2, err3)
 }
 
+// nodeIdentity matches spiffe://DOMAIN/node/NAME. DOMAIN may contain slashes.
+var nodeIdentity = regexp.MustCompile(`^spiffe://.+/node/[^/]+$`)
+
 // verifyRole rejects certificates whose SPIFFE role is not node. Checking the host name is not enough, because a
 // participant or client on a node's host has a certificate from the same CA.
-//
-// The role is part of a URI in the certificate: spiffe://DOMAIN/ROLE/NAME.
 func verifyRole(state tls.ConnectionState) error {
 	for _, uri := range state.PeerCertificates[0].URIs {
-		if parts := strings.Split(uri.Path, "/"); uri.Scheme == "spiffe" && len(parts) == 3 && parts[1] != "node" {
+		if uri.Scheme == "spiffe" && !nodeIdentity.MatchString(uri.String()) {
 			return fmt.Errorf("%w: its certificate names %s", errNotNode, uri)
 		}
 	}

@@ -53,8 +53,9 @@ export function tlsOptions({ credentials, token, ca }: ClusterOptions): tls.Conn
  * certificates from the same CA.
  */
 function checkServerIdentity(host: string, certificate: tls.PeerCertificate): Error | undefined {
-  // Concordat's certificates name their owner as spiffe://DOMAIN/ROLE/NAME. Look for any role other than "node".
-  const [uri] = /URI:"?spiffe:\/\/[^/]*\/(?!node\/)[^,]*/.exec(certificate.subjectaltname ?? "") ?? [];
+  // A node's certificate names it as spiffe://DOMAIN/node/NAME. DOMAIN may contain slashes.
+  const identities = certificate.subjectaltname?.match(/(?<=URI:"?)spiffe:\/\/[^,]*/g);
+  const uri = identities?.find((identity) => !/^spiffe:\/\/.+\/node\/[^/]+$/.test(identity));
   if (uri)
     return Object.assign(new Error(`the server is not a node: its certificate names ${uri}`), { code: "CERT_ROLE" });
   return tls.checkServerIdentity(host, certificate);

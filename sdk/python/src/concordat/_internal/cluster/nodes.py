@@ -11,6 +11,7 @@ import contextvars
 import http.client
 import json
 import os
+import re
 import selectors
 import socket
 import ssl
@@ -191,13 +192,16 @@ class Node:
         return context
 
 
+def names_other_role(uri: str) -> bool:
+    """Return whether a URI is a SPIFFE ID other than spiffe://DOMAIN/node/NAME. DOMAIN may contain slashes."""
+    return uri.startswith("spiffe://") and not re.fullmatch("spiffe://.+/node/[^/]+", uri)
+
+
 def _verify_role(sock: socket.socket) -> None:
     """Reject a server that presents a client or participant certificate, which the nodes' CA also signs."""
     certificate: Any = sock.getpeercert() if isinstance(sock, ssl.SSLSocket) else {}
     for kind, name in certificate.get("subjectAltName", ()):
-        # Concordat's certificates name their owner as spiffe://DOMAIN/ROLE/NAME.
-        parts = name.split("/")
-        if kind == "URI" and parts[0] == "spiffe:" and len(parts) == 5 and parts[3] != "node":
+        if kind == "URI" and names_other_role(name):
             raise ssl.SSLCertVerificationError(f"the server is not a node: its certificate names {name}")
 
 

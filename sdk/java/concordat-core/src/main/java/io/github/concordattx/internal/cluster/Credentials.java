@@ -130,6 +130,11 @@ record Credentials(String identity, String authorities) {
         return "Credentials";
     }
 
+    /** Whether a URI is a SPIFFE ID other than {@code spiffe://DOMAIN/node/NAME}. DOMAIN may contain slashes. */
+    static boolean namesOtherRole(String uri) {
+        return uri.startsWith("spiffe://") && !uri.matches("spiffe://.+/node/[^/]+");
+    }
+
     /**
      * Rejects server certificates whose SPIFFE role is not "node". The JDK's host name check is not enough, because the
      * same CA issues certificates to both nodes and participants. A participant on the same host as a node would pass
@@ -141,7 +146,7 @@ record Credentials(String identity, String authorities) {
             trust.checkServerTrusted(chain, type);
             for (List<?> name : Objects.requireNonNullElse(chain[0].getSubjectAlternativeNames(), List.<List<?>>of())) {
                 String uri = name.get(0).equals(URI_NAME) ? (String) name.get(1) : "";
-                if (uri.startsWith("spiffe://") && !uri.matches("spiffe://[^/]+/node/[^/]+")) {
+                if (namesOtherRole(uri)) {
                     throw new CertificateException("the server is not a node: its certificate names " + uri);
                 }
             }

@@ -1,0 +1,19 @@
+package io.github.concordattx.internal.cluster;
+
+import static org.assertj.core.api.Assertions.assertThat;
+
+import io.github.concordattx.Fixtures;
+import io.github.concordattx.internal.support.Json;
+import java.io.IOException;
+import org.junit.jupiter.api.Test;
+
+class IdentityTest {
+    @Test
+    void agreesWithTheSharedIdentities() throws IOException {
+        Json cases = Fixtures.shared("identities.json");
+
+        assertThat(Fixtures.strings(cases.at("/nodes"))).isNotEmpty().noneMatch(Credentials::namesOtherRole);
+        assertThat(Fixtures.strings(cases.at("/others"))).isNotEmpty().allMatch(Credentials::namesOtherRole);
+        assertThat(Fixtures.strings(cases.at("/unrelated"))).isNotEmpty().noneMatch(Credentials::namesOtherRole);
+    }
+}
