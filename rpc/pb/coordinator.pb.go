@@ -3667,7 +3667,8 @@ type AcceptInstanceRequest struct {
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// It may be empty if the agents reach only one, or if the current one waits for an acceptance.
 	Instance string `protobuf:"bytes,2,opt,name=instance,proto3" json:"instance,omitempty"`
-	// The epoch from ListLostCommits. The losses of another epoch are not accepted, because the operator has not seen them.
+	// To accept the losses that ListLostCommits has returned, its epoch. Those of another epoch are not accepted, because
+	// the operator has not seen them. With 0, no loss is accepted.
 	Epoch         uint32 `protobuf:"varint,3,opt,name=epoch,proto3" json:"epoch,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

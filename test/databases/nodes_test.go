@@ -473,7 +473,7 @@ func TestNodeThatListsACopyIsAvoided(t *testing.T) {
 	for _, kind := range databases {
 		h.awaitOutput("alerts list", "ambiguous_primary .* participant "+kind+": its agents reach a logical copy")
 		h.awaitOutput("participants accept-instance "+kind, "is chosen, but it may lack commits")
-		h.awaitOutput("participants accept-instance "+kind, kind+" continues")
+		h.awaitOutput("participants accept-instance "+kind+" --accept-loss", kind+" continues")
 	}
 	h.awaitAll()
 }

@@ -107,8 +107,10 @@ func restoreWholeDump(s *system, server *soleServer) {
 
 	if s.kind() == "postgres" {
 		s.awaitAlert(ambiguousPrimary)
-		if _, err := s.try("participants", "accept-instance", bank); err == nil {
-			s.t.Fatal("the first acceptance has accepted the loss too")
+		for range 2 {
+			if _, err := s.try("participants", "accept-instance", bank); err == nil {
+				s.t.Fatal("the choice of a server has accepted its loss too")
+			}
 		}
 	}
 	s.awaitAlert(lostCommits)

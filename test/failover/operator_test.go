@@ -45,7 +45,7 @@ func (s *system) run(args ...string) string {
 // accept is the operator's command that lets bank continue.
 func (s *system) accept() {
 	s.t.Helper()
-	s.run("participants", "accept-instance", bank, "--reason", "a test")
+	s.run("participants", "accept-instance", bank, "--accept-loss", "--reason", "a test")
 }
 
 // tryDatabase returns what the leader knows about the servers of bank.

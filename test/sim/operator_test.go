@@ -116,7 +116,7 @@ func (o *operator) readAlerts() (asksFor string, ambiguous bool) {
 		_, rest, found := strings.Cut(a.GetAction(), "accept-instance "+o.name+" --instance ")
 		switch {
 		case found && a.GetName() == "lost_commits":
-			asksFor = strings.TrimSuffix(rest, "'")
+			asksFor = strings.TrimSuffix(rest, " --accept-loss'")
 		case found && a.GetName() == "ambiguous_primary":
 			ambiguous = true
 		}

@@ -119,7 +119,10 @@ func (d *dev) register(ctx context.Context, name, endpoint string) error {
 		// The database may have restarted, or have been replaced, while the node was stopped. The log does not show that yet.
 		p, _ := registry.Find(ctx, d.operator, name)
 		if p.GetDatabase() != nil {
-			p, _ = registry.AcceptInstance(ctx, d.operator, name, "")
+			p, _ = registry.ChooseInstance(ctx, d.operator, name, "")
+		}
+		if registry.NotAdmitted(p) {
+			p, _ = registry.AcceptLoss(ctx, d.operator, name, "")
 		}
 		return p.GetReachable()
 	})

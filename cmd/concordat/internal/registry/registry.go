@@ -36,18 +36,32 @@ func Find(ctx context.Context, c *client.Client, name string) (*pb.ParticipantIn
 	return nil, rpc.Errorf(rpc.ReasonParticipantUnknown, "participant %q is not registered; add it with --endpoint host:port", name)
 }
 
-// AcceptInstance accepts the losses that the cluster knows now, and none that it finds on another instance meanwhile.
-func AcceptInstance(ctx context.Context, c *client.Client, name, instance string) (*pb.ParticipantInfo, error) {
+// ChooseInstance makes an instance the primary, which is admitted only if it has lost nothing. instance may be empty if
+// the agents reach only one.
+func ChooseInstance(ctx context.Context, c *client.Client, name, instance string) (*pb.ParticipantInfo, error) {
+	return acceptInstance(ctx, c, &pb.AcceptInstanceRequest{Name: name, Instance: instance})
+}
+
+// AcceptLoss admits the current instance despite the losses that the cluster has already reported. It never chooses
+// another instance, because a second call would then accept losses that nobody has seen. instance may be empty.
+func AcceptLoss(ctx context.Context, c *client.Client, name, instance string) (*pb.ParticipantInfo, error) {
 	known, err := c.ClusterClient.ListLostCommits(ctx, &pb.ListLostCommitsRequest{Participant: name})
 	if err != nil {
 		return nil, err
 	}
-	req := &pb.AcceptInstanceRequest{Name: name, Instance: instance, Epoch: known.GetDatabase().GetEpoch()}
 
-	// The first calls to a new server may fail. The same request is safe to retry, because it names the epoch. A repeated
-	// command is not: it would accept the losses that the cluster has found meanwhile.
+	d := known.GetDatabase()
+	checked := d.GetAdmitted() || d.GetLostCommits() > 0 || d.GetCannotTell()
+	if !checked || instance != "" && instance != d.GetInstance() {
+		return nil, rpc.Errorf(rpc.ReasonConflictingState,
+			"the cluster has not checked that server of %s yet; run the command without --accept-loss to see what it lacks", name)
+	}
+	return acceptInstance(ctx, c, &pb.AcceptInstanceRequest{Name: name, Instance: d.GetInstance(), Epoch: d.GetEpoch()})
+}
+
+// acceptInstance retries the request, because the first calls to a new server may fail.
+func acceptInstance(ctx context.Context, c *client.Client, req *pb.AcceptInstanceRequest) (p *pb.ParticipantInfo, err error) {
 	const maxTries = 5
-	var p *pb.ParticipantInfo
 	for try := range retry.Tries(ctx, 100*time.Millisecond, time.Second) {
 		if p, err = c.AcceptInstance(ctx, req); try == maxTries || rpc.ReasonOf(err) != rpc.ReasonParticipantUnavailable {
 			break

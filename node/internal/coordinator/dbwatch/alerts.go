@@ -52,7 +52,7 @@ func lossAlert(m *fsm.Machine, participant string) *pb.Alert {
 	action := "repair the data of the transactions that " + list + "' lists, then run " + list + " --acknowledge'"
 	if m.AwaitsAcceptance(participant) {
 		summary += ", and takes no new branches"
-		action = fmt.Sprintf("see %s'; then bring back a server that has all commits, or continue without them: 'concordat participants accept-instance %s --instance %s'",
+		action = fmt.Sprintf("see %s'; then bring back a server that has all commits, or continue without them: 'concordat participants accept-instance %s --instance %s --accept-loss'",
 			list, participant, info.GetInstance())
 	}
 
