@@ -2,6 +2,7 @@ package rpc
 
 import (
 	"context"
+	"slices"
 	"time"
 
 	"github.com/concordat-tx/concordat/fsm"
@@ -49,3 +50,9 @@ func AttemptProto(a Attempt) *pb.Attempt {
 
 // MaxPreparedPage is the most branches in a response of ListPrepared.
 const MaxPreparedPage = 1000
+
+// RunWaits reports whether a branch that may belong to a run waits for an operator. A submitted branch does not name its
+// run, so it may belong to any.
+func RunWaits(e *pb.Evidence, run string) bool {
+	return slices.ContainsFunc(e.GetWaiting(), func(b *pb.Evidence_Branch) bool { return b.GetRun() == run || b.GetRun() == "" })
+}

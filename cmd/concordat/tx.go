@@ -2,6 +2,7 @@ package main
 
 import (
 	"context"
+	"fmt"
 	"slices"
 	"strings"
 
@@ -90,13 +91,16 @@ and split alerts. The cluster keeps the evidence until then.
 
 With --commit or --abort, replace a decision that the cluster has lost or forgotten, and
 settle the transaction's prepared branches at all participants.
-'concordat participants prepared --needs-operator' lists them. Commit a transaction if its
-client was told COMMIT or any participant's data shows its effects. The decision is final.
+'concordat participants prepared --needs-operator' lists them. The decision is final, so
+first run 'concordat tx explain ID', which shows where the transaction has committed.
 If a participant does not answer, repeat the command when it is back.
 
-An interactive transaction may have prepared branches of several runs, of which at most one
-has committed. Name it with --run; the others are rolled back. The markers in the databases
-show which run has committed.
+--abort is refused if a prepared branch's run has committed in any database, or if a
+database cannot be asked. --commit is refused if another run has committed. These checks
+rely on markers, and a missing marker proves nothing: check your data too.
+
+--commit commits every prepared branch of one run, even one that a failed call has left
+behind. If several runs have branches, name one with --run; the others are rolled back.
 
 Multiple IDs are resolved in order, stopping at the first error.`,
 		Example: `  concordat tx resolve booking-42 --give-up seats --reason 'disk lost'
@@ -109,8 +113,9 @@ Multiple IDs are resolved in order, stopping at the first error.`,
 	commit := cmd.Flags().Bool("commit", false, "commit a transaction whose decision was lost")
 	abort := cmd.Flags().Bool("abort", false, "abort a transaction whose decision was lost")
 	run := cmd.Flags().String("run", "", "with --commit: the run of an interactive transaction that has committed")
+	force := cmd.Flags().Bool("force", false, "with --commit or --abort: skip the checks of the markers, at the risk of a partial transaction; requires --reason")
 	return a.query(cmd, func(ctx context.Context, c *client.Client, args []string) (*output, error) {
-		req := &pb.ResolveRequest{GiveUp: *giveUp, Acknowledge: *acknowledge, Run: *run}
+		req := &pb.ResolveRequest{GiveUp: *giveUp, Acknowledge: *acknowledge, Run: *run, Force: *force}
 		switch given := []bool{len(*giveUp) > 0, *acknowledge, *commit, *abort}; {
 		case len(slices.DeleteFunc(given, func(set bool) bool { return !set })) != 1:
 			return nil, usageErrorf("specify either --give-up NAME, --acknowledge, --commit or --abort")
@@ -127,6 +132,11 @@ Multiple IDs are resolved in order, stopping at the first error.`,
 			}
 		}
 		for _, req.Id = range args {
+			if *commit {
+				if err := a.warnOfFailedCalls(ctx, c, req.GetId()); err != nil {
+					return nil, err
+				}
+			}
 			txn, err := c.Resolve(ctx, req)
 			out := transactionOutput(txn)
 			if txn.GetAttempt() == nil && len(txn.GetPending()) > 0 {
@@ -138,6 +148,23 @@ Multiple IDs are resolved in order, stopping at the first error.`,
 		}
 		return nil, nil
 	})
+}
+
+// warnOfFailedCalls lists the waiting branches of a transaction before an operator commits it.
+func (a *app) warnOfFailedCalls(ctx context.Context, c *client.Client, id string) error {
+	evidence, err := c.Evidence(ctx, id)
+	waiting := evidence.GetWaiting()
+	if len(waiting) == 0 {
+		return err
+	}
+
+	t := line("These branches of %s are waiting for the decision:", id)
+	t.lines("  %s", mapped(waiting, explain.BranchText)...)
+	if slices.ContainsFunc(waiting, func(b *pb.Evidence_Branch) bool { return b.GetRun() != "" }) {
+		t.line("warning: %s If this command commits one, undo its writes.", explain.FailedCallWarning)
+	}
+	_, err = fmt.Fprint(a.stderr, t)
+	return err
 }
 
 func newTxRetryCommand(a *app) *cobra.Command {

@@ -29,6 +29,8 @@ type Explanation struct {
 	Blocks    []Blocked `json:"blocks,omitempty"`     // What waits for the locks of this transaction.
 
 	Transaction *pb.TransactionResponse `json:"-"` // nil if the state is UNKNOWN or MAY_HAVE_COMMITTED
+
+	decisionLost bool // describeEvidence applies
 }
 
 // Unknown is the State of an id that no node and no participant knows.
@@ -65,6 +67,7 @@ type Advice struct {
 	// What the command does to the transaction: abort, retry, give-up, acknowledge, decide-commit or decide-abort.
 	Action      string `json:"action,omitempty"`
 	Participant string `json:"participant,omitempty"` // The participant to give up.
+	Run         string `json:"run,omitempty"`         // The run to commit.
 }
 
 // newExplanation returns an explanation whose lists are empty in JSON, not null.
@@ -100,6 +103,7 @@ func explainUnknown(id string, orphans []Orphan) *Explanation {
 func explainLost(id string, err *rpc.Error) *Explanation {
 	e := newExplanation(id, pb.State_STATE_MAY_HAVE_COMMITTED.String())
 	e.Summary = "the outcome is unknown. The transaction may have committed in a part of the log that the cluster has lost."
+	e.decisionLost = true
 	e.advise("", "Check the participants' data for the transaction's effects. Until you have done so, do not resubmit the work under a new id, because it could be applied twice.")
 	if silent := err.Details[rpc.DetailSilent]; silent != "" {
 		e.advise("concordat participants list", "It may be prepared at %s, which did not answer. To see why:", strings.ReplaceAll(silent, ",", ", "))
@@ -110,11 +114,7 @@ func explainLost(id string, err *rpc.Error) *Explanation {
 		return e
 	}
 	e.Summary += " It is prepared at " + strings.ReplaceAll(holders, ",", ", ") + " and is waiting for an operator."
-	for name := range strings.SplitSeq(holders, ",") {
-		e.PreparedAt = append(e.PreparedAt, name)
-		e.addEvent("vote", nil, "%s prepared a branch, which keeps its locks", name)
-	}
-	e.offerDecision()
+	e.PreparedAt = strings.Split(holders, ",")
 	return e
 }
 
@@ -125,28 +125,20 @@ func (e *Explanation) describeRuns(censuses []Census) {
 		for _, p := range one.Found.GetPrepared() {
 			if p.GetId() == e.ID && p.GetRun() != "" {
 				holders = append(holders, one.Participant)
-				e.addEvent("vote", nil, "run %s has prepared a branch at %s", p.GetRun(), one.Participant)
+				if !p.GetNeedsOperator() { // describeEvidence lists the others
+					e.addEvent("vote", nil, "run %s has prepared a branch at %s", p.GetRun(), one.Participant)
+				}
 				e.addSessions(one.Participant, p.GetBlocks())
 			}
 		}
 	}
-	switch {
-	case len(holders) == 0:
-	case len(e.PreparedAt) > 0:
-		e.advise("", "Commit a run only if a marker in one of its databases names that run. Any effects that you find may come from a different run with the same id.")
-	case e.State == Unknown:
+	if len(holders) > 0 && e.State == Unknown {
 		e.PreparedAt = slices.Compact(holders)
 		e.Summary = "the transaction has not been submitted. Its application has prepared branches at " + strings.Join(e.PreparedAt, ", ") + ", which keep their locks."
 		e.Advice = nil
 		e.advise("", "No action is needed. Unless the application commits, the agents roll the branches back when the run times out, at most 60 s after they were prepared.")
 		e.advise("concordat participants prepared "+e.PreparedAt[0], "If the branches remain after that, check that the agent is running and can reach the nodes. To see whether they need an operator:")
 	}
-}
-
-// offerDecision adds the two ways to replace a lost decision.
-func (e *Explanation) offerDecision() {
-	e.offer("decide-commit", "concordat tx resolve "+e.ID+" --commit", "If the client was told COMMIT, or the transaction's effects are visible at any participant:")
-	e.offer("decide-abort", "concordat tx resolve "+e.ID+" --abort", "Otherwise, after checking all participants:")
 }
 
 // explain builds the explanation of t.
@@ -159,7 +151,7 @@ func explain(t *pb.TransactionResponse, f facts, now time.Time) *Explanation {
 	case t.GetState() == pb.State_STATE_COMMITTED && t.GetAttempt() == nil:
 		e.Summary = "COMMITTED by an operator, after the cluster lost its record of the transaction."
 		e.addEvent("decision", t.GetDecidedAt(), "an operator decided: COMMIT")
-		e.advise("To check that none of its branches is still waiting:", "To check that none of its branches still waits:")
+		e.advise("concordat participants prepared --needs-operator", "To check that none of its branches is still waiting:")
 	case t.GetState() == pb.State_STATE_ABORTED && t.GetAttempt() == nil:
 		e.Summary = "ABORTED: the id was aborted before the log contained a transaction for it, and can no longer be used."
 		e.addEvent("decision", t.GetDecidedAt(), "aborted: %s", ReasonText(t.GetReason()))
@@ -167,7 +159,7 @@ func explain(t *pb.TransactionResponse, f facts, now time.Time) *Explanation {
 	case t.GetState() == pb.State_STATE_PREPARING && f.mayLackDecision(t):
 		e.describePast(t, f.details)
 		e.Summary = "PREPARING in a restored log. The transaction may have committed in the lost part of the log, so an operator must decide it."
-		e.offerDecision()
+		e.decisionLost = true
 	case Finished(t):
 		e.describePast(t, f.details)
 		e.Summary = finishedSummary(t)
@@ -405,7 +397,7 @@ var abortAdvice = map[pb.Reason_Code]string{
 	pb.Reason_TIMEOUT:     "A participant did not vote in time. Check whether it is down or slow, then submit again under a new id, possibly with a longer --timeout.",
 	pb.Reason_FAILED:      "The participant failed; see its log. Fix the cause, then submit again under a new id.",
 	pb.Reason_INVALID:     "The participant does not understand the payload. Correct it, then submit it under a new id.",
-	pb.Reason_REQUESTED:   "A client or operator requested the abort. The same work may be submitted under a new id.",
+	pb.Reason_REQUESTED:   "A client or operator requested the abort. The same work may be submitted under a new id. If the abort replaced a lost decision, first check that no participant has its effects.",
 	pb.Reason_MISMATCH:    "The participant has a different payload for this id. Submit under a new id.",
 	pb.Reason_SUPERSEDED:  "The participant had already rolled back this attempt. Submit again under a new id.",
 	pb.Reason_INCARNATION: "The participant's data is not the registered incarnation. Check that the data is complete, accept it, then submit again under a new id.",

@@ -51,6 +51,13 @@ func Transaction(ctx context.Context, c *client.Client, id string, census bool) 
 		censuses, _ := CollectCensus(ctx, c, nil)
 		e.describeRuns(censuses)
 	}
+	if e.decisionLost {
+		evidence, err := c.Evidence(ctx, id)
+		if err != nil {
+			return nil, err
+		}
+		e.describeEvidence(evidence)
+	}
 
 	if reports, _ := c.ListReports(ctx, &pb.ListReportsRequest{Id: id, Limit: 1}); len(reports.GetTransactions()) > 0 {
 		e.describeReport(reports.GetTransactions()[0])

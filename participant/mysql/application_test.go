@@ -340,6 +340,9 @@ func TestMarkersArePagedAndWatched(t *testing.T) {
 	a.mustBe("first page", page, err, all[:2])
 	page, err = branchesOf(a.m.Markers(t.Context(), all[1].Name, 2))
 	a.mustBe("second page", page, err, all[2:])
+	if found, err := a.m.CommittedApplications(t.Context(), watched.ID); !slices.Contains(found, watched) {
+		t.Errorf("the committed branches lack the watched one: %v, %v", found, err)
+	}
 	if kept := text(t, a.m.control, "SELECT TIMESTAMPDIFF(SECOND, UTC_TIMESTAMP(), MAX(watched_until)) BETWEEN 61 AND 120 FROM concordat_marker"); kept != "1" {
 		t.Error("the watched marker is not kept for its timeout and 60 s")
 	}

@@ -226,6 +226,17 @@ func (m *manager) Admit(ctx context.Context, a sqldb.Admission) error {
 	return nil
 }
 
+// CommittedApplications implements sqldb.FailoverDatabase.
+func (m *manager) CommittedApplications(ctx context.Context, id string) (found []receipt.Branch, _ error) {
+	markers, err := m.readMarkers(ctx, m.control, "participant = ? AND branch > ? AND branch < ?", m.options.Name, id+":", id+";")
+	for name := range markers {
+		if b, ok := receipt.ParseBranch(name); ok {
+			found = append(found, b)
+		}
+	}
+	return found, wrap("read the markers", err)
+}
+
 // FindApplications implements sqldb.FailoverDatabase. A prepared branch has written its marker, which a dirty read sees.
 func (m *manager) FindApplications(ctx context.Context, runs []string) (found []receipt.Branch, _ error) {
 	for batch := range slices.Chunk(runs, maxKeys) {

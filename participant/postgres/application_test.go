@@ -260,6 +260,7 @@ func TestMarkers(t *testing.T) {
 	prepared := a.begin("k").prepare()
 
 	ctx := within(t)
+	mustList(t, append([]receipt.Branch{watched}, committed...)...)(s.CommittedApplications(ctx, watched.ID))
 	mustList(t, committed[:2]...)(branchesOf(s.Markers(ctx, "", 2)))
 	mustList(t, committed[2])(branchesOf(s.Markers(ctx, committed[1].Name, 2)))
 	must(t, s.DeleteMarkers(ctx, []receipt.Branch{committed[0], committed[2], prepared}))

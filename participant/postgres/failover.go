@@ -230,6 +230,16 @@ func (s *store) Admit(ctx context.Context, a sqldb.Admission) error {
 	})
 }
 
+// CommittedApplications implements sqldb.FailoverDatabase.
+func (s *store) CommittedApplications(ctx context.Context, id string) (found []receipt.Branch, err error) {
+	const query = `SELECT branch FROM concordat.marker WHERE participant = $1 AND branch > $2 AND branch < $3`
+	err = s.withControl(ctx, func(conn *pgx.Conn) (err error) {
+		found, err = queryBranches(ctx, conn, query, s.options.Name, id+":", id+";")
+		return wrap("read the markers", err)
+	})
+	return found, err
+}
+
 // FindApplications implements sqldb.FailoverDatabase. It reads the markers after the list, in a new snapshot.
 func (s *store) FindApplications(ctx context.Context, runs []string) (found []receipt.Branch, err error) {
 	err = s.withControl(ctx, func(conn *pgx.Conn) error {

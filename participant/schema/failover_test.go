@@ -493,6 +493,14 @@ func TestFindApplications(t *testing.T) {
 		if err != nil || len(found) != 2 || !slices.Contains(found, prepared) || !slices.Contains(found, committed) {
 			d.Errorf("found %v, %v; want %v and %v", found, err, prepared, committed)
 		}
+
+		found, err = a.CommittedApplications(d.Context(), "t")
+		if err != nil || len(found) != 2 || !slices.Contains(found, committed) || !slices.Contains(found, otherCommitted) {
+			d.Errorf("committed are %v, %v; want %v and %v", found, err, committed, otherCommitted)
+		}
+		if found, err := a.CommittedApplications(d.Context(), "T"); err != nil || len(found) > 0 {
+			d.Errorf("another id has committed %v, %v", found, err)
+		}
 		d.commit(a, prepared)
 		d.commit(a, otherPrepared)
 	})

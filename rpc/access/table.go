@@ -85,6 +85,7 @@ var table = []row{
 	{Method: pb.Participant_SettleApplications_FullMethodName, Node: yes},
 	{Method: pb.Participant_Describe_FullMethodName, Node: yes, Participant: sameParticipant, Viewer: yes, Operator: yes, NonMembers: true},
 	{Method: pb.Participant_ListPrepared_FullMethodName, Node: yes},
+	{Method: pb.Participant_ListMarkers_FullMethodName, Node: yes},
 	{Method: pb.Participant_Census_FullMethodName, Operator: yes},
 	{Method: pb.Participant_Diagnose_FullMethodName, Operator: yes},
 	{Method: pb.Participant_ListInstances_FullMethodName, Node: yes},

@@ -209,6 +209,12 @@ func (c *Client) Details(ctx context.Context, id string) (*pb.DetailsResponse, e
 	return pb.NewInspectionClient(via(c.onAnyNode)).Details(ctx, &pb.DetailsRequest{Id: id})
 }
 
+// Evidence returns what the participants know about a transaction whose decision the cluster has lost.
+func (c *Client) Evidence(ctx context.Context, id string) (*pb.Evidence, error) {
+	details, err := pb.NewInspectionClient(via(c.onAnyNode)).Details(ctx, &pb.DetailsRequest{Id: id, Evidence: true})
+	return details.GetEvidence(), err
+}
+
 // Backup returns the content of a backup file, unverified. If a node fails, it starts again at another.
 func (c *Client) Backup(ctx context.Context) (file []byte, err error) {
 	err = c.onAnyNode(ctx, func(ctx context.Context, conn *rpc.Conn) error {

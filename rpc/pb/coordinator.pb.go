@@ -1442,7 +1442,10 @@ type ResolveRequest struct {
 	// of the id that waits for an operator. Set exactly one of give_up, acknowledge and decision.
 	Decision Outcome `protobuf:"varint,26,opt,name=decision,proto3,enum=concordat.v1.Outcome" json:"decision,omitempty"`
 	// With the decision COMMIT: the run to commit, if application branches of several runs wait. The others are rolled back.
-	Run           string `protobuf:"bytes,27,opt,name=run,proto3" json:"run,omitempty"`
+	Run string `protobuf:"bytes,27,opt,name=run,proto3" json:"run,omitempty"`
+	// With a decision: apply it even if a marker contradicts it, or a database cannot be asked for its markers (A7). The
+	// audit log then requires a reason.
+	Force         bool `protobuf:"varint,28,opt,name=force,proto3" json:"force,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1510,6 +1513,13 @@ func (x *ResolveRequest) GetRun() string {
 		return x.Run
 	}
 	return ""
+}
+
+func (x *ResolveRequest) GetForce() bool {
+	if x != nil {
+		return x.Force
+	}
+	return false
 }
 
 type BranchStatus struct {
@@ -4701,13 +4711,14 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x19\n" +
 	"\x05since\x18\x02 \x01(\x04H\x00R\x05since\x88\x01\x01\x12\x18\n" +
 	"\amessage\x18\x03 \x01(\tR\amessageB\b\n" +
-	"\x06_since\"\xa0\x01\n" +
+	"\x06_since\"\xb6\x01\n" +
 	"\x0eResolveRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x17\n" +
 	"\agive_up\x18\x02 \x03(\tR\x06giveUp\x12 \n" +
 	"\vacknowledge\x18\x03 \x01(\bR\vacknowledge\x121\n" +
 	"\bdecision\x18\x1a \x01(\x0e2\x15.concordat.v1.OutcomeR\bdecision\x12\x10\n" +
-	"\x03run\x18\x1b \x01(\tR\x03run\"\x8b\x03\n" +
+	"\x03run\x18\x1b \x01(\tR\x03run\x12\x14\n" +
+	"\x05force\x18\x1c \x01(\bR\x05force\"\x8b\x03\n" +
 	"\fBranchStatus\x12 \n" +
 	"\vparticipant\x18\x01 \x01(\tR\vparticipant\x12&\n" +
 	"\x04vote\x18\x02 \x01(\x0e2\x12.concordat.v1.VoteR\x04vote\x12,\n" +

@@ -379,8 +379,10 @@ func (x *LatencyBucket) GetCount() uint64 {
 }
 
 type DetailsRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Id            string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Id    string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	// Also ask the participants for evidence. That can take two seconds.
+	Evidence      bool `protobuf:"varint,2,opt,name=evidence,proto3" json:"evidence,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -422,6 +424,13 @@ func (x *DetailsRequest) GetId() string {
 	return ""
 }
 
+func (x *DetailsRequest) GetEvidence() bool {
+	if x != nil {
+		return x.Evidence
+	}
+	return false
+}
+
 type DetailsResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The log index of the decision; 0 if there is none or only the outcome is retained.
@@ -437,7 +446,9 @@ type DetailsResponse struct {
 	Splits []string `protobuf:"bytes,5,rep,name=splits,proto3" json:"splits,omitempty"`
 	// The participants at which a branch of this id is rolled back, because its run has committed without listing it (A4).
 	// The leader knows only those of its own term, and the last 250 of each participant.
-	UnlistedAt    []string `protobuf:"bytes,6,rep,name=unlisted_at,json=unlistedAt,proto3" json:"unlisted_at,omitempty"`
+	UnlistedAt []string `protobuf:"bytes,6,rep,name=unlisted_at,json=unlistedAt,proto3" json:"unlisted_at,omitempty"`
+	// Set only on request.
+	Evidence      *Evidence `protobuf:"bytes,7,opt,name=evidence,proto3" json:"evidence,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -514,6 +525,77 @@ func (x *DetailsResponse) GetUnlistedAt() []string {
 	return nil
 }
 
+func (x *DetailsResponse) GetEvidence() *Evidence {
+	if x != nil {
+		return x.Evidence
+	}
+	return nil
+}
+
+// Evidence is what the participants know about a transaction whose decision the cluster has lost (A7).
+type Evidence struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The prepared branches that wait for an operator.
+	Waiting []*Evidence_Branch `protobuf:"bytes,1,rep,name=waiting,proto3" json:"waiting,omitempty"`
+	// The branches that have a marker. Others may have committed too, because markers are deleted.
+	Committed []*Evidence_Branch `protobuf:"bytes,2,rep,name=committed,proto3" json:"committed,omitempty"`
+	// The databases that could not be asked for their markers.
+	Unavailable   []string `protobuf:"bytes,3,rep,name=unavailable,proto3" json:"unavailable,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Evidence) Reset() {
+	*x = Evidence{}
+	mi := &file_concordat_v1_inspection_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Evidence) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Evidence) ProtoMessage() {}
+
+func (x *Evidence) ProtoReflect() protoreflect.Message {
+	mi := &file_concordat_v1_inspection_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Evidence.ProtoReflect.Descriptor instead.
+func (*Evidence) Descriptor() ([]byte, []int) {
+	return file_concordat_v1_inspection_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *Evidence) GetWaiting() []*Evidence_Branch {
+	if x != nil {
+		return x.Waiting
+	}
+	return nil
+}
+
+func (x *Evidence) GetCommitted() []*Evidence_Branch {
+	if x != nil {
+		return x.Committed
+	}
+	return nil
+}
+
+func (x *Evidence) GetUnavailable() []string {
+	if x != nil {
+		return x.Unavailable
+	}
+	return nil
+}
+
 // AgentStatus describes an agent that runs inside a node. It contains neither a DSN nor a password.
 type AgentStatus struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -532,7 +614,7 @@ type AgentStatus struct {
 
 func (x *AgentStatus) Reset() {
 	*x = AgentStatus{}
-	mi := &file_concordat_v1_inspection_proto_msgTypes[6]
+	mi := &file_concordat_v1_inspection_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -544,7 +626,7 @@ func (x *AgentStatus) String() string {
 func (*AgentStatus) ProtoMessage() {}
 
 func (x *AgentStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_inspection_proto_msgTypes[6]
+	mi := &file_concordat_v1_inspection_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -557,7 +639,7 @@ func (x *AgentStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AgentStatus.ProtoReflect.Descriptor instead.
 func (*AgentStatus) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_inspection_proto_rawDescGZIP(), []int{6}
+	return file_concordat_v1_inspection_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *AgentStatus) GetName() string {
@@ -593,6 +675,67 @@ func (x *AgentStatus) GetProblemSeconds() float64 {
 		return x.ProblemSeconds
 	}
 	return 0
+}
+
+type Evidence_Branch struct {
+	state       protoimpl.MessageState `protogen:"open.v1"`
+	Participant string                 `protobuf:"bytes,1,opt,name=participant,proto3" json:"participant,omitempty"`
+	// The run and the name of an application branch; empty for a submitted one.
+	Run           string `protobuf:"bytes,2,opt,name=run,proto3" json:"run,omitempty"`
+	Name          string `protobuf:"bytes,3,opt,name=name,proto3" json:"name,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Evidence_Branch) Reset() {
+	*x = Evidence_Branch{}
+	mi := &file_concordat_v1_inspection_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Evidence_Branch) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Evidence_Branch) ProtoMessage() {}
+
+func (x *Evidence_Branch) ProtoReflect() protoreflect.Message {
+	mi := &file_concordat_v1_inspection_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Evidence_Branch.ProtoReflect.Descriptor instead.
+func (*Evidence_Branch) Descriptor() ([]byte, []int) {
+	return file_concordat_v1_inspection_proto_rawDescGZIP(), []int{6, 0}
+}
+
+func (x *Evidence_Branch) GetParticipant() string {
+	if x != nil {
+		return x.Participant
+	}
+	return ""
+}
+
+func (x *Evidence_Branch) GetRun() string {
+	if x != nil {
+		return x.Run
+	}
+	return ""
+}
+
+func (x *Evidence_Branch) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
 }
 
 var File_concordat_v1_inspection_proto protoreflect.FileDescriptor
@@ -635,9 +778,10 @@ const file_concordat_v1_inspection_proto_rawDesc = "" +
 	"\x0e_pause_seconds\"?\n" +
 	"\rLatencyBucket\x12\x18\n" +
 	"\aseconds\x18\x01 \x01(\x01R\aseconds\x12\x14\n" +
-	"\x05count\x18\x02 \x01(\x04R\x05count\" \n" +
+	"\x05count\x18\x02 \x01(\x04R\x05count\"<\n" +
 	"\x0eDetailsRequest\x12\x0e\n" +
-	"\x02id\x18\x01 \x01(\tR\x02id\"\xcd\x01\n" +
+	"\x02id\x18\x01 \x01(\tR\x02id\x12\x1a\n" +
+	"\bevidence\x18\x02 \x01(\bR\bevidence\"\x81\x02\n" +
 	"\x0fDetailsResponse\x12%\n" +
 	"\x0edecision_index\x18\x01 \x01(\x04R\rdecisionIndex\x12#\n" +
 	"\rdecision_term\x18\x02 \x01(\x04R\fdecisionTerm\x12\x1d\n" +
@@ -646,7 +790,16 @@ const file_concordat_v1_inspection_proto_rawDesc = "" +
 	"\x06blocks\x18\x04 \x03(\tR\x06blocks\x12\x16\n" +
 	"\x06splits\x18\x05 \x03(\tR\x06splits\x12\x1f\n" +
 	"\vunlisted_at\x18\x06 \x03(\tR\n" +
-	"unlistedAt\"\xa2\x01\n" +
+	"unlistedAt\x122\n" +
+	"\bevidence\x18\a \x01(\v2\x16.concordat.v1.EvidenceR\bevidence\"\xf4\x01\n" +
+	"\bEvidence\x127\n" +
+	"\awaiting\x18\x01 \x03(\v2\x1d.concordat.v1.Evidence.BranchR\awaiting\x12;\n" +
+	"\tcommitted\x18\x02 \x03(\v2\x1d.concordat.v1.Evidence.BranchR\tcommitted\x12 \n" +
+	"\vunavailable\x18\x03 \x03(\tR\vunavailable\x1aP\n" +
+	"\x06Branch\x12 \n" +
+	"\vparticipant\x18\x01 \x01(\tR\vparticipant\x12\x10\n" +
+	"\x03run\x18\x02 \x01(\tR\x03run\x12\x12\n" +
+	"\x04name\x18\x03 \x01(\tR\x04name\"\xa2\x01\n" +
 	"\vAgentStatus\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n" +
 	"\bsettings\x18\x02 \x01(\tR\bsettings\x12 \n" +
@@ -671,7 +824,7 @@ func file_concordat_v1_inspection_proto_rawDescGZIP() []byte {
 	return file_concordat_v1_inspection_proto_rawDescData
 }
 
-var file_concordat_v1_inspection_proto_msgTypes = make([]protoimpl.MessageInfo, 9)
+var file_concordat_v1_inspection_proto_msgTypes = make([]protoimpl.MessageInfo, 11)
 var file_concordat_v1_inspection_proto_goTypes = []any{
 	(*StatisticsRequest)(nil),  // 0: concordat.v1.StatisticsRequest
 	(*Trust)(nil),              // 1: concordat.v1.Trust
@@ -679,27 +832,32 @@ var file_concordat_v1_inspection_proto_goTypes = []any{
 	(*LatencyBucket)(nil),      // 3: concordat.v1.LatencyBucket
 	(*DetailsRequest)(nil),     // 4: concordat.v1.DetailsRequest
 	(*DetailsResponse)(nil),    // 5: concordat.v1.DetailsResponse
-	(*AgentStatus)(nil),        // 6: concordat.v1.AgentStatus
-	nil,                        // 7: concordat.v1.StatisticsResponse.AbortsEntry
-	nil,                        // 8: concordat.v1.StatisticsResponse.RollbacksEntry
-	(*StatusResponse)(nil),     // 9: concordat.v1.StatusResponse
+	(*Evidence)(nil),           // 6: concordat.v1.Evidence
+	(*AgentStatus)(nil),        // 7: concordat.v1.AgentStatus
+	nil,                        // 8: concordat.v1.StatisticsResponse.AbortsEntry
+	nil,                        // 9: concordat.v1.StatisticsResponse.RollbacksEntry
+	(*Evidence_Branch)(nil),    // 10: concordat.v1.Evidence.Branch
+	(*StatusResponse)(nil),     // 11: concordat.v1.StatusResponse
 }
 var file_concordat_v1_inspection_proto_depIdxs = []int32{
-	9, // 0: concordat.v1.StatisticsResponse.status:type_name -> concordat.v1.StatusResponse
-	7, // 1: concordat.v1.StatisticsResponse.aborts:type_name -> concordat.v1.StatisticsResponse.AbortsEntry
-	3, // 2: concordat.v1.StatisticsResponse.latency:type_name -> concordat.v1.LatencyBucket
-	8, // 3: concordat.v1.StatisticsResponse.rollbacks:type_name -> concordat.v1.StatisticsResponse.RollbacksEntry
-	1, // 4: concordat.v1.StatisticsResponse.trusts:type_name -> concordat.v1.Trust
-	6, // 5: concordat.v1.StatisticsResponse.agents:type_name -> concordat.v1.AgentStatus
-	0, // 6: concordat.v1.Inspection.Statistics:input_type -> concordat.v1.StatisticsRequest
-	4, // 7: concordat.v1.Inspection.Details:input_type -> concordat.v1.DetailsRequest
-	2, // 8: concordat.v1.Inspection.Statistics:output_type -> concordat.v1.StatisticsResponse
-	5, // 9: concordat.v1.Inspection.Details:output_type -> concordat.v1.DetailsResponse
-	8, // [8:10] is the sub-list for method output_type
-	6, // [6:8] is the sub-list for method input_type
-	6, // [6:6] is the sub-list for extension type_name
-	6, // [6:6] is the sub-list for extension extendee
-	0, // [0:6] is the sub-list for field type_name
+	11, // 0: concordat.v1.StatisticsResponse.status:type_name -> concordat.v1.StatusResponse
+	8,  // 1: concordat.v1.StatisticsResponse.aborts:type_name -> concordat.v1.StatisticsResponse.AbortsEntry
+	3,  // 2: concordat.v1.StatisticsResponse.latency:type_name -> concordat.v1.LatencyBucket
+	9,  // 3: concordat.v1.StatisticsResponse.rollbacks:type_name -> concordat.v1.StatisticsResponse.RollbacksEntry
+	1,  // 4: concordat.v1.StatisticsResponse.trusts:type_name -> concordat.v1.Trust
+	7,  // 5: concordat.v1.StatisticsResponse.agents:type_name -> concordat.v1.AgentStatus
+	6,  // 6: concordat.v1.DetailsResponse.evidence:type_name -> concordat.v1.Evidence
+	10, // 7: concordat.v1.Evidence.waiting:type_name -> concordat.v1.Evidence.Branch
+	10, // 8: concordat.v1.Evidence.committed:type_name -> concordat.v1.Evidence.Branch
+	0,  // 9: concordat.v1.Inspection.Statistics:input_type -> concordat.v1.StatisticsRequest
+	4,  // 10: concordat.v1.Inspection.Details:input_type -> concordat.v1.DetailsRequest
+	2,  // 11: concordat.v1.Inspection.Statistics:output_type -> concordat.v1.StatisticsResponse
+	5,  // 12: concordat.v1.Inspection.Details:output_type -> concordat.v1.DetailsResponse
+	11, // [11:13] is the sub-list for method output_type
+	9,  // [9:11] is the sub-list for method input_type
+	9,  // [9:9] is the sub-list for extension type_name
+	9,  // [9:9] is the sub-list for extension extendee
+	0,  // [0:9] is the sub-list for field type_name
 }
 
 func init() { file_concordat_v1_inspection_proto_init() }
@@ -715,7 +873,7 @@ func file_concordat_v1_inspection_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_concordat_v1_inspection_proto_rawDesc), len(file_concordat_v1_inspection_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   9,
+			NumMessages:   11,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

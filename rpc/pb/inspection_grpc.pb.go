@@ -32,7 +32,7 @@ type InspectionClient interface {
 	// Statistics returns a node's status and a few of its metrics.
 	Statistics(ctx context.Context, in *StatisticsRequest, opts ...grpc.CallOption) (*StatisticsResponse, error)
 	// Details returns where a transaction's decision is in the log, and its lock conflicts. The leader answers. For
-	// an unknown id, only splits can be set.
+	// an unknown id, only splits and evidence can be set.
 	Details(ctx context.Context, in *DetailsRequest, opts ...grpc.CallOption) (*DetailsResponse, error)
 }
 
@@ -71,7 +71,7 @@ type InspectionServer interface {
 	// Statistics returns a node's status and a few of its metrics.
 	Statistics(context.Context, *StatisticsRequest) (*StatisticsResponse, error)
 	// Details returns where a transaction's decision is in the log, and its lock conflicts. The leader answers. For
-	// an unknown id, only splits can be set.
+	// an unknown id, only splits and evidence can be set.
 	Details(context.Context, *DetailsRequest) (*DetailsResponse, error)
 	mustEmbedUnimplementedInspectionServer()
 }

@@ -30,6 +30,7 @@ const (
 	Participant_Describe_FullMethodName           = "/concordat.v1.Participant/Describe"
 	Participant_ListPrepared_FullMethodName       = "/concordat.v1.Participant/ListPrepared"
 	Participant_SettleApplications_FullMethodName = "/concordat.v1.Participant/SettleApplications"
+	Participant_ListMarkers_FullMethodName        = "/concordat.v1.Participant/ListMarkers"
 	Participant_Census_FullMethodName             = "/concordat.v1.Participant/Census"
 	Participant_Diagnose_FullMethodName           = "/concordat.v1.Participant/Diagnose"
 	Participant_ListInstances_FullMethodName      = "/concordat.v1.Participant/ListInstances"
@@ -64,6 +65,9 @@ type ParticipantClient interface {
 	// SettleApplications commits or rolls back application branches (docs/design/interactive-protocol.md). It must not respond
 	// before the results are durable.
 	SettleApplications(ctx context.Context, in *SettleApplicationsRequest, opts ...grpc.CallOption) (*SettleApplicationsResponse, error)
+	// ListMarkers returns the application branches of one transaction that have a committed marker on the fence's instance.
+	// It changes nothing. The leader calls it when an operator must replace a lost decision (A7).
+	ListMarkers(ctx context.Context, in *ListMarkersRequest, opts ...grpc.CallOption) (*ListMarkersResponse, error)
 	// Census lists every prepared transaction of the database. It changes nothing.
 	Census(ctx context.Context, in *CensusRequest, opts ...grpc.CallOption) (*CensusResponse, error)
 	// Diagnose checks the database and its settings. It changes nothing.
@@ -159,6 +163,16 @@ func (c *participantClient) SettleApplications(ctx context.Context, in *SettleAp
 	return out, nil
 }
 
+func (c *participantClient) ListMarkers(ctx context.Context, in *ListMarkersRequest, opts ...grpc.CallOption) (*ListMarkersResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListMarkersResponse)
+	err := c.cc.Invoke(ctx, Participant_ListMarkers_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *participantClient) Census(ctx context.Context, in *CensusRequest, opts ...grpc.CallOption) (*CensusResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(CensusResponse)
@@ -245,6 +259,9 @@ type ParticipantServer interface {
 	// SettleApplications commits or rolls back application branches (docs/design/interactive-protocol.md). It must not respond
 	// before the results are durable.
 	SettleApplications(context.Context, *SettleApplicationsRequest) (*SettleApplicationsResponse, error)
+	// ListMarkers returns the application branches of one transaction that have a committed marker on the fence's instance.
+	// It changes nothing. The leader calls it when an operator must replace a lost decision (A7).
+	ListMarkers(context.Context, *ListMarkersRequest) (*ListMarkersResponse, error)
 	// Census lists every prepared transaction of the database. It changes nothing.
 	Census(context.Context, *CensusRequest) (*CensusResponse, error)
 	// Diagnose checks the database and its settings. It changes nothing.
@@ -290,6 +307,9 @@ func (UnimplementedParticipantServer) ListPrepared(context.Context, *ListPrepare
 }
 func (UnimplementedParticipantServer) SettleApplications(context.Context, *SettleApplicationsRequest) (*SettleApplicationsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method SettleApplications not implemented")
+}
+func (UnimplementedParticipantServer) ListMarkers(context.Context, *ListMarkersRequest) (*ListMarkersResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListMarkers not implemented")
 }
 func (UnimplementedParticipantServer) Census(context.Context, *CensusRequest) (*CensusResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Census not implemented")
@@ -456,6 +476,24 @@ func _Participant_SettleApplications_Handler(srv interface{}, ctx context.Contex
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Participant_ListMarkers_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListMarkersRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ParticipantServer).ListMarkers(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Participant_ListMarkers_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ParticipantServer).ListMarkers(ctx, req.(*ListMarkersRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Participant_Census_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(CensusRequest)
 	if err := dec(in); err != nil {
@@ -598,6 +636,10 @@ var Participant_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "SettleApplications",
 			Handler:    _Participant_SettleApplications_Handler,
+		},
+		{
+			MethodName: "ListMarkers",
+			Handler:    _Participant_ListMarkers_Handler,
 		},
 		{
 			MethodName: "Census",

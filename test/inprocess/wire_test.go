@@ -242,9 +242,11 @@ func (m *wireGenerator) call() wireCall {
 		r.Receipts = nil
 		r.OwnReceipts = nil
 	case *pb.ResolveRequest:
-		r.Id = m.pick("a", "b")
+		r.Id = m.pick("a", "b", "d")
 		r.GiveUp = nil
 		r.Run = ""
+		r.Decision = pb.Outcome_OUTCOME_UNSPECIFIED
+		r.Force = false
 		r.Acknowledge = true
 	case *pb.ReleaseRequest:
 		r.Run = "run00001"

@@ -274,6 +274,9 @@ func (s *Server) Resolve(ctx context.Context, req *pb.ResolveRequest) (*pb.Trans
 	case decision != pb.Outcome_COMMIT && decision != pb.Outcome_ABORT, giveUp, req.GetAcknowledge():
 		return nil, rpc.FieldErrorf("decision", "COMMIT or ABORT, without give_up and acknowledge", "%s", decision)
 	}
+	if req.GetForce() && req.GetDecision() == pb.Outcome_OUTCOME_UNSPECIFIED {
+		return nil, rpc.FieldErrorf("force", "only with a decision", "none")
+	}
 	if run := req.GetRun(); run != "" && (req.GetDecision() != pb.Outcome_COMMIT || receipt.CheckRun("run", run) != nil) {
 		return nil, rpc.FieldErrorf("run", "8 to 15 characters of [A-Za-z0-9], and only with the decision COMMIT", "%.32q", run)
 	}
@@ -290,6 +293,10 @@ func (s *Server) Details(ctx context.Context, req *pb.DetailsRequest) (*pb.Detai
 	return atLeader(ctx, s, pb.Inspection_Details_FullMethodName, req, func(l *coordinator.Leadership) (*pb.DetailsResponse, error) {
 		out := &pb.DetailsResponse{Splits: view(s, func(m *fsm.Machine) []string { return m.Splits(req.GetId()) })}
 		out.UnlistedAt = l.Reports.UnlistedAt(req.GetId())
+		if req.GetEvidence() {
+			waiting, _ := l.Census.FindWaiting(ctx, req.GetId())
+			out.Evidence = l.Census.Evidence(ctx, req.GetId(), waiting)
+		}
 		if t := view(s, func(m *fsm.Machine) *fsm.Txn { return m.Txn(req.GetId()) }); t != nil && t.DecideIndex != 0 {
 			out.DecisionIndex = t.DecideIndex
 			// Terms never decrease. So if a later entry has the term of the attempt, the decision has it too.

@@ -15,7 +15,7 @@ import (
 
 // act runs one of the actions in web/actions.js. The node that receives the call authorizes and audits it.
 func act(ctx context.Context, c *client.Client, r *http.Request) (any, error) {
-	var a struct{ Action, ID, Participant, Node, Reason string }
+	var a struct{ Action, ID, Participant, Run, Node, Reason string }
 	if err := decode(r, &a); err != nil {
 		return nil, err
 	}
@@ -31,7 +31,7 @@ func act(ctx context.Context, c *client.Client, r *http.Request) (any, error) {
 	case "acknowledge":
 		return reportState(c.Resolve(ctx, &pb.ResolveRequest{Id: a.ID, Acknowledge: true}))
 	case "decide-commit":
-		return reportState(c.Resolve(ctx, &pb.ResolveRequest{Id: a.ID, Decision: pb.Outcome_COMMIT}))
+		return reportState(c.Resolve(ctx, &pb.ResolveRequest{Id: a.ID, Decision: pb.Outcome_COMMIT, Run: a.Run}))
 	case "decide-abort":
 		return reportState(c.Resolve(ctx, &pb.ResolveRequest{Id: a.ID, Decision: pb.Outcome_ABORT}))
 	case "retry":

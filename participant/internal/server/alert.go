@@ -45,7 +45,7 @@ var alertTexts = map[string]struct{ summary, action string }{
 }
 
 const settleByHand = "they stay prepared, and may have committed at other participants: list them all with 'concordat participants prepared NAME --needs-operator', " +
-	"find out how each was decided, and run 'concordat tx resolve ID' with --commit or --abort"
+	"find out with 'concordat tx explain ID' how each was decided, and run 'concordat tx resolve ID' with --commit or --abort"
 
 // A condition is what starts an alert.
 type condition struct {

@@ -102,7 +102,11 @@ func (d *failover) Admit(_ context.Context, a sqldb.Admission) error {
 	return nil
 }
 
-// The tests of restore points are in test/inprocess.
+// The tests of lost decisions and restore points are in test/inprocess.
+
+func (d *failover) CommittedApplications(context.Context, string) ([]receipt.Branch, error) {
+	return nil, errors.ErrUnsupported
+}
 
 func (d *failover) WriteStamp(context.Context, string) error { return errors.ErrUnsupported }
 

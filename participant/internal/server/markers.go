@@ -8,8 +8,30 @@ import (
 	"github.com/concordat-tx/concordat/internal/receipt"
 	"github.com/concordat-tx/concordat/internal/retry"
 	"github.com/concordat-tx/concordat/participant/internal/sqldb"
+	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
+
+// ListMarkers returns the branches of a transaction whose markers show that they have committed (A7).
+func (s *Server) ListMarkers(ctx context.Context, req *pb.ListMarkersRequest) (*pb.ListMarkersResponse, error) {
+	if err := s.verifyInstance(ctx, req.GetFence()); err != nil {
+		return nil, err
+	}
+	committed, err := s.fence.epoch.db.CommittedApplications(ctx, req.GetId())
+	if err != nil {
+		return nil, rpc.Errorf(rpc.ReasonParticipantUnavailable, "cannot list the markers now: %w", err)
+	}
+
+	resp := &pb.ListMarkersResponse{}
+	owned := s.owns(req.GetFence().GetClusterId())
+	for _, b := range committed {
+		if owned(b) {
+			resp.Branches = append(resp.Branches, b.Name)
+		}
+	}
+	slices.Sort(resp.Branches)
+	return resp, s.fence.epoch.check(req.GetFence())
+}
 
 // markerPause is the shortest time between two passes over the markers.
 const markerPause = time.Second

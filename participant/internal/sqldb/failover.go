@@ -25,6 +25,9 @@ type FailoverDatabase interface {
 	// FindApplications returns the branches of the runs, each ID:RUN, that are prepared or have a marker (F4). It misses
 	// none that commits meanwhile.
 	FindApplications(ctx context.Context, runs []string) ([]receipt.Branch, error)
+	// CommittedApplications returns this participant's branches of a transaction that have committed and still have a
+	// marker. Unlike Markers, it includes those that a service watches.
+	CommittedApplications(ctx context.Context, id string) ([]receipt.Branch, error)
 	// Admit stores a in the participant's row, durably, and lets applications prepare branches in its epoch (F5). It
 	// returns ErrAdmission if the row does not allow that.
 	Admit(ctx context.Context, a Admission) error

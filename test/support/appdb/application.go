@@ -43,6 +43,13 @@ func (c *Conn) PreparedApplications(context.Context) ([]receipt.Branch, error) {
 	return query(c, func(s *Server) ([]receipt.Branch, error) { return parse(s.preparedNames()), nil })
 }
 
+// CommittedApplications implements agent.FailoverDatabase.
+func (c *Conn) CommittedApplications(_ context.Context, id string) ([]receipt.Branch, error) {
+	return query(c, func(s *Server) ([]receipt.Branch, error) {
+		return slices.DeleteFunc(parse(slices.Collect(maps.Keys(s.markers))), func(b receipt.Branch) bool { return b.ID != id }), nil
+	})
+}
+
 // FindApplications implements agent.FailoverDatabase.
 func (c *Conn) FindApplications(_ context.Context, runs []string) ([]receipt.Branch, error) {
 	return query(c, func(s *Server) ([]receipt.Branch, error) {

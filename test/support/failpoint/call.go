@@ -134,6 +134,7 @@ var Exempt = []struct{ Method, Reason string }{
 	{"/concordat.v1.Participant/Census", "a read"},
 	{"/concordat.v1.Participant/Diagnose", "a read"},
 	{"/concordat.v1.Participant/ListPrepared", "a read"},
+	{"/concordat.v1.Participant/ListMarkers", "a read"},
 }
 
 // CallOf returns the Call of a method, or nil if it is in neither Calls nor Exempt. The points of an exempt

@@ -29,14 +29,14 @@ const previews = {
     effects: [`${id} no longer raises an alert, and its record can expire.`, 'No data changes.'],
     risk: 'You will get no further alerts about this transaction. Check and repair the data first.',
   }),
-  'decide-commit': ({ id }) => ({
+  'decide-commit': ({ id, run }) => ({
     label: 'Decide COMMIT',
-    effects: [`The leader logs COMMIT for ${id}, and every prepared branch commits.`],
-    risk: 'If the lost decision was ABORT or a branch never prepared, the transaction is only partially applied.',
+    effects: [`The leader logs COMMIT for ${id}, and every prepared branch${run ? ` of run ${run}` : ''} commits.`],
+    risk: 'If the lost decision was ABORT or a branch never prepared, the transaction is only partially applied. A branch that a failed call has left behind commits too.',
   }),
   'decide-abort': ({ id }) => ({
     label: 'Decide ABORT',
-    effects: [`The leader logs ABORT for ${id}, and every prepared branch rolls back.`],
+    effects: [`Every prepared branch of ${id} rolls back.`, 'The leader refuses if it finds that their run has committed, or cannot ask a database.'],
     risk: 'If the lost decision was COMMIT, branches that have applied it stay committed.',
   }),
   'transfer': ({ node }) => ({
@@ -53,7 +53,7 @@ export function safetyBadge(request) {
   return previews[request.action](request).risk ? badge('bad', 'Check first') : badge('good', 'Safe');
 }
 
-// request is {action, id, participant, node}. The cluster also refuses a viewer who enables the button.
+// request is {action, id, participant, run, node}. The cluster also refuses a viewer who enables the button.
 export function actionButton(request) {
   const { label, risk } = previews[request.action](request);
   const disabled = !cluster.newest.operator;

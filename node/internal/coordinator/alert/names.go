@@ -32,5 +32,5 @@ func New(name, participant, summary, action string) *pb.Alert {
 
 // DecideByHand returns the advice for a transaction whose decision the cluster has lost.
 func DecideByHand(id string) string {
-	return "look for its effects in the participants' data, then run 'concordat tx resolve " + id + "' with --commit if any has them or its client was told COMMIT, or else with --abort"
+	return "run 'concordat tx explain " + id + "' to see where it has committed, then 'concordat tx resolve " + id + "' as that advises"
 }

@@ -38,7 +38,7 @@ type Census struct {
 	waited time.Duration // State.Now when ForgetLostIDs has last seen something wait for an operator
 }
 
-// listTimeout limits one ListPrepared, so that a silent participant does not hold up an answer.
+// listTimeout limits one ListPrepared or ListMarkers, so that a silent participant does not hold up an answer.
 const listTimeout = time.Second
 
 // ListPrepared returns one page of a participant's prepared branches, and marks those that wait for an operator.

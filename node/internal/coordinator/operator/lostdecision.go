@@ -30,17 +30,29 @@ func (o *Resolver) resolveLost(ctx context.Context, req *pb.ResolveRequest, rec 
 	id := req.GetId()
 	commit := req.GetDecision() == pb.Outcome_COMMIT
 	waiting, silent := o.Census.FindWaiting(ctx, id)
+	evidence := o.Census.Evidence(ctx, id, waiting)
 	run := ""
 	if commit {
-		if run, err = o.chooseRun(req, waiting, silent); err == nil {
+		if run, err = o.chooseRun(req, waiting, silent, evidence); err == nil {
 			err = o.checkAttempts(waiting)
 		}
 		if err != nil {
 			return view, err
 		}
+	}
+
+	if o.decisionIsOpen(rec, waiting) && !req.GetForce() {
+		if err := o.checkEvidence(req, rec, run, evidence); err != nil {
+			return view, err
+		}
+	}
+	if commit {
 		o.Pauses.Interrupt()
 	}
-	if rec == nil && len(waiting) > 0 {
+
+	// If the id has committed, an abort only removes leftovers. A logged ABORT would tell its client to repeat the work.
+	onlyLeftovers := !commit && len(evidence.GetCommitted()) > 0
+	if rec == nil && len(waiting) > 0 && !onlyLeftovers {
 		r, err := o.State.Replica.Propose(ctx, &fsmpb.Command{Kind: &fsmpb.Command_Refuse{Refuse: &fsmpb.Refuse{
 			Id: id, Resolved: true, Commit: commit, Run: run, Message: twophase.OperatorAbortMessage,
 		}}})
@@ -75,6 +87,45 @@ func (o *Resolver) resolveLost(ctx context.Context, req *pb.ResolveRequest, rec 
 	return view, nil
 }
 
+// decisionIsOpen reports whether there is something to decide, and the log has no final decision for it yet.
+func (o *Resolver) decisionIsOpen(rec *fsm.Txn, waiting []*pb.PreparedBranch) bool {
+	if o.predatesLoss(rec) {
+		return !rec.State.Decided()
+	}
+	return len(waiting) > 0 && (rec == nil || !rec.Resolved())
+}
+
+// checkEvidence returns an error if the markers contradict an operator's decision, or might contradict an abort (A7).
+// run is the result of chooseRun. A marker never causes a commit, so a lying agent can only make the operator look again.
+func (o *Resolver) checkEvidence(req *pb.ResolveRequest, rec *fsm.Txn, run string, e *pb.Evidence) error {
+	id := req.GetId()
+	refuse := func(format string, args ...any) error {
+		return rpc.TxnErrorf(id, rpc.ReasonConflictingState, "%s. Nothing was changed; see 'concordat tx explain %s'", fmt.Sprintf(format, args...), id)
+	}
+	committed := e.GetCommitted()
+
+	if req.GetDecision() == pb.Outcome_COMMIT {
+		if run != "" && len(committed) > 0 && !hasMarker(e, run) {
+			return refuse("run %s has committed at %s, so committing run %s would apply the work twice", committed[0].GetRun(), committed[0].GetParticipant(), run)
+		}
+		return nil
+	}
+
+	for _, marker := range committed {
+		if rpc.RunWaits(e, marker.GetRun()) || o.predatesLoss(rec) && rec.Run == marker.GetRun() {
+			return refuse("run %s has committed at %s, so an abort would leave the transaction partially applied", marker.GetRun(), marker.GetParticipant())
+		}
+	}
+	if unavailable := e.GetUnavailable(); len(unavailable) > 0 {
+		return refuse("the transaction may have committed at %s, which could not be asked", strings.Join(unavailable, ", "))
+	}
+	return nil
+}
+
+func hasMarker(e *pb.Evidence, run string) bool {
+	return slices.ContainsFunc(e.GetCommitted(), func(b *pb.Evidence_Branch) bool { return b.GetRun() == run })
+}
+
 // predatesLoss reports whether rec is the record of a transaction that the lost history may have decided. rec may be nil.
 func (o *Resolver) predatesLoss(rec *fsm.Txn) bool {
 	return rec != nil && !rec.Refused && !rec.OutcomeOnly && (o.State.Older(rec) || o.State.Disputed(rec)) && !rec.MayHaveCommitted()
@@ -88,7 +139,7 @@ func runOf(b *pb.PreparedBranch) string {
 
 // chooseRun returns the run whose application branches an operator's COMMIT applies to, or "" if there is none. At
 // most one run of an id has committed, so the branches of the others are rolled back (A7).
-func (o *Resolver) chooseRun(req *pb.ResolveRequest, waiting []*pb.PreparedBranch, silent []string) (string, error) {
+func (o *Resolver) chooseRun(req *pb.ResolveRequest, waiting []*pb.PreparedBranch, silent []string, evidence *pb.Evidence) (string, error) {
 	id := req.GetId()
 	run := req.GetRun()
 	rec := replicated.Read(o.State, func(m *fsm.Machine) *fsm.Txn { return m.TxnOrOutcome(id) })
@@ -111,9 +162,10 @@ func (o *Resolver) chooseRun(req *pb.ResolveRequest, waiting []*pb.PreparedBranc
 		return "", nil
 	case run == "" && sole:
 		run = runs[0]
+	case hasMarker(evidence, run) && rpc.RunWaits(evidence, run): // perhaps only with its submitted branches
 	case !slices.Contains(runs, run):
 		return "", rpc.TxnErrorf(id, rpc.ReasonConflictingState, "branches of these runs of %s wait: %s. Name the run that has committed, as in --run %s; the others are rolled back. "+
-			"The markers in the databases show it. If none of these runs has committed, use --abort", id, strings.Join(runs, ", "), runs[0])
+			"'concordat tx explain' shows the markers. If none of these runs has committed, use --abort", id, strings.Join(runs, ", "), runs[0])
 	}
 	return run, checkRepeated(run, waiting)
 }

@@ -100,8 +100,8 @@ function blocks({ blocks: blocked = [], waiting }) {
 
 function advice({ id, advice: list }) {
   if (list.length === 0) return empty('No action needed.');
-  return h('ul.items', list.map(({ text, command, action, participant }) => {
-    const request = { action, id, participant };
+  return h('ul.items', list.map(({ text, command, action, participant, run }) => {
+    const request = { action, id, participant, run };
     return h('li', h('p', text), action ? h('div.row', actionButton(request), safetyBadge(request)) : command && commandLine(command));
   }));
 }
