@@ -5,8 +5,10 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/node/internal/coordinator/alert"
 	"github.com/concordat-tx/concordat/participant/agent"
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
 // startAgents starts the agents that run inside this node. It does not wait for their databases.
@@ -39,4 +41,17 @@ func (n *Node) failingAgents() (names []string) {
 		}
 	}
 	return names
+}
+
+// unopenedDatabases returns an alert for each listed database that no agent has ever opened. The registry lacks such a
+// database, so the leader's probes cannot find it.
+func (n *Node) unopenedDatabases() (alerts []*pb.Alert) {
+	for _, a := range n.cfg.Agents.Status() {
+		registered := false
+		n.replica.View(func(m *fsm.Machine) { registered = m.Participant(a.GetName()) != nil })
+		if !registered && a.GetIncarnation() == "" && a.GetProblemSeconds() > n.cfg.AlertAfter.Seconds() {
+			alerts = append(alerts, alert.NewDatabaseDown(a.GetName(), a.GetProblem()))
+		}
+	}
+	return alerts
 }

@@ -77,6 +77,9 @@ func (n *Node) monitor(ctx context.Context) {
 			add(alertAgent, len(failing), "this node cannot serve these databases: "+strings.Join(failing, ", "),
 				"'concordat doctor' and the node's log show the cause; a database stays usable while another node serves it")
 		}
+		if n.Leads() {
+			alerts = append(alerts, n.unopenedDatabases()...)
+		}
 		if impairments := n.replica.Impairments(); len(impairments) > 0 {
 			add(alertImpaired, len(impairments), strings.Join(impairments, "; "),
 				"check the process, disk and firewall of the named node, and do not stop any other node until it is healthy")

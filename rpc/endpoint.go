@@ -44,3 +44,17 @@ func AgentOf(ctx context.Context) string {
 
 // ProblemNoDatabase is the EndpointState.problem of an agent that answers the leader, but whose pings or logins fail.
 const ProblemNoDatabase = "does not reach the database"
+
+// NoDatabaseError is a node's response to Describe while its agent cannot open the database.
+func NoDatabaseError(cause error) error {
+	return Errorf(ReasonUnreachable, "%s: %v", ProblemNoDatabase, cause)
+}
+
+// NoDatabaseCause returns the cause of a NoDatabaseError, or "" for any other error.
+func NoDatabaseCause(err error) string {
+	if ReasonOf(err) != ReasonUnreachable {
+		return ""
+	}
+	_, cause, _ := strings.Cut(FromError(err).Message, ProblemNoDatabase+": ")
+	return cause
+}

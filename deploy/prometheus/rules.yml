@@ -294,7 +294,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Participant {{ $labels.participant }} of cluster {{ $labels.cluster }} is unreachable.
-          description: The leader has been unable to reach it for 30 s. Its new transactions time out, and decisions cannot be delivered.
+          description: The leader has been unable to reach it for 30 s. Submitted transactions time out. Interactive ones may still commit, but their branches there stay prepared.
           action: Start the participant or fix the network. Pending decisions are delivered as soon as it responds.
           runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#participant_unreachable
       - alert: concordat_participant_down
@@ -373,13 +373,17 @@ groups:
   - name: concordat-databases
     rules:
       - alert: concordat_database_down
-        expr: max by (cluster, participant) (concordat_database_up) == 0
+        # An agent that cannot open its database exports no metrics, so the leader's alert counts too.
+        expr: >-
+          max by (cluster, participant) (concordat_database_up) == 0
+          or (min by (cluster, participant) (concordat_participant_reachable) == 0 and on (cluster) concordat_alerts{kind="database_down"} > 0)
+          or on (cluster) max by (cluster) (concordat_alerts{kind="database_down"}) > 0
         for: 30s
         labels: {severity: critical}
         annotations:
           summary: The database of participant {{ $labels.participant }} in cluster {{ $labels.cluster }} is unreachable.
-          description: The participant has been unable to query it for 30 s. New transactions abort, and prepared branches keep their locks.
-          action: Start the database. Its prepared branches are then settled automatically.
+          description: No agent has been able to query it for 30 s. Its prepared branches keep their locks.
+          action: Run 'concordat alerts list' for the cause. Once that is fixed, the prepared branches are settled automatically.
           runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#database_down
       # A prepared transaction holds its locks and, in PostgreSQL, stops vacuum from removing newer dead rows.
       - alert: concordat_stray_prepared

@@ -366,6 +366,8 @@ func (e *Explanation) adviseUnfinished(t *pb.TransactionResponse, registry map[s
 		case len(p.GetEndpoints()) == 0:
 			e.advise("concordat participants add "+m.Participant+" --endpoint HOST:PORT",
 				"%s has not registered since the restore. Restart it with this cluster in --nodes. If it does not register itself:", m.Participant)
+		case noAgentReachesDatabase(p):
+			e.advise("concordat doctor", "No agent of %s can use its database. To see why:", m.Participant)
 		case p.GetDatabase() != nil && !p.GetDatabase().GetAdmitted():
 			e.advise("concordat alerts list", "The database of %s has restarted or failed over, and the cluster has not admitted it yet. If this persists:", m.Participant)
 		case !p.GetReachable():
@@ -388,6 +390,15 @@ func (e *Explanation) adviseUnfinished(t *pb.TransactionResponse, registry map[s
 			})
 		}
 	}
+}
+
+// noAgentReachesDatabase reports whether no endpoint works, and at least one blames the database.
+func noAgentReachesDatabase(p *pb.ParticipantInfo) bool {
+	var problems []string
+	for _, e := range p.GetEndpointStates() {
+		problems = append(problems, e.GetProblem())
+	}
+	return slices.Contains(problems, rpc.ProblemNoDatabase) && !slices.Contains(problems, "")
 }
 
 // abortAdvice holds the advice for each abort reason.

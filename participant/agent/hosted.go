@@ -255,6 +255,7 @@ func (a *hosted) status() *pb.AgentStatus {
 func (a *hosted) call(ctx context.Context, method string, req any) (any, error) {
 	a.mu.Lock()
 	o := a.open
+	problem := a.problem
 	if o != nil {
 		o.users.Add(1)
 		defer o.users.Done()
@@ -262,7 +263,9 @@ func (a *hosted) call(ctx context.Context, method string, req any) (any, error) 
 	a.mu.Unlock()
 
 	switch {
-	case o == nil: // the cause may name hosts and users, so only operators get it
+	case o == nil && problem != nil && method == pb.Participant_Describe_FullMethodName:
+		return nil, rpc.NoDatabaseError(problem)
+	case o == nil: // the cause may name hosts and users, and this error can become the reason of a transaction
 		return nil, rpc.Errorf(rpc.ReasonUnreachable, "the node has not opened the database of %s; 'concordat doctor' says why", a.name)
 	case o.methods[method] == nil:
 		return nil, rpc.Errorf(rpc.ReasonUnimplemented, "participant %s does not serve %s", a.name, method)

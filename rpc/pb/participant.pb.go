@@ -2460,6 +2460,8 @@ type DescribeResponse struct {
 	Alerts []*Alert `protobuf:"bytes,9,rep,name=alerts,proto3" json:"alerts,omitempty"`
 	// The data are in a server that can fail over. The cluster then uses the participant only while an instance is admitted.
 	Database bool `protobuf:"varint,10,opt,name=database,proto3" json:"database,omitempty"`
+	// Why database_unreachable is set; optional.
+	DatabaseProblem string `protobuf:"bytes,40,opt,name=database_problem,json=databaseProblem,proto3" json:"database_problem,omitempty"`
 	// The highest floor received; unset before the first. A leader compares generation, term and floor with its log
 	// to detect lost history (P14).
 	Floor *Attempt `protobuf:"bytes,13,opt,name=floor,proto3" json:"floor,omitempty"`
@@ -2571,6 +2573,13 @@ func (x *DescribeResponse) GetDatabase() bool {
 		return x.Database
 	}
 	return false
+}
+
+func (x *DescribeResponse) GetDatabaseProblem() string {
+	if x != nil {
+		return x.DatabaseProblem
+	}
+	return ""
 }
 
 func (x *DescribeResponse) GetFloor() *Attempt {
@@ -2911,7 +2920,7 @@ const file_concordat_v1_participant_proto_rawDesc = "" +
 	"\n" +
 	"NodesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x83\x04\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xae\x04\n" +
 	"\x10DescribeResponse\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04kind\x18\x02 \x01(\tR\x04kind\x12 \n" +
@@ -2926,7 +2935,8 @@ const file_concordat_v1_participant_proto_rawDesc = "" +
 	"\x17oldest_prepared_seconds\x18\b \x01(\x01R\x15oldestPreparedSeconds\x12+\n" +
 	"\x06alerts\x18\t \x03(\v2\x13.concordat.v1.AlertR\x06alerts\x12\x1a\n" +
 	"\bdatabase\x18\n" +
-	" \x01(\bR\bdatabase\x12+\n" +
+	" \x01(\bR\bdatabase\x12)\n" +
+	"\x10database_problem\x18( \x01(\tR\x0fdatabaseProblem\x12+\n" +
 	"\x05floor\x18\r \x01(\v2\x15.concordat.v1.AttemptR\x05floor\x12.\n" +
 	"\aorphans\x18\x0e \x03(\v2\x14.concordat.v1.OrphanR\aorphans\x121\n" +
 	"\x14database_unreachable\x18\x1e \x01(\bR\x13databaseUnreachable\x12%\n" +

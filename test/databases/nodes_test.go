@@ -230,6 +230,7 @@ func TestNodesWithBrokenLinks(t *testing.T) {
 	term := h.status().GetTerm()
 	h.awaitOutput("doctor", `BROKEN +node/n3, database postgres: `)
 	h.awaitOutput("alerts list", `agent +node/n1 .*mariadb, postgres`)
+	h.awaitOutput("alerts list", `critical +database_down +cluster +postgres `)
 
 	// Each node in turn is the only one with working links, so the agent in use and the leader's are among those cut off.
 	for i, fault := range []int32{linkBlackHole, linkBlackHole, linkBlackHole, linkReset} {

@@ -136,7 +136,7 @@ func TestDownAfterItsVote(t *testing.T) {
 		r.down.Store(false)
 		a := env.awaitPosts(r, 1, 0)
 		text := fmt.Sprint(a.Annotations)
-		for _, part := range append(ids, "count:3", "participants remove seats") {
+		for _, part := range append(ids, "count:3", "delivery is retried") {
 			if !strings.Contains(text, part) {
 				t.Errorf("%s is not in %s", part, text)
 			}
@@ -211,5 +211,23 @@ func TestParticipantAlertsAboutItsDoubt(t *testing.T) {
 		p.setLinks(pass)
 		env.awaitOutcome(end, pb.Outcome_COMMIT)
 		env.awaitPosts(r, 2, 1)
+	})
+}
+
+func TestDatabaseDownIsCritical(t *testing.T) {
+	t.Parallel()
+	inVirtualTime(t, func(t *testing.T) {
+		env := newApplicationEnv(t, options{})
+		env.dbs["bank"].Stop()
+		env.participants["shop"].stop()
+		_, stopped := env.dbs["bank"].Identity(env.ctx())
+
+		for name, cause := range map[string]string{"bank": stopped.Error(), "shop": "cannot be reached"} {
+			if a := env.awaitAlert("database_down", name); a.GetSeverity() != pb.Alert_CRITICAL || !strings.Contains(a.GetSummary(), cause) {
+				t.Errorf("want the cause %q, got %v", cause, a)
+			}
+		}
+		env.dbs["bank"].Restart()
+		env.waitUntil("the alert ends", func() bool { return env.alert("database_down", "bank") == nil })
 	})
 }

@@ -35,6 +35,7 @@ type Ping struct {
 type reachability struct {
 	results   chan Ping // capacity 1; see Server.Pings
 	failing   atomic.Bool
+	lastError atomic.Value              // string: why the last failed ping has failed
 	settledAt atomic.Pointer[time.Time] // when a Commit or Rollback last succeeded
 }
 
@@ -44,6 +45,15 @@ func (r *reachability) unreachable() bool {
 	settledAt := r.settledAt.Load()
 	onlyBusy := settledAt != nil && time.Since(*settledAt) < pingTimeout
 	return r.failing.Load() && !onlyBusy
+}
+
+// problem returns why the database is unreachable, or "".
+func (r *reachability) problem() string {
+	if !r.unreachable() {
+		return ""
+	}
+	text, _ := r.lastError.Load().(string)
+	return text
 }
 
 // Pings delivers the results of the pings. It drops those that the receiver is too slow for, and delivers nothing if
@@ -144,6 +154,9 @@ func (p *pinger) ping(ctx context.Context, statement func(context.Context) (sqld
 }
 
 func (p *pinger) recordPing(result Ping) {
+	if result.Err != nil {
+		p.reach.lastError.Store(result.Err.Error())
+	}
 	wasFailing := p.reach.failing.Swap(result.Err != nil)
 	if wasFailing && result.Err == nil {
 		p.rescanSoon() // a restart or a failover may have brought branches back

@@ -99,7 +99,10 @@ func WithAdvice(err error, c *pgx.ConnConfig) error {
 		advice = "; after a change to that file, reload the server, as with 'sudo systemctl reload postgresql'. " +
 			"A line for a +group also matches an agent if one of its applications' roles is in that group"
 	case e.Code == "28P01", e.Code == "28000":
-		advice = "; an agent gets its role from " + schema.SetupCommand + ". If another role is missing, put its password in place of *** and, as an administrator, run: CREATE ROLE " + role + " LOGIN PASSWORD '***';"
+		advice = "; if the password has changed, update the DSN or the password file. An agent gets its role from " + schema.SetupCommand
+		if c.User != schema.DefaultAgentUser { // the server does not reveal whether the role exists
+			advice += ". Only if the role is your own and does not exist yet, put its password in place of *** and, as an administrator, run: CREATE ROLE " + role + " LOGIN PASSWORD '***';"
+		}
 	case e.Code == "3D000":
 		advice = " or, as an administrator, run: CREATE DATABASE " + database + " OWNER " + role + ";"
 	case e.Code == insufficientPrivilege:

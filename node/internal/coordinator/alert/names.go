@@ -1,6 +1,8 @@
 package alert
 
 import (
+	"fmt"
+
 	"github.com/concordat-tx/concordat/internal/alerting"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
@@ -17,17 +19,26 @@ const (
 	Split            = "split"             // a marker contradicts the log, and no operator has acknowledged it
 	LostCommits      = "lost_commits"      // a database has lost commits, or the cluster cannot tell (F6)
 	AmbiguousPrimary = "ambiguous_primary" // an operator must choose the server of a database (F3)
+	DatabaseDown     = "database_down"     // no agent has been able to use a database for longer than AlertAfter
 	Outage           = "outage"            // most interactive transactions of a caller fail before their commit
 )
 
 // Names lists all of them.
 var Names = []string{
-	Undelivered, Preparing, NeedsOperator, StaleEndpoint, LostDecision, HistoryLost, Quarantined, Split, LostCommits, AmbiguousPrimary, Outage,
+	Undelivered, Preparing, NeedsOperator, StaleEndpoint, LostDecision, HistoryLost, Quarantined, Split, LostCommits, AmbiguousPrimary,
+	DatabaseDown, Outage,
 }
 
 // New returns an alert of the cluster. participant may be empty.
 func New(name, participant, summary, action string) *pb.Alert {
 	return &pb.Alert{Name: name, Severity: alerting.Severity(name), Source: "cluster", Participant: participant, Summary: summary, Action: action}
+}
+
+// NewDatabaseDown returns the alert of a database that no agent can use. It quotes cause, which comes from an agent.
+func NewDatabaseDown(participant, cause string) *pb.Alert {
+	return New(DatabaseDown, participant,
+		fmt.Sprintf("no agent of participant %s can use its database, so its prepared branches keep their locks: %.200q", participant, cause),
+		"start the database or its agents, or correct their DSN or password file; 'concordat doctor' shows the details")
 }
 
 // DecideByHand returns the advice for a transaction whose decision the cluster has lost.

@@ -27,6 +27,8 @@ type Endpoint struct {
 	otherServer bool
 	// toldStandby is when the last probe began that said that another endpoint is in use.
 	toldStandby time.Time
+	// databaseProblem is the cause that the process has given for noDatabase.
+	databaseProblem string
 }
 
 // Usable reports whether the endpoint may be called.
@@ -73,7 +75,7 @@ func (e *Endpoint) describeProblem() string {
 		return ""
 	case e.Usable() && e.otherServer:
 		return "reaches another server than the one in use"
-	case e.Usable():
+	case e.Usable(), rpc.NoDatabaseCause(e.Problem) != "":
 		return rpc.ProblemNoDatabase
 	case IsWrongEndpoint(e.Problem), e.Problem == errNoNodes, errors.As(e.Problem, new(*auth.CertificateError)):
 		return rpc.FromError(e.Problem).Message
@@ -85,6 +87,14 @@ func (e *Endpoint) describeProblem() string {
 		return "fails the probe: " + rpc.FromError(e.Problem).Message
 	}
 	return "cannot be reached"
+}
+
+// databaseCause returns why the agent at the endpoint cannot use its database, or "" if it has not said.
+func (e *Endpoint) databaseCause() string {
+	if e.Usable() {
+		return e.databaseProblem
+	}
+	return rpc.NoDatabaseCause(e.Problem)
 }
 
 // maxDownBytes bounds why a participant is down. A list of transactions repeats that for each of its branches.

@@ -231,6 +231,7 @@ func (p *Client) recordDatabase(address string, d *pb.DescribeResponse) {
 		if unreachable && address == p.inUse {
 			p.NoteFailure()
 		}
+		e.databaseProblem = d.GetDatabaseProblem()
 		e.noDatabase = unreachable
 		e.cannotConnect = d.GetCannotConnect()
 	}

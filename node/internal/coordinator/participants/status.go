@@ -1,6 +1,7 @@
 package participants
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"time"
@@ -61,6 +62,9 @@ func (p *Client) alerts() (alerts []*pb.Alert) {
 		a.Transactions = reported.GetTransactions()
 		alerts = append(alerts, a)
 	}
+	if cause := p.databaseDown(); cause != "" {
+		alerts = append(alerts, alert.NewDatabaseDown(p.Name, cause))
+	}
 	for _, e := range p.Endpoints() {
 		if superseded, ok := errors.AsType[SupersededError](e.Problem); ok {
 			return append(alerts, alert.New(alert.HistoryLost, p.Name, "participant "+p.Name+" "+superseded.Error(), superseded.Advice()))
@@ -75,4 +79,23 @@ func (p *Client) alerts() (alerts []*pb.Alert) {
 		}
 	}
 	return alerts
+}
+
+// databaseDown returns why no agent has been able to use the participant's database for AlertAfter, or "".
+func (p *Client) databaseDown() string {
+	if !p.isDatabase() {
+		return ""
+	}
+
+	var ofDatabase, ofAgent string
+	for _, e := range p.Endpoints() {
+		switch {
+		case e.Usable() && !e.noDatabase, time.Since(e.since) <= p.owner.AlertAfter:
+			return ""
+		case !IsWrongEndpoint(e.Problem): // that has an alert of its own, with another remedy
+			ofDatabase = cmp.Or(ofDatabase, e.databaseCause())
+			ofAgent = cmp.Or(ofAgent, "the agent at "+e.Address+" "+e.describeProblem())
+		}
+	}
+	return cmp.Or(ofDatabase, ofAgent)
 }

@@ -114,8 +114,7 @@ func (c condition) alert(key alertKey, after string) *pb.Alert {
 	switch {
 	case key.name == alert.Undelivered:
 		a.Summary = "participant " + key.participant + " has not applied decisions for over " + after
-		a.Action = "start it, or fix the error that it returns: delivery is retried until it applies the decisions; " +
-			"or give them up with 'concordat participants remove " + key.participant + " --give-up'"
+		a.Action = "start it, or fix the error that it returns: delivery is retried until it applies the decisions"
 	case key.name == alert.NeedsOperator:
 		a.Summary = "participant " + key.participant + " has branches that were committed or rolled back by hand, lost, or given up"
 		a.Action = "compare its data with the other participants' data, repair any difference, then run 'concordat tx resolve " +
