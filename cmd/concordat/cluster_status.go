@@ -37,7 +37,7 @@ different clusters.`,
 		})
 		value := object{
 			"cluster_id": s.Best.GetClusterId(), "generation": s.Best.GetGeneration(), "leader": s.Leader, "term": count(s.Best.GetTerm()),
-			"in_doubt": count(s.Unfinished()), "needs_operator": count(s.Best.GetNeedsOperator()), "alerts": s.Alerts, "nodes": nodes,
+			"in_doubt": count(s.Unfinished()), "needs_operator": count(clusterstatus.NeedsOperator(s.Best)), "alerts": s.Alerts, "nodes": nodes,
 		}
 		return &output{value: value, lines: nodes, text: clusterStatusText(s), err: cmp.Or(err, s.Problem())}, nil
 	})
@@ -58,7 +58,7 @@ func clusterStatusText(s *clusterstatus.Status) *text {
 			t.row(st.GetNode(), n.Address, "waiting")
 		default:
 			t.row(st.GetNode(), n.Address, st.GetRole()+when(st.GetReady(), ", ready"), st.GetTerm(), st.GetAppliedIndex(), s.Lag(st),
-				st.GetPreparing(), st.GetDeciding(), st.GetFinished(), st.GetNeedsOperator(), len(st.GetAlerts()))
+				st.GetPreparing(), st.GetDeciding(), st.GetFinished(), clusterstatus.NeedsOperator(st), len(st.GetAlerts()))
 		}
 	}
 	for _, m := range members {
@@ -70,7 +70,7 @@ func clusterStatusText(s *clusterstatus.Status) *text {
 		return t
 	}
 	t.line("%d unfinished transactions (%d not decided, %d decided and not applied everywhere), %d need an operator, %d alerts",
-		s.Unfinished(), s.Best.GetPreparing(), s.Best.GetDeciding(), s.Best.GetNeedsOperator(), s.Alerts)
+		s.Unfinished(), s.Best.GetPreparing(), s.Best.GetDeciding(), clusterstatus.NeedsOperator(s.Best), s.Alerts)
 	addMembers(t, members, s.Best.GetClusterVersion())
 
 	if s.LeaderUnreachable {

@@ -18,7 +18,8 @@ func newDoctorCommand(a *app) *cobra.Command {
 suggested fix. The command changes nothing.
 
 FINE means that a check passed (shown only with --all). ADVICE marks something that
-works but may fail later or under load. BROKEN marks something that fails or is unsafe.
+works but may fail later or under load. BROKEN marks something that fails or is unsafe,
+including every critical alert.
 
 Exit status: 0 nothing is BROKEN; 1 something is BROKEN; 4 no node responds.`,
 		Example: `  concordat doctor

@@ -3011,7 +3011,10 @@ type StatusResponse struct {
 	Finished      uint64   `protobuf:"varint,15,opt,name=finished,proto3" json:"finished,omitempty"`
 	NeedsOperator uint64   `protobuf:"varint,16,opt,name=needs_operator,json=needsOperator,proto3" json:"needs_operator,omitempty"`
 	Alerts        []string `protobuf:"bytes,17,rep,name=alerts,proto3" json:"alerts,omitempty"`
-	Version       string   `protobuf:"bytes,18,opt,name=version,proto3" json:"version,omitempty"`
+	// At the leader: the transactions that wait for an operator because their decision is lost. It is an estimate if they
+	// are more than the alerts name.
+	LostDecisions uint64 `protobuf:"varint,50,opt,name=lost_decisions,json=lostDecisions,proto3" json:"lost_decisions,omitempty"`
+	Version       string `protobuf:"bytes,18,opt,name=version,proto3" json:"version,omitempty"`
 	// The version of the log, the snapshots and the messages between nodes that the cluster uses.
 	ClusterVersion uint32 `protobuf:"varint,26,opt,name=cluster_version,json=clusterVersion,proto3" json:"cluster_version,omitempty"`
 	// The highest cluster version that this node supports.
@@ -3182,6 +3185,13 @@ func (x *StatusResponse) GetAlerts() []string {
 		return x.Alerts
 	}
 	return nil
+}
+
+func (x *StatusResponse) GetLostDecisions() uint64 {
+	if x != nil {
+		return x.LostDecisions
+	}
+	return 0
 }
 
 func (x *StatusResponse) GetVersion() string {
@@ -4853,7 +4863,7 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\vrpc_address\x18\x03 \x01(\tR\n" +
 	"rpcAddress\x12!\n" +
 	"\fhttp_address\x18\x04 \x01(\tR\vhttpAddress\x12\x14\n" +
-	"\x05voter\x18\x05 \x01(\bR\x05voter\"\xdc\x06\n" +
+	"\x05voter\x18\x05 \x01(\bR\x05voter\"\x83\a\n" +
 	"\x0eStatusResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1e\n" +
@@ -4876,7 +4886,8 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\bdeciding\x18\x0e \x01(\x04R\bdeciding\x12\x1a\n" +
 	"\bfinished\x18\x0f \x01(\x04R\bfinished\x12%\n" +
 	"\x0eneeds_operator\x18\x10 \x01(\x04R\rneedsOperator\x12\x16\n" +
-	"\x06alerts\x18\x11 \x03(\tR\x06alerts\x12\x18\n" +
+	"\x06alerts\x18\x11 \x03(\tR\x06alerts\x12%\n" +
+	"\x0elost_decisions\x182 \x01(\x04R\rlostDecisions\x12\x18\n" +
 	"\aversion\x18\x12 \x01(\tR\aversion\x12'\n" +
 	"\x0fcluster_version\x18\x1a \x01(\rR\x0eclusterVersion\x12.\n" +
 	"\x13max_cluster_version\x18\x1b \x01(\rR\x11maxClusterVersion\x12'\n" +

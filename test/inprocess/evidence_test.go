@@ -49,7 +49,7 @@ func TestLostDecisionIsCheckedAgainstMarkers(t *testing.T) {
 			env.register(name, p, false)
 		}
 		env.awaitWaiting(half.receipts[0], failed.receipts[0], unsent.receipts[0])
-		env.awaitAlert("lost_decision", "bank")
+		env.waitUntil("the status counts them", func() bool { return env.status().GetLostDecisions() == 3 })
 		env.awaitReachable("shop")
 
 		env.step("a run that has committed in part is not aborted", func() {

@@ -13,7 +13,9 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/internal/alerting"
 	"github.com/concordat-tx/concordat/node/internal/coordinator"
+	"github.com/concordat-tx/concordat/node/internal/coordinator/alert"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/replicated"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/access"
@@ -34,7 +36,9 @@ func (s *Server) Status(ctx context.Context, _ *pb.StatusRequest) (*pb.StatusRes
 		Timeline:       s.Replica.Timeline(),
 		ClusterVersion: s.Replica.Version(), MaxClusterVersion: fsm.MaxVersion,
 	}
-	for _, a := range visibleAlerts(ctx, s.allAlerts()) {
+	alerts := visibleAlerts(ctx, s.allAlerts())
+	out.LostDecisions = countLostDecisions(alerts)
+	for _, a := range alerts {
 		text := fmt.Sprintf("%s %s since %s", a.GetName(), cmp.Or(a.GetParticipant(), a.GetSource()), a.GetStartsAt().AsTime().Format(time.RFC3339))
 		if a.GetName() == "impaired" && a.GetSummary() != "" { // ListAlerts needs a working leader
 			text += ": " + a.GetSummary()
@@ -68,6 +72,23 @@ func (s *Server) Status(ctx context.Context, _ *pb.StatusRequest) (*pb.StatusRes
 	}
 	slices.Sort(out.FormerAddresses)
 	return out, nil
+}
+
+// countLostDecisions counts the transactions of the lost_decision alerts. Several participants may report the same one.
+func countLostDecisions(alerts []*pb.Alert) uint64 {
+	var ids []string
+	var estimate uint64
+	for _, a := range alerts {
+		if a.GetName() != alert.LostDecision {
+			continue
+		}
+		ids = append(ids, a.GetTransactions()...)
+		if len(a.GetTransactions()) >= alerting.MaxTransactions {
+			estimate = max(estimate, a.GetCount())
+		}
+	}
+	slices.Sort(ids)
+	return max(estimate, uint64(len(slices.Compact(ids))))
 }
 
 // Statistics returns the status and a few metrics of this node, or of the member that the request names.

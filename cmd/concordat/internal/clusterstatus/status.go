@@ -99,6 +99,11 @@ func (s *Status) Lag(st *pb.StatusResponse) uint64 {
 // Unfinished counts the transactions that are undecided, or not yet applied everywhere.
 func (s *Status) Unfinished() uint64 { return s.Best.GetPreparing() + s.Best.GetDeciding() }
 
+// NeedsOperator counts the transactions that an operator must acknowledge or decide, as far as a node knows.
+func NeedsOperator(st *pb.StatusResponse) uint64 {
+	return st.GetNeedsOperator() + st.GetLostDecisions()
+}
+
 // Member is what the nodes know about one of them.
 type Member struct {
 	*pb.NodeInfo

@@ -7,8 +7,10 @@ import (
 	"strings"
 
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/clusterstatus"
+	"github.com/concordat-tx/concordat/internal/alerting"
 	"github.com/concordat-tx/concordat/internal/explain"
 	"github.com/concordat-tx/concordat/rpc/auth"
+	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
 // maxLag is the replication lag, in log entries, above which doctor warns.
@@ -54,19 +56,22 @@ func examineNodes(sum *clusterstatus.Status) (list []Finding) {
 		}
 		for _, alert := range st.GetAlerts() {
 			switch name, _, _ := strings.Cut(alert, " "); name {
-			case "lost_commits": // see examineLosses
-			case "ambiguous_primary":
-				list = append(list, Finding{"cluster", Broken, "alert", alert, "concordat alerts list"})
 			case "impaired": // the leader also reports other nodes
 				_, summary, _ := strings.Cut(alert, ": ")
 				list = append(list, Finding{"cluster", Broken, "impaired", cmp.Or(summary, alert),
 					"check the process, disk and firewall of the named node, and do not stop any other node until it is healthy"})
-			case "split", "outage": // no other check shows these
-				list = append(list, Finding{about, Broken, "alert", alert, "concordat alerts list"})
 			default:
-				list = append(list, Finding{about, Advice, "alert", alert, "concordat alerts list"})
+				list = append(list, Finding{about, levelOf(alerting.Severity(name)), "alert", alert, "concordat alerts list"})
 			}
 		}
 	}
 	return list
+}
+
+// levelOf returns the level of a finding that reports an alert.
+func levelOf(severity pb.Alert_Severity) string {
+	if severity == pb.Alert_CRITICAL {
+		return Broken
+	}
+	return Advice
 }

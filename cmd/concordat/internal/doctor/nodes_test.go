@@ -22,3 +22,16 @@ func TestImpairedNodeIsBroken(t *testing.T) {
 		t.Errorf("no finding gives the reason: %v", findings)
 	}
 }
+
+func TestCriticalAlertIsBroken(t *testing.T) {
+	for name, want := range map[string]string{"lost_decision": Broken, "needs_operator": Broken, "lost_commits": Broken, "disk_reserve": Broken, "join": Advice} {
+		alert := name + " cluster since 2026-01-02T15:04:05Z"
+		status, err := clusterstatus.New([]client.NodeStatus{{Status: &pb.StatusResponse{Node: "n1", Ready: true, Alerts: []string{alert}}}})
+		if err != nil {
+			t.Fatal(err)
+		}
+		if findings := examineNodes(status); !slices.ContainsFunc(findings, func(f Finding) bool { return f.Level == want && f.Message == alert }) {
+			t.Errorf("%s is not %s: %v", name, want, findings)
+		}
+	}
+}

@@ -25,7 +25,29 @@ func examineParticipants(ctx context.Context, c *client.Client) []Finding {
 	each := make([][]Finding, len(participants))
 	uses := make([]connectionUse, len(participants))
 	explain.Concurrently(participants, func(i int, p *pb.ParticipantInfo) { each[i] = examineParticipant(ctx, c, p, &uses[i]) })
-	return append(slices.Concat(each...), examineConnections(uses)...)
+	return addParticipantAlerts(ctx, c, append(slices.Concat(each...), examineConnections(uses)...))
+}
+
+// addParticipantAlerts adds the alerts of all endpoints that list lacks. examineNodes reports those of the cluster and its nodes.
+func addParticipantAlerts(ctx context.Context, c *client.Client, list []Finding) []Finding {
+	alerts, err := c.ListAlerts(ctx)
+	if err != nil {
+		return append(list, Finding{"cluster", Broken, "alerts", err.Error(), "concordat cluster status"})
+	}
+	for _, alert := range alerts.GetAlerts() {
+		f := alertFinding(alert)
+		listed := slices.ContainsFunc(list, func(other Finding) bool {
+			return other.About == f.About && other.Subject == f.Subject && other.Level == f.Level
+		})
+		if strings.HasPrefix(f.About, "participant/") && !listed {
+			list = append(list, f)
+		}
+	}
+	return list
+}
+
+func alertFinding(a *pb.Alert) Finding {
+	return Finding{a.GetSource(), levelOf(a.GetSeverity()), a.GetName(), a.GetSummary(), a.GetAction()}
 }
 
 // examineParticipant checks one participant. If it gets as far as the database, it also fills in use.
@@ -47,7 +69,7 @@ func examineParticipant(ctx context.Context, c *client.Client, p *pb.Participant
 	d, err := c.DescribeParticipant(ctx, p.GetName())
 	for _, alert := range d.GetAlerts() {
 		if name := alert.GetName(); name == "nodes" || name == "blocked" { // the other checks would fail for this reason
-			return append(list, Finding{about, Broken, name, alert.GetSummary(), alert.GetAction()})
+			return append(list, alertFinding(alert))
 		}
 	}
 	answers := func(e *pb.EndpointState) bool { return e.GetProblem() == "" }
@@ -70,11 +92,6 @@ func examineParticipant(ctx context.Context, c *client.Client, p *pb.Participant
 	}
 	for _, e := range p.GetEndpointStates() {
 		list = append(list, examineEndpoint(p.GetName(), e))
-	}
-	for _, alert := range d.GetAlerts() {
-		if alert.GetName() == "certificate" {
-			list = append(list, Finding{about, Advice, "credentials", alert.GetSummary(), alert.GetAction()})
-		}
 	}
 	if age := time.Duration(d.GetOldestPreparedSeconds() * float64(time.Second)); age > time.Minute {
 		list = append(list, Finding{about, Advice, "in doubt", fmt.Sprintf("%d branches are prepared, the oldest for %s", d.GetPrepared(), explain.DurationText(age)), "concordat tx list --participant " + p.GetName() + " --unfinished --order oldest"})
