@@ -87,7 +87,7 @@ host. A Kubernetes pod gets additional DNS names, as with 'concordat init'.`,
 		Args: cobra.ExactArgs(2),
 	}
 	var r auth.Request
-	cmd.Flags().StringSliceVar(&r.Hosts, "hosts", nil, "DNS names and IP addresses of a node or participant, for clients that verify host names, such as curl")
+	cmd.Flags().StringSliceVar(&r.Hosts, "hosts", nil, "DNS names and IP addresses of a node or participant; a node needs every host under which applications reach it")
 	cmd.Flags().DurationVar(&r.Validity, "validity", auth.DefaultValidity, "how long the certificate is valid")
 	return a.bindDirectory(cmd, func(dir auth.Directory, args []string) ([]*auth.Credentials, error) {
 		r.Identity = auth.Role(args[0]).Named(args[1])

@@ -101,7 +101,7 @@ func readCA(path string) (*CA, error) {
 type Request struct {
 	Identity
 	// Hosts are the DNS names and IP addresses of a node or participant, for clients that verify host names, such
-	// as curl. The certificate also gets the name ROLE.concordat.internal.
+	// as the libraries. The certificate also gets the name ROLE.concordat.internal.
 	Hosts []string
 	// Validity is the time until the certificate expires. 0 means DefaultValidity.
 	Validity time.Duration

@@ -160,6 +160,8 @@ type StatisticsResponse struct {
 	Trusts []*Trust `protobuf:"bytes,12,rep,name=trusts,proto3" json:"trusts,omitempty"`
 	// For an operator: the agents inside this node.
 	Agents []*AgentStatus `protobuf:"bytes,30,rep,name=agents,proto3" json:"agents,omitempty"`
+	// For an operator: this node's certificate in DER; empty with --insecure.
+	Certificate []byte `protobuf:"bytes,31,opt,name=certificate,proto3" json:"certificate,omitempty"`
 	// Only the leader sets the remaining fields.
 	//
 	// The number of undecided transactions.
@@ -286,6 +288,13 @@ func (x *StatisticsResponse) GetTrusts() []*Trust {
 func (x *StatisticsResponse) GetAgents() []*AgentStatus {
 	if x != nil {
 		return x.Agents
+	}
+	return nil
+}
+
+func (x *StatisticsResponse) GetCertificate() []byte {
+	if x != nil {
+		return x.Certificate
 	}
 	return nil
 }
@@ -748,7 +757,7 @@ const file_concordat_v1_inspection_proto_rawDesc = "" +
 	"\x05Trust\x12\x1a\n" +
 	"\bidentity\x18\x01 \x01(\tR\bidentity\x12\x10\n" +
 	"\x03cas\x18\x02 \x03(\tR\x03cas\x12\x16\n" +
-	"\x06issuer\x18\x03 \x01(\tR\x06issuer\"\x94\a\n" +
+	"\x06issuer\x18\x03 \x01(\tR\x06issuer\"\xb6\a\n" +
 	"\x12StatisticsResponse\x124\n" +
 	"\x06status\x18\x01 \x01(\v2\x1c.concordat.v1.StatusResponseR\x06status\x12\x16\n" +
 	"\x06caller\x18\x02 \x01(\tR\x06caller\x12\x1a\n" +
@@ -761,7 +770,8 @@ const file_concordat_v1_inspection_proto_rawDesc = "" +
 	"\trollbacks\x18\x0f \x03(\v2/.concordat.v1.StatisticsResponse.RollbacksEntryR\trollbacks\x12\x18\n" +
 	"\aretried\x18\x10 \x01(\x04R\aretried\x12+\n" +
 	"\x06trusts\x18\f \x03(\v2\x13.concordat.v1.TrustR\x06trusts\x121\n" +
-	"\x06agents\x18\x1e \x03(\v2\x19.concordat.v1.AgentStatusR\x06agents\x12\x1c\n" +
+	"\x06agents\x18\x1e \x03(\v2\x19.concordat.v1.AgentStatusR\x06agents\x12 \n" +
+	"\vcertificate\x18\x1f \x01(\fR\vcertificate\x12\x1c\n" +
 	"\tpreparing\x18\t \x01(\rR\tpreparing\x12\x19\n" +
 	"\bin_doubt\x18\n" +
 	" \x01(\rR\ainDoubt\x125\n" +

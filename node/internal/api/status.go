@@ -107,6 +107,9 @@ func (s *Server) Statistics(ctx context.Context, req *pb.StatisticsRequest) (out
 	}
 	if caller.MayOperate() {
 		out.Agents = s.Agents()
+		if s.Credentials != nil {
+			out.Certificate = s.Credentials.Self().Certificate.Raw
+		}
 		for _, t := range s.Credentials.Trusts() {
 			out.Trusts = append(out.Trusts, &pb.Trust{Identity: t.String(), Cas: t.CAs, Issuer: t.Issuer})
 		}

@@ -1,33 +1,19 @@
 package doctor
 
 import (
-	"context"
 	"maps"
 	"slices"
 	"strings"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/internal/clusterstatus"
-	"github.com/concordat-tx/concordat/internal/explain"
 	"github.com/concordat-tx/concordat/rpc"
-	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// examineAgents checks the agents inside the nodes. It skips a node that does not answer, which examineNodes reports.
-func examineAgents(ctx context.Context, c *client.Client, s *clusterstatus.Status) (list []Finding) {
-	answers := make([]*pb.StatisticsResponse, len(s.Nodes))
-	explain.Concurrently(s.Nodes, func(i int, n client.NodeStatus) {
-		if n.Err == nil {
-			answers[i], _ = c.Statistics(ctx, n.Address)
-		}
-	})
-
+// examineAgents checks the agents inside the nodes.
+func examineAgents(answers []*pb.StatisticsResponse) (list []Finding) {
 	var nodes []string
 	agents := map[string]map[string]*pb.AgentStatus{} // by database and node
 	for _, answer := range answers {
-		if answer == nil {
-			continue
-		}
 		node := answer.GetStatus().GetNode()
 		nodes = append(nodes, node)
 		for _, a := range answer.GetAgents() {

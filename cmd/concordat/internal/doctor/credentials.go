@@ -2,16 +2,14 @@ package doctor
 
 import (
 	"cmp"
-	"context"
+	"crypto/x509"
 	"maps"
+	"net"
 	"path/filepath"
 	"slices"
 	"time"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/internal/clusterstatus"
-	"github.com/concordat-tx/concordat/internal/explain"
 	"github.com/concordat-tx/concordat/rpc/auth"
-	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -26,21 +24,43 @@ func examineCredentials(creds *auth.Credentials) Finding {
 	return Finding{"cluster", Fine, "credentials", creds.Path() + " is valid until " + creds.Expires().Format(time.DateOnly), ""}
 }
 
+// examineHosts checks each node's certificate against its advertised HTTP address. The libraries verify host names. The
+// nodes and this command verify only identities, so no other check would fail.
+func examineHosts(answers []*pb.StatisticsResponse) (list []Finding) {
+	for _, answer := range answers {
+		node := answer.GetStatus().GetNode()
+		members := answer.GetStatus().GetNodes()
+		self := slices.IndexFunc(members, func(n *pb.NodeInfo) bool { return n.GetId() == node })
+		certificate, err := x509.ParseCertificate(answer.GetCertificate())
+		if self < 0 || err != nil { // it has not joined yet, or does not show a certificate
+			continue
+		}
+
+		switch host, _, _ := net.SplitHostPort(members[self].GetHttpAddress()); {
+		case host == "", net.ParseIP(host).IsUnspecified():
+		case certificate.VerifyHostname(host) == nil:
+			list = append(list, Finding{"node/" + node, Fine, "certificate", "is valid for " + host, ""})
+		default:
+			list = append(list, Finding{"node/" + node, Broken, "certificate", "is not valid for " + host + ", so applications cannot connect to the node's HTTP address",
+				"install a certificate for that host, from your own CA or from 'concordat cert issue node " + node + " --hosts " + host +
+					"'; if applications use another address, set --http-advertise to it"})
+		}
+	}
+	return list
+}
+
 // examineTrust names the processes that are behind this command's credentials in a change of CAs.
-func examineTrust(ctx context.Context, c *client.Client, s *clusterstatus.Status, creds *auth.Credentials) (list []Finding) {
+func examineTrust(answers []*pb.StatisticsResponse, creds *auth.Credentials) (list []Finding) {
 	if creds == nil {
 		return nil
 	}
-	trusts := make([][]*pb.Trust, len(s.Nodes))
-	explain.Concurrently(s.Nodes, func(i int, n client.NodeStatus) {
-		if n.Err == nil {
-			stats, _ := c.Statistics(ctx, n.Address) // a node that does not answer counts as unknown below
-			trusts[i] = stats.GetTrusts()
-		}
-	})
+	var trusts []*pb.Trust
+	for _, answer := range answers {
+		trusts = append(trusts, answer.GetTrusts()...)
+	}
 	behind := map[string]string{}
 	known := map[string]bool{}
-	for _, t := range slices.Concat(trusts...) {
+	for _, t := range trusts {
 		id := t.GetIdentity()
 		behind[id] = cmp.Or(behind[id], creds.Lag(auth.Trust{CAs: t.GetCas(), Issuer: t.GetIssuer()}))
 		known[id] = known[id] || len(t.GetCas()) > 0

@@ -6,6 +6,7 @@ import (
 	"slices"
 
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/clusterstatus"
+	"github.com/concordat-tx/concordat/internal/explain"
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -29,11 +30,24 @@ var (
 
 // Examine runs all checks, and changes nothing. creds are the credentials of c, or nil without TLS.
 func Examine(ctx context.Context, c *client.Client, s *clusterstatus.Status, creds *auth.Credentials) []Finding {
+	answers := collectStatistics(ctx, c, s)
 	return slices.Concat(
 		examineNodes(s),
-		examineAgents(ctx, c, s),
+		examineHosts(answers),
+		examineAgents(answers),
 		examineParticipants(ctx, c),
 		[]Finding{examineCredentials(creds)},
-		examineTrust(ctx, c, s, creds),
+		examineTrust(answers, creds),
 	)
+}
+
+// collectStatistics leaves out the nodes that do not answer, which examineNodes reports.
+func collectStatistics(ctx context.Context, c *client.Client, s *clusterstatus.Status) []*pb.StatisticsResponse {
+	answers := make([]*pb.StatisticsResponse, len(s.Nodes))
+	explain.Concurrently(s.Nodes, func(i int, n client.NodeStatus) {
+		if n.Err == nil {
+			answers[i], _ = c.Statistics(ctx, n.Address)
+		}
+	})
+	return slices.DeleteFunc(answers, func(answer *pb.StatisticsResponse) bool { return answer == nil })
 }
