@@ -20,7 +20,7 @@ func newAlertsCommand(a *app) *cobra.Command {
 }
 
 func newAlertsListCommand(a *app) *cobra.Command {
-	return a.query(&cobra.Command{
+	return a.diagnostic(&cobra.Command{
 		Use:   "list",
 		Short: "List the alerts of the cluster, its nodes and its participants",
 		Long: `List the active alerts. The leader reports those of the cluster; each node and each

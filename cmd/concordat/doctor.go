@@ -26,7 +26,7 @@ Exit status: 0 nothing is BROKEN; 1 something is BROKEN; 4 no node responds.`,
   concordat doctor --all -o json`,
 	}
 	all := cmd.Flags().Bool("all", false, "also show the checks that passed")
-	return a.query(cmd, func(ctx context.Context, c *client.Client, _ []string) (*output, error) {
+	return a.diagnostic(cmd, func(ctx context.Context, c *client.Client, _ []string) (*output, error) {
 		s, err := clusterstatus.New(c.StatusAll(ctx))
 		if err != nil {
 			return nil, err

@@ -33,6 +33,9 @@ const (
 
 	// hintAfter is how long a command waits in silence before it checks that it has the address of a node.
 	hintAfter = 2 * time.Second
+
+	// leaderPatience is how long a diagnostic command waits for a leader. An ordinary election takes less.
+	leaderPatience = 3 * time.Second
 )
 
 // query makes cmd print the output of run, which it calls through withClient. It returns cmd.
@@ -41,6 +44,47 @@ func (a *app) query(cmd *cobra.Command, run func(ctx context.Context, c *client.
 	return a.printing(cmd, func(args []string) (*output, error) {
 		return a.withClient(cmd, func(ctx context.Context, c *client.Client) (*output, error) { return run(ctx, c, args) })
 	})
+}
+
+// diagnostic is query for a command that operators run during an incident. Unless they have chosen another --deadline,
+// it gives up soon if the cluster has no leader.
+func (a *app) diagnostic(cmd *cobra.Command, run func(ctx context.Context, c *client.Client, args []string) (*output, error)) *cobra.Command {
+	return a.query(cmd, func(ctx context.Context, c *client.Client, args []string) (*output, error) {
+		if a.deadline != rpc.DefaultDeadline {
+			return run(ctx, c, args)
+		}
+
+		ctx, cancel := context.WithCancelCause(ctx)
+		var watch sync.WaitGroup
+		defer watch.Wait()
+		defer cancel(nil)
+		watch.Go(func() { cancel(watchLeader(ctx, c)) })
+
+		out, err := run(ctx, c, args)
+		if err != nil && context.Cause(ctx) == errNoLeader {
+			return nil, errNoLeader
+		}
+		return out, err
+	})
+}
+
+var errNoLeader error = rpc.Errorf(rpc.ReasonNoLeader, "the cluster has no leader, which this command needs. "+
+	"'concordat cluster status' and 'concordat doctor' work without one. To wait for a leader, add --deadline 1m")
+
+// watchLeader returns errNoLeader once some nodes answer, but none of them knows a leader. It returns nil when ctx ends.
+func watchLeader(ctx context.Context, c *client.Client) error {
+	for retry.Sleep(ctx, leaderPatience) == nil {
+		limited, cancel := context.WithTimeout(ctx, 2*time.Second)
+		nodes := c.StatusAll(limited)
+		cancel()
+
+		answers := func(n client.NodeStatus) bool { return n.Err == nil }
+		knowsLeader := func(n client.NodeStatus) bool { return n.Status.GetLeader() != "" }
+		if slices.ContainsFunc(nodes, answers) && !slices.ContainsFunc(nodes, knowsLeader) {
+			return errNoLeader
+		}
+	}
+	return nil
 }
 
 // audited adds --reason to a command that the audit log records, and returns it.

@@ -22,7 +22,7 @@ func newParticipantsCommand(a *app) *cobra.Command {
 }
 
 func newParticipantsListCommand(a *app) *cobra.Command {
-	return a.query(&cobra.Command{
+	return a.diagnostic(&cobra.Command{
 		Use:   "list",
 		Short: "List the participants and whether the leader can reach them",
 		Long: `List the registered participants. REACHABLE is the result of the leader's last check,

@@ -38,7 +38,7 @@ Without NAME, all participants are queried. Exit status: 1 if a query fails.`,
 		Args: cobra.ArbitraryArgs,
 	}
 	onlyWaiting := cmd.Flags().Bool("needs-operator", false, "list only the branches that wait for 'concordat tx resolve'")
-	return a.query(cmd, func(ctx context.Context, c *client.Client, args []string) (*output, error) {
+	return a.diagnostic(cmd, func(ctx context.Context, c *client.Client, args []string) (*output, error) {
 		list, err := explain.CollectCensus(ctx, c, args)
 		if err != nil {
 			return nil, err

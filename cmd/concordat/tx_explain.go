@@ -13,7 +13,7 @@ import (
 )
 
 func newTxExplainCommand(a *app) *cobra.Command {
-	return a.query(&cobra.Command{
+	return a.diagnostic(&cobra.Command{
 		Use:   "explain ID",
 		Short: "Explain why a transaction rolled back or is stuck, and what to do",
 		Long: `Explain a transaction in plain words: when it began, how each participant voted, which
