@@ -165,6 +165,7 @@ func (s *databaseSetup) choosePassword() (generated bool, err error) {
 		return true, nil
 	}
 	s.options.AgentPassword = strings.TrimRight(string(content), "\r\n")
+	s.options.VerifyPassword = s.options.AgentPassword != ""
 	return false, err
 }
 

@@ -68,6 +68,8 @@ type Options struct {
 	AgentUser string
 	// AgentPassword is needed if AgentUser does not exist. An existing user keeps its password.
 	AgentPassword string
+	// VerifyPassword makes Plan try to log in with AgentPassword if the user exists.
+	VerifyPassword bool
 	// AppUsers are the existing users whose transactions may take part.
 	AppUsers []string
 	// Participants are added to the database. Without any, the first agent that connects adds its own.

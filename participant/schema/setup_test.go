@@ -309,3 +309,16 @@ func TestReadersOfTheBinaryLogAreNamed(t *testing.T) {
 	d.mentions(d.finding(a, "readers of the binary log"), "ADVICE $DB@", "gh-ost")
 	d.mentions(d.plan().Warnings, "readers of the binary log: $DB@")
 }
+
+func TestSetupNoticesAWrongPassword(t *testing.T) {
+	withAgent(t, func(d *database, _ agent) {
+		d.options.VerifyPassword = true
+		for password, want := range map[string]bool{d.options.AgentPassword: false, "outdated": true} {
+			d.options.AgentPassword = password
+			plan := d.plan()
+			if found := fmt.Sprint(plan.Problems, plan.Warnings); strings.Contains(found, "rejects the given password") != want {
+				d.Errorf("the password is wrong: %v, but setup finds %s", want, found)
+			}
+		}
+	})
+}

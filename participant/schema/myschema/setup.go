@@ -23,6 +23,7 @@ import (
 type admin struct {
 	server Server
 	source schema.Source
+	config *mysql.Config
 	pool   *sql.DB
 	conn   *sql.Conn
 }
@@ -50,7 +51,7 @@ func ConnectWithPassword(ctx context.Context, dsn, password string, source schem
 		return nil, ErrDSN
 	}
 
-	a := &admin{source: source, pool: sql.OpenDB(connector)}
+	a := &admin{source: source, config: cfg, pool: sql.OpenDB(connector)}
 	if a.conn, err = a.pool.Conn(ctx); err != nil {
 		return nil, errors.Join(WithAdvice(err, cfg), a.pool.Close())
 	}
@@ -212,8 +213,11 @@ func (p *planner) findAgents(ctx context.Context) (err error) {
 		p.agents = []Account{p.server.User}
 		return nil
 	}
-	if p.agents, err = p.find(ctx, p.options.AgentUser); err != nil || len(p.agents) > 0 {
+	if p.agents, err = p.find(ctx, p.options.AgentUser); err != nil {
 		return err
+	}
+	if len(p.agents) > 0 {
+		return p.checkAgentPassword(ctx)
 	}
 
 	agent := parseAccount(p.options.AgentUser)
@@ -223,6 +227,32 @@ func (p *planner) findAgents(ctx context.Context) (err error) {
 	identified, err := p.identified(ctx)
 	p.Add("CREATE USER %s %s", agent, identified)
 	return err
+}
+
+// checkAgentPassword tries to log in as the existing agent. A refusal is only a warning, because the server gives the
+// same error if the account is limited to other hosts.
+func (p *planner) checkAgentPassword(ctx context.Context) error {
+	if !p.options.VerifyPassword {
+		return nil
+	}
+
+	config := p.config.Clone()
+	config.User = p.agents[0].Name
+	config.Passwd = p.options.AgentPassword
+	config.DBName = ""
+	connector, err := mysql.NewConnector(config)
+	if err != nil {
+		return err
+	}
+	conn, err := connector.Connect(ctx)
+	if err == nil {
+		return conn.Close()
+	}
+	if errorNumber(err) == errAccessDenied {
+		p.Warn("the user %s exists, and the server rejects the given password for it from this host. Setup never changes a password, "+
+			"so check that the password file has the current one", p.agents[0])
+	}
+	return nil
 }
 
 func (p *planner) findApplications(ctx context.Context) error {

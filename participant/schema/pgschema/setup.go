@@ -165,6 +165,8 @@ func (p *planner) planAgent(ctx context.Context) error {
 				"Then, as a role with ADMIN OPTION on %[2]s, run: GRANT %[2]s TO %[1]s;", p.self, p.agent)
 		}
 		p.Require(p.agent.trustsAdmin, "the agent would refuse a schema that %s controls, because that role is not a member of %s. %s", p.self, p.agent, remedy)
+		p.Require(!p.rejectsAgentPassword(ctx), "the role %s exists, and the server rejects the given password for it. Setup never changes a password: "+
+			"put the current one in the password file, or leave out --agent-password-file", p.agent)
 	} else {
 		p.CreateAgent(p.options)
 		p.Require(p.self.createsRoles, "%s may not create the role %s: use the DSN of a superuser, or of a role with CREATEROLE", p.self, p.agent)
@@ -399,4 +401,21 @@ func scramVerifier(password string) (string, error) {
 	stored := sha256.Sum256(key("Client Key"))
 	encode := base64.StdEncoding.EncodeToString
 	return fmt.Sprintf("SCRAM-SHA-256$%d:%s$%s:%s", iterations, encode(salt), encode(stored[:]), encode(key("Server Key"))), nil
+}
+
+// rejectsAgentPassword tries to log in as the existing agent. Other errors prove nothing: pg_hba.conf may admit the agent
+// only from the nodes.
+func (p *planner) rejectsAgentPassword(ctx context.Context) bool {
+	if !p.options.VerifyPassword {
+		return false
+	}
+
+	config := p.conn.Config()
+	config.User = p.agent.name
+	config.Password = p.options.AgentPassword
+	conn, err := pgx.ConnectConfig(ctx, config)
+	if err == nil {
+		_ = conn.Close(ctx)
+	}
+	return codeOf(err) == "28P01"
 }
