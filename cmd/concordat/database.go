@@ -184,6 +184,11 @@ Keep the agent running until this command ends. Then stop it, or remove the data
 	wait := cmd.Flags().Duration("wait", 3*time.Minute, "how long to wait for the open branches")
 	force := cmd.Flags().Bool("force", false, "if the cluster is permanently lost: roll back prepared branches, even if other databases have committed their part")
 	return asAdministrator(cmd, func(ctx context.Context, admin schema.Admin) error {
+		notice := time.AfterFunc(5*time.Second, func() {
+			fmt.Fprint(a.stderr, line("Waiting up to %s for the agent to settle its branches and delete their markers. %s", *wait, schema.MarkersAfterRecovery))
+		})
+		defer notice.Stop()
+
 		if err := schema.Remove(ctx, admin, *wait, *force); err != nil {
 			return err
 		}

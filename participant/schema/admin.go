@@ -247,6 +247,10 @@ func Remove(ctx context.Context, admin Admin, wait time.Duration, force bool) er
 	}
 }
 
+// MarkersAfterRecovery explains why a removal can wait although the cluster is healthy.
+const MarkersAfterRecovery = "After a recovery or restore, the cluster keeps older markers for its --retention (an hour by default), " +
+	"counted from when the last lost decision was resolved."
+
 // Obstacles describes the branches that Admin.Drop waits for, given the ids of the prepared ones' transactions.
 // A marker is the only proof that its branch has committed, so it must stay until the agent has told the cluster.
 func Obstacles(prepared []string, markers int) (list []string) {
@@ -254,7 +258,7 @@ func Obstacles(prepared []string, markers int) (list []string) {
 		list = append(list, fmt.Sprintf("prepared branches: %d, such as that of transaction %s", len(prepared), prepared[0]))
 	}
 	if markers > 0 {
-		list = append(list, fmt.Sprintf("markers that the agent has not deleted yet: %d", markers))
+		list = append(list, fmt.Sprintf("markers that the agent has not deleted yet: %d. %s", markers, MarkersAfterRecovery))
 	}
 	return list
 }
