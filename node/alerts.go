@@ -67,7 +67,7 @@ func (n *Node) monitor(ctx context.Context) {
 			add(alertStranger, len(refusals),
 				"a connection between nodes was refused: "+strings.Join(refusals[:min(len(refusals), shown)], "; "),
 				"stop a node that was removed; give a restored copy or another cluster its own --peers; "+
-					"stop a node that a recovery has left behind, and run 'concordat cluster replace' with its flags")
+					"stop a node whose disk was wiped or restored, or that a recovery has left behind, and run 'concordat cluster replace' with its flags")
 		}
 		if overdue := n.overdueJoins(joining); len(overdue) > 0 {
 			add(alertJoin, len(overdue), fmt.Sprintf("for over %s, %s", n.cfg.AlertAfter, strings.Join(overdue, ", and ")),

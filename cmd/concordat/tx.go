@@ -201,7 +201,7 @@ func transactionOutput(txn *pb.TransactionResponse) *output {
 	field("RUN", txn.GetRun() != "", txn.GetRun())
 	t.row("STATE", explain.StateName(txn.GetState()))
 	t.row("OUTCOME", explain.OutcomeName(txn.GetOutcome()))
-	field("HEURISTIC", txn.GetHeuristic() != pb.Heuristic_HEURISTIC_NONE, explain.HeuristicName(txn.GetHeuristic())+": not every branch ended as decided")
+	field("HEURISTIC", txn.GetHeuristic() != pb.Heuristic_HEURISTIC_NONE, txn.GetHeuristic().String()+": not every branch ended as decided")
 	field("REASON", txn.GetReason() != nil, explain.ReasonText(txn.GetReason()))
 	field("DETAILS", txn.GetOutcomeOnly(), "no longer kept")
 	field("ATTEMPT", txn.GetAttempt() != nil, rpc.AttemptFrom(txn.GetAttempt()))

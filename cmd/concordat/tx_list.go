@@ -207,7 +207,7 @@ func pageOutput(page *pb.ListResponse) *output {
 			tries = max(tries, b.GetTries())
 		}
 		names := mapped(txn.GetBranches(), (*pb.BranchStatus).GetParticipant)
-		heuristic := when(txn.GetHeuristic() != pb.Heuristic_HEURISTIC_NONE, " "+explain.HeuristicName(txn.GetHeuristic()))
+		heuristic := when(txn.GetHeuristic() != pb.Heuristic_HEURISTIC_NONE, " "+txn.GetHeuristic().String())
 		state := explain.StateName(txn.GetState()) + heuristic + when(txn.GetNeedsOperator(), "!")
 		age := when(txn.GetBegunAt() != nil, explain.DurationText(time.Since(txn.GetBegunAt().AsTime())))
 		t.row(txn.GetId(), state, age, strings.Join(names, ","), strings.Join(explain.WaitsFor(txn), ","), explain.IfSet("%d", tries), explain.ReasonText(txn.GetReason()))

@@ -84,7 +84,7 @@ func submit(ctx context.Context, c *client.Client, req *pb.SubmitRequest) (*outp
 		out.err = abortError(txn)
 	case txn.GetHeuristic() != pb.Heuristic_HEURISTIC_NONE: // a branch did not follow the decision
 		out.err = fmt.Errorf("transaction %s was decided COMMIT, but some branches may not have committed (%s): see 'concordat tx explain %[1]s'",
-			txn.GetId(), explain.HeuristicName(txn.GetHeuristic()))
+			txn.GetId(), txn.GetHeuristic().String())
 	case req.GetWait() == pb.Wait_COMPLETED && len(txn.GetPending()) > 0:
 		out.note = line("Transaction %s is committed; pending at: %s. The cluster will finish it automatically.", txn.GetId(), strings.Join(txn.GetPending(), ", "))
 	}

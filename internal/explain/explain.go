@@ -349,7 +349,7 @@ func finishedSummary(t *pb.TransactionResponse) string {
 	case t.GetNeedsOperator():
 		return state + ", but some participants may not have applied the decision. The transaction is retained until an operator has checked the data."
 	case t.GetHeuristic() != pb.Heuristic_HEURISTIC_NONE:
-		return state + ", but some participants may not have applied the decision (" + HeuristicName(t.GetHeuristic()) + "); an operator has acknowledged this."
+		return state + ", but some participants may not have applied the decision (" + t.GetHeuristic().String() + "); an operator has acknowledged this."
 	case t.GetState() == pb.State_STATE_COMMITTED:
 		return "COMMITTED everywhere."
 	}

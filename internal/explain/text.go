@@ -58,19 +58,6 @@ func ResultText(b *pb.BranchStatus) string {
 	return strconv.Quote(string(b.GetResult()))
 }
 
-// HeuristicName returns the XA name of a heuristic outcome.
-func HeuristicName(h pb.Heuristic) string {
-	switch h {
-	case pb.Heuristic_HEURISTIC_ALL_COMMITTED:
-		return "HEURISTIC_COMMIT"
-	case pb.Heuristic_HEURISTIC_ALL_ROLLED_BACK:
-		return "HEURISTIC_ROLLBACK"
-	case pb.Heuristic_HEURISTIC_MAYBE_MIXED:
-		return "HEURISTIC_HAZARD"
-	}
-	return EnumName(h.String(), "")
-}
-
 // EnumName removes the prefix from an enum name. It returns "" for UNSPECIFIED.
 func EnumName(name, prefix string) string {
 	name = strings.TrimPrefix(name, prefix)
