@@ -1675,7 +1675,10 @@ type TransactionResponse struct {
 	// Only the outcome, the reason's code and the heuristic are still retained.
 	OutcomeOnly bool `protobuf:"varint,17,opt,name=outcome_only,json=outcomeOnly,proto3" json:"outcome_only,omitempty"`
 	// The run that prepared the application branches, if there are any.
-	Run           string `protobuf:"bytes,18,opt,name=run,proto3" json:"run,omitempty"`
+	Run string `protobuf:"bytes,18,opt,name=run,proto3" json:"run,omitempty"`
+	// Only in a list: what the application calls the transaction, and the identity that submitted it.
+	Name          *string `protobuf:"bytes,19,opt,name=name,proto3,oneof" json:"name,omitempty"`
+	Caller        *string `protobuf:"bytes,20,opt,name=caller,proto3,oneof" json:"caller,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1832,6 +1835,20 @@ func (x *TransactionResponse) GetOutcomeOnly() bool {
 func (x *TransactionResponse) GetRun() string {
 	if x != nil {
 		return x.Run
+	}
+	return ""
+}
+
+func (x *TransactionResponse) GetName() string {
+	if x != nil && x.Name != nil {
+		return *x.Name
+	}
+	return ""
+}
+
+func (x *TransactionResponse) GetCaller() string {
+	if x != nil && x.Caller != nil {
+		return *x.Caller
 	}
 	return ""
 }
@@ -3012,9 +3029,9 @@ type StatusResponse struct {
 	NeedsOperator uint64   `protobuf:"varint,16,opt,name=needs_operator,json=needsOperator,proto3" json:"needs_operator,omitempty"`
 	Alerts        []string `protobuf:"bytes,17,rep,name=alerts,proto3" json:"alerts,omitempty"`
 	// At the leader: the transactions that wait for an operator because their decision is lost. It is an estimate if they
-	// are more than the alerts name.
-	LostDecisions uint64 `protobuf:"varint,50,opt,name=lost_decisions,json=lostDecisions,proto3" json:"lost_decisions,omitempty"`
-	Version       string `protobuf:"bytes,18,opt,name=version,proto3" json:"version,omitempty"`
+	// are more than the alerts name, and unset if there are none.
+	LostDecisions *uint64 `protobuf:"varint,50,opt,name=lost_decisions,json=lostDecisions,proto3,oneof" json:"lost_decisions,omitempty"`
+	Version       string  `protobuf:"bytes,18,opt,name=version,proto3" json:"version,omitempty"`
 	// The version of the log, the snapshots and the messages between nodes that the cluster uses.
 	ClusterVersion uint32 `protobuf:"varint,26,opt,name=cluster_version,json=clusterVersion,proto3" json:"cluster_version,omitempty"`
 	// The highest cluster version that this node supports.
@@ -3188,8 +3205,8 @@ func (x *StatusResponse) GetAlerts() []string {
 }
 
 func (x *StatusResponse) GetLostDecisions() uint64 {
-	if x != nil {
-		return x.LostDecisions
+	if x != nil && x.LostDecisions != nil {
+		return *x.LostDecisions
 	}
 	return 0
 }
@@ -4741,7 +4758,7 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\x05tries\x18\a \x01(\rR\x05tries\x12\x1d\n" +
 	"\n" +
 	"last_error\x18\b \x01(\tR\tlastError\x124\n" +
-	"\bnext_try\x18\t \x01(\v2\x19.google.protobuf.DurationR\anextTry\"\x82\x06\n" +
+	"\bnext_try\x18\t \x01(\v2\x19.google.protobuf.DurationR\anextTry\"\xcc\x06\n" +
 	"\x13TransactionResponse\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12)\n" +
 	"\x05state\x18\x02 \x01(\x0e2\x13.concordat.v1.StateR\x05state\x12/\n" +
@@ -4763,7 +4780,11 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"finishedAt\x125\n" +
 	"\theuristic\x18\x10 \x01(\x0e2\x17.concordat.v1.HeuristicR\theuristic\x12!\n" +
 	"\foutcome_only\x18\x11 \x01(\bR\voutcomeOnly\x12\x10\n" +
-	"\x03run\x18\x12 \x01(\tR\x03run\"\xcc\x02\n" +
+	"\x03run\x18\x12 \x01(\tR\x03run\x12\x17\n" +
+	"\x04name\x18\x13 \x01(\tH\x00R\x04name\x88\x01\x01\x12\x1b\n" +
+	"\x06caller\x18\x14 \x01(\tH\x01R\x06caller\x88\x01\x01B\a\n" +
+	"\x05_nameB\t\n" +
+	"\a_caller\"\xcc\x02\n" +
 	"\vListRequest\x12+\n" +
 	"\x06states\x18\x01 \x03(\x0e2\x13.concordat.v1.StateR\x06states\x12 \n" +
 	"\vparticipant\x18\x02 \x01(\tR\vparticipant\x12\x14\n" +
@@ -4863,7 +4884,7 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\vrpc_address\x18\x03 \x01(\tR\n" +
 	"rpcAddress\x12!\n" +
 	"\fhttp_address\x18\x04 \x01(\tR\vhttpAddress\x12\x14\n" +
-	"\x05voter\x18\x05 \x01(\bR\x05voter\"\x83\a\n" +
+	"\x05voter\x18\x05 \x01(\bR\x05voter\"\x9b\a\n" +
 	"\x0eStatusResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1e\n" +
@@ -4886,8 +4907,8 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\bdeciding\x18\x0e \x01(\x04R\bdeciding\x12\x1a\n" +
 	"\bfinished\x18\x0f \x01(\x04R\bfinished\x12%\n" +
 	"\x0eneeds_operator\x18\x10 \x01(\x04R\rneedsOperator\x12\x16\n" +
-	"\x06alerts\x18\x11 \x03(\tR\x06alerts\x12%\n" +
-	"\x0elost_decisions\x182 \x01(\x04R\rlostDecisions\x12\x18\n" +
+	"\x06alerts\x18\x11 \x03(\tR\x06alerts\x12*\n" +
+	"\x0elost_decisions\x182 \x01(\x04H\x00R\rlostDecisions\x88\x01\x01\x12\x18\n" +
 	"\aversion\x18\x12 \x01(\tR\aversion\x12'\n" +
 	"\x0fcluster_version\x18\x1a \x01(\rR\x0eclusterVersion\x12.\n" +
 	"\x13max_cluster_version\x18\x1b \x01(\rR\x11maxClusterVersion\x12'\n" +
@@ -4897,7 +4918,8 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\x10former_addresses\x18\x16 \x03(\tR\x0fformerAddresses\x12\x1b\n" +
 	"\tid_prefix\x18& \x01(\tR\bidPrefix\x12\x14\n" +
 	"\x05index\x181 \x01(\x04R\x05index\x12\x1a\n" +
-	"\btimeline\x180 \x01(\tR\btimeline\"\x9e\x03\n" +
+	"\btimeline\x180 \x01(\tR\btimelineB\x11\n" +
+	"\x0f_lost_decisions\"\x9e\x03\n" +
 	"\x0fParticipantInfo\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1c\n" +
 	"\tendpoints\x18\x02 \x03(\tR\tendpoints\x12\x12\n" +
@@ -5257,6 +5279,8 @@ func file_concordat_v1_coordinator_proto_init() {
 	file_concordat_v1_coordinator_proto_msgTypes[1].OneofWrappers = []any{}
 	file_concordat_v1_coordinator_proto_msgTypes[2].OneofWrappers = []any{}
 	file_concordat_v1_coordinator_proto_msgTypes[13].OneofWrappers = []any{}
+	file_concordat_v1_coordinator_proto_msgTypes[16].OneofWrappers = []any{}
+	file_concordat_v1_coordinator_proto_msgTypes[34].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{

@@ -44,10 +44,9 @@ func TestInteractive(t *testing.T) {
 	f.reportBookings()
 	p := f.openNode(f.Nodes[0], "viewer/ann")
 
-	p.visit("transactions", "Lock timeout at payments")
-	p.visit("interactive", "refund", "Rolled back", markup)
+	p.visit("transactions", "Lock timeout at payments", "Deadlock at seats", "operator/admin", "refund", "Rolled back", markup)
 	p.inspect("interactive")
-	p.visit("interactive?failed=true", "Deadlock at seats")
+	p.visit("transactions?failed=true", "Deadlock at seats")
 	p.until(`!document.body.textContent.includes('refund')`)
 
 	p.press(`a[title="trip-5"]`)

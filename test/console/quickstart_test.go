@@ -44,7 +44,7 @@ func TestQuickstart(t *testing.T) {
 	// The rollback is not in the log, so the list of aborts leads to it.
 	p.visit("transactions?state=aborted", "No transactions match", "never reach the log")
 	p.press("main p.note a")
-	p.shows("Interactive transactions", "reported by each caller", "book a seat")
+	p.shows("book a seatRolled back")
 
 	// The link works again, and in a second browser.
 	p.press("[name=sign-out]")

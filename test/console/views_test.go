@@ -144,6 +144,41 @@ func TestLocks(t *testing.T) {
 	p.inspect("participant")
 }
 
+// The agent's password has changed in the database, but not in the node's configuration.
+func TestIncident(t *testing.T) {
+	t.Parallel()
+	server, err := dbserver.StartPostgres(nil)
+	must(t, err)
+	t.Cleanup(func() { must(t, server.Close()) })
+	name, err := server.NewDatabase(t.Context())
+	must(t, err)
+	f := start(t, localcluster.Config{
+		Participants: []string{"ledger"}, Databases: map[string]localcluster.Database{"ledger": {Kind: "postgres", DSN: server.DSN(name, name)}},
+		AgentsInNodes: true, ServerArgs: []string{"--alert-after", "1s"},
+	})
+	f.reportBookings()
+
+	admin, err := pgx.Connect(t.Context(), server.AdminDSN(name))
+	must(t, err)
+	defer admin.Close(t.Context())
+	_, err = admin.Exec(t.Context(), "ALTER ROLE "+name+" PASSWORD 'rotated'")
+	must(t, err)
+	must(t, server.Stop())
+	must(t, server.Restart(t.Context()))
+
+	// The leader raises one critical alert, and each node a warning.
+	const cause = "password authentication failed"
+	p := f.openNode(f.Follower(), "operator/ann")
+	p.until(`/^Critical alerts.*database_down.*%s/s.test(document.querySelector('main .card')?.innerText)`, cause)
+	p.shows("4 alerts firing", "Overview4", "Critical alerts1 alert", "3 alerts")
+	p.until(`/^\d+ \w+ \d{4}, [\d:]{8} [A-Z]/.test(document.querySelector('td.date')?.textContent)`)
+	p.inspect("incident")
+
+	p.press(".alert a")
+	p.shows("Failing agents", "n1, n2, n3", cause, "does not reach the database")
+	p.inspect("incident-participant")
+}
+
 // The reader of a tutorial kills a caller whose branch is prepared, and watches the console of 'concordat dev'.
 func TestOrphans(t *testing.T) {
 	t.Parallel()

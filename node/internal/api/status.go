@@ -37,7 +37,9 @@ func (s *Server) Status(ctx context.Context, _ *pb.StatusRequest) (*pb.StatusRes
 		ClusterVersion: s.Replica.Version(), MaxClusterVersion: fsm.MaxVersion,
 	}
 	alerts := visibleAlerts(ctx, s.allAlerts())
-	out.LostDecisions = countLostDecisions(alerts)
+	if n := countLostDecisions(alerts); n > 0 {
+		out.LostDecisions = &n
+	}
 	for _, a := range alerts {
 		text := fmt.Sprintf("%s %s since %s", a.GetName(), cmp.Or(a.GetParticipant(), a.GetSource()), a.GetStartsAt().AsTime().Format(time.RFC3339))
 		if a.GetName() == "impaired" && a.GetSummary() != "" { // ListAlerts needs a working leader

@@ -161,6 +161,8 @@ func (s *Server) list(query fsm.ListQuery, out *pb.ListResponse) error {
 	}
 	for _, t := range list {
 		r := s.response(t, out.GetIndex())
+		r.Name = new(t.Name)
+		r.Caller = new(t.Submitter)
 		s.addProgress(r)
 		out.Transactions = append(out.Transactions, r)
 	}

@@ -25,9 +25,8 @@ const (
 var reads = map[string]endpoint{
 	"nodes":        readNodes,
 	"alerts":       readAlerts,
-	"latest":       readLatest,
 	"transactions": readTransactions,
-	"interactive":  readInteractive,
+	"failures":     readFailures,
 	"transaction":  readTransaction,
 	"participants": readParticipants,
 	"census":       readCensus,
@@ -72,60 +71,6 @@ func readNodes(ctx context.Context, c *client.Client, _ *http.Request) (any, err
 func readAlerts(ctx context.Context, c *client.Client, _ *http.Request) (any, error) {
 	alerts, err := c.ListAlerts(ctx)
 	return message{alerts}, err
-}
-
-// row is a transaction in a list. It is much cheaper to encode than the message.
-type row struct {
-	ID            string    `json:"id"`
-	State         string    `json:"state"`
-	Participants  []string  `json:"participants,omitempty"`
-	Waiting       []string  `json:"waiting,omitempty"` // the participants that have yet to vote or to acknowledge
-	Reason        string    `json:"reason,omitempty"`
-	NeedsOperator bool      `json:"needs_operator,omitempty"`
-	Begun         time.Time `json:"begun,omitzero"`
-	Finished      time.Time `json:"finished,omitzero"`
-}
-
-func rowOf(t *pb.TransactionResponse) row {
-	r := row{
-		ID: t.GetId(), State: t.GetState().String(), Waiting: explain.WaitsFor(t),
-		Reason: explain.ReasonText(t.GetReason()), NeedsOperator: t.GetNeedsOperator(),
-	}
-	for _, b := range t.GetBranches() {
-		r.Participants = append(r.Participants, b.GetParticipant())
-	}
-	if t.GetBegunAt() != nil {
-		r.Begun = t.GetBegunAt().AsTime()
-	}
-	if t.GetFinishedAt() != nil {
-		r.Finished = t.GetFinishedAt().AsTime()
-	}
-	return r
-}
-
-// readTransactions takes the query of GET /v1/transactions, except for the limit.
-func readTransactions(ctx context.Context, c *client.Client, r *http.Request) (any, error) {
-	req := &pb.ListRequest{}
-	if err := jsonform.ParseQuery(r.URL.RawQuery, req); err != nil {
-		return nil, err
-	}
-	req.Limit = pageSize
-	list, err := c.List(ctx, req)
-	rows := []row{}
-	for _, t := range list.GetTransactions() {
-		rows = append(rows, rowOf(t))
-	}
-	return object{"rows": rows, "next": list.GetNext()}, err
-}
-
-// readInteractive takes the query of GET /v1/reports.
-func readInteractive(ctx context.Context, c *client.Client, r *http.Request) (any, error) {
-	req := &pb.ListReportsRequest{}
-	if err := jsonform.ParseQuery(r.URL.RawQuery, req); err != nil {
-		return nil, err
-	}
-	rows, more, err := explain.ListInteractive(ctx, c, req)
-	return object{"rows": rows, "more": more}, err
 }
 
 // readTransaction explains a transaction. The page asks for a census only if the participants would allow it.

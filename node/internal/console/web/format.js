@@ -38,7 +38,7 @@ function timeFormat(options) {
 
 export const time = timeFormat(clock);
 export const exactTime = timeFormat({ ...clock, fractionalSecondDigits: 3 });
-export const dateTime = timeFormat({ ...clock, day: 'numeric', month: 'short', year: 'numeric' });
+export const dateTime = timeFormat({ ...clock, day: 'numeric', month: 'short', year: 'numeric', timeZoneName: 'short' });
 
 // Turns the name of a constant, such as STATE_COMMITTED or READ_ONLY, into words.
 export function words(name) {

@@ -12,19 +12,18 @@ import { demoPanel } from './demo.js';
 import { h, patchChildren, redraw, withFields } from './dom.js';
 import * as format from './format.js';
 import { acceptLink, signInPage, signOut } from './session.js';
+import { isCritical, queryAlerts } from './views/alerts.js';
 import { audit, backups } from './views/audit.js';
-import { interactive } from './views/interactive.js';
 import { members } from './views/members.js';
 import { overview } from './views/overview.js';
 import { participant, participants } from './views/participants.js';
 import { transaction } from './views/transaction.js';
 import { transactions } from './views/transactions.js';
-import { badge, consoleLink, heading, hints, href, icon, notice } from './widgets.js';
+import { badge, consoleLink, heading, href, icon, notice } from './widgets.js';
 
-const views = { overview, transactions, transaction, interactive, participants, participant, members, audit, backups };
+const views = { overview, transactions, transaction, participants, participant, members, audit, backups };
 const sections = {
-  overview: 'Overview', transactions: 'Transactions', interactive: 'Interactive',
-  participants: 'Participants', members: 'Members', audit: 'Audit log', backups: 'Backups',
+  overview: 'Overview', transactions: 'Transactions', participants: 'Participants', members: 'Members', audit: 'Audit log', backups: 'Backups',
 };
 const parents = { transaction: 'transactions', participant: 'participants' };
 
@@ -45,16 +44,17 @@ function page() {
 }
 
 function sidebar(current) {
+  const alerts = cluster.newest && queryAlerts().data?.alerts || [];
   const problems = {
-    overview: [cluster.newest?.status.alerts.length, 'alerts'],
+    overview: [alerts.length, 'alerts', alerts.some(isCritical) ? 'bad' : 'warn'],
     transactions: [cluster.newest?.status.needs_operator, 'need an operator'],
     members: [cluster.members.filter(({ statistics }) => !statistics).length, 'not responding'],
   };
-  const counter = ([count, title] = []) => count > 0 && h('span.counter.warn', { title }, count);
+  const counter = ([count, title, tone = 'warn'] = []) => count > 0 && h('span.counter', { class: tone, title }, count);
   return h('aside.sidebar',
     h('a.brand', { href: href('overview') }, h('img', { src: 'logo.svg', alt: '', width: 28, height: 28 }), 'Concordat'),
     h('nav', { 'aria-label': 'Views' }, Object.entries(sections).map(([view, title]) =>
-      h('a', { href: href(view), title: hints[title], 'aria-current': view === current && 'page' }, icon(view), title, counter(problems[view])))),
+      h('a', { href: href(view), 'aria-current': view === current && 'page' }, icon(view), title, counter(problems[view])))),
     about.demo && demoPanel(),
     about.node && h('p.source', `Served by ${about.node}.`, otherConsoles()));
 }
@@ -81,10 +81,10 @@ function topBar({ error, time }) {
 // Says what the page knows, and since when, if that is not the current state of the cluster.
 function staleNotice({ error, time }) {
   const links = about.node && otherConsoles();
-  if (error) return notice('bad', error.message, time ? `. Showing data as of ${format.time(time)}.` : '.', links);
+  if (error) return notice('bad', error.message, time ? `. Showing data as of ${format.dateTime(time)}.` : '.', links);
   const status = cluster.newest?.status;
   if (!status || status.leader) return undefined;
-  const since = status.contact_seconds > 0 ? ` since ${format.time(time - status.contact_seconds * 1000)}` : '';
+  const since = status.contact_seconds > 0 ? ` since ${format.dateTime(time - status.contact_seconds * 1000)}` : '';
   return notice('warn', `${status.node} has not heard from a leader${since}. It has applied the log up to index ${status.applied_index}.`, links);
 }
 

@@ -8,7 +8,6 @@ import * as format from './format.js';
 const icons = {
   overview: 'M1.5 8.5h3l2-5.5 3 10 2-4.5h3',
   transactions: 'M2.5 5h11L11 2.5M13.5 11h-11L5 13.5',
-  interactive: 'M5 4.5 1.5 8 5 11.5M11 4.5 14.5 8 11 11.5M9 3 7 13',
   participants: 'M2.5 4a5.5 2 0 0 0 11 0 5.5 2 0 0 0-11 0v8a5.5 2 0 0 0 11 0V4M2.5 8a5.5 2 0 0 0 11 0',
   members: 'M6 2h4v4H6zM1.5 10h4v4h-4zM10.5 10h4v4h-4zM8 6v2M3.5 10V8h9v2',
   audit: 'M3 1.5h7l3 3v10H3zM6 8h4M6 11h4',
@@ -23,7 +22,6 @@ const icons = {
 
 // Explains a label that a new user may not know, when the pointer rests on it.
 export const hints = {
-  Interactive: 'Transactions run by application code through a library, including those that rolled back.',
   Term: "The current Raft term, which increases with each election.",
   Lag: 'Committed log entries that this node has not applied yet.',
   Condition: "A condition in a submitted transaction was false, such as a counter's minimum.",
@@ -102,7 +100,7 @@ export function figures(values) {
 // Draws the data of a query. After an error, it keeps the last data and says how old they are.
 export function loaded({ data, error, time }, draw) {
   return h('div.stack',
-    h('div', error && notice('warn', error.message, data && `. Showing data as of ${format.time(time)}.`)),
+    h('div', error && notice('warn', error.message, data && `. Showing data as of ${format.dateTime(time)}.`)),
     data ? draw(data) : !error && h('p.empty', { 'aria-busy': true }, 'Loading…'));
 }
 

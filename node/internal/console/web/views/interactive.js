@@ -1,53 +1,12 @@
-// Recent interactive transactions, also those that rolled back and so are not in the log. The URL's parameters are
-// those of GET /v1/reports.
+// What the caller of an interactive transaction has reported.
 
-import { query } from '../api.js';
 import { h } from '../dom.js';
 import * as format from '../format.js';
-import { badge, card, heading, href, loaded, pointsAtRow, stateBadge, table, transactionLink } from '../widgets.js';
+import { badge, card, table } from '../widgets.js';
 
 export const failureText = ({ failure, participant }) => failure ? format.words(failure) + (participant ? ` at ${participant}` : '') : format.dash;
 
 export const databasesText = ({ participants }) => participants?.join(', ') ?? format.dash;
-
-// Links to a transaction under its name in the application, if it has one.
-export const namedLink = ({ id, name }) => name ? h('a', { href: href('transaction', { id }), title: id }, name) : transactionLink(id);
-
-// Nobody has reported an abandoned run, so its caller, duration and retries are unknown.
-const ifReported = (t, value) => t.caller ? value : format.dash;
-
-const columns = [
-  ['Name', 'wrap', namedLink],
-  ['State', 'state', (t) => stateBadge(`STATE_${t.state}`)],
-  ['Databases', 'wrap dim', databasesText],
-  ['Last failure', 'wrap', failureText],
-  ['Retries', 'tiny dim', (t) => ifReported(t, t.retries)],
-  ['Duration', 'narrow dim', (t) => ifReported(t, format.duration(t.seconds))],
-  ['Caller', 'dim optional', (t) => ifReported(t, t.caller)],
-  ['Ended', 'narrow dim optional', (t) => format.time(t.ended)],
-];
-
-function recent(parameters) {
-  return query('interactive', parameters, pointsAtRow() ? Infinity : 2);
-}
-
-export function interactive(parameters) {
-  const tab = (title, failed) => h('a', { href: href('interactive', { ...parameters, failed }), 'aria-current': failed === parameters.failed }, title);
-  return [
-    heading('Interactive transactions', 'Recent transactions reported by each caller since this leader was elected'),
-    h('div.row.filters', h('nav.tabs', { 'aria-label': 'States' }, tab('All'), tab('Rolled back or retried', 'true'))),
-    loaded(recent(parameters), ({ rows, more }) => [
-      h('div.card', table(columns, rows, 'No matching transactions have been reported to this leader.')),
-      more && !parameters.limit && h('div.row', h('a.button', { href: href('interactive', { ...parameters, limit: 1000 }) }, 'Show older')),
-    ]),
-  ];
-}
-
-// A card for the list of the log, which lacks rollbacks, or nothing if no transaction has failed.
-export function latestFailures() {
-  const rows = recent({ failed: true, limit: 3 }).data?.rows ?? [];
-  return rows.length > 0 && card('Rolled back or retried', h('a', { href: href('interactive', { failed: true }) }, 'Show all'), table(columns, rows));
-}
 
 // The card for the view of one transaction.
 export function reportCard(t) {

@@ -1,23 +1,24 @@
-// The first page: the latest transactions, the health of the cluster, and the transactions that have waited longest.
+// The first page: critical alerts, the latest transactions, the health of the cluster, and the longest waits.
 
 import { about, query } from '../api.js';
 import { chart } from '../chart.js';
-import { age, cluster, lag } from '../cluster.js';
+import { cluster, lag } from '../cluster.js';
 import { h } from '../dom.js';
 import * as format from '../format.js';
-import { card, empty, figures, href, loaded, mark, pointsAtRow, roleBadge, table, transactionLink } from '../widgets.js';
-import { databasesText, failureText, namedLink } from './interactive.js';
+import { card, empty, figures, href, loaded, mark, pointsAtRow, roleBadge, table } from '../widgets.js';
+import { alertItem, alertsCard, isCritical, queryAlerts } from './alerts.js';
 import { orphans } from './participants.js';
 import { columns } from './transactions.js';
 
 export function overview() {
-  const alerts = query('alerts', {}, 3);
+  const alerts = queryAlerts();
   const slow = { state: 'unfinished', order: 'oldest', min_age: '1s' };
   const [tone, title] = health(alerts);
   return [
     h('div.heading.health', mark(tone), h('div', h('h1', title), h('p', summary()))),
+    h('div', alertsCard('Critical alerts', alerts.data?.alerts.filter(isCritical) ?? [])),
     latest(),
-    h('details.card.alerts', alertSummary(alerts), loaded(alerts, alertList)),
+    h('details.card.alerts', warningSummary(alerts), loaded(alerts, warningList)),
     h('div', orphans()),
     h('div.nodes', cluster.members.map(nodeCard)),
     h('div.halves', charts()),
@@ -27,17 +28,12 @@ export function overview() {
   ];
 }
 
-const latestColumns = [
-  ['Transaction', '', ({ id, report }) => namedLink({ id, name: report?.name })],
-  columns.state,
-  ['Databases', 'dim', databasesText],
-  ['Last failure', '', ({ report, reason }) => report ? failureText(report) : reason ?? format.dash],
-  ['Time', 'narrow dim optional', (t) => format.time(t.time)],
-];
-
 function latest() {
+  const limit = 5;
+  const { id, state, participants, detail, time } = columns;
   return card('Latest transactions', h('a', { href: href('transactions') }, 'Show more'),
-    loaded(query('latest', {}, pointsAtRow() ? Infinity : 2), ({ rows }) => table(latestColumns, rows, 'No recent transactions.')));
+    loaded(query('transactions', { order: 'newest', limit }, pointsAtRow() ? Infinity : 2), ({ rows }) =>
+      table([id, state, participants, detail, time], rows.slice(0, limit), 'No recent transactions.')));
 }
 
 // Returns the tone and the text of the worst problem.
@@ -47,11 +43,12 @@ function health({ data, error }) {
     ...cluster.members.filter(({ statistics }) => !statistics).map(({ id }) => id),
     ...silent.filter((source) => source.startsWith('participant/')).map((source) => source.split('/')[1]),
   ];
-  const tone = alerts.some(({ severity }) => severity === 'CRITICAL') ? 'bad' : 'warn';
+  const firing = `${format.count(alerts.length, 'alert')} firing`;
   if (query('nodes').error) return ['quiet', 'Cluster state unknown'];
   if (!cluster.leader) return ['bad', 'No leader available'];
-  if (missing.length) return [tone, `No response from ${missing.join(', ')}`];
-  if (alerts.length) return [tone, `${format.count(alerts.length, 'alert')} firing`];
+  if (alerts.some(isCritical)) return ['bad', firing];
+  if (missing.length) return ['warn', `No response from ${missing.join(', ')}`];
+  if (alerts.length) return ['warn', firing];
   if (!data || error) return ['quiet', 'Checking for alerts'];
   return ['good', 'The cluster is healthy'];
 }
@@ -63,7 +60,7 @@ function summary() {
   const { node, term } = leader.status;
   const election = cluster.elections.find((one) => one.term === term);
   if (!election) return `Node ${node} is the leader · ${responding}`;
-  return [h('strong', { title: pauseHelp }, `${node} took over at ${format.time(election.time)}${format.afterPause(election)}`), ` · ${responding}`];
+  return [h('strong', { title: pauseHelp }, `${node} took over at ${format.dateTime(election.time)}${format.afterPause(election)}`), ` · ${responding}`];
 }
 
 const pauseHelp = 'The pause is the time from the last message of the previous leader until the new leader accepted requests.';
@@ -79,7 +76,7 @@ function nodeCard(member) {
       'Disk used': used === false ? format.dash : [
         h('progress', { class: status.disk_low ? 'bad' : 'info', max: 100, value: used, 'aria-label': 'Disk used' }), `${used}%`,
       ],
-    } : { 'Last seen': format.time(member.seen) }));
+    } : { 'Last seen': format.dateTime(member.seen) }));
 }
 
 function charts() {
@@ -132,25 +129,23 @@ function abortSeries() {
 
 const silentText = (source) => `${source} is not responding, so its alerts are unknown.`;
 
-// Shows the worst alert in one line, so that a new alert does not move the charts.
-function alertSummary({ data, error }) {
+const warningsOf = (alerts) => alerts.filter((alert) => !isCritical(alert));
+
+// Shows the first warning in one line, so that a new one does not move the charts.
+function warningSummary({ data, error }) {
   const { alerts = [], silent = [] } = data ?? {};
-  const critical = alerts.find(({ severity }) => severity === 'CRITICAL');
-  const texts = [...alerts.map(({ summary }) => summary), ...silent.map(silentText)];
-  let [tone, text] = ['good', 'No active alerts.'];
+  const warnings = warningsOf(alerts);
+  const [first] = [...warnings.map(({ summary }) => summary), ...silent.map(silentText)];
+  let [tone, text] = ['good', 'None.'];
   if (!data || error) [tone, text] = ['quiet', 'Alert status unknown.'];
-  else if (texts.length) [tone, text] = critical ? ['bad', critical.summary] : ['warn', texts[0]];
-  return h('summary', mark(tone), h('strong', 'Alerts'), h('span.text', text), texts.length > 1 && h('span.note', `${texts.length - 1} more`));
+  else if (first) [tone, text] = ['warn', first];
+  return h('summary', mark(tone), h('strong', 'Warnings'), h('span.text', text), warnings.length > 0 && h('span.note', format.count(warnings.length, 'alert')));
 }
 
-function alertList({ alerts, silent }) {
-  if (alerts.length + silent.length === 0) return empty('No active alerts.');
+function warningList({ alerts, silent }) {
+  const warnings = warningsOf(alerts);
+  if (warnings.length + silent.length === 0) return empty('No warnings.');
   return h('ul.items',
-    alerts.map((alert) => h('li.marked', mark(alert.severity === 'CRITICAL' ? 'bad' : 'warn'), h('div',
-      h('h3.mono', alert.name),
-      h('p.note', `${format.words(alert.severity)} at ${alert.participant || alert.source} for ${format.duration(age(alert.starts_at))}`),
-      h('p', alert.summary),
-      h('p.note', alert.action),
-      h('p.row', alert.transactions.slice(0, 3).map(transactionLink))))),
+    warnings.map(alertItem),
     silent.map((source) => h('li.marked', mark('warn'), h('p', silentText(source)))));
 }

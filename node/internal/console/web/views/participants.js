@@ -6,6 +6,7 @@ import { cluster } from '../cluster.js';
 import { h } from '../dom.js';
 import * as format from '../format.js';
 import { badge, card, empty, figures, heading, href, loaded, mark, notice, participantLink, table, transactionLink } from '../widgets.js';
+import { alertsCard, queryAlerts } from './alerts.js';
 import { columns } from './transactions.js';
 
 const pollSeconds = 3;
@@ -57,6 +58,8 @@ export function participant({ name }) {
 function details({ info, description }) {
   const unfinished = { participant: info.name, state: 'unfinished', order: 'oldest' };
   return [
+    h('div', alertsCard('Alerts', queryAlerts().data?.alerts.filter((alert) => alert.participant === info.name) ?? [])),
+    h('div', agentProblems(info.name)),
     h('div.card.totals', figures({
       'Unfinished': format.number(info.unfinished),
       'Undelivered': format.number(info.undelivered),
@@ -78,6 +81,16 @@ function details({ info, description }) {
   ];
 }
 
+// Shows why agents inside the nodes cannot serve a database, as 'concordat doctor' does. Nodes tell only operators.
+function agentProblems(name) {
+  const problemOf = ({ statistics }) => statistics?.agents.find((agent) => agent.name === name)?.problem;
+  const failing = Map.groupBy(cluster.members.filter(problemOf), problemOf);
+  return failing.size > 0 && card('Failing agents', '', table([
+    ['Nodes', 'medium wrap', ([, members]) => members.map(({ id }) => id).join(', ')],
+    ['Cause', 'wrap', ([problem]) => problem],
+  ], [...failing]));
+}
+
 function losses({ name, database }) {
   if (!database?.lost_commits && !database?.cannot_tell) return null;
   const count = `${format.number(database.lost_commits)} committed transactions`;
@@ -93,7 +106,7 @@ export function orphans(name) {
   const rows = query('orphans', {}, 2).data?.rows.filter((o) => o.participant === (name ?? o.participant)) ?? [];
   hadOrphans ||= rows.length > 0;
   const story = ({ seconds, timeout_seconds: timeout, rolled_back: time }) => time
-    ? `Rolled back at ${format.time(time)}, after ${format.duration(seconds)}: the caller never requested the commit.`
+    ? `Rolled back at ${format.dateTime(time)}, after ${format.duration(seconds)}: the caller never requested the commit.`
     : `No decision for ${format.duration(seconds)}. Unless the caller commits, the branch will be rolled back after ${format.duration(timeout)}.`;
   return hadOrphans && card('Orphaned branches', 'prepared by applications', table([
     columns.id,

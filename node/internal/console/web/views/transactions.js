@@ -1,21 +1,28 @@
-// The list of transactions. The URL's parameters are those of GET /v1/transactions.
+// The list of transactions. The URL's parameters are those of GET /v1/transactions or, with failed, of GET /v1/reports.
 
 import { query, refresh } from '../api.js';
 import { age, cluster } from '../cluster.js';
 import { h, redraw } from '../dom.js';
 import * as format from '../format.js';
 import { badge, heading, href, loaded, pager, pointsAtRow, stateBadge, table, transactionLink } from '../widgets.js';
-import { latestFailures } from './interactive.js';
+import { databasesText, failureText } from './interactive.js';
 
 export const columns = {
-  id: ['Transaction', '', (t) => transactionLink(t.id)],
+  id: ['Transaction', '', ({ id, name }) => name ? h('a', { href: href('transaction', { id }), title: id }, name) : transactionLink(id)],
   state: ['State', 'medium', (t) => t.needs_operator ? badge('bad', 'Needs operator') : stateBadge(t.state)],
   waiting: ['Waiting for', '', (t) => t.waiting?.join(', ') ?? format.dash],
-  detail: ['Branches', 'dim', (t) => t.waiting ? h('em', `Waiting for ${t.waiting.join(', ')}`) : t.reason ?? t.participants?.join(', ')],
-  begun: ['Started', 'time dim optional', (t) => format.exactTime(t.begun)],
-  // From the Submit until every participant has confirmed the decision. That is not the duration that a caller sees.
-  duration: ['Open for', 'narrow dim', (t) => format.duration(t.finished ? (new Date(t.finished) - new Date(t.begun)) / 1000 : age(t.begun))],
+  participants: ['Participants', 'dim optional', databasesText],
+  detail: ['Problem', '', problem],
+  caller: ['Caller', 'state dim optional', (t) => t.caller ?? format.dash],
+  time: ['Time', 'date dim', (t) => format.dateTime(t.time)],
+  duration: ['Open for', 'narrow dim', (t) => format.duration(age(t.time))], // of an unfinished transaction, since its Submit
 };
+
+function problem({ waiting, reason, report }) {
+  if (waiting) return h('em', `Waiting for ${waiting.join(', ')}`);
+  if (reason) return h('span', { title: reason }, reason);
+  return report ? h('span.failure', failureText(report), report.retries > 0 && ', retried') : format.dash;
+}
 
 const tabs = {
   'All': {},
@@ -24,28 +31,30 @@ const tabs = {
   'Needs operator': { needs_operator: 'true' },
   'Committed': { state: 'committed' },
   'Aborted': { state: 'aborted' },
+  'Rolled back or retried': { failed: 'true' },
 };
 
 let paused = false;
 
 export function transactions(parameters) {
-  const list = query('transactions', { order: 'newest', ...parameters });
+  const { failed, participant, limit } = parameters;
+  const list = failed ? query('failures', { participant, limit }) : query('transactions', { order: 'newest', ...parameters });
   const held = paused || pointsAtRow();
   list.seconds = held ? Infinity : interval(parameters, list.took);
   const { finished, preparing, deciding } = cluster.newest.status;
-  const { id, state, detail, begun, duration } = columns;
+  const { id, state, participants, detail, caller, time } = columns;
   return [
     heading('Transactions', `In the cluster's log: ${format.number(Number(preparing) + Number(deciding))} unfinished, ${format.number(finished)} finished`,
       h('span.note.pace', held ? 'Paused' : `Updates every ${list.seconds} s`),
       h('button', { onclick: refresh }, 'Refresh'),
       h('button', { 'aria-pressed': String(paused), onclick: togglePause }, 'Pause')),
-    h('div', Object.keys(parameters).length === 0 && latestFailures()),
     filters(parameters),
-    h('p.note', 'Interactive transactions that roll back before their commit never reach the log and are not counted here. They are listed under ',
-      h('a', { href: href('interactive', { failed: true }) }, 'Interactive'), '.'),
-    loaded(list, ({ rows, next }) => [
-      h('div.card', table([id, state, detail, begun, duration], rows, 'No transactions match these filters.')),
-      pager('transactions', parameters, 'after', next),
+    h('p.note', 'Transactions that roll back before their commit never reach the log. Only the latest appear under All; see ',
+      h('a', { href: href('transactions', { failed: true }) }, 'Rolled back or retried'), '.'),
+    loaded(list, ({ rows, next, more }) => [
+      h('div.card', table([id, state, participants, detail, caller, time], rows, 'No transactions match these filters.')),
+      !failed && pager('transactions', parameters, 'after', next),
+      more && !limit && h('div.row', h('a.button', { href: href('transactions', { ...parameters, limit: 1000 }) }, 'Show older')),
     ]),
   ];
 }
@@ -58,7 +67,8 @@ function togglePause() {
 // Returns the seconds between updates. The newest and the unfinished transactions are cheap to list. For other
 // filters a node may read every retained record, so a slow response lengthens the interval.
 function interval(parameters, took) {
-  const { state, needs_operator: needsOperator } = parameters;
+  const { state, needs_operator: needsOperator, failed } = parameters;
+  if (failed) return 2;
   if (Object.keys(parameters).length === 0 || needsOperator || state === tabs['Unfinished'].state || state === tabs['Settling'].state) return 1;
   const recordsPerSecond = 1000;
   const dutyCycle = 0.003;
@@ -66,10 +76,10 @@ function interval(parameters, took) {
 }
 
 function filters(parameters) {
-  const changed = (changes) => href('transactions', { ...parameters, after: '', ...changes });
-  const tab = ([title, { state, needs_operator }]) => h('a', {
-    href: changed({ state, needs_operator }),
-    'aria-current': state === parameters.state && needs_operator === parameters.needs_operator,
+  const changed = (changes) => href('transactions', { ...parameters, after: '', limit: '', ...changes });
+  const tab = ([title, { state, needs_operator, failed }]) => h('a', {
+    href: changed({ state, needs_operator, failed }),
+    'aria-current': state === parameters.state && needs_operator === parameters.needs_operator && failed === parameters.failed,
   }, title);
   // options is a list of [value, text]. The URL may have a value that it lacks.
   const select = (label, name, options) => {
@@ -81,7 +91,8 @@ function filters(parameters) {
   const registry = query('participants', { brief: true }, 30).data ?? [];
   return h('div.row.filters',
     h('nav.tabs', { 'aria-label': 'States' }, Object.entries(tabs).map(tab)),
-    select('Participant', 'participant', [['', 'All participants'], ...registry.map(({ info }) => [info.name, info.name])]),
-    select('Age', 'min_age', [['', 'Any age'], ['1s', 'Over 1 s'], ['30s', 'Over 30 s'], ['300s', 'Over 5 min']]),
-    select('Order', 'order', [['', 'Newest first'], ['oldest', 'Oldest first'], ['id', 'By id']]));
+    h('div.row',
+      select('Participant', 'participant', [['', 'All participants'], ...registry.map(({ info }) => [info.name, info.name])]),
+      !parameters.failed && select('Age', 'min_age', [['', 'Any age'], ['1s', 'Over 1 s'], ['30s', 'Over 30 s'], ['300s', 'Over 5 min']]),
+      !parameters.failed && select('Order', 'order', [['', 'Newest first'], ['oldest', 'Oldest first'], ['id', 'By id']])));
 }

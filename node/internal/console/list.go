@@ -1,0 +1,113 @@
+package console
+
+import (
+	"cmp"
+	"context"
+	"net/http"
+	"slices"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/concordat-tx/concordat/internal/explain"
+	"github.com/concordat-tx/concordat/rpc/client"
+	"github.com/concordat-tx/concordat/rpc/jsonform"
+	"github.com/concordat-tx/concordat/rpc/pb"
+)
+
+// row is a transaction in a list: one of the log, one that its caller has reported, or both. It is much cheaper to encode
+// than the message.
+type row struct {
+	ID            string               `json:"id"`
+	Name          string               `json:"name,omitempty"`
+	Caller        string               `json:"caller,omitempty"`
+	State         string               `json:"state"`
+	Participants  []string             `json:"participants,omitempty"`
+	Waiting       []string             `json:"waiting,omitempty"` // the participants that have yet to vote or to acknowledge
+	Reason        string               `json:"reason,omitempty"`
+	NeedsOperator bool                 `json:"needs_operator,omitempty"`
+	Time          time.Time            `json:"time,omitzero"`    // of its Submit, or else of its report
+	Report        *explain.Interactive `json:"report,omitempty"` // only if a run has failed
+}
+
+func loggedRow(t *pb.TransactionResponse) row {
+	r := row{
+		ID: t.GetId(), Name: t.GetName(), Caller: t.GetCaller(), State: t.GetState().String(), Waiting: explain.WaitsFor(t),
+		Reason: explain.ReasonText(t.GetReason()), NeedsOperator: t.GetNeedsOperator(),
+	}
+	for _, b := range t.GetBranches() {
+		r.Participants = append(r.Participants, b.GetParticipant())
+	}
+	slices.Sort(r.Participants)
+	r.Participants = slices.Compact(r.Participants) // as in a report
+	if t.GetBegunAt() != nil {
+		r.Time = t.GetBegunAt().AsTime()
+	}
+	return r
+}
+
+func reportedRow(t explain.Interactive) row {
+	return row{ID: t.ID, Name: t.Name, Caller: t.Caller, State: "STATE_" + t.State, Participants: t.Participants, Time: t.Ended, Report: &t}
+}
+
+// readTransactions takes the query of GET /v1/transactions. The log lacks the interactive transactions that rolled back
+// before their Submit, so the page with the newest transactions of all states also gets the latest of those.
+func readTransactions(ctx context.Context, c *client.Client, r *http.Request) (any, error) {
+	req := &pb.ListRequest{}
+	if err := jsonform.ParseQuery(r.URL.RawQuery, req); err != nil {
+		return nil, err
+	}
+	req.Limit = min(cmp.Or(req.GetLimit(), pageSize), pageSize)
+	list, err := c.List(ctx, req)
+	if err != nil {
+		return nil, err
+	}
+	rows := []row{}
+	for _, t := range list.GetTransactions() {
+		rows = append(rows, loggedRow(t))
+	}
+
+	newest := &pb.ListRequest{Order: pb.Order_NEWEST_FIRST, Participant: req.GetParticipant(), Limit: req.GetLimit()}
+	if proto.Equal(req, newest) {
+		// Only a leader has reports, and the list must work without one.
+		ctx, cancel := context.WithTimeout(ctx, probeTimeout)
+		defer cancel()
+		failures, _, _ := explain.ListInteractive(ctx, c, &pb.ListReportsRequest{Failed: true, Participant: req.GetParticipant(), Limit: req.GetLimit()})
+		rows = addFailures(rows, failures, list.GetMore())
+	}
+	return object{"rows": rows, "next": list.GetNext()}, nil
+}
+
+// addFailures merges two lists that begin with the newest transaction. If the log has more rows, it leaves out the
+// rollbacks that are older than this page.
+func addFailures(rows []row, failures []explain.Interactive, more bool) []row {
+	for _, report := range failures {
+		same := slices.IndexFunc(rows, func(r row) bool { return r.ID == report.ID })
+		older := slices.IndexFunc(rows, func(r row) bool { return r.Time.Before(report.Ended) })
+		switch {
+		case same >= 0: // a chosen id can have several reports, and the first is the newest
+			rows[same].Report = cmp.Or(rows[same].Report, &report)
+		case report.State != explain.RolledBack: // it is on another page
+		case older >= 0:
+			rows = slices.Insert(rows, older, reportedRow(report))
+		case !more:
+			rows = append(rows, reportedRow(report))
+		}
+	}
+	return rows
+}
+
+// readFailures lists the transactions that rolled back or were retried. It takes the query of GET /v1/reports.
+func readFailures(ctx context.Context, c *client.Client, r *http.Request) (any, error) {
+	req := &pb.ListReportsRequest{}
+	if err := jsonform.ParseQuery(r.URL.RawQuery, req); err != nil {
+		return nil, err
+	}
+	req.Failed = true
+	failures, more, err := explain.ListInteractive(ctx, c, req)
+	rows := []row{}
+	for _, t := range failures {
+		rows = append(rows, reportedRow(t))
+	}
+	return object{"rows": rows, "more": more}, err
+}
