@@ -1,7 +1,6 @@
 package deploy
 
 import (
-	"context"
 	"database/sql"
 	"fmt"
 	"io"
@@ -12,7 +11,6 @@ import (
 
 	_ "github.com/jackc/pgx/v5/stdlib" // the driver pgx
 
-	concordat "github.com/concordat-tx/concordat/sdk/go"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/eventually"
 )
@@ -68,9 +66,12 @@ func execute(t *testing.T, db *sql.DB, statements ...string) {
 // has the directory credentials, and node is the IP address of a node.
 func (d databases) expectCommit(t *testing.T, dir, node string) {
 	t.Helper()
+	operate := func(command string) (string, error) {
+		return tryShell(t, dir, "concordat "+command+" --credentials credentials --nodes "+node+":7001")
+	}
 	await := func(command, text string, count int) {
 		eventually.NoError(t, func() error {
-			out, err := tryShell(t, dir, "concordat "+command+" --credentials credentials --nodes "+node+":7001")
+			out, err := operate(command)
 			if err == nil && strings.Count(out, text) < count {
 				err = fmt.Errorf("%s does not print %q %d times:\n%s", command, text, count, out)
 			}
@@ -79,28 +80,9 @@ func (d databases) expectCommit(t *testing.T, dir, node string) {
 	}
 	await("doctor --all", "is served", 6)
 
-	var pools []*sql.DB
-	for driver, dsn := range d.appDSNs {
-		db := open(t, driver, dsn)
-		execute(t, db, "CREATE TABLE greetings (message text)")
-		pools = append(pools, concordat.WrapDB(db))
-	}
-
 	// 127.0.0.1 is in every node's certificate.
-	client, err := concordat.NewClient(concordat.Config{
-		Nodes: []string{"https://" + forwardPort(t, "127.0.0.1:0", node+":7201")}, Credentials: dir + "/credentials/operator-admin.pem",
-	})
-	must(t, err)
-	defer client.Close()
-	_, err = client.Transaction(t.Context(), func(ctx context.Context) error {
-		for _, db := range pools {
-			if _, err := db.ExecContext(ctx, "INSERT INTO greetings VALUES ('hello')"); err != nil {
-				return err
-			}
-		}
-		return nil
-	})
-	must(t, err)
+	shop := openShop(t, dir+"/credentials/operator-admin.pem", d, []string{"https://" + forwardPort(t, "127.0.0.1:0", node+":7201")})
+	shop.wantWorking(t, func() (string, error) { return operate("doctor") })
 	await("tx list", "COMMITTED", 1) // the agents have confirmed both branches
 }
 

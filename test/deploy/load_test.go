@@ -3,13 +3,19 @@ package deploy
 import (
 	"context"
 	"database/sql"
+	"errors"
+	"fmt"
 	"maps"
+	"net/http"
+	"net/http/httptest"
+	"slices"
 	"sync"
 	"testing"
 	"time"
 
 	concordat "github.com/concordat-tx/concordat/sdk/go"
 	"github.com/concordat-tx/concordat/test/support/eventually"
+	"github.com/concordat-tx/concordat/test/support/procedure"
 )
 
 // shop is an application that adds the same order to both databases, ten times a second.
@@ -31,9 +37,9 @@ type period struct {
 	longestPause time.Duration
 }
 
-// openShop connects to the nodes with a certificate of the directory credentials in dir.
-func openShop(t *testing.T, dir string, servers databases, nodes []string) *shop {
-	client, err := concordat.NewClient(concordat.Config{Nodes: nodes, Credentials: dir + "/credentials/client-shop.pem"})
+// openShop connects to the nodes with a credentials file.
+func openShop(t *testing.T, credentials string, servers databases, nodes []string) *shop {
+	client, err := concordat.NewClient(concordat.Config{Nodes: nodes, Credentials: credentials})
 	must(t, err)
 	t.Cleanup(func() { client.Close() })
 
@@ -44,6 +50,41 @@ func openShop(t *testing.T, dir string, servers databases, nodes []string) *shop
 		s.pools[driver] = concordat.WrapDB(db)
 	}
 	return s
+}
+
+// wantWorking ends a procedure with an order that a service adds to PostgreSQL, and its caller to MariaDB.
+func (s *shop) wantWorking(t *testing.T, doctor func() (string, error)) {
+	t.Helper()
+	service, err := concordat.NewService(concordat.ServiceConfig{Default: concordat.Route{Incoming: concordat.Require}})
+	must(t, err)
+	server := httptest.NewServer(service.Middleware(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if _, err := s.pools["pgx"].ExecContext(r.Context(), "INSERT INTO orders VALUES ($1)", r.FormValue("id")); err != nil {
+			http.Error(w, err.Error(), http.StatusInternalServerError)
+		}
+	})))
+	defer server.Close()
+
+	caller := &http.Client{Transport: concordat.Transport(http.DefaultTransport)}
+	order := func(id int64) error {
+		_, err := s.client.Transaction(t.Context(), func(ctx context.Context) error {
+			req, _ := http.NewRequestWithContext(ctx, http.MethodPost, fmt.Sprint(server.URL, "?id=", id), nil) // the URL is valid
+			resp, err := caller.Do(req)
+			if err != nil {
+				return err
+			}
+			if resp.Body.Close(); resp.StatusCode != http.StatusOK {
+				return errors.New(resp.Status)
+			}
+			_, err = s.pools["mysql"].ExecContext(ctx, "INSERT INTO orders VALUES (?)", id)
+			return err
+		})
+		return err
+	}
+
+	procedure.System{
+		Applications: map[string]func(int64) error{"shop": order},
+		Table:        "orders", Databases: slices.Collect(maps.Values(s.pools)), Doctor: doctor,
+	}.WantWorking(t)
 }
 
 // order runs one transaction, and records its result.

@@ -3,6 +3,7 @@
 package deploy
 
 import (
+	"crypto/rand"
 	"errors"
 	"flag"
 	"fmt"
@@ -28,6 +29,7 @@ func TestMain(m *testing.M) {
 	if err := os.Chdir("../.."); err != nil {
 		panic(err)
 	}
+	_ = os.Setenv("CONCORDAT_SIGNING_KEYS", rand.Text()+rand.Text()) // for the shop and its service
 	os.Exit(cluster.Main(m, cluster.Build()))
 }
 

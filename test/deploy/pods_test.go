@@ -66,6 +66,7 @@ func TestPods(t *testing.T) {
 					step.run(r)
 					r.awaitRollout()
 				})
+				r.wantWorking()
 			})
 			if !passed {
 				return // the next step would find a broken cluster
@@ -131,7 +132,7 @@ func (r *installation) finishInstall() {
 	for i := range 3 {
 		nodes = append(nodes, fmt.Sprintf("https://concordat-%d.concordat.default.svc:7201", i))
 	}
-	r.shop = openShop(r.t, r.dir, r.servers, nodes)
+	r.shop = openShop(r.t, r.dir+"/credentials/client-shop.pem", r.servers, nodes)
 }
 
 func (r installation) awaitReady() {
@@ -169,6 +170,12 @@ func (r *installation) repair() {
 	wantText(r.t, r.shell(r.page("upgrade")), "wait job")
 	r.finishInstall()
 	r.shop.during(r.t, func() {})
+	r.wantWorking()
+}
+
+func (r installation) wantWorking() {
+	r.t.Helper()
+	r.shop.wantWorking(r.t, func() (string, error) { return r.try(r.connected("concordat doctor")) })
 }
 
 const (

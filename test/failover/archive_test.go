@@ -68,7 +68,7 @@ type archivedPostgres struct {
 
 func startArchivedPostgres(t *testing.T, pgBackRest bool) *archivedPostgres {
 	p := &archivedPostgres{t: t, archive: newArchive(t), pgBackRest: pgBackRest}
-	settings := map[string]string{"fsync": "off", "archive_mode": "on", "archive_command": "'cp %p " + p.archive + "/%f'"}
+	settings := map[string]string{"archive_mode": "on", "archive_command": "'cp %p " + p.archive + "/%f'"}
 	if pgBackRest {
 		needPrograms(t, "pgbackrest", "pgbackrest")
 		settings["archive_command"] = "'" + strings.Join(p.backRest("archive-push", "%p"), " ") + "'"

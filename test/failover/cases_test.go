@@ -322,6 +322,10 @@ func cannotTell(s *system) {
 			s.t.Errorf("the cluster calls %v lost, but bank has it", c)
 		}
 	}
+	if len(s.listLostCommits()) > 0 {
+		s.run("participants", "lost-commits", bank, "--acknowledge")
+	}
+	s.wantWorking()
 }
 
 // An accepted loss stays on the list through a restart of all nodes, the retention, and the next instance, which it

@@ -99,6 +99,7 @@ func startNewCluster(s *system, server *soleServer) {
 	// The audit would also find the rows of the undecided transfer.
 	s.wantAllTransfers()
 	s.awaitNoAlert()
+	s.wantWorking()
 }
 
 // bank is lost, and is restored from an older dump that has Concordat's tables.
@@ -150,6 +151,7 @@ func restoreDumpWithoutConcordat(s *system, server *soleServer) {
 		return len(ids) == 0
 	})
 	s.awaitNoAlert()
+	s.wantWorking()
 }
 
 // restoreOlderDump takes a dump under load, and commits more transfers. It loses the server while decisions are

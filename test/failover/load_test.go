@@ -156,8 +156,10 @@ func (s *system) startLoad() {
 // the returned function is called.
 func (s *system) prepareSlowTransfer() (finish func()) {
 	number := int(s.numbers.Add(1))
-	services := []string{s.startService(s.bank, number, -1), s.startService(s.books, number, 1)}
-	caller := &http.Client{Transport: concordat.Transport(http.DefaultTransport)}
+	part := func(db *sql.DB, amount int) string { // on an account of its own
+		return s.startService(db, fmt.Sprintf("INSERT INTO ledger VALUES (%d)", number), fmt.Sprintf("INSERT INTO account VALUES (%d, %d)", accounts+number, amount))
+	}
+	services := []string{part(s.bank, -1), part(s.books, 1)}
 
 	prepared := make(chan struct{})
 	proceed := make(chan struct{})
@@ -165,13 +167,8 @@ func (s *system) prepareSlowTransfer() (finish func()) {
 	signal := sync.OnceFunc(func() { close(prepared) })
 	transfer := func(ctx context.Context) error {
 		for _, url := range services {
-			req, _ := http.NewRequestWithContext(ctx, http.MethodPost, url, nil) // the URL is valid
-			resp, err := caller.Do(req)
-			if err != nil {
+			if err := callService(ctx, url); err != nil {
 				return err
-			}
-			if resp.Body.Close(); resp.StatusCode != http.StatusOK {
-				return errors.New(resp.Status)
 			}
 		}
 		signal()
@@ -197,11 +194,23 @@ func (s *system) prepareSlowTransfer() (finish func()) {
 	}
 }
 
-// startService returns the URL of a service that does one database's part of a transfer, on an account of its own.
-func (s *system) startService(db *sql.DB, number, amount int) string {
+// callService calls a service in the transaction of ctx.
+func callService(ctx context.Context, url string) error {
+	req, _ := http.NewRequestWithContext(ctx, http.MethodPost, url, nil) // the URL is valid
+	resp, err := (&http.Client{Transport: concordat.Transport(http.DefaultTransport)}).Do(req)
+	if err != nil {
+		return err
+	}
+	if resp.Body.Close(); resp.StatusCode != http.StatusOK {
+		return errors.New(resp.Status)
+	}
+	return nil
+}
+
+// startService returns the URL of a service that runs the statements.
+func (s *system) startService(db *sql.DB, statements ...string) string {
 	service, err := concordat.NewService(concordat.ServiceConfig{Default: concordat.Route{Incoming: concordat.Accept}})
 	must(s.t, err)
-	statements := []string{fmt.Sprintf("INSERT INTO ledger VALUES (%d)", number), fmt.Sprintf("INSERT INTO account VALUES (%d, %d)", accounts+number, amount)}
 	server := httptest.NewServer(service.Middleware(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if err := executeAll(r.Context(), db, statements); err != nil {
 			http.Error(w, err.Error(), http.StatusInternalServerError)

@@ -29,7 +29,7 @@ func within(t testing.TB) context.Context { return cluster.Within(t, cluster.Pat
 // are stopped, and tests clone them, which is much faster than an installation.
 var (
 	booksServer = shared(func() (*dbserver.Postgres, error) {
-		return dbserver.StartPostgres(map[string]string{"fsync": "off", "max_connections": "400"})
+		return dbserver.StartPostgres(map[string]string{"max_connections": "400"})
 	})
 	newMariaDB = shared(func() (*dbserver.MariaDB, error) { return stopped(dbserver.StartMariaDB(context.Background())) })
 	newMySQL   = shared(func() (*dbserver.MariaDB, error) { return stopped(dbserver.StartMySQL(context.Background())) })

@@ -206,6 +206,7 @@ func (s *system) wantNothingLost() {
 	if present < acknowledged {
 		s.t.Errorf("%d local transactions were acknowledged, and bank has %d", acknowledged, present)
 	}
+	s.wantWorking()
 }
 
 // wantLost ends a control: the audit misses the stuck transfers in bank.

@@ -30,7 +30,7 @@ func startOldPostgres(t *testing.T, _ bool) group {
 	if *newPostgres == "" {
 		skip.IfMissing(t, &skip.Missing{What: "a newer PostgreSQL", Advice: "pass the directory that '.ci/deps postgresql-18' prints as -new-postgres"})
 	}
-	return oldPostgres{startPrimary(t, map[string]string{"fsync": "off", "wal_level": "logical"})}
+	return oldPostgres{startPrimary(t, map[string]string{"wal_level": "logical"})}
 }
 
 // startNewVersion starts a server with the configuration and the superuser of the old one. Before that, it runs the shell
@@ -175,8 +175,8 @@ func blueGreenAfterFailure(s *system) {
 // A subscriber that was set up has the same version and the same settings as its publisher. Their rows must not collide
 // with the copied ones, which would keep those tables from ever being replicated.
 func TestMaintenanceOfASubscriberThatWasSetUp(t *testing.T) {
-	publisher := startPrimary(t, map[string]string{"fsync": "off", "wal_level": "logical"})
-	subscriber := startPrimary(t, map[string]string{"fsync": "off"})
+	publisher := startPrimary(t, map[string]string{"wal_level": "logical"})
+	subscriber := startPrimary(t, map[string]string{})
 	declare := func(g *postgresGroup, scope string) {
 		must(t, g.current.Setup(within(t), g.database, schema.Options{AgentUser: g.database, Settings: map[string]string{"app.tenant": scope}}))
 	}

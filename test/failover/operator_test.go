@@ -1,13 +1,13 @@
 package failover
 
 import (
+	"context"
 	"database/sql"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"os"
 	"os/exec"
-	"regexp"
 	"slices"
 	"strings"
 	"time"
@@ -16,6 +16,7 @@ import (
 	concordat "github.com/concordat-tx/concordat/sdk/go"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/eventually"
+	"github.com/concordat-tx/concordat/test/support/procedure"
 )
 
 // The alerts of a failover.
@@ -40,6 +41,30 @@ func (s *system) run(args ...string) string {
 	out, err := s.try(args...)
 	must(s.t, err)
 	return out
+}
+
+func (s *system) doctor() (string, error) { return s.try("doctor") }
+
+// wantWorking ends an operator's procedure. A service opens an empty account in bank, and its caller one in books.
+func (s *system) wantWorking() {
+	s.t.Helper()
+	openAccount := func(id int64) error {
+		insert := fmt.Sprintf("INSERT INTO account VALUES (%d, 0)", id)
+		url := s.startService(s.bank, insert)
+		_, err := s.client.Transaction(within(s.t), func(ctx context.Context) error {
+			if err := callService(ctx, url); err != nil {
+				return err
+			}
+			_, err := s.books.ExecContext(ctx, insert)
+			return err
+		}, concordat.WithTimeout(runTimeout))
+		return err
+	}
+
+	procedure.System{
+		Applications: map[string]func(int64) error{"teller": openAccount},
+		Table:        "account", Databases: []*sql.DB{s.plain, s.directBooks}, Doctor: s.doctor,
+	}.WantWorking(s.t)
 }
 
 // accept is the operator's command that lets bank continue.
@@ -107,13 +132,7 @@ func (s *system) awaitAlert(name string) (alert *pb.Alert) {
 		return alert != nil
 	})
 
-	broken := regexp.MustCompile(`(?m)^BROKEN .*` + strings.ReplaceAll(name, "_", "[_ ]"))
-	eventually.NoError(s.t, func() error {
-		if out, err := s.try("doctor"); err == nil || !broken.MatchString(out) {
-			return fmt.Errorf("doctor does not fail with %s:\n%s", name, out)
-		}
-		return nil
-	})
+	procedure.System{Doctor: s.doctor}.WantDiagnosis(s.t, strings.ReplaceAll(name, "_", "[_ ]"))
 	return alert
 }
 
@@ -159,6 +178,7 @@ func (s *system) wantNoLoss() {
 	}
 	s.wantAllTransfers()
 	s.reportPause()
+	s.wantWorking()
 }
 
 // wantAllTransfers ends a test: commits continue, and both the audit and the cluster miss none.
@@ -319,4 +339,5 @@ func (s *system) wantExactly(list []lostCommit) {
 		s.t.Errorf("these stay after the acknowledgement: %v", list)
 	}
 	s.awaitNoFailoverAlert()
+	s.wantWorking()
 }

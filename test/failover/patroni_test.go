@@ -67,7 +67,7 @@ postgresql:
   pgpass: {data}.pgpass
   basebackup: [no-sync, {checkpoint: fast}]
   authentication: {superuser: {username: postgres, password: {password}}, replication: {username: replicator, password: {password}}}
-  parameters: {unix_socket_directories: "", fsync: "off", shared_buffers: 32MB, dynamic_shared_memory_type: mmap, password_encryption: md5}
+  parameters: {unix_socket_directories: "", shared_buffers: 32MB, dynamic_shared_memory_type: mmap, password_encryption: md5}
   pg_hba: [host all all 127.0.0.1/32 md5, host replication all 127.0.0.1/32 md5]
 `
 

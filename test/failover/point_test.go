@@ -378,6 +378,7 @@ func (m *moments) wantToContinue() {
 		m.t.Fatal("the databases differ after new transfers")
 	}
 	m.awaitNoAlert()
+	m.wantWorking()
 }
 
 // point is a restore point.

@@ -36,7 +36,7 @@ func (g *postgresGroup) startStandby() {
 
 func startPostgres(t *testing.T, synchronous bool) group {
 	// With "local", an ordinary commit does not wait for the standby. A prepare must wait all the same.
-	g := startPrimary(t, map[string]string{"fsync": "off", "synchronous_commit": "local"})
+	g := startPrimary(t, map[string]string{"synchronous_commit": "local"})
 	g.startStandby()
 	if synchronous {
 		// CHECKPOINT returns when the checkpointer, which turns the waiting on, has read the setting.

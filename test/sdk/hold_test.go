@@ -179,7 +179,7 @@ var choiceCases = []Case{
 		}
 	}},
 	{Name: "H1/max holds without a name stops the start", Once: true, Thorough: true, Run: func(c *C) {
-		command, env := c.System.appCommand(c, c.Language, c.Variant, c.Pools, freePort(c), []string{"SERVICE_NAME=", "MAX_HOLDS=2"})
+		command, env := appCommand(c, c.Language, c.Variant, c.Pools, freePort(c), append(c.System.appSettings(), "SERVICE_NAME=", "MAX_HOLDS=2"))
 		app := exec.CommandContext(c.ctx, command[0], command[1:]...)
 		app.Dir = c.TempDir()
 		app.Env = append(os.Environ(), env...)

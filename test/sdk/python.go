@@ -102,7 +102,7 @@ var pythonCases = []Case{
 		c.Request(Try(Begin("a", insertMany(row, row)))).OK("other")
 	}},
 	{Name: "Python/a service without a key does not start", On: []Engine{Postgres}, Run: func(c *C) {
-		command, env := c.System.appCommand(c, c.Language, c.Variant, c.Pools, freePort(c), []string{KeysVariable + "=", "ROUTES_WITHOUT_KEY=1"})
+		command, env := appCommand(c, c.Language, c.Variant, c.Pools, freePort(c), append(c.System.appSettings(), KeysVariable+"=", "ROUTES_WITHOUT_KEY=1"))
 		app := exec.CommandContext(c.ctx, command[0], command[1:]...)
 		app.Dir = c.TempDir()
 		app.Env = append(os.Environ(), env...)

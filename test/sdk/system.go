@@ -104,8 +104,19 @@ var starting = make(chan struct{}, 2)
 // StartApp runs a test application until the test ends. env overrides its environment.
 func (s *System) StartApp(t testing.TB, language, variant string, pools Pools, env ...string) *App {
 	t.Helper()
+	return StartApp(t, language, variant, pools, append(s.appSettings(), env...)...)
+}
+
+// appSettings returns the variables with which an application reaches the cluster.
+func (s *System) appSettings() []string {
+	return []string{"CONCORDAT_HTTP_NODES=" + strings.Join(s.URLs(), ","), "CONCORDAT_CREDENTIALS=" + s.ClientFile}
+}
+
+// StartApp is System.StartApp for the cluster that env names.
+func StartApp(t testing.TB, language, variant string, pools Pools, env ...string) *App {
+	t.Helper()
 	port := freePort(t)
-	command, env := s.appCommand(t, language, variant, pools, port, env)
+	command, env := appCommand(t, language, variant, pools, port, env)
 	a := &App{Process: newProcess(t, "application", command, env, false), URL: fmt.Sprint("http://127.0.0.1:", port)}
 
 	starting <- struct{}{}
@@ -116,14 +127,13 @@ func (s *System) StartApp(t testing.TB, language, variant string, pools Pools, e
 }
 
 // appCommand returns the command that starts an application, and its variables. Those of extra take precedence.
-func (s *System) appCommand(t testing.TB, language, variant string, pools Pools, port int, extra []string) (command, env []string) {
+func appCommand(t testing.TB, language, variant string, pools Pools, port int, extra []string) (command, env []string) {
 	t.Helper()
 	command, err := build(language)
 	must(t, err)
 	return command, append([]string{
 		fmt.Sprint("PORT=", port), "VARIANT=" + variant, "SERVICE_NAME=" + ServiceName, "POOLS=" + string(JSON(pools)),
-		fmt.Sprintf("SPARE_PORTS=%d,%d", freePort(t), freePort(t)),
-		"CONCORDAT_HTTP_NODES=" + strings.Join(s.URLs(), ","), "CONCORDAT_CREDENTIALS=" + s.ClientFile, keysSetting,
+		fmt.Sprintf("SPARE_PORTS=%d,%d", freePort(t), freePort(t)), keysSetting,
 	}, extra...)
 }
 

@@ -1,0 +1,140 @@
+//go:build soak
+
+package procedures
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+
+	"github.com/concordat-tx/concordat/test/sdk"
+)
+
+func TestChangeAddresses(t *testing.T) {
+	d := deployAll(t)
+	d.stop("n1", "n2", "n3")
+	for id, host := range d.hosts {
+		d.hosts[id] = host + "0"
+		d.run("sed -i 's/%s:/%s:/g' ca/*.yaml", host, d.hosts[id])
+	}
+	d.start("n1", "n2", "n3")
+	d.restartApps()
+
+	// The operator has skipped the first step.
+	d.system().WantDiagnosis(t, "certificate: is not valid for "+d.hosts["n1"])
+	if _, err := d.book(d.apps[allLanguages()[0]], 1); err == nil {
+		t.Error("doctor objects to certificates that work")
+	}
+
+	for id, host := range d.hosts {
+		d.run("concordat cert issue node %s --hosts %s", id, host)
+	}
+	d.reload()
+	d.wantWorking()
+}
+
+func TestAddAndRemoveNode(t *testing.T) {
+	d := deployAll(t)
+	host := d.network + "4"
+	d.run("concordat cert issue node n4 --hosts %s", host)
+	d.spawn("n4", fmt.Sprintf("server %s --peers n4=%s:7101,n1=%s:7101", d.nodeFlags("n4"), host, d.hosts["n1"]))
+	d.awaitVoter("n4")
+	d.wantWorking()
+
+	d.run("concordat cluster remove n1")
+	d.hosts = map[string]string{"n4": host} // so that the applications must use the new node
+	d.restartApps()
+	d.wantWorking()
+}
+
+func TestReplaceNode(t *testing.T) {
+	d := deploy(t, sdk.Postgres)
+	d.destroy("n3")
+	d.system().WantDiagnosis(t, d.hosts["n3"])
+	d.spawn("n3", fmt.Sprintf("cluster replace n3 %s:7001 %s", d.hosts["n1"], d.nodeFlags("n3")))
+	d.awaitVoter("n3")
+	d.run("concordat cluster transfer n3")
+	d.wantWorking()
+
+	// The procedure for systemd.
+	d.destroy("n2")
+	d.run("concordat cluster remove n2; concordat access reinstate node/n2")
+	d.start("n2")
+	d.awaitVoter("n2")
+	d.run("concordat cluster transfer n2")
+	d.wantWorking()
+}
+
+// These are the steps of a rolling upgrade, with one release. test/upgrade mixes releases.
+func TestRollingUpgrade(t *testing.T) {
+	d := deploy(t, sdk.Postgres)
+	d.run("concordat cluster backup before.backup")
+	d.setUp(d.seats)
+	d.setUp(d.payments)
+	d.restartNodes()
+	d.wantWorking()
+}
+
+func TestRestoreCluster(t *testing.T) {
+	d := deploy(t, sdk.Postgres)
+	d.await("concordat cluster status", `\n0 unfinished`)
+	d.run("concordat cert issue backup nightly; concordat cluster backup monday.backup --credentials ca/backup-nightly.pem")
+	d.wantWorking()
+
+	d.destroy("n1", "n2", "n3")
+	d.run("CONCORDAT_CREDENTIALS= concordat cluster restore monday.backup --config ca/node-n1.yaml --data-dir n1")
+	d.start("n1", "n2", "n3")
+	for _, name := range []string{"seats", "payments"} {
+		d.run("%s", d.await("concordat doctor", "concordat participants add "+name+" --endpoint n1@[0-9.:]+"))
+	}
+	d.restartApps()
+	d.wantWorking()
+}
+
+// The restored copy has the same list of databases, and must not disturb the original.
+func TestRehearseRestore(t *testing.T) {
+	d := deploy(t, sdk.Postgres)
+	d.run("concordat cluster backup monday.backup")
+	d.run("sed 's/:7/0:7/g' ca/node-n1.yaml >ca/node-spare.yaml")
+	d.run("CONCORDAT_CREDENTIALS= concordat cluster restore monday.backup --config ca/node-spare.yaml --data-dir spare")
+	d.start("spare")
+
+	atSpare := " --nodes " + d.hosts["n1"] + "0:7001"
+	d.await("concordat tx list"+atSpare, "COMMIT")
+	d.await("concordat doctor"+atSpare, "database payments: the agent cannot register")
+	d.wantWorking()
+}
+
+// Two nodes are lost while a booking has committed in seats, and is still prepared in payments.
+func TestRecoverFromQuorumLoss(t *testing.T) {
+	onEachEngine(t, func(d *deployment) {
+		t := d.t
+		d.await("concordat cluster status", `\n0 unfinished`)
+		d.stop("n3") // the survivor misses the decision
+		id := d.bookWithoutAgents(1)
+		d.destroy("n1", "n2")
+		d.updatePasswordFile()
+
+		d.start("n3")
+		d.system().WantDiagnosis(t, "no leader is ready")
+		for _, command := range []string{"alerts list", "participants prepared", "tx explain " + id} {
+			d.await("concordat "+command, "no leader, which this command needs")
+		}
+		d.stop("n3")
+
+		d.run("CONCORDAT_CREDENTIALS= concordat cluster recover --config ca/node-n3.yaml --data-dir n3")
+		d.start("n3")
+		d.await("concordat cluster status", "Leader, ready")
+		d.start("n1", "n2")
+		d.system().WantDiagnosis(t, "lost_decision")
+		d.await("concordat cluster status", " 1 need an operator")
+
+		d.await("concordat tx explain "+id, "has COMMITTED at seats")
+		d.await("concordat tx resolve --abort "+id, "has committed at seats, so an abort would")
+		out := d.run("%s", d.await("concordat tx explain "+id, `concordat tx resolve \S+ --commit --run \w+`))
+		if !strings.Contains(out, " at payments\nwarning: A service call that failed") || !d.payments.has(t, 1) {
+			t.Errorf("want a warning and the payment, got:\n%s", out)
+		}
+		d.wantWorking()
+	})
+}
