@@ -143,7 +143,7 @@ tests:
           - exp_labels: {severity: critical, cluster: c, participant: seats}
             exp_annotations:
               summary: Participant seats of cluster c is unreachable.
-              description: The leader has been unable to reach it for 30 s. Its new transactions time out, and decisions cannot be delivered.
+              description: The leader has been unable to reach it for 30 s. Submitted transactions time out. Interactive ones may still commit, but their branches there stay prepared.
               action: Start the participant or fix the network. Pending decisions are delivered as soon as it responds.
               runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#participant_unreachable
 

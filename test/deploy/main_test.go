@@ -121,8 +121,13 @@ func (h *hosts) localize(host, data string, hosts, words []string) (list []strin
 	for _, other := range hosts {
 		replace = append(replace, other+":", h.ip(other)+":")
 	}
-	for _, word := range words {
-		list = append(list, strings.NewReplacer(replace...).Replace(word))
+	for i, word := range words {
+		// No process dials the advertised HTTP address, and doctor compares it with the node's certificate.
+		advertised := strings.HasPrefix(word, "--http-advertise=") || i > 0 && words[i-1] == "--http-advertise"
+		if !advertised {
+			word = strings.NewReplacer(replace...).Replace(word)
+		}
+		list = append(list, word)
 	}
 	return list
 }

@@ -107,7 +107,7 @@ var maxCardinality = map[string]int{
 	"participant": 6, "peer": 3, "node_id": 3, "cluster_id": 1, // the registry and the members
 	"version": 1, "go": 1,
 	"outcome": 2, "reason": 17, "vote": 3, "op": 3, "phase": 4, "answer": 7, "settled": 6, "decision": 2, "step": 3,
-	"kind": 17, "state": 3, "role": 4, "whose": 4, "cause": 2, // enumerations
+	"kind": 18, "state": 3, "role": 4, "whose": 4, "cause": 2, // enumerations
 	"result": 4, "method": 40, "code": 17, // registered methods and gRPC's codes
 }
 
