@@ -164,8 +164,8 @@ func (o *overloaded) measureRecovery(ctx context.Context, s *system, condition s
 
 // capacityOf returns the throughput of a system in a closed loop.
 func (b *bench) capacityOf(ctx context.Context, s *system) float64 {
-	b.warmUp(ctx, s, sessions, 2*b.Duration)
-	b.measure(ctx, s, clients(sessions), sessions, 5*b.Duration)
+	b.warmUp(ctx, s, sessions, 4*b.Duration)
+	b.measure(ctx, s, clients(sessions), sessions, 10*b.Duration)
 	rates := b.results.valuesOf(b.Tree, s.name, clients(sessions), perSecond)
 	return rates[len(rates)-1]
 }
