@@ -11,7 +11,11 @@ import (
 func TestExplainOlderGeneration(t *testing.T) {
 	txn := &pb.TransactionResponse{Id: "t", State: pb.State_STATE_PREPARING, Attempt: &pb.Attempt{Generation: 1, Term: 2, Sequence: 1}}
 	for generation, want := range []string{"concordat tx watch t", "concordat tx watch t", "concordat tx resolve t --commit"} {
-		if got := explain(txn, facts{generation: uint32(generation)}, time.Now()).Advice[0].Command; got != want {
+		e := explain(txn, facts{generation: uint32(generation)}, time.Now())
+		if e.decisionLost {
+			e.describeEvidence(&pb.Evidence{})
+		}
+		if got := e.Advice[0].Command; got != want {
 			t.Errorf("generation %d: advice %q, want %q", generation, got, want)
 		}
 	}

@@ -51,7 +51,7 @@ func startNextJS(c *C, orders *Row) *App {
 		c.Must(Command(dir, "sh", "-c", file.Commands))
 	}
 
-	_, env := c.System.appCommand(c, c.Language, c.Variant, c.Pools, port, []string{"NODE_ENV=production", "NEXT_TELEMETRY_DISABLED=1", fmt.Sprint("ROW=", orders.ID)})
+	_, env := appCommand(c, c.Language, c.Variant, c.Pools, port, append(c.System.appSettings(), "NODE_ENV=production", "NEXT_TELEMETRY_DISABLED=1", fmt.Sprint("ROW=", orders.ID)))
 	c.Must(Command(dir, "npm", "install", "--prefer-offline", "--no-audit", filepath.Join(Root(), "sdk/typescript/concordat.tgz")))
 	c.Must(Command(dir, "env", slices.Concat(env, []string{"node_modules/.bin/next", "build"})...))
 
