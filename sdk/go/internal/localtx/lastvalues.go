@@ -11,7 +11,7 @@ import "github.com/concordat-tx/concordat/sdk/go/internal/wire"
 func (s *Statement) checkLastValues(h *Handle) error {
 	b := s.branch
 	if s.traits.ReadsID && (h.lostID || !h.follows(b.lastGenerator)) {
-		return b.scope.Failures.Fail(wire.RollbackOnly("LAST_INSERT_ID(), currval() or lastval() could return an id that another connection of this "+
+		return b.scope.Failures.Fail(wire.RollbackOnly("LAST_INSERT_ID, currval or lastval could return an id that another connection of this "+
 			"request generated, because they share one session; get the id from the INSERT itself, with "+
 			"RETURNING or the driver's generated keys", nil))
 	}

@@ -32,7 +32,7 @@ export class LastValues {
     if (traits.has("reads-id") && lostId) {
       throw branch.scope.failures.fail(
         "rollback-only",
-        "LAST_INSERT_ID(), currval() or lastval() could return an id that another connection of this " +
+        "LAST_INSERT_ID, currval or lastval could return an id that another connection of this " +
           "request generated, because they share one session; get the id from the INSERT itself, with " +
           "RETURNING or the driver's generated keys",
       );

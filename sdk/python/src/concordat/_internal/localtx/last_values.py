@@ -29,7 +29,7 @@ class LastValues:
         branch, traits = self._branch, statement.traits
         if "reads-id" in traits and (checkout.lost_id or not self._follows(checkout, self._generator)):
             raise branch.state.forbid(
-                "LAST_INSERT_ID(), currval() or lastval() could return an id that another connection of this "
+                "LAST_INSERT_ID, currval or lastval could return an id that another connection of this "
                 "request generated, because they share one session; get the id from the INSERT itself, with "
                 "RETURNING or the driver's generated keys"
             )

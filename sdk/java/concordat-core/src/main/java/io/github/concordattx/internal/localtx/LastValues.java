@@ -29,7 +29,7 @@ final class LastValues {
     void check(Session session, SqlText text) {
         if (text.has(Trait.READS_ID) && (session.lostId || !follows(session, generator))) {
             throw branch.run.refuse(
-                    "LAST_INSERT_ID(), currval() or lastval() could return an id that another connection of this"
+                    "LAST_INSERT_ID, currval or lastval could return an id that another connection of this"
                             + " request generated, because they share one session; get the id from the INSERT itself, with"
                             + " RETURNING or the driver's generated keys");
         }
