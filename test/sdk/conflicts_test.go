@@ -203,7 +203,7 @@ var conflictCases = []Case{
 		c.UseStrict()
 		x, y := c.Row("strict"), c.Row("b")
 		c.Serve(Query("strict", x.Select()), c.Then(func() {
-			c.NewRun().With(Timeout, time.Second).Call(y.Add(1), Try(x.Exec(1))).Answers(409, lockTimedOut)
+			c.NewRun().With(Timeout, time.Second).Call(y.Add(1), Try(x.Exec(1))).Answers(409, exhausted)
 		})).OK()
 	}},
 	{Name: "L5/conflicts until the deadline are reported as such, after pauses", Once: true, Run: func(c *C) {
