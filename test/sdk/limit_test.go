@@ -103,7 +103,7 @@ var concurrencyLimitCases = []Case{
 
 		spy, sent := c.Spy()
 		arrived := time.Now()
-		c.Script(k.named(spy)).OK()
+		c.Script(k.named(spy).With("deadline", 2*Timeout)).OK()
 		extension := time.Since(arrived) + sent(1)[0].Timeout - Timeout
 		c.Check(extension > 900*time.Millisecond, "the run expires only %v later than it would have without a wait", extension)
 	}},
