@@ -178,7 +178,7 @@ func (g *Gateway) page(path string) http.HandlerFunc {
 // in which a browser sends the attacker's host name.
 type Hosts struct {
 	Names []string // in lower case
-	// Private adds the names that nobody can register in the public DNS, such as those of services in containers.
+	// Private adds the names that cannot be registered in the public DNS, such as those of services in containers.
 	Private bool
 }
 

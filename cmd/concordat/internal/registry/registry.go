@@ -43,7 +43,7 @@ func ChooseInstance(ctx context.Context, c *client.Client, name, instance string
 }
 
 // AcceptLoss admits the current instance despite the losses that the cluster has already reported. It never chooses
-// another instance, because a second call would then accept losses that nobody has seen. instance may be empty.
+// another instance, because a second call would then accept losses that the operator has not reviewed. instance may be empty.
 func AcceptLoss(ctx context.Context, c *client.Client, name, instance string) (*pb.ParticipantInfo, error) {
 	known, err := c.ClusterClient.ListLostCommits(ctx, &pb.ListLostCommitsRequest{Participant: name})
 	if err != nil {
