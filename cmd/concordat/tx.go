@@ -95,12 +95,14 @@ settle the transaction's prepared branches at all participants.
 first run 'concordat tx explain ID', which shows where the transaction has committed.
 If a participant does not answer, repeat the command when it is back.
 
---abort is refused if a prepared branch's run has committed in any database, or if a
-database cannot be asked. --commit is refused if another run has committed. These checks
-rely on markers, and a missing marker proves nothing: check your data too.
+--abort is refused if a prepared branch's run has committed in any database, and --commit if
+another run has. While a database cannot be asked, --abort is refused, and so is --commit
+unless the run is certain. These checks rely on markers, and a missing marker proves
+nothing: check your data too.
 
 --commit commits every prepared branch of one run, even one that a failed call has left
-behind. If several runs have branches, name one with --run; the others are rolled back.
+behind, so roll those back first. If several runs have branches, name one with --run; the
+others are rolled back.
 
 Multiple IDs are resolved in order, stopping at the first error.`,
 		Example: `  concordat tx resolve booking-42 --give-up seats --reason 'disk lost'

@@ -42,7 +42,11 @@ func (e *Explanation) describeEvidence(evidence *pb.Evidence) {
 
 	if unavailable := strings.Join(evidence.GetUnavailable(), ", "); unavailable != "" {
 		e.Summary += " It may have committed at " + unavailable + ", which could not be asked."
-		e.advise("concordat doctor", "An abort is refused until every database answers. If one is permanently lost, add --force and --reason to the abort. To see why %s did not answer:", unavailable)
+		advice := "A decision that depends on a database's markers is refused until it answers."
+		if len(runs) == 0 { // otherwise a forced abort could split the transaction
+			advice += " If it is permanently lost, add --force and --reason."
+		}
+		e.advise("concordat doctor", "%s To see why %s did not answer:", advice, unavailable)
 	}
 	if len(evidence.GetWaiting()) > 0 || e.Transaction != nil {
 		e.offerDecision(evidence, runs)
@@ -51,10 +55,16 @@ func (e *Explanation) describeEvidence(evidence *pb.Evidence) {
 
 // offerDecision adds the decisions that agree with the runs that have markers.
 func (e *Explanation) offerDecision(evidence *pb.Evidence, committedRuns []string) {
+	if len(committedRuns) > 1 {
+		e.advise("", "Only one run can commit, so the id was reused, a branch was committed by hand, or an agent is reporting a false marker. Check the data in each database before you decide.")
+		return
+	}
+
 	resolve := "concordat tx resolve " + e.ID
 	incomplete := slices.IndexFunc(committedRuns, func(run string) bool { return rpc.RunWaits(evidence, run) || run == e.Transaction.GetRun() })
 	if len(committedRuns) > 0 && incomplete < 0 {
-		e.offer("decide-abort", resolve+" --abort", "The prepared branches are left over from other runs. To roll them back, which does not undo the commit:")
+		e.offer("decide-abort", resolve+" --abort", "The prepared branches are left over from other runs. Confirm that their databases have the writes of the committed run, "+
+			"and then roll them back. The command reports ABORTED, but does not undo the commit:")
 		return
 	}
 
@@ -72,7 +82,7 @@ func (e *Explanation) offerDecision(evidence *pb.Evidence, committedRuns []strin
 	}
 
 	if interactive {
-		e.advise("", "If the application has retried the transaction, a later run may have committed instead of the prepared one. In that case, abort.")
+		e.advise("", "If the application has retried the transaction, a later run may have committed instead. If that run has a prepared branch, commit it with --run. If not, abort.")
 	}
 	e.offer("decide-commit", resolve+" --commit", "If the client was told COMMIT, or the transaction's effects are visible at any participant:")
 	e.offer("decide-abort", resolve+" --abort", "Otherwise, after checking all participants:")

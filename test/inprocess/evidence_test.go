@@ -41,15 +41,18 @@ func TestLostDecisionIsCheckedAgainstMarkers(t *testing.T) {
 		failed := env.begin("retried", "bank")
 		retry := env.begin("retried", "shop")
 		unsent := env.begin("unsent", "bank")
+		first, second := env.begin("both", "bank", "shop"), env.begin("both", "bank", "shop")
 		restore()
+		env.dbs["shop"].Settle(first.receipts[1], true)
+		env.dbs["shop"].Settle(second.receipts[1], true)
 		env.dbs["shop"].Settle(half.receipts[1], true)
 		env.dbs["shop"].Settle(retry.receipts[0], true)
 		for name, p := range env.participants {
 			p.restartAt(p.address)
 			env.register(name, p, false)
 		}
-		env.awaitWaiting(half.receipts[0], failed.receipts[0], unsent.receipts[0])
-		env.waitUntil("the status counts them", func() bool { return env.status().GetLostDecisions() == 3 })
+		env.awaitWaiting(half.receipts[0], failed.receipts[0], unsent.receipts[0], first.receipts[0], second.receipts[0])
+		env.waitUntil("the status counts them", func() bool { return env.status().GetLostDecisions() == 4 })
 		env.awaitReachable("shop")
 
 		env.step("a run that has committed in part is not aborted", func() {
@@ -68,11 +71,16 @@ func TestLostDecisionIsCheckedAgainstMarkers(t *testing.T) {
 			_, err = env.client.Get(env.ctx(), &pb.GetRequest{Id: failed.id})
 			env.wantError(err, rpc.ReasonMayHaveCommitted)
 		})
-		env.step("a database that is down prevents an abort, although its agent answers", func() {
+		env.step("one run's marker does not outweigh another's", func() {
+			env.wantExplained(first.id, "", "Only one run can commit")
+			env.wantError(env.commitRun(first.id, first.run), rpc.ReasonConflictingState, second.run)
+		})
+		env.step("a database that is down prevents both decisions, although its agent answers", func() {
 			env.dbs["shop"].Stop()
 			env.wantExplained(unsent.id, "decide-commit decide-abort", "proves nothing", "shop, which could not be asked")
 			_, err := env.resolve(unsent.id, pb.Outcome_ABORT)
 			env.wantError(err, rpc.ReasonConflictingState, "shop, which could not be asked")
+			env.wantError(env.commitRun(unsent.id, unsent.run), rpc.ReasonConflictingState, "shop, which could not be asked")
 		})
 		env.step("the override needs a reason, and is audited", func() {
 			forced := &pb.ResolveRequest{Id: unsent.id, Decision: pb.Outcome_ABORT, Force: true}

@@ -95,29 +95,31 @@ func (o *Resolver) decisionIsOpen(rec *fsm.Txn, waiting []*pb.PreparedBranch) bo
 	return len(waiting) > 0 && (rec == nil || !rec.Resolved())
 }
 
-// checkEvidence returns an error if the markers contradict an operator's decision, or might contradict an abort (A7).
-// run is the result of chooseRun. A marker never causes a commit, so a lying agent can only make the operator look again.
+// checkEvidence returns an error if the markers contradict an operator's decision, or if those of a database that cannot
+// be asked might (A7). run is the result of chooseRun. A forged marker can block a decision, but never outweighs a real one.
 func (o *Resolver) checkEvidence(req *pb.ResolveRequest, rec *fsm.Txn, run string, e *pb.Evidence) error {
 	id := req.GetId()
 	refuse := func(format string, args ...any) error {
 		return rpc.TxnErrorf(id, rpc.ReasonConflictingState, "%s. Nothing was changed; see 'concordat tx explain %s'", fmt.Sprintf(format, args...), id)
 	}
-	committed := e.GetCommitted()
+	commit := req.GetDecision() == pb.Outcome_COMMIT
 
-	if req.GetDecision() == pb.Outcome_COMMIT {
-		if run != "" && len(committed) > 0 && !hasMarker(e, run) {
-			return refuse("run %s has committed at %s, so committing run %s would apply the work twice", committed[0].GetRun(), committed[0].GetParticipant(), run)
-		}
-		return nil
-	}
-
-	for _, marker := range committed {
-		if rpc.RunWaits(e, marker.GetRun()) || o.predatesLoss(rec) && rec.Run == marker.GetRun() {
+	for _, marker := range e.GetCommitted() {
+		incomplete := rpc.RunWaits(e, marker.GetRun()) || o.predatesLoss(rec) && rec.Run == marker.GetRun()
+		switch {
+		case commit && run != "" && marker.GetRun() != run:
+			return refuse("run %s has committed at %s, so committing run %s would apply the work twice", marker.GetRun(), marker.GetParticipant(), run)
+		case !commit && incomplete:
 			return refuse("run %s has committed at %s, so an abort would leave the transaction partially applied", marker.GetRun(), marker.GetParticipant())
 		}
 	}
+
+	// A commit of one run aborts the others, so it needs every database too, unless the run is certain.
+	if runIsCertain := run == "" || o.predatesLoss(rec) || hasMarker(e, run); commit && runIsCertain {
+		return nil
+	}
 	if unavailable := e.GetUnavailable(); len(unavailable) > 0 {
-		return refuse("the transaction may have committed at %s, which could not be asked", strings.Join(unavailable, ", "))
+		return refuse("a run of the transaction may have committed at %s, which could not be asked", strings.Join(unavailable, ", "))
 	}
 	return nil
 }
