@@ -114,8 +114,8 @@ func (s *databaseSetup) run(ctx context.Context, admin schema.Admin) error {
 		return err
 	}
 	if plan.Err() == nil && generated && !plan.CreatesAgent {
-		plan.Require(false, "the user %s exists and keeps its password, but %s is missing: name the file of the first setup, or leave out --agent-password-file",
-			s.options.AgentUser, s.passwordFile)
+		plan.Require(false, "the user %s exists and keeps its password, but its password file is missing: name the file of the first setup, or leave out --agent-password-file",
+			s.options.AgentUser)
 	}
 	for _, warning := range plan.Warnings {
 		fmt.Fprint(s.stderr, line("warning: %s", warning))
@@ -127,7 +127,7 @@ func (s *databaseSetup) run(ctx context.Context, admin schema.Admin) error {
 	// The file comes first, so that no user is left whose password is lost.
 	if generated {
 		if err := os.WriteFile(s.passwordFile, []byte(s.options.AgentPassword+"\n"), 0o600); err != nil {
-			return fmt.Errorf("--agent-password-file: %w", err)
+			return fmt.Errorf("--agent-password-file: cannot write it: %w", errors.Unwrap(err)) // the path may be a misplaced password
 		}
 		fmt.Fprint(s.stderr, line("Wrote a new password to %s.", s.passwordFile))
 	}
