@@ -136,6 +136,9 @@ func (ls *limiter) await(ctx context.Context, p *permit, maxWait time.Duration) 
 		case <-ctx.Done():
 			return
 		case <-time.After(stallTimeout):
+			if over(ctx) { // after a pause of the process, both timers may be due
+				return
+			}
 			ls.mu.Lock()
 			p.limit.doubleIfStalled(time.Now())
 			ls.mu.Unlock()
