@@ -262,8 +262,9 @@ func (a *hosted) call(ctx context.Context, method string, req any) (any, error) 
 	}
 	a.mu.Unlock()
 
+	describe, _ := req.(*pb.DescribeRequest)
 	switch {
-	case o == nil && problem != nil && method == pb.Participant_Describe_FullMethodName:
+	case o == nil && problem != nil && server.IsProbe(ctx, describe):
 		return nil, rpc.NoDatabaseError(problem)
 	case o == nil: // the cause may name hosts and users, and this error can become the reason of a transaction
 		return nil, rpc.Errorf(rpc.ReasonUnreachable, "the node has not opened the database of %s; 'concordat doctor' says why", a.name)

@@ -117,7 +117,8 @@ func (c *Client) viaListedNodes(endpoints []string) (more []string) {
 	return more
 }
 
-// endpoints returns a participant's addresses that the leader considers healthy, or all of them if none is.
+// endpoints returns a participant's addresses that the leader considers healthy, or all of them if none is. The one in use
+// comes first, because the standby agents of an idle database do not look for its prepared branches.
 func (c *Client) endpoints(ctx context.Context, name string) ([]string, error) {
 	all, err := c.ListParticipants(ctx)
 	if err != nil {

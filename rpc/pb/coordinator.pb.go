@@ -3296,7 +3296,7 @@ type ParticipantInfo struct {
 	Reachable bool `protobuf:"varint,8,opt,name=reachable,proto3" json:"reachable,omitempty"`
 	// The number of decided, unacknowledged branches whose last call from the leader failed.
 	Undelivered uint32 `protobuf:"varint,9,opt,name=undelivered,proto3" json:"undelivered,omitempty"`
-	// The state of each endpoint, in the order of endpoints.
+	// The state of each endpoint, starting with the one that the leader uses.
 	EndpointStates []*EndpointState `protobuf:"bytes,11,rep,name=endpoint_states,json=endpointStates,proto3" json:"endpoint_states,omitempty"`
 	// Unset unless the data are in a server that can fail over.
 	Database      *DatabaseInfo `protobuf:"bytes,12,opt,name=database,proto3" json:"database,omitempty"`

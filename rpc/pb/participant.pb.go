@@ -2460,7 +2460,7 @@ type DescribeResponse struct {
 	Alerts []*Alert `protobuf:"bytes,9,rep,name=alerts,proto3" json:"alerts,omitempty"`
 	// The data are in a server that can fail over. The cluster then uses the participant only while an instance is admitted.
 	Database bool `protobuf:"varint,10,opt,name=database,proto3" json:"database,omitempty"`
-	// Why database_unreachable is set; optional.
+	// Why database_unreachable or cannot_connect is set. Optional, and only for the leader's probes.
 	DatabaseProblem string `protobuf:"bytes,40,opt,name=database_problem,json=databaseProblem,proto3" json:"database_problem,omitempty"`
 	// The highest floor received; unset before the first. A leader compares generation, term and floor with its log
 	// to detect lost history (P14).

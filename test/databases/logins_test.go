@@ -27,6 +27,13 @@ func (h *hosting) breakLogins(fault func(*link), nodes ...*localcluster.Node) {
 	}
 }
 
+// commitsOnce submits a transaction over both databases, and reports whether it has committed.
+func (h *hosting) commitsOnce() bool {
+	id := rand.Text()
+	r := h.submit(h.Client, id, sqlBranch(pg, marking(pg, id)), sqlBranch(maria, marking(maria, id))).wait(h.T)
+	return r.GetOutcome() == pb.Outcome_COMMIT
+}
+
 func TestLeaderLeavesAnAgentThatCannotLogIn(t *testing.T) {
 	for name, fault := range loginFaults {
 		t.Run(name, func(t *testing.T) {
@@ -41,12 +48,19 @@ func TestLeaderLeavesAnAgentThatCannotLogIn(t *testing.T) {
 
 			h.breakLogins(fault, inUse)
 			start := time.Now()
-			eventually.True(t, "a transaction commits", func() bool { // a refused login aborts its branch
-				id := rand.Text()
-				r := h.submit(h.Client, id, sqlBranch(pg, marking(pg, id)), sqlBranch(maria, marking(maria, id))).wait(t)
-				return r.GetOutcome() == pb.Outcome_COMMIT
-			})
+			eventually.True(t, "a transaction commits", h.commitsOnce) // a refused login aborts its branch
 			t.Log("committed after", time.Since(start))
+
+			// An election may have moved the work elsewhere. Under continued traffic, a standby tries to log in too.
+			eventually.True(t, "the leader knows of the failing agent", func() bool {
+				h.commitsOnce()
+				list, _ := h.Client.ListParticipants(within(t))
+				return slices.ContainsFunc(list, func(p *pb.ParticipantInfo) bool {
+					return p.GetName() == pg && slices.ContainsFunc(p.GetEndpointStates(), func(e *pb.EndpointState) bool {
+						return strings.HasPrefix(e.GetAddress(), inUse.ID+"@") && e.GetProblem() != ""
+					})
+				})
+			})
 			h.awaitOutput("doctor", "node/n1, database postgres: .*new ones fail")
 
 			if name == "refused" { // a login that hangs would first have to time out

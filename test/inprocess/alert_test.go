@@ -15,6 +15,7 @@ import (
 
 	"github.com/concordat-tx/concordat/node"
 	"github.com/concordat-tx/concordat/participant/agent"
+	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -229,5 +230,29 @@ func TestDatabaseDownIsCritical(t *testing.T) {
 		}
 		env.dbs["bank"].Restart()
 		env.waitUntil("the alert ends", func() bool { return env.alert("database_down", "bank") == nil })
+	})
+}
+
+// After a change of its password, an agent's pings still succeed on the sessions that it has open.
+func TestFailingLoginsAreCritical(t *testing.T) {
+	t.Parallel()
+	inVirtualTime(t, func(t *testing.T) {
+		env := newEnv(t, options{})
+		l := env.addLiar()
+		const cause = "access denied for agent@db1"
+		l.describes(func(d *pb.DescribeResponse) {
+			d.Kind, d.Database, d.CannotConnect, d.DatabaseProblem = "mysql", true, true, cause
+		})
+		env.must(l.register())
+		if a := env.awaitAlert("database_down", "liar"); !strings.Contains(a.GetSummary(), cause) {
+			t.Errorf("an operator is not told the cause: %v", a)
+		}
+
+		viewer := env.dial(env.members[0].address, auth.Viewer.Named("vic"))
+		defer viewer.Close()
+		resp, err := pb.NewClusterClient(viewer).ListAlerts(env.ctx(), &pb.ListAlertsRequest{})
+		if text := resp.String(); !strings.Contains(text, "database_down") || strings.Contains(text, cause) {
+			t.Errorf("a viewer must see the alert, but not its cause: %s, %v", text, err)
+		}
 	})
 }

@@ -9,6 +9,7 @@ import (
 	"github.com/concordat-tx/concordat/node"
 	"github.com/concordat-tx/concordat/participant/agent"
 	"github.com/concordat-tx/concordat/participant/resource"
+	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/appdb"
 )
@@ -44,16 +45,42 @@ func (c countingConn) ListInstances(ctx context.Context, req *pb.ListInstancesRe
 	return c.Conn.ListInstances(ctx, req)
 }
 
+func newHostingEnv(t *testing.T) (*testEnv, *hostedDatabase) {
+	bank := &hostedDatabase{Server: appdb.NewServer("bank")}
+	env := newEnv(t, options{nodes: 3, node: func(c *node.Config) {
+		c.Agents = &agent.Host{}
+		c.Agents.Set(map[string]agent.Spec{"bank": bank})
+	}})
+	env.waitUntil("bank is admitted", bank.Admitted)
+	elapse(5 * time.Second)
+	return env, bank
+}
+
+// Only the agent in use finds the orphans of an idle database, so doctor and the console must ask that one.
+func TestOperatorAsksTheAgentInUse(t *testing.T) {
+	t.Parallel()
+	inVirtualTime(t, func(t *testing.T) {
+		env, bank := newHostingEnv(t)
+		for _, endpoint := range env.info("bank").GetEndpoints() {
+			leader, _ := rpc.SplitEndpoint(endpoint)
+			_, err := env.client.TransferLeadership(env.ctx(), leader)
+			env.must(err)
+			elapse(time.Minute)
+
+			_, err = bank.PrepareBranch("orphan-"+leader, "run00001", 10*time.Second)
+			env.must(err)
+			elapse(5 * time.Second)
+			if d, err := env.client.DescribeParticipant(env.ctx(), "bank"); d.GetPrepared() != 1 {
+				t.Errorf("while %s leads, %d branches are reported as prepared: %v", leader, d.GetPrepared(), err)
+			}
+		}
+	})
+}
+
 func TestNewLeaderDefersIdleDatabases(t *testing.T) {
 	t.Parallel()
 	inVirtualTime(t, func(t *testing.T) {
-		bank := &hostedDatabase{Server: appdb.NewServer("bank")}
-		env := newEnv(t, options{nodes: 3, node: func(c *node.Config) {
-			c.Agents = &agent.Host{}
-			c.Agents.Set(map[string]agent.Spec{"bank": bank})
-		}})
-		env.waitUntil("bank is admitted", bank.Admitted)
-		elapse(5 * time.Second)
+		env, bank := newHostingEnv(t)
 		changeLeader := func() {
 			_, err := env.client.TransferLeadership(env.ctx(), "")
 			env.must(err)

@@ -146,12 +146,16 @@ func (s *Server) StateHash(ctx context.Context, _ *pb.StateHashRequest) (*pb.Sta
 func (s *Server) allAlerts() []*pb.Alert { return append(s.Alerts(), s.Coordinator.Alerts()...) }
 
 // visibleAlerts returns the alerts that the caller may see. The texts of an alert can name transactions, so a caller
-// with an id prefix does not get them.
+// with an id prefix does not get them. A database's error can name hosts and users, so only operators get that.
 func visibleAlerts(ctx context.Context, alerts []*pb.Alert) (visible []*pb.Alert) {
 	caller := access.CallerOf(ctx)
 	for _, a := range alerts {
 		if !caller.SeesParticipant(a.GetParticipant()) {
 			continue
+		}
+		if a.GetName() == alert.DatabaseDown && !caller.MayOperate() {
+			a = proto.CloneOf(a)
+			a.Summary, _, _ = strings.Cut(a.GetSummary(), ": ")
 		}
 		if caller.IDPrefix() != "" {
 			a = proto.CloneOf(a)

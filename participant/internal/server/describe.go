@@ -16,7 +16,9 @@ import (
 // Describe returns the participant's identity and state. It checks no fence, because a node calls it before the
 // participant is registered.
 func (s *Server) Describe(ctx context.Context, req *pb.DescribeRequest) (*pb.DescribeResponse, error) {
-	if caller := access.CallerOf(ctx); len(req.GetNodes()) > 0 && (caller.Role == auth.Node || caller.Anonymous()) {
+	var databaseProblem string // only for the leader, because it can name hosts and users
+	if IsProbe(ctx, req) {
+		databaseProblem = s.databaseProblem()
 		s.offer.Store(new(req.GetNodes()))
 		s.setStandby(req.GetStandby())
 		if req.GetBusy() { // a standby must be ready to take over: its connections open, and the branches known
@@ -38,8 +40,14 @@ func (s *Server) Describe(ctx context.Context, req *pb.DescribeRequest) (*pb.Des
 		Name: s.cfg.Name, Kind: s.fence.identity.Kind, Incarnation: s.fence.identity.Incarnation,
 		ClusterId: b.ClusterID, Generation: b.Generation, Term: b.Term, Floor: rpc.AttemptProto(*s.fence.floor.Load()),
 		Prepared: uint32(prepared), OldestPreparedSeconds: oldest.Seconds(), Alerts: s.alerts.list(), Orphans: s.apps.orphans(time.Now()),
-		DatabaseProblem: s.reach.problem(),
+		DatabaseProblem: databaseProblem,
 	}, nil
+}
+
+// IsProbe reports whether req, which may be nil, is a leader's probe rather than a user's request.
+func IsProbe(ctx context.Context, req *pb.DescribeRequest) bool {
+	caller := access.CallerOf(ctx)
+	return len(req.GetNodes()) > 0 && (caller.Role == auth.Node || caller.Anonymous())
 }
 
 // ListPrepared returns one page of the prepared branches. It does not call the resource manager, so a branch that

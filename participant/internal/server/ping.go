@@ -47,13 +47,16 @@ func (r *reachability) unreachable() bool {
 	return r.failing.Load() && !onlyBusy
 }
 
-// problem returns why the database is unreachable, or "".
-func (r *reachability) problem() string {
-	if !r.unreachable() {
-		return ""
+// databaseProblem returns why the database is unreachable or refuses new connections, or "".
+func (s *Server) databaseProblem() string {
+	if s.reach.unreachable() {
+		text, _ := s.reach.lastError.Load().(string)
+		return text
 	}
-	text, _ := r.lastError.Load().(string)
-	return text
+	if err := s.loginProblem(); err != nil {
+		return err.Error()
+	}
+	return ""
 }
 
 // Pings delivers the results of the pings. It drops those that the receiver is too slow for, and delivers nothing if

@@ -37,7 +37,7 @@ func New(name, participant, summary, action string) *pb.Alert {
 // NewDatabaseDown returns the alert of a database that no agent can use. It quotes cause, which comes from an agent.
 func NewDatabaseDown(participant, cause string) *pb.Alert {
 	return New(DatabaseDown, participant,
-		fmt.Sprintf("no agent of participant %s can use its database, so its prepared branches keep their locks: %.200q", participant, cause),
+		fmt.Sprintf("no agent of participant %s can use its database, so its prepared branches may keep their locks: %.200q", participant, cause),
 		"start the database or its agents, or correct their DSN or password file; 'concordat doctor' shows the details")
 }
 

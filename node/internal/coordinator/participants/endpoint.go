@@ -27,7 +27,7 @@ type Endpoint struct {
 	otherServer bool
 	// toldStandby is when the last probe began that said that another endpoint is in use.
 	toldStandby time.Time
-	// databaseProblem is the cause that the process has given for noDatabase.
+	// databaseProblem is the cause that the process has given for noDatabase or cannotConnect.
 	databaseProblem string
 }
 

@@ -32,7 +32,7 @@ func (cs *Clients) Info(r *fsm.Participant) *pb.ParticipantInfo {
 	p := cs.Get(r.Name)
 	info.Reachable = p.Down() == nil
 	info.Undelivered = uint32(p.Undelivered().Used())
-	for _, e := range p.Endpoints() {
+	for _, e := range p.EndpointsInUseFirst() {
 		state := &pb.EndpointState{Address: e.Address, Problem: e.describeProblem()}
 		if !e.healthy() {
 			state.ProblemSeconds = time.Since(e.since).Seconds()
@@ -81,7 +81,7 @@ func (p *Client) alerts() (alerts []*pb.Alert) {
 	return alerts
 }
 
-// databaseDown returns why no agent has been able to use the participant's database for AlertAfter, or "".
+// databaseDown returns why no agent has been able to connect to the participant's database for AlertAfter, or "".
 func (p *Client) databaseDown() string {
 	if !p.isDatabase() {
 		return ""
@@ -90,7 +90,7 @@ func (p *Client) databaseDown() string {
 	var ofDatabase, ofAgent string
 	for _, e := range p.Endpoints() {
 		switch {
-		case e.Usable() && !e.noDatabase, time.Since(e.since) <= p.owner.AlertAfter:
+		case e.Usable() && !e.noDatabase && !e.cannotConnect, time.Since(e.since) <= p.owner.AlertAfter:
 			return ""
 		case !IsWrongEndpoint(e.Problem): // that has an alert of its own, with another remedy
 			ofDatabase = cmp.Or(ofDatabase, e.databaseCause())
