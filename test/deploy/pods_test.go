@@ -58,6 +58,7 @@ func TestPods(t *testing.T) {
 			{"larger volumes", installation.growVolumes}, // after a rolling restart, it would cause another
 			{"renewal", installation.renew},
 			{"expiry", installation.renewAfterExpiry},
+			{"scaling", installation.scaleUpAndDown},
 		} {
 			passed := t.Run(step.name, func(t *testing.T) {
 				r := *r
@@ -72,6 +73,16 @@ func TestPods(t *testing.T) {
 				return // the next step would find a broken cluster
 			}
 		}
+	})
+
+	t.Run("disaster", func(t *testing.T) {
+		r := prepareRelease(t, machine)
+		r.shell(r.page("install"))
+		r.finishInstall()
+		r.restoreBackup()
+		r.wantWorking()
+		r.recoverFromQuorumLoss()
+		r.wantWorking()
 	})
 }
 
@@ -328,4 +339,43 @@ func (r installation) growVolumes() {
 	if r.podIDs("concordat-{0,1,2}") != before {
 		r.t.Error("a pod was replaced")
 	}
+}
+
+func (r installation) scaleUpAndDown() {
+	r.shell(`for pod in concordat-{3,4}; do concordat cert issue node $pod --hosts $pod.concordat.default.svc --credentials credentials; done
+		kubectl create secret generic concordat-nodes --from-file=credentials/node-concordat-{0,1,2,3,4}.pem --dry-run=client -o yaml | kubectl replace -f -`)
+	r.shell(upgrade + "--set replicas=5")
+	r.awaitRollout()
+	r.await(r.connected("concordat cluster status | grep -c Follower"), "4")
+	r.wantWorking()
+
+	for _, last := range []int{4, 3} {
+		r.operate(fmt.Sprint("concordat cluster remove concordat-", last))
+		r.shell(fmt.Sprintf("%s --set replicas=%d; kubectl delete pvc data-concordat-%[2]d", upgrade, last))
+		r.awaitRollout()
+	}
+}
+
+func (r installation) restoreBackup() {
+	r.operate("concordat cluster backup monday.backup")
+	r.shell(r.page("restore"))
+	r.await("kubectl logs concordat-0-restore", "Restored")
+	r.shell(upgrade)
+	r.awaitRollout()
+	r.operate("for name in seats payments; do concordat participants add $name --endpoint concordat-0@concordat-0.concordat.default.svc:7001; done")
+}
+
+// Only the volume of concordat-1 survives.
+func (r installation) recoverFromQuorumLoss() {
+	r.await(r.connected("concordat cluster status"), "\n0 unfinished")
+	r.shell(upgrade + "--set maintenance.task=stop")
+	r.await("kubectl get pods concordat-{0,1,2} --ignore-not-found | wc -l", "0")
+	for _, task := range []string{"inspect", "recover"} {
+		r.shell(upgrade + "--set maintenance.node=1,maintenance.task=" + task)
+		r.await("kubectl get pod concordat-1-"+task+" -o jsonpath={.status.phase}", "Succeeded")
+		wantText(r.t, r.shell("kubectl logs concordat-1-"+task), "generation")
+	}
+
+	r.shell("kubectl delete pvc data-concordat-{0,2}; " + upgrade)
+	r.awaitRollout()
 }

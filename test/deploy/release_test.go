@@ -2,6 +2,7 @@ package deploy
 
 import (
 	"debug/buildinfo"
+	"errors"
 	"flag"
 	"fmt"
 	"os"
@@ -163,14 +164,33 @@ func TestReleaseInstalls(t *testing.T) {
 		test ! -e /usr/bin/concordat
 		add
 		` + start + "endpoints 6\n" + hello + `
-		until test $(concordat tx list | grep COMMITTED | cut -d' ' -f1 | sort -u | wc -l) = 2; do sleep 0.2; done`
-	script = strings.ReplaceAll(startDatabases(t).Replace(script), "10.0.0.", cluster.Network(t))
+		until test $(concordat tx list | grep COMMITTED | cut -d' ' -f1 | sort -u | wc -l) = 2; do sleep 0.2; done
+
+		{ tar -c credentials | base64 --wrap 0; echo; } >&3
+		cat`
+	servers, network := startDatabases(t), cluster.Network(t)
+	script = strings.ReplaceAll(servers.Replace(script), "10.0.0.", network)
 
 	cmd := exec.CommandContext(cluster.Within(t, 5*cluster.Patience), "unshare", "--mount", "--pid", "--kill-child",
 		"test/deploy/testdata/machine.sh", t.TempDir(), *release, script)
-	if out, err := cmd.CombinedOutput(); err != nil {
-		t.Errorf("%v\n%s", err, out)
-	}
+	cmd.Stdout = t.Output()
+	cmd.Stderr = cmd.Stdout
+
+	// The script ends by sending the operator's credentials, and keeps the nodes running until its input is closed.
+	unpack := exec.CommandContext(t.Context(), "sh", "-c", "head -n 1 | base64 --decode | tar -x")
+	unpack.Dir = t.TempDir()
+	received, sent, err := os.Pipe()
+	must(t, err)
+	defer received.Close()
+	unpack.Stdin, cmd.ExtraFiles = received, []*os.File{sent}
+	input, err := cmd.StdinPipe()
+	must(t, err)
+	must(t, cmd.Start())
+	defer func() { must(t, errors.Join(input.Close(), cmd.Wait())) }()
+
+	must(t, sent.Close())
+	must(t, unpack.Run())
+	servers.expectCommit(t, unpack.Dir, network+"1")
 }
 
 // The version follows from the libraries and the tag. Each disagreement is an error that names the place.

@@ -4,6 +4,8 @@ package procedures
 
 import (
 	"fmt"
+	"net/http"
+	"net/http/httptest"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -11,6 +13,8 @@ import (
 	"testing"
 
 	"github.com/concordat-tx/concordat/test/sdk"
+	servers "github.com/concordat-tx/concordat/test/support/database"
+	"github.com/concordat-tx/concordat/test/support/dbserver"
 	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
@@ -97,6 +101,31 @@ func TestRotateApplicationUser(t *testing.T) {
 	})
 }
 
+// The page's own statements create each new user of the agents, whose predecessor is then dropped, as Vault does.
+func TestRotateAgentUser(t *testing.T) {
+	page, err := os.ReadFile(filepath.Join(sdk.Root(), "docs/operate/databases.md"))
+	must(t, err)
+	statements := regexp.MustCompile("ALTER ROLE concordat_agent INHERIT[^`]*").FindString(string(page))
+
+	d := deploy(t, sdk.Postgres)
+	db := d.payments
+	d.updatePasswordFile()
+	previous := db.agent
+	for _, user := range []string{"lease_1", "lease_2"} {
+		db.Do(t, strings.NewReplacer("concordat_agent", db.agent, "v-bank-7f3a", user, "…", newPassword).Replace(statements))
+		db.agentDSN = strings.Replace(db.agentDSN, previous, user, 1)
+		d.listDatabases(d.seats, db)
+		eventually.True(t, previous+" has no sessions", func() bool {
+			return len(db.Column(t, "SELECT pid FROM pg_stat_activity WHERE usename = '"+previous+"'")) == 0
+		})
+		d.wantWorking()
+		previous = user
+	}
+
+	db.Do(t, "DROP ROLE lease_1")
+	d.wantWorking()
+}
+
 // removeDatabase follows "Remove a database".
 func (d *deployment) removeDatabase(db *database, remaining ...*database) {
 	d.run("CONCORDAT_ADMIN_DSN=%q concordat database remove", db.adminDSN)
@@ -163,6 +192,74 @@ func TestRepairHeuristicOutcome(t *testing.T) {
 	d.wantWorking()
 }
 
+// An administrator commits a branch of a transaction that then aborts, and the operator follows the runbook.
+func TestRepairSplit(t *testing.T) {
+	d := deploy(t, sdk.Postgres)
+	administrator := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		for _, branch := range d.payments.Prepared(t) {
+			d.payments.Do(t, "COMMIT PREPARED '"+branch+"'")
+		}
+		fmt.Fprint(w, `{"steps": []}`)
+	}))
+	defer administrator.Close()
+
+	app := d.apps["go"]
+	sameSeatAgain := sdk.Insert("a", 1, 1)
+	_, err := d.post(app, sdk.Transaction(append(booking(app, 1), sdk.Op("ask").With("url", administrator.URL), sameSeatAgain)...).With("max_retries", 0))
+	if err == nil || !d.payments.has(t, 1) {
+		t.Fatalf("want a failed booking with a payment, got %v", err)
+	}
+	d.system().WantDiagnosis(t, "split")
+	id := d.await("concordat alerts list", `shop-\w+`)
+	d.await("concordat tx explain "+id, "payments has COMMITTED")
+
+	d.payments.Do(t, "DELETE FROM accounts WHERE id = 1")
+	d.run("concordat tx resolve %s --acknowledge --reason refunded", id)
+	d.wantWorking()
+}
+
+// The databases are recovered to a restore point on spare machines, while production keeps running.
+func TestRehearsePointInTimeRecovery(t *testing.T) {
+	production := deploy(t, sdk.Postgres)
+	primary := production.seats.Server.Process.(*dbserver.Postgres)
+	recovered, err := servers.StartPostgresWith(t.Context(), primary.Bin, primary.Password(), func(p *servers.Postgres) error {
+		must(t, p.Run(t.Context(), "pg_basebackup", "--pgdata", p.Dir(), "--checkpoint=fast", "--no-sync", "--dbname", primary.AdminDSN("postgres")))
+		_, err := production.book(production.apps["go"], 1)
+		must(t, err)
+		position := production.await("concordat restore-point create point.json --limit 5s", `\b[0-9A-F]+/[0-9A-F]{6,}`)
+		_, err = production.book(production.apps["go"], 2)
+		must(t, err)
+
+		settings := fmt.Sprintf("restore_command = 'cp %s/pg_wal/%%f %%p'\nrecovery_target_lsn = '%s'\nrecovery_target_action = promote\n", primary.Dir(), position)
+		must(t, os.WriteFile(filepath.Join(p.Dir(), "postgresql.auto.conf"), []byte(settings), 0o600))
+		return p.Run(t.Context(), "touch", filepath.Join(p.Dir(), "recovery.signal"))
+	})
+	must(t, err)
+	t.Cleanup(func() { must(t, recovered.Close()) })
+
+	d := newDeployment(t)
+	server := &sdk.Server{Engine: sdk.Postgres, Process: &dbserver.Postgres{Postgres: recovered}}
+	d.seats = d.openDatabase(server, production.seats.Name, "seats")
+	d.payments = d.openDatabase(server, production.payments.Name, "payments")
+	d.listDatabases(d.seats, d.payments)
+	d.run("cp -a %s/{ca,point.json,*.password} .; sed -i 's/%s/%s/g' ca/*.yaml", production.dir, production.network, d.network)
+	for id, host := range d.hosts {
+		d.run("concordat cert issue node %s --hosts %s", id, host)
+	}
+
+	eventually.True(t, "the server is promoted", func() bool { return len(d.seats.Column(t, "SELECT 1 WHERE NOT pg_is_in_recovery()")) > 0 })
+	d.run("CONCORDAT_CREDENTIALS= concordat restore-point restore point.json --config ca/node-n1.yaml --databases-file databases.yaml --data-dir n1")
+	d.start("n1", "n2", "n3")
+	d.startApps("go")
+	d.wantWorking()
+	for _, db := range []*database{d.seats, d.payments} {
+		if !db.has(t, 1) || db.has(t, 2) {
+			t.Errorf("%s is not at the restore point", db.participant)
+		}
+	}
+	production.wantWorking()
+}
+
 func TestRestoreDumpOnNewServers(t *testing.T) {
 	original := deploy(t, sdk.Postgres)
 	_, err := original.book(original.apps["go"], 1)
@@ -187,10 +284,21 @@ func TestRestoreDumpOnNewServers(t *testing.T) {
 	})
 }
 
-func TestRestoreStore(t *testing.T) {
+func TestRestoreStore(t *testing.T) { deploy(t, sdk.Postgres).restoreParticipant("kv") }
+
+func TestRestoreHTTPAgent(t *testing.T) {
 	d := deploy(t, sdk.Postgres)
+	acceptsAll := httptest.NewServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {}))
+	defer acceptsAll.Close()
+	d.run("umask 077; head -c 32 /dev/urandom | base64 >miles.secret")
+	d.restoreParticipant("http --secret-file miles.secret --url " + acceptsAll.URL)
+}
+
+// restoreParticipant adds a participant with a data directory to the bookings, and restores it from a copy.
+func (d *deployment) restoreParticipant(kind string) {
+	t := d.t
 	d.run("concordat cert issue participant miles; concordat access grant client/shop --participant seats,payments,miles")
-	agent := fmt.Sprintf("agent kv --name miles --credentials ca/participant-miles.pem --nodes %s --listen %s6:7301", d.addresses("%s:7001"), d.network)
+	agent := fmt.Sprintf("agent %s --name miles --credentials ca/participant-miles.pem --nodes %s --listen %s6:7301", kind, d.addresses("%s:7001"), d.network)
 	withMiles := d.system()
 	withMiles.Applications["go"] = func(row int64) error {
 		app := d.apps["go"]

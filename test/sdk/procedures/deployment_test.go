@@ -38,6 +38,7 @@ type deployment struct {
 	t         *testing.T
 	dir       string // in which all commands run; the CA is in its subdirectory ca
 	network   string
+	program   string            // that the next node or agent runs
 	hosts     map[string]string // of the nodes that the clients list
 	processes map[string]*localcluster.Process
 
@@ -85,12 +86,7 @@ func onEachEngine(t *testing.T, test func(d *deployment)) {
 // plan creates the credentials, and sets up the databases.
 func plan(t *testing.T, engine sdk.Engine) *deployment {
 	t.Parallel()
-	network := cluster.Network(t)
-	d := &deployment{
-		t: t, dir: t.TempDir(), network: network,
-		hosts:     map[string]string{"n1": network + "1", "n2": network + "2", "n3": network + "3"},
-		processes: map[string]*localcluster.Process{}, apps: map[string]*sdk.App{},
-	}
+	d := newDeployment(t)
 	d.createCA("")
 
 	server := sdk.StartServer(t, engine)
@@ -98,6 +94,16 @@ func plan(t *testing.T, engine sdk.Engine) *deployment {
 	d.payments = d.newDatabase(server, "payments")
 	d.listDatabases(d.seats, d.payments)
 	return d
+}
+
+// newDeployment returns three empty machines.
+func newDeployment(t *testing.T) *deployment {
+	network := cluster.Network(t)
+	return &deployment{
+		t: t, dir: t.TempDir(), network: network, program: cluster.Program("concordat"),
+		hosts:     map[string]string{"n1": network + "1", "n2": network + "2", "n3": network + "3"},
+		processes: map[string]*localcluster.Process{}, apps: map[string]*sdk.App{},
+	}
 }
 
 func (d *deployment) createCA(flags string) {
@@ -108,8 +114,16 @@ func (d *deployment) createCA(flags string) {
 func (d *deployment) newDatabase(server *sdk.Server, participant string) *database {
 	name, err := server.Process.NewEmptyDatabase(d.t.Context())
 	must(d.t, err)
+	db := d.openDatabase(server, name, participant)
+	db.Define(d.t, "CREATE TABLE accounts (id bigint PRIMARY KEY, balance bigint NOT NULL)")
+	d.setUp(db)
+	return db
+}
+
+func (d *deployment) openDatabase(server *sdk.Server, name, participant string) *database {
 	db := &database{Database: &sdk.Database{Server: server, Name: name}, participant: participant, agent: name + "_agent"}
 
+	var err error
 	switch s := server.Process.(type) {
 	case *dbserver.Postgres:
 		db.kind = "postgres"
@@ -124,9 +138,6 @@ func (d *deployment) newDatabase(server *sdk.Server, participant string) *databa
 	}
 	must(d.t, err)
 	d.t.Cleanup(func() { _ = db.Close() })
-
-	db.Define(d.t, "CREATE TABLE accounts (id bigint PRIMARY KEY, balance bigint NOT NULL)")
-	d.setUp(db)
 	return db
 }
 
@@ -156,12 +167,16 @@ func (d *deployment) reload() {
 // launch starts the cluster and the applications.
 func (d *deployment) launch(languages ...string) {
 	d.createCluster()
+	d.startApps(languages...)
+	d.wantWorking()
+}
+
+func (d *deployment) startApps(languages ...string) {
 	for _, language := range languages {
 		variants := sdk.Languages[language].Variants
 		i := slices.IndexFunc(variants, func(v sdk.Variant) bool { return slices.Contains(v.On, d.seats.Server.Engine) })
 		d.apps[language] = sdk.StartApp(d.t, language, variants[i].Name, d.pools(), d.appSettings()...)
 	}
-	d.wantWorking()
 }
 
 func (d *deployment) createCluster() {
@@ -210,7 +225,7 @@ func (d *deployment) start(ids ...string) {
 
 // spawn runs a node or an agent in the background.
 func (d *deployment) spawn(name, args string, env ...string) {
-	p := localcluster.NewProcess(name, cluster.Program("concordat"), d.t.TempDir(), strings.Fields(args), append(env, "CONCORDAT_CREDENTIALS="))
+	p := localcluster.NewProcess(name, d.program, d.t.TempDir(), strings.Fields(args), append(env, "CONCORDAT_CREDENTIALS="))
 	p.Configure = func(cmd *exec.Cmd) { cmd.Dir = d.dir }
 	must(d.t, p.Start())
 	d.processes[name] = p
@@ -237,8 +252,10 @@ func (d *deployment) destroy(ids ...string) {
 }
 
 // restartNodes restarts one node after the other, so that all clients need new connections.
-func (d *deployment) restartNodes() {
-	for id := range d.hosts {
+func (d *deployment) restartNodes() { d.restart(slices.Sorted(maps.Keys(d.hosts))...) }
+
+func (d *deployment) restart(ids ...string) {
+	for _, id := range ids {
 		d.stop(id)
 		d.start(id)
 		d.awaitVoter(id)

@@ -4,10 +4,14 @@ package procedures
 
 import (
 	"fmt"
+	"os/exec"
+	"path/filepath"
 	"strings"
 	"testing"
 
+	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/test/sdk"
+	"github.com/concordat-tx/concordat/test/support/overlay"
 )
 
 func TestChangeAddresses(t *testing.T) {
@@ -65,13 +69,51 @@ func TestReplaceNode(t *testing.T) {
 	d.wantWorking()
 }
 
-// These are the steps of a rolling upgrade, with one release. test/upgrade mixes releases.
+// A healthy node is removed while another is down, which costs the quorum until that one returns.
+func TestForceNodeRemoval(t *testing.T) {
+	d := deploy(t, sdk.Postgres)
+	d.run("concordat cluster transfer n1")
+	d.stop("n3")
+	d.run("concordat cluster remove n2 --force --reason compromised")
+	_ = d.processes["n2"].Kill() // it may have exited
+	delete(d.hosts, "n2")
+	d.system().WantDiagnosis(t, "no leader is ready")
+
+	d.start("n3")
+	d.awaitVoter("n3")
+	d.wantWorking()
+}
+
+// buildNextRelease builds this tree with one more cluster version. test/upgrade also changes the formats.
+func buildNextRelease(t *testing.T) (program string) {
+	edits, err := overlay.Write(sdk.Root(), t.TempDir(), "", []overlay.Edit{
+		overlay.Replace("fsm/version.go", "const MaxVersion = ", "const MaxVersion = 1 + "),
+	})
+	must(t, err)
+	program = filepath.Join(t.TempDir(), "concordat")
+	if out, err := exec.CommandContext(t.Context(), "go", "build", "-C", sdk.Root(), "-overlay", edits, "-o", program, "./cmd/concordat").CombinedOutput(); err != nil {
+		t.Fatalf("%v\n%s", err, out)
+	}
+	return program
+}
+
+// Two nodes try the next release and are downgraded. Then all three are upgraded.
 func TestRollingUpgrade(t *testing.T) {
+	newer := buildNextRelease(t)
 	d := deploy(t, sdk.Postgres)
 	d.run("concordat cluster backup before.backup")
 	d.setUp(d.seats)
 	d.setUp(d.payments)
+
+	for _, d.program = range []string{newer, d.program} {
+		d.restart("n2", "n3")
+		d.run("concordat cluster transfer n2")
+		d.wantWorking()
+	}
+
+	d.program = newer
 	d.restartNodes()
+	d.await("concordat cluster status", fmt.Sprint("cluster version ", fsm.MaxVersion+1))
 	d.wantWorking()
 }
 

@@ -68,7 +68,7 @@ func TestRotateSigningKey(t *testing.T) {
 	d.wantWorking()
 }
 
-// The page's own commands issue the certificates.
+// The page's own commands issue the certificates. The root CA is then rotated while the applications keep running.
 func TestOwnCA(t *testing.T) {
 	d := plan(t, sdk.Postgres)
 	page := document.Blocks(t, sdk.Root(), []string{"IP:127.0.0.1", d.addresses("IP:%s")}, "docs/operate/own-ca.md: OpenSSL example")
@@ -80,6 +80,21 @@ func TestOwnCA(t *testing.T) {
 
 	d.appEnv = []string{"CONCORDAT_CREDENTIALS=" + filepath.Join(d.dir, "pki/shop")}
 	d.launch(allLanguages()...)
+
+	d.run(`mkdir next; cd next; %s%s
+		for id in n1 n2 n3; do issue node $id east; done
+		issue client shop west`, page[0].Commands, page[1].Commands)
+	for _, step := range []string{
+		"cat next/pki/root.crt >>pki/$name/ca.crt",
+		"cp next/pki/$name/tls.* pki/$name",
+		"cp next/pki/root.crt pki/$name/ca.crt",
+	} {
+		d.run("for name in n1 n2 n3 shop ann; do %s; done; cp pki/ann/* ca", step)
+		d.reload()
+		d.wantWorking()
+	}
+	d.restartNodes()
+	d.wantWorking()
 }
 
 func TestIntermediateCA(t *testing.T) {
