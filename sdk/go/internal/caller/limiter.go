@@ -187,6 +187,9 @@ func (l *limit) adjust(p *permit, now time.Time) {
 		p.exhausted = cmp.Or(p.exhausted, l.resource) // the overload continues, but now causes timeouts
 	}
 
+	// A full pool would have been reported again by now, but an overloaded cluster only gets slower.
+	congestionIsOver := now.After(l.congestedUntil) && p.name != submittedName
+
 	switch commitsAreFast := now.Before(l.fastUntil); {
 	case p.exhausted != "" && commitsAreFast:
 		// The other runs are not queuing for this resource. It may be the pool of a single tenant.
@@ -196,7 +199,7 @@ func (l *limit) adjust(p *permit, now time.Time) {
 		if commitsAreFast && l.waiting.Len() > 0 {
 			l.value++
 		}
-	case commitsAreFast || now.After(l.congestedUntil):
+	case commitsAreFast || congestionIsOver:
 		l.value++
 	case p.committed:
 		l.value += probeIncrement

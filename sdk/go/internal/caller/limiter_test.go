@@ -68,6 +68,17 @@ func TestSubmittedTransactionsAreLimitedFromTheStart(t *testing.T) {
 	}
 }
 
+func TestSlowCommitsDoNotRestoreTheLimitOfSubmittedTransactions(t *testing.T) {
+	l := &limit{value: minLimit, initial: submittedLimit, baseline: time.Millisecond}
+	now := time.Now()
+	for range 100 {
+		l.adjust(&permit{name: submittedName, committed: true, grantedAt: now.Add(-time.Second)}, now)
+	}
+	if l.value > 10 {
+		t.Errorf("the limit has grown to %v", l.value)
+	}
+}
+
 // A transaction that is always slow must not be mistaken for one that is queuing, nor the reverse.
 func TestSlownessIsRelativeToTheBaseline(t *testing.T) {
 	for name, c := range map[string]struct {

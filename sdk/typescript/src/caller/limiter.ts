@@ -170,13 +170,15 @@ class Limit {
       permit.exhausted ??= this.resource; // the overload continues, but now causes timeouts
     }
 
+    // A full pool would have been reported again by now, but an overloaded cluster only gets slower.
+    const congestionIsOver = now > this.#congestedUntil && this.name !== SUBMITTED;
     const commitsAreFast = now < this.#fastUntil;
     if (permit.exhausted) {
       // Fast commits show that the other runs are not queuing for this resource. It may be the pool of a single tenant.
       if (!commitsAreFast) this.decrease(Math.min(this.#value, this.running) - 1, permit.exhausted);
     } else if (this.#value >= this.#initial) {
       if (commitsAreFast && this.waiting.size > 0) this.#value++;
-    } else if (commitsAreFast || now > this.#congestedUntil) {
+    } else if (commitsAreFast || congestionIsOver) {
       this.#value++;
     } else if (permit.committed) {
       this.#value += PROBE_INCREMENT;

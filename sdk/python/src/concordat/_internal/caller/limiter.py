@@ -157,6 +157,8 @@ class _Limit:
         elif math.isfinite(self._value) and took > _LONG_WAIT:
             permit.exhausted = permit.exhausted or self.resource  # the overload continues, but now causes timeouts
 
+        # A full pool would have been reported again by now, but an overloaded cluster only gets slower.
+        congestion_is_over = now > self._congested_until and self.name != SUBMITTED
         commits_are_fast = now < self._fast_until
         if permit.exhausted:
             # Fast commits show that the other runs are not queuing for this resource. It may be the pool of a single
@@ -166,7 +168,7 @@ class _Limit:
         elif self._value >= self._initial:
             if commits_are_fast and self.waiting:
                 self._value += 1
-        elif commits_are_fast or now > self._congested_until:
+        elif commits_are_fast or congestion_is_over:
             self._value += 1
         elif permit.committed:
             self._value += _PROBE_INCREMENT

@@ -216,6 +216,8 @@ final class Limiter {
                 permit.exhausted = resource; // The overload continues, but now causes timeouts.
             }
 
+            // A full pool would have been reported again by now, but an overloaded cluster only gets slower.
+            boolean congestionIsOver = now > congestedUntil && !name.equals(SUBMITTED);
             boolean commitsAreFast = now < fastUntil;
             if (permit.exhausted != null) {
                 // Fast commits show that the other runs are not queuing for this resource. It may be the pool of a
@@ -227,7 +229,7 @@ final class Limiter {
                 if (commitsAreFast && !waiting.isEmpty()) {
                     value++;
                 }
-            } else if (commitsAreFast || now > congestedUntil) {
+            } else if (commitsAreFast || congestionIsOver) {
                 value++;
             } else if (permit.committed) {
                 value += PROBE_INCREMENT;
