@@ -21,16 +21,12 @@ const (
 type Conns struct {
 	anonymous, authenticated Budget
 	responses                Budget
-	handshakes               [addressBuckets]chan struct{} // semaphores
+	handshakes               [addressBuckets]slotStack
 }
 
 // NewConns returns a Conns without connections.
 func NewConns() *Conns {
-	p := &Conns{anonymous: Budget{Capacity: maxAnonymousBytes}, authenticated: Budget{Capacity: maxConns}, responses: Budget{Capacity: maxUnreadBytes}}
-	for i := range p.handshakes {
-		p.handshakes[i] = make(chan struct{}, handshakeSlots)
-	}
-	return p
+	return &Conns{anonymous: Budget{Capacity: maxAnonymousBytes}, authenticated: Budget{Capacity: maxConns}, responses: Budget{Capacity: maxUnreadBytes}}
 }
 
 // Conn is a connection that counts against the limits of its port until it is closed.

@@ -68,6 +68,6 @@ func TestAbandonedHandshakes(t *testing.T) {
 		for range 2 * handshakeSlots {
 			expect("a client at another address", 2, 0, library)
 		}
-		expect("a client at the attacker's address", 1, maxSlotWait, library)
+		expect("a new client behind the abandoned handshakes", 1, slotTime, library)
 	})
 }
