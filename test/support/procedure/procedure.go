@@ -37,6 +37,15 @@ func (s System) WantWorking(t testing.TB) {
 		t.Fatal("the system needs an application and a database")
 	}
 
+	eventually.NoError(t, func() error {
+		s.awaitCommits(t) // repeatedly, because it takes up to 20 commits to end the alert outage
+		_, err := s.Doctor()
+		return err
+	})
+}
+
+func (s System) awaitCommits(t testing.TB) {
+	t.Helper()
 	for name, commit := range s.Applications {
 		var id int64
 		eventually.NoError(t, func() error { // its pools may still hold connections that the procedure has broken
@@ -48,10 +57,6 @@ func (s System) WantWorking(t testing.TB) {
 		})
 		eventually.True(t, "all databases have the commit of "+name, func() bool { return s.visible(id) })
 	}
-	eventually.NoError(t, func() error {
-		_, err := s.Doctor()
-		return err
-	})
 }
 
 // WantDiagnosis waits until doctor fails with a BROKEN finding that matches pattern.
