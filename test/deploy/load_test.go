@@ -8,7 +8,6 @@ import (
 	"maps"
 	"net/http"
 	"net/http/httptest"
-	"slices"
 	"sync"
 	"testing"
 	"time"
@@ -22,6 +21,7 @@ import (
 type shop struct {
 	client *concordat.Client
 	pools  map[string]*sql.DB // by driver
+	plain  []*sql.DB          // the same, without the library
 
 	mu        sync.Mutex // guards the fields below
 	orders    int        // the number of the latest order
@@ -47,6 +47,7 @@ func openShop(t *testing.T, credentials string, servers databases, nodes []strin
 	for driver, dsn := range servers.appDSNs {
 		db := open(t, driver, dsn)
 		execute(t, db, "CREATE TABLE orders (id int PRIMARY KEY)")
+		s.plain = append(s.plain, db)
 		s.pools[driver] = concordat.WrapDB(db)
 	}
 	return s
@@ -83,7 +84,7 @@ func (s *shop) wantWorking(t *testing.T, doctor func() (string, error)) {
 
 	procedure.System{
 		Applications: map[string]func(int64) error{"shop": order},
-		Table:        "orders", Databases: slices.Collect(maps.Values(s.pools)), Doctor: doctor,
+		Table:        "orders", Databases: s.plain, Doctor: doctor,
 	}.WantWorking(t)
 }
 

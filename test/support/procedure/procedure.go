@@ -55,7 +55,7 @@ func (s System) awaitCommits(t testing.TB) {
 			}
 			return nil
 		})
-		eventually.True(t, "all databases have the commit of "+name, func() bool { return s.visible(id) })
+		eventually.NoError(t, func() error { return s.findRow(id) })
 	}
 }
 
@@ -71,11 +71,11 @@ func (s System) WantDiagnosis(t testing.TB, pattern string) {
 	})
 }
 
-func (s System) visible(id int64) bool {
+func (s System) findRow(id int64) error {
 	for _, db := range s.Databases {
-		if db.QueryRow(fmt.Sprintf("SELECT id FROM %s WHERE id = %d", s.Table, id)).Scan(new(int64)) != nil {
-			return false
+		if err := db.QueryRow(fmt.Sprintf("SELECT id FROM %s WHERE id = %d", s.Table, id)).Scan(new(int64)); err != nil {
+			return fmt.Errorf("a database lacks the committed row: %w", err)
 		}
 	}
-	return true
+	return nil
 }
