@@ -26,7 +26,7 @@ const (
 	assumedBaseline = 500 * time.Millisecond // used if a resource is exhausted before the baseline is known
 	fastFor         = 2 * time.Second        // how long fast commits count as evidence against congestion
 	congestedFor    = 5 * time.Second        // how long the limit grows slowly after a decrease
-	stallTimeout    = time.Second            // the limit doubles if no run ends for this long
+	stallTimeout    = time.Second            // the limit grows if no run ends for this long
 	warningGap      = time.Minute            // the time without waiting runs after which the warning is repeated
 	longWait        = 2 * time.Second        // a longer wait for a leader, or a later failure, suggests overload
 )
@@ -140,7 +140,7 @@ func (ls *limiter) await(ctx context.Context, p *permit, maxWait time.Duration) 
 				return
 			}
 			ls.mu.Lock()
-			p.limit.doubleIfStalled(time.Now())
+			p.limit.growIfStalled(time.Now())
 			ls.mu.Unlock()
 		}
 	}
@@ -226,12 +226,18 @@ func (l *limit) recordCommit(took time.Duration, now time.Time) {
 	}
 }
 
-// doubleIfStalled admits more runs if those in progress are stuck. They may be waiting for a hung service, or for
+// growIfStalled admits more runs if those in progress are stuck. They may be waiting for a hung service, or for
 // something that a waiting caller holds.
-func (l *limit) doubleIfStalled(now time.Time) {
-	if !now.Before(l.stallsAt) {
-		l.stallsAt = now.Add(stallTimeout)
-		l.value = max(l.value, min(2*l.value, l.initial))
-		l.grantWaiting()
+func (l *limit) growIfStalled(now time.Time) {
+	if now.Before(l.stallsAt) {
+		return
 	}
+
+	l.stallsAt = now.Add(stallTimeout)
+	if isSubmitted := l.initial == submittedLimit; isSubmitted {
+		l.value += minLimit // they may be stalled by the handshakes of their own new connections
+	} else {
+		l.value *= 2
+	}
+	l.grantWaiting()
 }

@@ -68,13 +68,16 @@ func TestSubmittedTransactionsAreLimitedFromTheStart(t *testing.T) {
 	}
 }
 
-func TestSlowCommitsDoNotRestoreTheLimitOfSubmittedTransactions(t *testing.T) {
+func TestSlowClusterDoesNotRestoreTheLimitOfSubmittedTransactions(t *testing.T) {
 	l := &limit{value: minLimit, initial: submittedLimit, baseline: time.Millisecond}
 	now := time.Now()
 	for range 100 {
 		l.adjust(&permit{name: submittedName, committed: true, grantedAt: now.Add(-time.Second)}, now)
 	}
-	if l.value > 10 {
+	for second := range time.Duration(5) {
+		l.growIfStalled(now.Add((second + 1) * stallTimeout))
+	}
+	if l.value > 30 {
 		t.Errorf("the limit has grown to %v", l.value)
 	}
 }

@@ -28,7 +28,7 @@ const ASSUMED_BASELINE = 500;
 const FAST_FOR = 2000;
 /** How long the limit grows slowly after a decrease. */
 const CONGESTED_FOR = 5000;
-/** The limit doubles if no run ends for this long. */
+/** The limit grows if no run ends for this long. */
 const STALL_TIMEOUT = 1000;
 /** The time without waiting runs after which the warning is repeated. */
 const WARNING_GAP = 60_000;
@@ -74,7 +74,7 @@ export class Limiter {
 
     this.#warnIfStarting(limit);
     const granted = new Promise<void>((resolve) => limit.waiting.set(permit, resolve));
-    const stallCheck = setInterval(() => limit.doubleIfStalled(), STALL_TIMEOUT);
+    const stallCheck = setInterval(() => limit.growIfStalled(), STALL_TIMEOUT);
     try {
       await within(maxWait, signal, (signal) => race(granted, signal));
       return permit;
@@ -205,10 +205,11 @@ class Limit {
    * Admits more runs if those in progress are stuck. They may be waiting for a hung service, or for something that a
    * waiting caller holds.
    */
-  doubleIfStalled(): void {
+  growIfStalled(): void {
     if (performance.now() < this.#stallsAt) return;
     this.#stallsAt = performance.now() + STALL_TIMEOUT;
-    this.#value = Math.max(this.#value, Math.min(2 * this.#value, this.#initial));
+    // Submitted transactions may be stalled by the handshakes of their own new connections.
+    this.#value += this.name === SUBMITTED ? MIN_LIMIT : this.#value;
     this.grantWaiting();
   }
 }

@@ -32,7 +32,7 @@ _MAX_TOLERANCE = 0.5  # the same, for transactions that take long
 _ASSUMED_BASELINE = 0.5  # used if a resource is exhausted before the baseline is known
 _FAST_FOR = 2  # how long fast commits count as evidence against congestion
 _CONGESTED_FOR = 5  # how long the limit grows slowly after a decrease
-_STALL_TIMEOUT = 1  # the limit doubles if no run ends for this long
+_STALL_TIMEOUT = 1  # the limit grows if no run ends for this long
 _WARNING_GAP = 60  # the time without waiting runs after which the warning is repeated
 _LONG_WAIT = 2  # a longer wait for a leader, or a later failure, suggests overload
 
@@ -100,7 +100,7 @@ class Limiter:
                     f"The exhausted resource: {limit.resource}"
                 )
             with self._mutex:
-                limit.double_if_stalled()
+                limit.grow_if_stalled()
 
     def release(self, permit: Permit) -> None:
         """Adjust the limit to the result of the permit's run, and let waiting runs begin."""
@@ -188,12 +188,13 @@ class _Limit:
         is_fast = self._average < self._baseline + min(max(self._baseline, _MIN_TOLERANCE), _MAX_TOLERANCE)
         self._fast_until = now + _FAST_FOR if is_fast else now
 
-    def double_if_stalled(self) -> None:
+    def grow_if_stalled(self) -> None:
         """Admit more runs if those in progress are stuck.
 
         They may be waiting for a hung service, or for something that a waiting caller holds.
         """
         if time.monotonic() >= self._stalls_at:
             self._stalls_at = time.monotonic() + _STALL_TIMEOUT
-            self._value = max(self._value, min(2 * self._value, self._initial))
+            # Submitted transactions may be stalled by the handshakes of their own new connections.
+            self._value += _MIN_LIMIT if self.name == SUBMITTED else self._value
             self.grant_waiting()

@@ -45,7 +45,7 @@ final class Limiter {
     private static final long FAST_FOR = 2000;
     /** How long the limit grows slowly after a decrease. */
     private static final long CONGESTED_FOR = 5000;
-    /** The limit doubles if no run ends for this long. */
+    /** The limit grows if no run ends for this long. */
     private static final long STALL_TIMEOUT = 1000;
     /** The time without waiting runs after which the warning is repeated. */
     private static final long WARNING_GAP = 60_000;
@@ -135,7 +135,7 @@ final class Limiter {
                 return;
             }
             synchronized (this) {
-                permit.limit.doubleIfStalled();
+                permit.limit.growIfStalled();
             }
         }
     }
@@ -258,10 +258,11 @@ final class Limiter {
          * Admits more runs if those in progress are stuck. They may be waiting for a hung service, or for something
          * that a waiting caller holds.
          */
-        void doubleIfStalled() {
+        void growIfStalled() {
             if (Timers.now() >= stallsAt) {
                 stallsAt = Timers.now() + STALL_TIMEOUT;
-                value = Math.max(value, Math.min(2 * value, initial));
+                // Submitted transactions may be stalled by the handshakes of their own new connections.
+                value += name.equals(SUBMITTED) ? MIN_LIMIT : value;
                 grantWaiting();
             }
         }
