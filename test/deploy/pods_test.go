@@ -96,12 +96,16 @@ type installation struct {
 // oneMachine adds the value that the page gives for a trial on one machine.
 const oneMachine = `echo 'spreadOver: ""' >>values.yaml`
 
+// fivePodsFit lowers the CPU request of the nodes, for a machine with two cores.
+const fivePodsFit = `echo 'resources: {requests: {cpu: 100m}}' >>values.yaml`
+
 // prepareRelease follows the page up to the install, and from the uninstall when the test ends.
 func prepareRelease(t *testing.T, machine terminal) *installation {
 	r := &installation{terminal: terminal{t, t.TempDir(), machine.env}, servers: startDatabases(t)}
 	forwardPort(t, machineIP+":5432", r.servers.Replace("postgres:5432"))
 	forwardPort(t, machineIP+":3306", r.servers.Replace("mariadb:3306"))
 	r.shell(r.page("files") + oneMachine)
+	r.shell(fivePodsFit)
 	r.setImage("0.1.0") // the page names the latest release, which the test's registry does not have
 	r.servers.setUp(t, r.dir)
 
