@@ -117,11 +117,17 @@ func (g *generator) generatedIDs() (p part) {
 	}
 
 	between := g.some(func() Step {
-		if g.oneIn(6) {
-			p.feature = lostID
-			return onConnection(g.pool, oneOf(g, insertAndFind(), []Step{g.update()})...)
+		if !g.oneIn(6) {
+			return oneOf(g, own(), onConnection(g.pool, g.read()))
 		}
-		return oneOf(g, own(), onConnection(g.pool, g.read()))
+		if g.oneIn(2) {
+			p.feature = lostID
+			return onConnection(g.pool, insertAndFind()...)
+		}
+		if g.Engine.IsPostgres() { // a trigger could advance the sequence
+			p.feature = lostID
+		}
+		return onConnection(g.pool, g.update())
 	})
 	p.steps = []Step{onConnection(g.pool, insertAndFind(between...)...)}
 	return p

@@ -23,6 +23,29 @@ var replayCases = []Case{
 		c.Request(onConnection("a", insert, other, Try(lastID))).Fails("rollback-only", "RETURNING")
 		c.Request(onConnection("a", insert, other, c.Row("a").Exec(1), Try(lastID))).Fails("rollback-only", "RETURNING")
 	}},
+	{Name: "replay/another connection's UPDATE or DELETE keeps LAST_INSERT_ID", Layer: DatabaseRule, On: onInnoDB, Run: func(c *C) {
+		insert, lastID := idSteps(c)
+		table := withTrigger(c, "INSERT INTO "+serialTable(c, c.A)+" (n) VALUES (LAST_INSERT_ID(7))")
+		around := func(other ...Step) Step { return onConnection("a", insert, onConnection("a", other...), lastID) }
+		update := "UPDATE " + table + " SET n = "
+
+		c.Request(insert, around(Query("a", "SELECT n FROM "+table+" FOR UPDATE"), Exec("a", update+"1"), Exec("a", "DELETE FROM "+table))).OK("2")
+		c.Request(around(Exec("a", update+"LAST_INSERT_ID(7)"))).Fails("rollback-only", "RETURNING")
+
+		procedure := Unique("inserting")
+		c.A.Define(c, fmt.Sprintf("CREATE PROCEDURE %s() %s", procedure, insert["sql"]))
+		c.Request(around(Exec("a", "CALL "+procedure+"()"))).Fails("rollback-only", "RETURNING")
+	}},
+	{Name: "replay/another connection's UPDATE may advance a sequence", Layer: DatabaseRule, On: []Engine{Postgres, MariaDB}, Run: func(c *C) {
+		sequence := Unique("numbers")
+		c.A.Define(c, "CREATE SEQUENCE "+sequence)
+		next := fmt.Sprintf(c.Dialect("nextval('%s')", "nextval(%s)"), sequence)
+		last := Query("a", fmt.Sprintf(c.Dialect("SELECT currval('%s')", "SELECT lastval(%s)"), sequence))
+		update := Exec("a", "UPDATE "+withTrigger(c, c.Dialect("PERFORM ", "DO ")+next)+" SET n = 1")
+
+		c.Request(onConnection("a", Query("a", "SELECT "+next), update, last)).OK("2")
+		c.Request(onConnection("a", Query("a", "SELECT "+next), onConnection("a", update), last)).Fails("rollback-only", "RETURNING")
+	}},
 	{Name: "replay/a SET does not change FOUND_ROWS or ROW_COUNT", Layer: DatabaseRule, On: onInnoDB, BothRoles: true, Run: func(c *C) {
 		x := c.Row("a")
 		set := Exec("a", "SET @unused = NULL")
@@ -56,6 +79,17 @@ func (target *Target) autocommits() bool { return !strings.HasPrefix(target.Vari
 func serialTable(t T, db *Database) string {
 	table := Unique("serials")
 	db.Define(t, "CREATE TABLE "+table+" (id serial PRIMARY KEY, n int)")
+	return table
+}
+
+// withTrigger creates a serialTable with one row, whose update runs a statement.
+func withTrigger(c *C, statement string) (table string) {
+	table = serialTable(c, c.A)
+	if c.Engine.IsPostgres() {
+		c.A.Define(c, fmt.Sprintf("CREATE FUNCTION %s() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN %s; RETURN NEW; END $$", table, statement))
+		statement = "EXECUTE FUNCTION " + table + "()"
+	}
+	c.A.Define(c, "INSERT INTO "+table+" (n) VALUES (0)", fmt.Sprintf("CREATE TRIGGER %[1]s AFTER UPDATE ON %[1]s FOR EACH ROW %s", table, statement))
 	return table
 }
 

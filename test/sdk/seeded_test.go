@@ -13,9 +13,9 @@ import (
 // seededBugs prove the differential test for the other libraries, as faults_test.go does for Go. Each lets a connection
 // read the id that another has generated. The file is in the built application, or for Java in the repository.
 var seededBugs = map[string]struct{ file, old, new string }{
-	"java":       {"sdk/java/concordat-core/src/main/java/io/github/concordattx/internal/localtx/LastValues.java", "lostId = true", "lostId = false"},
-	"python":     {"packages/concordat/_internal/localtx/last_values.py", "lost_id = True", "lost_id = False"},
-	"typescript": {"node_modules/concordat/dist/localtx/last-values.js", "lostId = true", "lostId = false"},
+	"java":       {"sdk/java/concordat-core/src/main/java/io/github/concordattx/internal/localtx/LastValues.java", "lost.add(", "lost.remove("},
+	"python":     {"packages/concordat/_internal/localtx/last_values.py", "lost.add(", "lost.discard("},
+	"typescript": {"node_modules/concordat/dist/localtx/last-values.js", "lost.add(", "lost.delete("},
 }
 
 func TestSeededBugsDiffer(t *testing.T) {

@@ -89,8 +89,7 @@ type callState struct {
 	last    *Statement // the latest statement, until CompleteStatement is called
 	locker  *Handle    // the connection that last took a session lock, or nil
 
-	lastSender    *Handle // the connection that sent the latest statement, or nil; see lastvalues.go
-	lastGenerator *Handle // the last connection that may have generated an id, or nil
+	owners [lastValueCount]*Handle // the last connection that may have set each value, or nil; see lastvalues.go
 
 	unseen []*Statement // failed statements whose errors the application must read before the request ends
 }

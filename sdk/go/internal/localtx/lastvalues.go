@@ -6,40 +6,58 @@ package localtx
 
 import "github.com/concordat-tx/concordat/sdk/go/internal/wire"
 
+// A lastValue is something that a session remembers of earlier statements.
+type lastValue int
+
+const (
+	insertID      lastValue = iota // LAST_INSERT_ID()
+	sequenceValue                  // currval and lastval
+	diagnostics
+	lastValueCount
+)
+
 // checkLastValues fails the run if the statement would read a value that may have been overwritten. Otherwise it
 // records which values the statement overwrites.
 func (s *Statement) checkLastValues(h *Handle) error {
 	b := s.branch
-	if s.traits.ReadsID && (h.lostID || !h.follows(b.lastGenerator)) {
+	if s.traits.ReadsID && !b.mayRead(h, insertID) || s.traits.ReadsSequence && !b.mayRead(h, sequenceValue) {
 		return b.scope.Failures.Fail(wire.RollbackOnly("LAST_INSERT_ID, currval or lastval could return an id that another connection of this "+
 			"request generated, because they share one session; get the id from the INSERT itself, with "+
 			"RETURNING or the driver's generated keys", nil))
 	}
-	if s.traits.ReadsDiagnostics && (b.SentOwnSQL || h.lostDiagnostics || !h.follows(b.lastSender)) {
+	if s.traits.ReadsDiagnostics && (b.SentOwnSQL || !b.mayRead(h, diagnostics)) {
 		return b.scope.Failures.Fail(wire.RollbackOnly("FOUND_ROWS(), ROW_COUNT() or SHOW WARNINGS would describe the wrong statement, because the "+
 			"library or another connection has used the session in between; send both statements in one "+
 			"local transaction, with no other statement of the request between them", nil))
 	}
 
-	if b.lastSender != nil {
-		b.lastSender.lostDiagnostics = true
-	}
-	b.lastSender = h
-	h.lostDiagnostics = false
+	b.overwrite(h, diagnostics)
+	h.lost[diagnostics] = false
 	b.SentOwnSQL = false
 
-	// A lost id stays lost, because the connection's next write may generate no id, or use another sequence.
-	if s.traits.Write || s.traits.GeneratesID {
-		if b.lastGenerator != nil && b.lastGenerator != h {
-			b.lastGenerator.lostID = true
-		}
-		b.lastGenerator = h
+	// Any write can advance a sequence, through a trigger or a default. LAST_INSERT_ID() changes less often,
+	// because the server restores it when a trigger or function ends. A lost id stays lost: the connection's next
+	// write may generate no id, or use another sequence.
+	if s.traits.GeneratesID || s.traits.Write {
+		b.overwrite(h, sequenceValue)
+	}
+	if s.traits.GeneratesID || s.traits.Write && s.traits.MayInsert {
+		b.overwrite(h, insertID)
 	}
 	return nil
 }
 
-// follows reports whether h could be on the same session as previous, which may be nil, even without the library. A
-// pool hands out a released connection again, so a query on the pool can ask about the statement before it.
-func (h *Handle) follows(previous *Handle) bool {
-	return previous == nil || previous == h || previous.released.Load()
+// overwrite makes h the owner of a value, which the previous owner loses.
+func (b *Branch) overwrite(h *Handle, value lastValue) {
+	if owner := b.owners[value]; owner != nil && owner != h {
+		owner.lost[value] = true
+	}
+	b.owners[value] = h
+}
+
+// mayRead reports whether h could see the session's value even without the library. A pool hands out a released
+// connection again, so a query on the pool can ask about the statement before it.
+func (b *Branch) mayRead(h *Handle, value lastValue) bool {
+	owner := b.owners[value]
+	return !h.lost[value] && (owner == nil || owner == h || owner.released.Load())
 }

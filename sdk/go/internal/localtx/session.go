@@ -23,7 +23,7 @@ type Handle struct {
 	attached bool // whether the handle has been used; see attach
 	changes  int  // the value of sessionState.changes when this handle last used the session
 
-	lostID, lostDiagnostics bool // whether another handle may have overwritten these values; see lastvalues.go
+	lost [lastValueCount]bool // the values that another handle may have overwritten; see lastvalues.go
 
 	changedSession, released atomic.Bool
 }

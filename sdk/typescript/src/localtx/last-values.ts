@@ -5,17 +5,18 @@
 import type { Branch } from "../branch/branch.js";
 import type { Statement } from "./sqltext/sqltext.js";
 
-/** One of the application's connections. The flags say which of its values another one may have overwritten. */
+/** Something that a session remembers of earlier statements. */
+export type LastValue = "insert-id" | "sequence" | "diagnostics";
+
+/** One of the application's connections. */
 interface Connection {
-  lostId: boolean;
-  lostDiagnostics: boolean;
+  readonly lost: Set<LastValue>;
 }
 
 /** Tracks to which of a request's connections the session's last values belong. */
 export class LastValues {
-  #sender?: Connection;
-  /** The last connection that may have generated an id. */
-  #generator?: Connection;
+  /** The last connection that may have set each value. */
+  readonly #owners = new Map<LastValue, Connection>();
 
   constructor(
     private readonly branch: Branch,
@@ -26,10 +27,11 @@ export class LastValues {
    * Fails the run if the statement would read a value that may have been overwritten. Otherwise it records which values
    * the statement overwrites. Call this directly before the statement is sent.
    */
-  check(connection: Connection, { traits }: Statement): void {
+  check(connection: Connection, { traits, mayInsert }: Statement): void {
     const { branch } = this;
-    const lostId = connection.lostId || !this.#follows(connection, this.#generator);
-    if (traits.has("reads-id") && lostId) {
+    const lostId = traits.has("reads-id") && !this.#mayRead(connection, "insert-id");
+    const lostSequence = traits.has("reads-sequence") && !this.#mayRead(connection, "sequence");
+    if (lostId || lostSequence) {
       throw branch.scope.failures.fail(
         "rollback-only",
         "LAST_INSERT_ID, currval or lastval could return an id that another connection of this " +
@@ -38,8 +40,7 @@ export class LastValues {
       );
     }
 
-    const lostDiagnostics = branch.sentOwnSql || connection.lostDiagnostics || !this.#follows(connection, this.#sender);
-    if (traits.has("reads-diagnostics") && lostDiagnostics) {
+    if (traits.has("reads-diagnostics") && (branch.sentOwnSql || !this.#mayRead(connection, "diagnostics"))) {
       throw branch.scope.failures.fail(
         "rollback-only",
         "FOUND_ROWS(), ROW_COUNT() or SHOW WARNINGS would describe the wrong statement, because the " +
@@ -48,23 +49,30 @@ export class LastValues {
       );
     }
 
-    if (this.#sender) this.#sender.lostDiagnostics = true;
-    this.#sender = connection;
-    connection.lostDiagnostics = false;
+    this.#overwrite(connection, "diagnostics");
+    connection.lost.delete("diagnostics");
     branch.sentOwnSql = false;
 
-    // A lost id stays lost, because the connection's next write may generate no id, or use another sequence.
-    if (traits.has("write") || traits.has("generates-id")) {
-      if (this.#generator && this.#generator !== connection) this.#generator.lostId = true;
-      this.#generator = connection;
-    }
+    // Any write can advance a sequence, through a trigger or a default. LAST_INSERT_ID() changes less often,
+    // because the server restores it when a trigger or function ends. A lost id stays lost: the connection's next
+    // write may generate no id, or use another sequence.
+    if (traits.has("generates-id") || traits.has("write")) this.#overwrite(connection, "sequence");
+    if (traits.has("generates-id") || mayInsert) this.#overwrite(connection, "insert-id");
+  }
+
+  /** Makes a connection the owner of a value, which the previous owner loses. */
+  #overwrite(connection: Connection, value: LastValue): void {
+    const owner = this.#owners.get(value) ?? connection;
+    if (owner !== connection) owner.lost.add(value);
+    this.#owners.set(value, connection);
   }
 
   /**
-   * Reports whether two connections could be on the same session even without the library. A pool hands out a released
+   * Reports whether a connection could see the session's value even without the library. A pool hands out a released
    * connection again, so a query on the pool can ask about the statement before it.
    */
-  #follows(connection: Connection, previous?: Connection): boolean {
-    return !previous || previous === connection || !this.checkedOut.has(previous);
+  #mayRead(connection: Connection, value: LastValue): boolean {
+    const owner = this.#owners.get(value) ?? connection;
+    return !connection.lost.has(value) && (owner === connection || !this.checkedOut.has(owner));
   }
 }

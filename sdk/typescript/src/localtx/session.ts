@@ -10,7 +10,7 @@ import type { Dialect } from "../branch/dialect.js";
 import { abortedTransactionError, isFromDatabase, NOTIFY_ADVICE, unknownSavepointError } from "../branch/sql-error.js";
 import { Mutex } from "../support/mutex.js";
 import type { Failures } from "../wire/failures.js";
-import type { LastValues } from "./last-values.js";
+import type { LastValue, LastValues } from "./last-values.js";
 import type { Job, Scheduler } from "./overlap.js";
 import type { Savepoints } from "./savepoint.js";
 import type { Control, Mode } from "./sqltext/control.js";
@@ -60,9 +60,8 @@ export class Session {
    */
   hasForeignState: boolean;
   tookSessionLock = false;
-  // Whether another connection may have overwritten these values. See last-values.ts.
-  lostId = false;
-  lostDiagnostics = false;
+  /** The values that another connection may have overwritten. */
+  readonly lost = new Set<LastValue>();
 
   /** The mode requested by SET TRANSACTION, which in MariaDB and MySQL applies to the next transaction. */
   #nextMode: Mode = {};

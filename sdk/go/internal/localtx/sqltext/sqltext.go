@@ -33,8 +33,10 @@ type Traits struct {
 
 	AdvisoryLock, AdvisoryUnlock bool // takes or releases a PostgreSQL session-level advisory lock
 
-	ReadsID          bool // reads the session's last generated id, as LAST_INSERT_ID() and currval do
-	GeneratesID      bool // calls a function that changes that id, such as nextval; any write may change it too
+	ReadsID          bool // reads LAST_INSERT_ID() in MariaDB and MySQL
+	ReadsSequence    bool // reads the session's last value of a sequence, as currval does
+	GeneratesID      bool // calls a function that changes either, such as nextval; a write may change them too
+	MayInsert        bool // starts with anything but SELECT, UPDATE or DELETE
 	ReadsDiagnostics bool // asks about the previous statement, as ROW_COUNT() does in MariaDB and MySQL
 	NamesReadOnly    bool // contains READ ONLY or the variable for it, in MariaDB and MySQL
 
@@ -130,6 +132,7 @@ func (a *analysis) command(ts tokens) {
 
 	dml := verb.is("insert", "update", "delete", "replace")
 	a.NonDML = a.NonDML || len(ts) > 0 && !dml
+	a.MayInsert = a.MayInsert || len(ts) > 0 && !verb.is("select", "update", "delete")
 
 	switch {
 	case len(ts) == 0:
@@ -176,8 +179,9 @@ func (a *analysis) clauses(ts tokens) {
 			a.OwnWait = true
 		case t.is("nextval", "setval", "last_insert_id") && after.is("(") && !ts.at(i+2).is(")"), t.is("value") && before.is("next") && after.is("for"):
 			a.GeneratesID = true
-		case t.is("currval", "lastval") && after.is("("), t.is("value") && before.is("previous") && after.is("for"),
-			t.is("last_insert_id"), t.is("identity") && before.is("@"):
+		case t.is("currval", "lastval") && after.is("("), t.is("value") && before.is("previous") && after.is("for"):
+			a.ReadsSequence = true
+		case t.is("last_insert_id"), t.is("identity") && before.is("@"):
 			a.ReadsID = true
 		default:
 			a.grammar.clause(a, ts, i)

@@ -18,8 +18,9 @@ import { argumentsAt, keyword, outline, splitCommands, type Token, tokenize } fr
  * - `write`: may write or lock rows.
  * - `session`: changes the session's state, as SET does.
  * - `own-wait`: sets its own limit on lock waits, as NOWAIT does.
- * - `reads-id`: reads the session's last generated id, as LAST_INSERT_ID() and currval do.
- * - `generates-id`: calls a function that changes that id, such as nextval. Any write may change it too.
+ * - `reads-id`: reads LAST_INSERT_ID() in MariaDB and MySQL.
+ * - `reads-sequence`: reads the session's last value of a sequence, as currval does.
+ * - `generates-id`: calls a function that changes either, such as nextval. A write may change them too.
  * - `reads-diagnostics`: asks about the previous statement, as ROW_COUNT() does in MariaDB and MySQL.
  */
 export type Trait =
@@ -32,6 +33,7 @@ export type Trait =
   | "session"
   | "own-wait"
   | "reads-id"
+  | "reads-sequence"
   | "generates-id"
   | "reads-diagnostics";
 
@@ -48,7 +50,8 @@ const CONTROL: Record<Syntax, RegExp> = {
 const READ = /^(\( )*(select|with|show|values|table|savepoint|release|rollback)\b/;
 const WRITING_CLAUSE = / (insert|update|delete|merge into|for share|for key share|in share mode|into(?! @))( |$)/;
 const SETTING = /^(set(?! (constraints|statement) )|reset|use) /;
-const READS_ID = /\s((currval|lastval) \(|last_insert_id\b(?! \( [^)])|previous value for |@ identity\b)/;
+const READS_ID = /\s(last_insert_id\b(?! \( [^)])|@ identity\b)/;
+const READS_SEQUENCE = /\s((currval|lastval) \(|previous value for )/;
 const GENERATES_ID = /\s((nextval|setval|last_insert_id) \( [^)]|next value for )/;
 const READS_DIAGNOSTICS =
   /\s(found_rows|row_count) \(|@ (warning|error)_count\b|^show (count \( \* \) )?(warnings|errors)\b|^get /;
@@ -74,6 +77,8 @@ export class Statement {
   readonly modifiesRows: boolean;
   /** Whether every command is an INSERT, UPDATE, DELETE or REPLACE. */
   readonly onlyModifiesRows: boolean;
+  /** Whether this is a write other than UPDATE, DELETE or a locking read. */
+  readonly mayInsert: boolean;
   /** Whether the text starts with SELECT or WITH. */
   readonly isQuery: boolean;
   /** Whether the text is a single SELECT that acquires locks, such as SELECT FOR UPDATE. */
@@ -107,6 +112,7 @@ export class Statement {
       if (CONTROL[syntax].test(words)) this.traits.add("control");
       if (/ (nowait|wait \d+)( |$)/.test(words)) this.traits.add("own-wait");
       if (READS_ID.test(words)) this.traits.add("reads-id");
+      if (READS_SEQUENCE.test(words)) this.traits.add("reads-sequence");
       if (GENERATES_ID.test(words)) this.traits.add("generates-id");
 
       // Nothing can come between the commands of one string, so only the first is at risk.
@@ -124,6 +130,8 @@ export class Statement {
     // unlocks it. That is impossible if a single SQL string both locks and unlocks.
     if (this.traits.has("advisory-lock") && this.traits.has("advisory-unlock")) this.traits.add("session-lock");
 
+    this.mayInsert =
+      this.traits.has("write") && commands.some(([verb]) => !["select", "update", "delete"].includes(keyword(verb)));
     this.isLockingRead = this.traits.has("write") && commands.length === 1 && keyword(first[0]) === "select";
     this.isPlainRead =
       syntax === "postgres" && this.traits.size === 0 && commands.length > 0 && commands.every(isPlainQuery);

@@ -18,8 +18,9 @@ from typing import Final, Literal
 # - write: may write or lock rows.
 # - session: changes the session's state, as SET does.
 # - own-wait: sets its own limit on lock waits, as NOWAIT does.
-# - reads-id: reads the session's last generated id, as LAST_INSERT_ID() and currval do.
-# - generates-id: calls a function that changes that id, such as nextval. Any write may change it too.
+# - reads-id: reads LAST_INSERT_ID() in MariaDB and MySQL.
+# - reads-sequence: reads the session's last value of a sequence, as currval does.
+# - generates-id: calls a function that changes either, such as nextval. A write may change them too.
 # - reads-diagnostics: asks about the previous statement, as ROW_COUNT() does in MariaDB and MySQL.
 Trait = Literal[
     "control",
@@ -31,6 +32,7 @@ Trait = Literal[
     "session",
     "own-wait",
     "reads-id",
+    "reads-sequence",
     "generates-id",
     "reads-diagnostics",
 ]
@@ -60,6 +62,11 @@ class Statement:
     @property
     def is_dml(self) -> bool:
         return self.outline.startswith(("insert ", "update ", "delete ", "replace "))
+
+    @property
+    def may_insert(self) -> bool:
+        """Whether this is a write other than a single UPDATE, DELETE or locking read."""
+        return "write" in self.traits and not self.outline.startswith(("select ", "update ", "delete "))
 
     @property
     def is_locking_read(self) -> bool:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from ..branch.branch import Branch
 from ..branch.statement import Statement
-from .transaction import Checkout
+from .transaction import Checkout, LastValue
 
 
 class LastValues:
@@ -18,8 +18,7 @@ class LastValues:
     def __init__(self, branch: Branch, checkouts: set[Checkout]) -> None:
         self._branch = branch
         self._checkouts = checkouts
-        self._sender: Checkout | None = None
-        self._generator: Checkout | None = None  # the last checkout that may have generated an id
+        self._owners: dict[LastValue, Checkout] = {}  # the last checkout that may have set each value
 
     def check(self, checkout: Checkout, statement: Statement) -> None:
         """Fail the run if the statement would read a value that may have been overwritten.
@@ -27,35 +26,45 @@ class LastValues:
         Otherwise, record which values the statement overwrites. Call this directly before the statement is sent.
         """
         branch, traits = self._branch, statement.traits
-        if "reads-id" in traits and (checkout.lost_id or not self._follows(checkout, self._generator)):
+        lost_id = "reads-id" in traits and not self._may_read(checkout, "insert-id")
+        lost_sequence = "reads-sequence" in traits and not self._may_read(checkout, "sequence")
+        if lost_id or lost_sequence:
             raise branch.state.forbid(
                 "LAST_INSERT_ID, currval or lastval could return an id that another connection of this "
                 "request generated, because they share one session; get the id from the INSERT itself, with "
                 "RETURNING or the driver's generated keys"
             )
 
-        lost_diagnostics = branch.sent_own_sql or checkout.lost_diagnostics
-        if "reads-diagnostics" in traits and (lost_diagnostics or not self._follows(checkout, self._sender)):
+        if "reads-diagnostics" in traits and (branch.sent_own_sql or not self._may_read(checkout, "diagnostics")):
             raise branch.state.forbid(
                 "FOUND_ROWS(), ROW_COUNT() or SHOW WARNINGS would describe the wrong statement, because the "
                 "library or another connection has used the session in between; send both statements in one "
                 "local transaction, with no other statement of the request between them"
             )
 
-        if self._sender:
-            self._sender.lost_diagnostics = True
-        self._sender = checkout
-        checkout.lost_diagnostics = branch.sent_own_sql = False
+        self._overwrite(checkout, "diagnostics")
+        checkout.lost.discard("diagnostics")
+        branch.sent_own_sql = False
 
-        # A lost id stays lost, because the checkout's next write may generate no id, or use another sequence.
-        if "write" in traits or "generates-id" in traits:
-            if self._generator and self._generator is not checkout:
-                self._generator.lost_id = True
-            self._generator = checkout
+        # Any write can advance a sequence, through a trigger or a default. LAST_INSERT_ID() changes less often,
+        # because the server restores it when a trigger or function ends. A lost id stays lost: the connection's next
+        # write may generate no id, or use another sequence.
+        if "generates-id" in traits or "write" in traits:
+            self._overwrite(checkout, "sequence")
+        if "generates-id" in traits or statement.may_insert:
+            self._overwrite(checkout, "insert-id")
 
-    def _follows(self, checkout: Checkout, previous: Checkout | None) -> bool:
-        """Return whether two checkouts could be on the same session even without the library.
+    def _overwrite(self, checkout: Checkout, value: LastValue) -> None:
+        """Make a checkout the owner of a value, which the previous owner loses."""
+        owner = self._owners.get(value, checkout)
+        if owner is not checkout:
+            owner.lost.add(value)
+        self._owners[value] = checkout
+
+    def _may_read(self, checkout: Checkout, value: LastValue) -> bool:
+        """Return whether a checkout could see the session's value even without the library.
 
         A pool hands out a released connection again, so a new checkout can ask about the statement before it.
         """
-        return previous is checkout or previous not in self._checkouts
+        owner = self._owners.get(value, checkout)
+        return value not in checkout.lost and (owner is checkout or owner not in self._checkouts)

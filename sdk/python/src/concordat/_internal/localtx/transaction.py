@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from concurrent.futures import Future
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, Literal
 
 from ..branch.isolation import Isolation
 from ..branch.state import RunState
@@ -27,6 +27,9 @@ LOST_WRITES: Final = (
     "begin_nested) and catch the error outside it"
 )
 
+# Something that a session remembers of earlier statements; see ``last_values``.
+LastValue = Literal["insert-id", "sequence", "diagnostics"]
+
 
 @dataclass(eq=False)
 class Checkout:
@@ -37,9 +40,7 @@ class Checkout:
     has_foreign_state: bool = False  # another checkout changed the session while this one was open
     # True if this checkout took a session-level advisory lock.
     took_session_lock: bool = False
-    # True if another checkout may have overwritten these values; see ``last_values``.
-    lost_id: bool = False
-    lost_diagnostics: bool = False
+    lost: set[LastValue] = field(default_factory=set)  # the values that another checkout may have overwritten
 
 
 @dataclass

@@ -30,7 +30,8 @@ _READ = re.compile(r"(\( )*(select|show|with|values|table) ")
 _QUERY = re.compile(r"(\( )*(select|with|values|table) ")
 _WRITING_CLAUSE = re.compile(r" (insert|update|delete|merge into|for (key )?share|in share mode) ")
 _OWN_WAIT = re.compile(r" (nowait|wait [0-9]+) ")
-_READS_ID = re.compile(r" ((currval|lastval) \(|last_insert_id(?! \( [^)])|previous value for|@ identity) ")
+_READS_ID = re.compile(r" (last_insert_id(?! \( [^)])|@ identity) ")
+_READS_SEQUENCE = re.compile(r" ((currval|lastval) \(|previous value for) ")
 _GENERATES_ID = re.compile(r" ((nextval|setval|last_insert_id) \( [^)]|next value for )")
 _READS_DIAGNOSTICS = re.compile(
     r" (found_rows|row_count) \(|@ (warning|error)_count |^show (count \( \* \) )?(warnings|errors) |^get "
@@ -100,6 +101,8 @@ def _analyze(sql: str, postgres: bool, parameters: object = None) -> Statement:
             result.traits.add("own-wait")
         if _READS_ID.search(outline):
             result.traits.add("reads-id")
+        if _READS_SEQUENCE.search(outline):
+            result.traits.add("reads-sequence")
         if _GENERATES_ID.search(outline):
             result.traits.add("generates-id")
 

@@ -40,9 +40,11 @@ public record SqlText(
         SESSION,
         /** Sets its own lock timeout, for example with NOWAIT. */
         OWN_WAIT,
-        /** Reads the session's last generated id, as LAST_INSERT_ID() and currval do. */
+        /** Reads LAST_INSERT_ID() in MariaDB and MySQL. */
         READS_ID,
-        /** Calls a function that changes that id, such as nextval. Any write may change it too. */
+        /** Reads the session's last value of a sequence, as currval does. */
+        READS_SEQUENCE,
+        /** Calls a function that changes either, such as nextval. A write may change them too. */
         GENERATES_ID,
         /** Asks about the previous statement, as ROW_COUNT() does in MariaDB and MySQL. */
         READS_DIAGNOSTICS
@@ -57,6 +59,8 @@ public record SqlText(
         ROW_CHANGE,
         /** Starts with any other command. */
         OTHER_COMMAND,
+        /** Starts with anything but SELECT, UPDATE or DELETE. */
+        MAY_INSERT,
         /** Starts with SELECT or WITH. */
         QUERY,
         /** Contains INSERT, UPDATE, DELETE or MERGE anywhere, for example in a WITH clause. */
@@ -110,6 +114,12 @@ public record SqlText(
     /** Returns whether the SQL may modify rows, as opposed to only locking them with SELECT FOR UPDATE. */
     public boolean mayChangeRows() {
         return has(Trait.WRITE) && (!has(Form.QUERY) || has(Form.CONTAINS_DML));
+    }
+
+    /** Returns whether this is a write other than UPDATE, DELETE or a locking read. */
+    public boolean mayInsert() {
+        boolean hasNoSql = forms.isEmpty(); // as with ResultSet.insertRow
+        return has(Trait.WRITE) && (hasNoSql || has(Form.MAY_INSERT));
     }
 
     /** Returns whether every statement starts with INSERT, UPDATE, DELETE or REPLACE. */

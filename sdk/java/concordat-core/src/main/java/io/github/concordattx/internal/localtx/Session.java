@@ -14,9 +14,11 @@ import java.sql.Connection;
 import java.sql.SQLException;
 import java.sql.Savepoint;
 import java.sql.Statement;
+import java.util.EnumSet;
 import java.util.HashMap;
 import java.util.Map;
 import java.util.Objects;
+import java.util.Set;
 
 /**
  * Represents one of the application's JDBC connections inside a run.
@@ -53,9 +55,8 @@ public final class Session {
     /** The branch's physical connection. */
     public final Connection connection;
 
-    // Whether another session may have overwritten these values; see LastValues.
-    boolean lostId;
-    boolean lostDiagnostics;
+    /** The values that another session may have overwritten. */
+    final Set<LastValues.Value> lost = EnumSet.noneOf(LastValues.Value.class);
 
     private final LocalBranch local;
     /** The shared branch. The library sends its own SQL through {@code ownRun}, which fails the run on error. */

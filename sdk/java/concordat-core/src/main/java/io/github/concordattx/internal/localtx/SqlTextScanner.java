@@ -138,6 +138,7 @@ public final class SqlTextScanner {
         int second = first + 1;
         String command = token(first).syntax();
         addIf(Form.OTHER_COMMAND, !is(first, "", "insert", "update", "delete", "replace"));
+        addIf(Form.MAY_INSERT, !tokens.isEmpty() && !is(first, "select", "update", "delete"));
         switch (command) {
             case "select", "with" -> forms.add(Form.QUERY);
             case "", "show", "values", "table" -> {}
@@ -218,9 +219,9 @@ public final class SqlTextScanner {
     /** Recognizes the words that read or change what the session remembers of earlier statements. */
     private void examineLastValue(int i) {
         switch (token(i).syntax()) {
-            case "currval", "lastval" -> addIf(Trait.READS_ID, is(i + 1, "("));
+            case "currval", "lastval" -> addIf(Trait.READS_SEQUENCE, is(i + 1, "("));
             case "nextval", "setval" -> addIf(Trait.GENERATES_ID, is(i + 1, "("));
-            case "previous" -> addIf(Trait.READS_ID, is(i + 1, "value") && is(i + 2, "for"));
+            case "previous" -> addIf(Trait.READS_SEQUENCE, is(i + 1, "value") && is(i + 2, "for"));
             case "next" -> addIf(Trait.GENERATES_ID, is(i + 1, "value") && is(i + 2, "for"));
             case "identity" -> addIf(Trait.READS_ID, is(i - 1, "@"));
             case "last_insert_id" ->
