@@ -153,7 +153,7 @@ const silently = "with a global transaction: status 200"
 // differences are faults that the differential test must find in PostgreSQL. foundBy is the kind of handler. If there is
 // a symptom, other differences do not count: a fault may also cause errors, which would be easier to find.
 var differences = []fault{
-	{name: "a connection reads the id of another", foundBy: "mixed", edits: replace(inLocalTx+"lastvalues.go", "lost[value] = true", "lost[value] = !FAULT")},
+	{name: "a connection reads the id of another", foundBy: "mixed", edits: unless(inLocalTx+"lastvalues.go", "s.traits.ReadsSequence")},
 	{name: "writers interleave", foundBy: "overlapping", edits: also(overlapFile, "current == nil || current == tx")},
 	{name: "the end of a reader undoes what others have written", foundBy: "overlapping",
 		edits: append(

@@ -22,6 +22,9 @@ var replayCases = []Case{
 		other := onConnection("a", insert)
 		c.Request(onConnection("a", insert, other, Try(lastID))).Fails("rollback-only", "RETURNING")
 		c.Request(onConnection("a", insert, other, c.Row("a").Exec(1), Try(lastID))).Fails("rollback-only", "RETURNING")
+
+		connect := Query("a", "SELECT '1'") // Django connects only for the first statement
+		c.Request(onConnection("a", connect, other, Try(lastID))).Fails("rollback-only", "RETURNING")
 	}},
 	{Name: "replay/another connection's UPDATE or DELETE keeps LAST_INSERT_ID", Layer: DatabaseRule, On: onInnoDB, Run: func(c *C) {
 		insert, lastID := idSteps(c)

@@ -13,9 +13,9 @@ import (
 // seededBugs prove the differential test for the other libraries, as faults_test.go does for Go. Each lets a connection
 // read the id that another has generated. The file is in the built application, or for Java in the repository.
 var seededBugs = map[string]struct{ file, old, new string }{
-	"java":       {"sdk/java/concordat-core/src/main/java/io/github/concordattx/internal/localtx/LastValues.java", "lost.add(", "lost.remove("},
-	"python":     {"packages/concordat/_internal/localtx/last_values.py", "lost.add(", "lost.discard("},
-	"typescript": {"node_modules/concordat/dist/localtx/last-values.js", "lost.add(", "lost.delete("},
+	"java":       {"sdk/java/concordat-core/src/main/java/io/github/concordattx/internal/localtx/LastValues.java", "text.has(Trait.READS_SEQUENCE)", "false"},
+	"python":     {"packages/concordat/_internal/localtx/last_values.py", `"reads-sequence" in traits`, "False"},
+	"typescript": {"node_modules/concordat/dist/localtx/last-values.js", `traits.has("reads-sequence")`, "false"},
 }
 
 func TestSeededBugsDiffer(t *testing.T) {

@@ -144,7 +144,7 @@ func (p *Pool) Acquire(ctx context.Context) (Conn, error) {
 	// Inside a run, no real connection is acquired. All of the request's Conns share the branch's connection, so each
 	// gets a handle by which the library tells them apart.
 	if r != nil {
-		handle := &localtx.Handle{AcquiredWith: ctx}
+		handle := &localtx.Handle{AcquiredWith: ctx, Checkout: localtx.NextCheckout()}
 		return acquired{&Pool{db: db{pool: p.db.pool, pinned: true, request: r, handle: handle}}, handle.Release}, nil
 	}
 

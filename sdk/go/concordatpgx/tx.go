@@ -33,7 +33,7 @@ func (d *db) begin(ctx context.Context, r *request.Request, mode sqltext.Mode) (
 	}
 
 	// A handle stands for one connection as the application sees it. A transaction on the pool gets a new one.
-	handle := cmp.Or(d.handle, &localtx.Handle{})
+	handle := cmp.Or(d.handle, &localtx.Handle{Checkout: localtx.NextCheckout()})
 	savepoint, err := r.Branches.Begin(ctx, localtx.Source{Pool: d.pool, Handle: handle}, mode)
 	if err != nil {
 		return nil, err

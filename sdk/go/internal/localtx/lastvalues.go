@@ -4,7 +4,11 @@ package localtx
 // last statement, such as ROW_COUNT(). The application expects each connection to have its own values, but in a branch
 // they can be overwritten by the request's other connections, and the diagnostics also by the library's own SQL.
 
-import "github.com/concordat-tx/concordat/sdk/go/internal/wire"
+import (
+	"sync/atomic"
+
+	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
+)
 
 // A lastValue is something that a session remembers of earlier statements.
 type lastValue int
@@ -15,6 +19,11 @@ const (
 	diagnostics
 	lastValueCount
 )
+
+var checkouts atomic.Uint64
+
+// NextCheckout returns the value of Handle.Checkout for a connection that the application takes from its pool now.
+func NextCheckout() uint64 { return checkouts.Add(1) }
 
 // checkLastValues fails the run if the statement would read a value that may have been overwritten. Otherwise it
 // records which values the statement overwrites.
@@ -31,6 +40,7 @@ func (s *Statement) checkLastValues(h *Handle) error {
 			"local transaction, with no other statement of the request between them", nil))
 	}
 
+	h.usedUntil = checkouts.Load()
 	b.overwrite(h, diagnostics)
 	h.lost[diagnostics] = false
 	b.SentOwnSQL = false
@@ -56,8 +66,8 @@ func (b *Branch) overwrite(h *Handle, value lastValue) {
 }
 
 // mayRead reports whether h could see the session's value even without the library. A pool hands out a released
-// connection again, so a query on the pool can ask about the statement before it.
+// connection again, so a later checkout can ask about the statement before it.
 func (b *Branch) mayRead(h *Handle, value lastValue) bool {
 	owner := b.owners[value]
-	return !h.lost[value] && (owner == nil || owner == h || owner.released.Load())
+	return !h.lost[value] && (owner == nil || owner == h || owner.released.Load() && h.Checkout > owner.usedUntil)
 }

@@ -19,11 +19,14 @@ type Handle struct {
 	// AcquiredWith is the context with which the connection was acquired. If it is nil, the context passed when the
 	// handle is first used takes its place.
 	AcquiredWith context.Context
+	// Checkout numbers the connections in the order in which the application acquired them; see NextCheckout.
+	Checkout uint64
 
 	attached bool // whether the handle has been used; see attach
 	changes  int  // the value of sessionState.changes when this handle last used the session
 
-	lost [lastValueCount]bool // the values that another handle may have overwritten; see lastvalues.go
+	lost      [lastValueCount]bool // the values that another handle may have overwritten; see lastvalues.go
+	usedUntil uint64               // the highest Checkout at the time of this handle's latest statement
 
 	changedSession, released atomic.Bool
 }

@@ -57,7 +57,7 @@ type Statement struct {
 // driver.ErrBadConn, so database/sql does not retry them.
 func (scope *Scope) Do(ctx context.Context, from Source, batch []sqltext.SQL, send func(*Statement) error) error {
 	if from.Handle == nil { // a statement on the pool acts like a connection that is released right away
-		from.Handle = &Handle{}
+		from.Handle = &Handle{Checkout: NextCheckout()}
 		from.Handle.Release()
 	}
 

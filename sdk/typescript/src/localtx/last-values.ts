@@ -11,10 +11,14 @@ export type LastValue = "insert-id" | "sequence" | "diagnostics";
 /** One of the application's connections. */
 interface Connection {
   readonly lost: Set<LastValue>;
+  readonly openedAfter: number;
+  lastStatement: number;
 }
 
 /** Tracks to which of a request's connections the session's last values belong. */
 export class LastValues {
+  /** How many statements the application has sent. */
+  statements = 0;
   /** The last connection that may have set each value. */
   readonly #owners = new Map<LastValue, Connection>();
 
@@ -49,6 +53,7 @@ export class LastValues {
       );
     }
 
+    connection.lastStatement = ++this.statements;
     this.#overwrite(connection, "diagnostics");
     connection.lost.delete("diagnostics");
     branch.sentOwnSql = false;
@@ -69,10 +74,11 @@ export class LastValues {
 
   /**
    * Reports whether a connection could see the session's value even without the library. A pool hands out a released
-   * connection again, so a query on the pool can ask about the statement before it.
+   * connection again, so a later checkout can ask about the statement before it.
    */
   #mayRead(connection: Connection, value: LastValue): boolean {
     const owner = this.#owners.get(value) ?? connection;
-    return !connection.lost.has(value) && (owner === connection || !this.checkedOut.has(owner));
+    const followsOwner = !this.checkedOut.has(owner) && connection.openedAfter >= owner.lastStatement;
+    return !connection.lost.has(value) && (owner === connection || followsOwner);
   }
 }

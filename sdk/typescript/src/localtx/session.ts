@@ -62,6 +62,9 @@ export class Session {
   tookSessionLock = false;
   /** The values that another connection may have overwritten. */
   readonly lost = new Set<LastValue>();
+  // The value of `LastValues.statements` at the checkout, and after this connection's latest statement.
+  readonly openedAfter: number;
+  lastStatement = 0;
 
   /** The mode requested by SET TRANSACTION, which in MariaDB and MySQL applies to the next transaction. */
   #nextMode: Mode = {};
@@ -78,6 +81,7 @@ export class Session {
     private readonly checkSender: (session: Session) => void,
   ) {
     this.#dialect = shared.branch.dialect;
+    this.openedAfter = shared.lastValues.statements;
     this.hasForeignState = [...shared.sessions].some((other) => other.changedState);
     shared.sessions.add(this);
   }

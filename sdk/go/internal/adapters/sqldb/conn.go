@@ -33,6 +33,7 @@ type conn struct {
 	txOutside     bool     // whether the context of tx came from concordat.Outside
 
 	// The state of the current checkout for work inside a run.
+	checkout  uint64           // see localtx.Handle.Checkout
 	request   *request.Request // the request that last used this conn, or nil
 	handle    *localtx.Handle  // identifies this conn among those that share the request's branch
 	savepoint *localtx.Tx      // the open local transaction inside a run, or nil
@@ -90,7 +91,7 @@ func (c *conn) route(ctx context.Context) (*request.Request, error) {
 func (c *conn) source(r *request.Request) localtx.Source {
 	if c.request != r {
 		c.request = r
-		c.handle = &localtx.Handle{}
+		c.handle = &localtx.Handle{Checkout: c.checkout}
 	}
 	return localtx.Source{Pool: &c.pool, Handle: c.handle, Tx: c.savepoint}
 }
@@ -169,9 +170,12 @@ func (c *conn) putBack(discard bool) {
 	}
 }
 
-// ResetSession does nothing, because the application's pool resets the real connections. Implementing it makes
-// database/sql keep the connection after a cancelled transaction.
-func (c *conn) ResetSession(context.Context) error { return nil }
+// ResetSession begins a checkout. It resets nothing, because the application's pool resets the real connections.
+// Implementing it also makes database/sql keep the connection after a cancelled transaction.
+func (c *conn) ResetSession(context.Context) error {
+	c.checkout = localtx.NextCheckout()
+	return nil
+}
 
 // CheckNamedValue accepts all arguments, and leaves their conversion to the real driver.
 func (c *conn) CheckNamedValue(*driver.NamedValue) error { return nil }

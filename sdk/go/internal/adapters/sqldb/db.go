@@ -79,9 +79,12 @@ type connector struct {
 	shared map[string]*sharedStmt // prepared statements, keyed by SQL
 }
 
-func (c *connector) Connect(context.Context) (driver.Conn, error) { return &conn{connector: c}, nil }
-func (c *connector) Driver() driver.Driver                        { return c.db.Driver() }
-func (c *connector) Close() error                                 { return c.db.Close() }
+func (c *connector) Connect(context.Context) (driver.Conn, error) {
+	return &conn{connector: c, checkout: localtx.NextCheckout()}, nil
+}
+
+func (c *connector) Driver() driver.Driver { return c.db.Driver() }
+func (c *connector) Close() error          { return c.db.Close() }
 
 // connectBranch acquires a real connection for a branch.
 func (c *connector) connectBranch(ctx context.Context) (branch.Conn, error) {

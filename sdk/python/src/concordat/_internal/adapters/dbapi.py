@@ -70,7 +70,7 @@ class Connection:
         self._scheduler = scheduler
         self._driver = self.branch.lease.connection
         self._transaction: LocalTransaction | None = None
-        self._checkout = Checkout()
+        self._checkout = Checkout(opened_after=scheduler.last_values.statements)
         scheduler.checkouts.add(self._checkout)
         # Called after each successful statement.
         self.on_statement: Callable[[Statement, CursorCall], None] | None = None

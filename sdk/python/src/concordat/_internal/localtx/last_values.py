@@ -19,6 +19,7 @@ class LastValues:
         self._branch = branch
         self._checkouts = checkouts
         self._owners: dict[LastValue, Checkout] = {}  # the last checkout that may have set each value
+        self.statements = 0  # how many the application has sent
 
     def check(self, checkout: Checkout, statement: Statement) -> None:
         """Fail the run if the statement would read a value that may have been overwritten.
@@ -41,6 +42,9 @@ class LastValues:
                 "library or another connection has used the session in between; send both statements in one "
                 "local transaction, with no other statement of the request between them"
             )
+
+        self.statements += 1
+        checkout.last_statement = self.statements
 
         self._overwrite(checkout, "diagnostics")
         checkout.lost.discard("diagnostics")
@@ -67,4 +71,5 @@ class LastValues:
         A pool hands out a released connection again, so a new checkout can ask about the statement before it.
         """
         owner = self._owners.get(value, checkout)
-        return value not in checkout.lost and (owner is checkout or owner not in self._checkouts)
+        follows_owner = owner not in self._checkouts and checkout.opened_after >= owner.last_statement
+        return value not in checkout.lost and (owner is checkout or follows_owner)

@@ -68,7 +68,7 @@ class Scheduler:
 
         self.checkouts: set[Checkout] = set()  # the connections that the application has not closed yet
         self._settings = Settings(branch, self.checkouts)
-        self._last_values = LastValues(branch, self.checkouts)
+        self.last_values = LastValues(branch, self.checkouts)
         self.savepoints = Savepoints(branch, self._settings, self._history.shared_reads)
         self._sending: set[LocalTransaction] = set()  # transactions with a statement that is running or waiting
         self._numbers = itertools.count(1)
@@ -134,7 +134,7 @@ class Scheduler:
 
             try:
                 with savepoint:
-                    self._last_values.check(transaction.checkout, statement)
+                    self.last_values.check(transaction.checkout, statement)
                     yield
             except Exception:
                 self._history.shared_reads.note_possible_write()

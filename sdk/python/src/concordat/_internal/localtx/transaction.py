@@ -35,6 +35,8 @@ LastValue = Literal["insert-id", "sequence", "diagnostics"]
 class Checkout:
     """A connection as the application sees it. In reality, a request's checkouts from one pool share a session."""
 
+    opened_after: int  # the number of statements that the request had sent on this branch by then
+    last_statement: int = 0  # the number of this checkout's latest statement
     # True if this checkout changed the session's state, for example with SET.
     changed_session: bool = False
     has_foreign_state: bool = False  # another checkout changed the session while this one was open

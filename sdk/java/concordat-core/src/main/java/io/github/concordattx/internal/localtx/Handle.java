@@ -8,6 +8,7 @@ import java.sql.SQLException;
 import java.sql.Statement;
 import java.util.Set;
 import java.util.concurrent.ConcurrentHashMap;
+import java.util.concurrent.atomic.AtomicLong;
 
 /**
  * The state behind one of the application's JDBC connections. The connection may be opened before a run and outlive it,
@@ -18,6 +19,11 @@ import java.util.concurrent.ConcurrentHashMap;
  * that connection to the branch, and normally gets it back when the run ends, in time to render the view.
  */
 public final class Handle {
+    static final AtomicLong CHECKOUTS = new AtomicLong();
+
+    /** Numbers the connections in the order in which the application opened them. */
+    final long checkout = CHECKOUTS.incrementAndGet();
+
     public final Pool pool;
     /** The session's open statements, which the handle closes when the application closes the connection. */
     final Set<Statement> statements = ConcurrentHashMap.newKeySet(0);

@@ -50,6 +50,7 @@ final class LastValues {
                             + " local transaction, with no other statement of the request between them");
         }
 
+        session.usedUntil = Handle.CHECKOUTS.get();
         overwrite(session, Value.DIAGNOSTICS);
         session.lost.remove(Value.DIAGNOSTICS);
 
@@ -78,6 +79,7 @@ final class LastValues {
      */
     private boolean mayRead(Session session, Value value) {
         Session owner = owners.getOrDefault(value, session);
-        return !session.lost.contains(value) && (owner.equals(session) || owner.handle.isClosed());
+        boolean followsOwner = owner.handle.isClosed() && session.handle.checkout > owner.usedUntil;
+        return !session.lost.contains(value) && (owner.equals(session) || followsOwner);
     }
 }

@@ -57,6 +57,8 @@ public final class Session {
 
     /** The values that another session may have overwritten. */
     final Set<LastValues.Value> lost = EnumSet.noneOf(LastValues.Value.class);
+    /** The highest {@link Handle#checkout} at the time of this session's latest statement. */
+    long usedUntil;
 
     private final LocalBranch local;
     /** The shared branch. The library sends its own SQL through {@code ownRun}, which fails the run on error. */
