@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"flag"
 	"fmt"
+	"hash/crc32"
 	"math/rand/v2"
 	"net/http"
 	"slices"
@@ -65,10 +66,10 @@ type lane struct {
 	functions storedFunctions // only for the database b in PostgreSQL
 
 	firstID   int64
-	serials   string       // a table with generated ids, whose rows never lock each other
-	callbacks atomic.Int64 // the sum of the numbers of the commit callbacks that have run
-	views     laneViews    // only in PostgreSQL
-	inGlobal  atomic.Bool  // the running handler has a global transaction
+	serials   string      // a table with generated ids, whose rows never lock each other
+	callbacks chan int64  // the numbers of the commit callbacks that have run
+	views     laneViews   // only in PostgreSQL
+	inGlobal  atomic.Bool // the running handler has a global transaction
 	initial   state
 	refusal   feature // for which the library has refused the last handler, or ""
 }
@@ -76,7 +77,21 @@ type lane struct {
 // state is what a request leaves behind.
 type state struct {
 	rows, connections string
-	callbacks         int64
+	callbacks         []int64 // sorted
+}
+
+func (s state) equals(other state) bool {
+	return s.rows == other.rows && s.connections == other.connections && slices.Equal(s.callbacks, other.callbacks)
+}
+
+// withoutEarlyCallbacks removes the calls that the entry savepointListener admits in a run that does not commit.
+func (s state) withoutEarlyCallbacks(handler []part) state {
+	for _, p := range handler {
+		if i := slices.Index(s.callbacks, p.earlyCallback); i >= 0 {
+			s.callbacks = slices.Concat(s.callbacks[:i], s.callbacks[i+1:])
+		}
+	}
+	return s
 }
 
 // outcome is what a request has done.
@@ -92,19 +107,26 @@ func (o outcome) String() string {
 func (l *lane) setUp(t *testing.T) {
 	// The rows at both ends keep InnoDB's gap locks away from other cases.
 	l.firstID = 1e9 + 10*serial.Add(1)
-	for _, offset := range []int64{0, firstRow, secondRow, simpleRow, absentRow + 1, sharedRow} {
+	for _, offset := range []int64{0, firstRow, secondRow, simpleRow, absentRow + 1, sharedRow, sharedRow + 1} {
 		l.db.Do(t, fmt.Sprintf("INSERT INTO accounts VALUES (%d, 100)", l.firstID+offset))
 	}
 	l.serials = serialTable(t, l.db)
 	if l.Engine.IsPostgres() {
 		l.defineViews(t)
 	}
-	l.Run(t, Case{Run: func(c *C) { l.initial = l.inspectAndReset(c) }}, false)
+	l.callbacks = make(chan int64, 100) // far more than a handler has
+
+	l.Run(t, Case{Run: func(c *C) {
+		sessions := l.onEachConnection(c, Query(l.pool, l.Dialect("SELECT pg_backend_pid()", "SELECT CONNECTION_ID()")))
+		c.Check(len(sessions) == l.size, "the lane sees the sessions %q in a pool of %d", sessions, l.size)
+		l.initial = l.inspectAndReset(c)
+	}}, false)
 }
 
-// handler returns the nth handler that follows from $TEST_SEED.
+// handler returns the nth handler that follows from $TEST_SEED. Each variant and database gets different ones.
 func (l *lane) handler(c *C, n int) []part {
-	return l.generate(&generator{Rand: rand.New(rand.NewPCG(uint64(n), seed.Value)), lane: l, c: c, number: n})
+	stream := crc32.ChecksumIEEE(fmt.Append(nil, l.Variant, l.Engine, l.name, n))
+	return l.generate(&generator{Rand: rand.New(rand.NewPCG(uint64(stream), seed.Value)), lane: l, c: c, number: n})
 }
 
 func (l *lane) test(t *testing.T) {
@@ -154,7 +176,7 @@ func (l *lane) compare(c *C, handler []part) string {
 	difference := fmt.Sprint("with a global transaction: ", got)
 
 	failed := got.Status != http.StatusOK
-	if failed && got.state != l.initial {
+	if failed && !got.withoutEarlyCallbacks(handler).equals(l.initial) {
 		return fmt.Sprintf("%s\nthe run has failed, and must leave the state as it was: %v", difference, l.initial)
 	}
 	for _, p := range handler {
@@ -171,7 +193,8 @@ func (l *lane) compare(c *C, handler []part) string {
 	if !failed {
 		// A service returns its connection before the decision, with any setting that the handler has left on purpose.
 		undone := outcome{l.inGlobalTransaction(c, stepsOf(handler), false), l.inspectAndReset(c)}
-		if undone.state != l.initial && undone.state != (state{rows: l.initial.rows, connections: got.connections}) {
+		left := undone.withoutEarlyCallbacks(handler)
+		if !left.equals(l.initial) && !left.equals(state{rows: l.initial.rows, connections: got.connections}) {
 			return fmt.Sprintf("after a global rollback: %v\nit must leave the state as it was: %v", undone, l.initial)
 		}
 	}
@@ -188,7 +211,7 @@ func (l *lane) compare(c *C, handler []part) string {
 
 		// The writes before an error status stay only without a global transaction: see failedRequest.
 		want := outcome{response, l.inspectAndReset(c)}
-		if same && (failed || got.state == want.state) {
+		if same && (failed || got.equals(want.state)) {
 			return ""
 		}
 		difference += fmt.Sprint("\nwithout: ", want)
@@ -237,6 +260,7 @@ func (l *lane) inGlobalTransaction(c *C, steps []Step, commit bool) Response {
 		run.Commit(1)
 	}
 	run.Release()
+	c.Eventually("the branch is settled", func() bool { return run.Prepared() == 0 })
 	return r.Response
 }
 
@@ -265,7 +289,7 @@ func stepsOf(handler []part) (steps []Step) {
 	return steps
 }
 
-// referencesOf returns the scripts of which one must agree with the handler. At most one of its parts has overlap.
+// referencesOf returns the scripts of which one must agree with the handler. There are several only if it has overlap.
 func referencesOf(handler []part) (scripts [][]Step) {
 	i := slices.IndexFunc(handler, func(p part) bool { return p.references != nil })
 	if i < 0 {
@@ -273,23 +297,33 @@ func referencesOf(handler []part) (scripts [][]Step) {
 	}
 
 	for _, reference := range handler[i].references {
-		scripts = append(scripts, slices.Concat(stepsOf(handler[:i]), reference, stepsOf(handler[i+1:])))
+		for _, rest := range referencesOf(handler[i+1:]) {
+			scripts = append(scripts, slices.Concat(stepsOf(handler[:i]), reference, rest))
+		}
 	}
 	return scripts
 }
 
 // inspectAndReset returns the lane's state, and restores the initial one for the next request.
 func (l *lane) inspectAndReset(c *C) state {
-	return state{l.readAndResetRows(c), l.readAndResetConnections(c), l.callbacks.Swap(0)}
+	s := state{rows: l.readAndResetRows(c), connections: l.readAndResetConnections(c)}
+	for len(l.callbacks) > 0 {
+		s.callbacks = append(s.callbacks, <-l.callbacks)
+	}
+	slices.Sort(s.callbacks)
+	return s
 }
 
 func (l *lane) readAndResetRows(c *C) string {
 	// The locking read waits for a branch that has yet to be settled.
-	inLane := fmt.Sprintf(" WHERE id BETWEEN %d AND %d", l.firstID+firstRow, l.firstID+absentRow)
-	rows := l.db.Column(c, "SELECT balance FROM accounts"+inLane+" ORDER BY id FOR UPDATE")
-	l.db.Do(c, fmt.Sprint("DELETE FROM accounts WHERE id = ", l.firstID+absentRow))
-	l.db.Do(c, "UPDATE accounts SET balance = 100"+inLane+" AND balance <> 100")
-	l.db.Do(c, fmt.Sprint("UPDATE accounts SET balance = 100 WHERE id = ", l.firstID+sharedRow))
+	upTo := func(row int64) string {
+		return fmt.Sprintf(" WHERE id BETWEEN %d AND %d", l.firstID+firstRow, l.firstID+row)
+	}
+	rows := l.db.Column(c, "SELECT balance FROM accounts"+upTo(absentRow)+" ORDER BY id FOR UPDATE")
+	if len(rows) == absentRow {
+		l.db.Do(c, fmt.Sprint("DELETE FROM accounts WHERE id = ", l.firstID+absentRow))
+	}
+	l.db.Do(c, "UPDATE accounts SET balance = 100"+upTo(sharedRow)+" AND balance <> 100")
 
 	// The ids are left out, because a rollback does not return them.
 	inserted := l.db.Column(c, "SELECT n FROM "+l.serials+" ORDER BY id")
@@ -300,26 +334,26 @@ func (l *lane) readAndResetRows(c *C) string {
 }
 
 func (l *lane) readAndResetConnections(c *C) string {
-	// Each request holds its connection until all have one, so that together they see the whole pool.
-	var arrived atomic.Int64
-	all := c.Event("every connection is in use")
-	steps := []Step{Query(l.pool, l.connectionState()), l.setTenant(""), l.setAccessMode("READ WRITE"), c.Then(func() {
-		if arrived.Add(1) == int64(l.size) {
-			all.Set()
-		}
-		all.Wait()
-	})}
-	if l.Engine.IsPostgres() {
-		steps = append(steps, Exec(l.pool, "RESET search_path"), Exec(l.pool, "RESET ROLE"), Exec(l.pool, "SET app.customer = ''"))
+	connections := strings.Join(l.onEachConnection(c, Query(l.pool, l.connectionState())), "; ")
+	if connections == l.initial.connections {
+		return connections
 	}
-	connections := make([]string, l.size)
-	Concurrently(l.size, func(i int) {
-		defer all.Set() // after a failure, the others must not wait
-		connections[i] = c.Script(onConnection(l.pool, steps...)).OK().Results[0]
-	})
 
-	slices.Sort(connections)
-	return strings.Join(slices.Compact(connections), "; ")
+	reset := []Step{l.setTenant(""), l.setAccessMode("READ WRITE")}
+	if l.Engine.IsPostgres() {
+		reset = append(reset, Exec(l.pool, "RESET search_path"), Exec(l.pool, "RESET ROLE"), Exec(l.pool, "SET app.customer = ''"))
+	}
+	l.onEachConnection(c, reset...)
+	return connections
+}
+
+// onEachConnection takes all connections of the pool at once, runs steps on each, and returns the distinct results.
+func (l *lane) onEachConnection(c *C, steps ...Step) []string {
+	var nested []Step
+	for range l.size {
+		nested = []Step{onConnection(l.pool, slices.Concat(steps, nested)...)}
+	}
+	return slices.Compact(slices.Sorted(slices.Values(c.Script(nested...).OK().Results)))
 }
 
 // setTenant changes a setting of the session.

@@ -12,17 +12,12 @@ func (g *generator) mixedHandler() (parts []part) {
 	single := func(next func() Step) func() part {
 		return func() part { return part{steps: []Step{next(), g.settings()}} }
 	}
-	kinds := []func() part{single(g.statement), single(g.transaction), g.sessionSetting, g.generatedIDs}
-
-	// With these ORMs, the application sends SET TRANSACTION after BEGIN, which only PostgreSQL accepts.
-	if g.Engine.IsPostgres() || !g.uses("sequelize") && !g.uses("typeorm") {
-		kinds = append(kinds, single(g.readOnlyTransaction))
-	}
+	kinds := []func() part{single(g.statement), single(g.transaction), g.readOnlyTransaction, g.sessionSetting, g.generatedIDs}
 	if !g.Engine.IsPostgres() {
 		kinds = append(kinds, g.diagnostics)
 	}
 	if !g.c.InService { // a service runs its callbacks at some time after the commit
-		kinds = append(kinds, single(g.commitCallbacks))
+		kinds = append(kinds, g.commitCallbacks)
 	}
 	if g.usesSpring() {
 		kinds = append(kinds, g.propagation, g.propagation)
@@ -87,8 +82,16 @@ func (g *generator) uncommonStatement() Step {
 	return Try(Exec(g.pool, sql))
 }
 
-func (g *generator) readOnlyTransaction() Step {
-	return g.ended(g.some(g.read)...).With("read_only", true)
+func (g *generator) readOnlyTransaction() part {
+	transaction, settings := g.ended(g.some(g.read)...), g.settings()
+	p := part{steps: []Step{transaction.With("read_only", true), settings}}
+
+	// With these ORMs, the application sends SET TRANSACTION after BEGIN, which MariaDB and MySQL reject.
+	if !g.Engine.IsPostgres() && (g.uses("sequelize") || g.uses("typeorm")) {
+		p.feature = lateAccessMode
+		p.references = [][]Step{{transaction, settings}}
+	}
+	return p
 }
 
 // What a session remembers
@@ -151,25 +154,29 @@ func (g *generator) diagnostics() part {
 
 // Frameworks
 
-// commitCallbacks registers callbacks in a local transaction and a savepoint, either of which may roll back. Without a
+// commitCallbacks registers a callback in a local transaction or a savepoint, either of which may roll back. Without a
 // framework that has such callbacks, it registers one after the transaction, as the manual demands.
-func (g *generator) commitCallbacks() Step {
-	callback := func() Step {
-		n := g.amount()
-		return AfterCommit(g.c.Ask(func(int, Report) []Step {
-			g.callbacks.Add(n)
-			return nil
-		}))
-	}
+func (g *generator) commitCallbacks() part {
+	n := g.amount()
+	callback := AfterCommit(g.c.Ask(func(int, Report) []Step {
+		g.callbacks <- n
+		return nil
+	}))
 	if !g.usesSpring() && !g.uses("django") && !g.uses("sqlalchemy") {
-		return Try(g.ended(g.write()), callback())
+		return part{steps: []Step{Try(g.ended(g.write()), callback)}}
 	}
 
-	hook := func() Step { return callback().With("framework", true) }
-	if g.uses("sqlalchemy") { // it calls its listeners at the end of a savepoint too, whether or not the work commits
-		return g.mayFail(g.mayFail(g.write()), hook())
+	hook := callback.With("framework", true)
+	if g.oneIn(2) {
+		return part{steps: []Step{g.mayFail(g.mayFail(g.write()), hook)}}
 	}
-	return g.mayFail(g.write(), oneOf(g, hook(), g.mayFail(g.write(), hook())))
+
+	p := part{steps: []Step{g.mayFail(g.write(), g.mayFail(g.write(), hook))}}
+	if g.uses("sqlalchemy") {
+		p.feature = savepointListener
+		p.earlyCallback = n
+	}
+	return p
 }
 
 // propagation nests Spring's transactions with any modes. They only insert, so a suspended one blocks no other.

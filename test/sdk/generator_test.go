@@ -10,10 +10,12 @@ import (
 // it is the last. So every part runs, and any of them can be removed to make a reproducer smaller.
 type part struct {
 	steps []Step
-	// references are the scripts whose results, without a global transaction, are correct for overlapping steps.
+	// references are the scripts whose results, without a global transaction, are correct. By default, steps is the only one.
 	references [][]Step
 	// feature selects the entry of knownDifferences that applies, if any.
 	feature feature
+	// earlyCallback is the number of a commit callback that may run once before the global commit, or 0.
+	earlyCallback int64
 }
 
 // A generator writes random handlers for one pool. The same seed gives the same handler, apart from the ids of its rows.
@@ -320,7 +322,7 @@ func (g *generator) concurrent() part {
 	short := func() Step { return Try(Begin(g.pool, g.write())) }
 	failing := func() Step { return Try(Begin(g.pool, g.failure())) }
 
-	p := part{feature: overlappingWriters}
+	p := part{feature: racingWriters}
 	var tasks []Step
 	switch g.IntN(4) {
 	case 0:

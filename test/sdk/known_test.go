@@ -2,6 +2,7 @@ package sdk
 
 import (
 	"os"
+	"regexp"
 	"strings"
 	"testing"
 )
@@ -11,6 +12,7 @@ type feature string
 
 const (
 	overlappingWriters feature = "overlapping writers"
+	racingWriters      feature = "writers in parallel tasks, whose timing decides how they overlap"
 	dirtyRead          feature = "a read beside a writer that rolls back"
 	sessionLock        feature = "a session lock"
 	notification       feature = "a notification"
@@ -28,6 +30,8 @@ const (
 	suspension         feature = "a suspended transaction of Spring"
 	uncommittedRead    feature = "a read beside a writer that commits"
 	failedRequest      feature = "a write before an error status"
+	lateAccessMode     feature = "SET TRANSACTION after BEGIN in InnoDB"
+	savepointListener  feature = "a commit listener of SQLAlchemy in a savepoint"
 )
 
 const (
@@ -38,35 +42,38 @@ const (
 // knownDifferences lists everything that the differential test tolerates. An entry applies only to a handler into which
 // the generator has put its feature.
 var knownDifferences = map[feature]struct {
-	// refusal is a part of the error, in lower case, so that a feature does not excuse a failure with another cause.
+	// refusal is a regular expression for the error in lower case, so that a feature excuses no other failure.
 	// Without it, the handler must not be refused, and the test computes the result to expect.
 	refusal string
 	// The manual admits the difference in this section, with these words.
 	section, sentence string
 }{
-	overlappingWriters: {"overlap", unsupported, "Two local transactions are open at the same time, and both write"},
+	overlappingWriters: {"uncommitted writes", unsupported, "Two local transactions are open at the same time, and both write"},
+	racingWriters:      {"uncommitted writes|open after an error|may have read its writes", unsupported, "Two local transactions are open at the same time"},
 	dirtyRead:          {"may have read its writes", unsupported, "one rolls back a write that the other may have read"},
-	sessionLock:        {"session lock", unsupported, "`GET_LOCK`"},
-	notification:       {"notif", unsupported, "`NOTIFY` and `LISTEN`"},
-	stricterIsolation:  {"isolation", unsupported, "requests a stricter isolation level after the request's first statement"},
-	undeclaredSetting:  {"declare", unsupported, "a function that changes a setting [with no declared scope]"},
-	readOnlyWrite:      {"read-only", unsupported, "a read-only local transaction or session writes"},
-	sharedSnapshot:     {"snapshot", unsupported, "beginning a local transaction after the request has already read data"},
+	sessionLock:        {"session lock would be released", unsupported, "`GET_LOCK`"},
+	notification:       {"cannot prepare notify", unsupported, "`NOTIFY` and `LISTEN`"},
+	stricterIsolation:  {"isolation level was set too late", unsupported, "requests a stricter isolation level after the request's first statement"},
+	undeclaredSetting:  {"has changed the setting search_path", unsupported, "a function that changes a setting [with no declared scope]"},
+	readOnlyWrite:      {"read-only local transaction wrote", unsupported, "a read-only local transaction or session writes"},
+	sharedSnapshot:     {"snapshot of an earlier read", unsupported, "beginning a local transaction after the request has already read data"},
 	viewWrite:          {"a read had a side effect", unsupported, "a view that writes before a later read fails"},
 	viewSetting:        {"shared its savepoint", unsupported, "a view that changes a setting"},
 	ignoredError:       {"ignored a later error", unsupported, "a local transaction writes, catches a database error and then commits"},
 	lostID:             {"an id that another connection", unsupported, "after its writes have alternated with those of another connection"},
 	lostDiagnostics:    {"the wrong statement", unsupported, "a statement of another connection or of the library comes directly before"},
 	openSetting:        {"changed a session setting", unsupported, "changes a session setting and stays open while another connection is used"},
-	suspension:         {"concordat.outside", unsupported, "`REQUIRES_NEW` and `NOT_SUPPORTED`"},
+	suspension:         {"would commit even if the concordat transaction rolls back", unsupported, "`REQUIRES_NEW` and `NOT_SUPPORTED`"},
 	deferredViolation:  {"deferred_n_key", behavioural, "deferred constraints and triggers run when the request ends"},
 	uncommittedRead:    {"", behavioural, "Connections or ORM sessions within a request see each other's uncommitted writes"},
 	failedRequest:      {"", behavioural, "A failed request rolls back completely"},
+	lateAccessMode:     {"", behavioural, "The TypeScript library also accepts `SET TRANSACTION` after `BEGIN`"},
+	savepointListener:  {"", behavioural, "SQLAlchemy calls `after_commit` listeners when a savepoint commits"},
 }
 
 func refusesFor(r Response, f feature) bool {
 	refusal := knownDifferences[f].refusal
-	return refusal != "" && strings.Contains(strings.ToLower(string(r.Body)), refusal)
+	return refusal != "" && regexp.MustCompile(refusal).MatchString(strings.ToLower(string(r.Body)))
 }
 
 func TestManualAdmitsKnownDifferences(t *testing.T) {

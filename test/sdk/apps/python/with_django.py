@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 import django
 import pymysql
 import script
-from asgiref.sync import sync_to_async
+from asgiref.sync import async_to_sync, sync_to_async
 from django.conf import settings
 from django.core.asgi import get_asgi_application
 from django.core.wsgi import get_wsgi_application
@@ -207,6 +207,8 @@ class Database:
             await orm(scope, atomic.__exit__, None, None, None)
 
     async def on_commit(self, scope, callback):
+        if script.ASYNC and not concordat.in_transaction():  # only the library awaits a callback
+            callback = async_to_sync(callback)
         await orm(scope, transaction.on_commit, callback, list(scope.begun)[-1])
 
     async def order(self, scope, step):
