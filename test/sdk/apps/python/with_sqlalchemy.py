@@ -195,7 +195,12 @@ class Database:
         finally:
             if end != "nothing":
                 async with contextlib.nullcontext() if nested else entered(session):
-                    await done(getattr(transaction, end)())
+                    try:
+                        await done(getattr(transaction, end)())
+                    finally:
+                        # If a savepoint inside another has failed to commit, close() raises and leaks the connection.
+                        if not nested and session.in_nested_transaction():
+                            await done(session.rollback())
 
     async def on_commit(self, scope, callback):
         session = list(scope.begun.values())[-1]
