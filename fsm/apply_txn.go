@@ -50,8 +50,8 @@ func (m *Machine) applyBegin(index, term uint64, c *fsmpb.Begin) Result {
 	return m.store(nil, t)
 }
 
-// checkNewID returns the state of an id after its first event, or a rejection if the id is known or may have run
-// before its outcome was forgotten (P10).
+// checkNewID returns the state of an id after its first event. It rejects an id that is already known, and one that may
+// belong to an earlier transaction whose outcome has been forgotten (P10).
 func (m *Machine) checkNewID(id string, event Event, hasSince bool, since uint64) (to State, rejected Result) {
 	to, kind := next(stateOf(m.TxnOrOutcome(id)), event)
 	switch {
@@ -171,7 +171,7 @@ func (m *Machine) applyDecide(index uint64, c *fsmpb.Decide) Result {
 		return m.reject(id, KindVotes, fmt.Sprintf("%d votes for %d branches", len(c.GetVotes()), len(old.Branches)))
 	}
 
-	// A database has turned to another instance since it voted, and that one may lack the branch (F2).
+	// A database has switched to another instance since it voted, and the new instance may lack the branch (F2).
 	reason := reasonFrom(c.GetReason())
 	if participant := m.outdatedVoter(old, c); participant != "" {
 		to, _ = next(old.State, EventDecideAbort)
@@ -245,7 +245,7 @@ func (m *Machine) applyFinish(index uint64, c *fsmpb.Finish) Result {
 			return m.reject(id, KindUnacknowledged, b.Participant)
 		case Settled(s) == SettledDone, m.kept[b.Participant][id].lacks(i): // the list of lost commits reports that branch
 			if b.Settled = SettledDone; b.Application {
-				b.Content = nil // the digest recognizes its name
+				b.Content = nil // the digest is enough to match the name
 			}
 		default:
 			b.Settled = Settled(s)
@@ -258,7 +258,8 @@ func (m *Machine) applyFinish(index uint64, c *fsmpb.Finish) Result {
 	return m.store(old, t)
 }
 
-// applyRefuse records an unknown id as aborted, or as an operator has decided it, so that it cannot begin later.
+// applyRefuse stores a record for an unknown id, so that the id cannot begin later. The outcome is ABORT, unless an
+// operator has decided otherwise.
 func (m *Machine) applyRefuse(index uint64, c *fsmpb.Refuse) Result {
 	id := c.GetId()
 	if err := CheckID("id", id); err != nil {

@@ -49,7 +49,7 @@ func attemptFrom(p *fsmpb.Attempt) Attempt {
 // Sequences are consecutive, so a term needs one interval, plus one for each gap left by a rejected or lost Begin.
 type attemptSet []interval
 
-// interval is the attempts of one term from first to the sequence last, both inclusive.
+// interval is a range of attempts within one term, from first through the sequence number last.
 type interval struct {
 	first Attempt
 	last  uint64

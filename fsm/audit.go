@@ -42,12 +42,12 @@ func (m *Machine) Audit(before uint64, limit int) (records []*AuditRecord, more 
 	return records, false
 }
 
-// AddAudit applies the command Audit. If the record exists, it only sets a missing result, so the command may be
+// AddAudit applies an Audit command. If the record exists, it only sets a missing result, so the command may be
 // repeated. Outside of Apply, it may be called only before StartGeneration.
 func (m *Machine) AddAudit(unixMS int64, c *fsmpb.Audit) {
 	r := newAuditRecord(1, unixMS, c)
 	oldest := 0
-	count := 0 // of the records that share a limit with r
+	count := 0 // records that count against the same limit as r
 	for i, old := range slices.Backward(m.audit) {
 		if old.ID == r.ID && old.Recorder == r.Recorder {
 			if old.Result == "" {

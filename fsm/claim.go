@@ -7,7 +7,7 @@ import (
 	"github.com/concordat-tx/concordat/fsm/fsmpb"
 )
 
-// Quarantine records a claim of lost history that started no generation (ADR 0028). It is immutable once stored.
+// Quarantine records a claim of lost history that did not start a new generation (ADR 0028). It is immutable once stored.
 type Quarantine struct {
 	// Claim describes what the participant reported.
 	Claim string
@@ -42,8 +42,8 @@ func (m *Machine) applyClaim(index, term uint64, c *fsmpb.Claim) Result {
 }
 
 // applyAcknowledgeClaim clears a participant's claims. Lifting a quarantine means that its claim is believed, so a
-// generation starts unless one has started since. The participant may be unable to repeat the claim: its term
-// proves nothing once the cluster has passed it.
+// generation starts unless one has started since. The cluster cannot wait for the participant to repeat the claim,
+// because the participant's term is no longer evidence of a loss once the cluster has reached a later term.
 func (m *Machine) applyAcknowledgeClaim(index uint64, c *fsmpb.AcknowledgeClaim) Result {
 	old := m.participants[c.GetParticipant()]
 	switch {

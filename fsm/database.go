@@ -9,7 +9,7 @@ import (
 )
 
 // This file tracks which server of a database takes part in transactions. The rules F1 to F7 are in
-// docs/design/failover.md, and loss.go has the commits that a server may lack.
+// docs/design/failover.md, and loss.go tracks the commits that a server may lack.
 
 const (
 	// MaxEpoch is the highest epoch that fits into the name of an application branch.
@@ -20,43 +20,45 @@ const (
 
 // Database is what the cluster knows about the servers of a participant. It is immutable once stored.
 //
-// Its positions have the form of a since, so they also increase from one generation to the next.
+// Its log positions are encoded by Since, so they keep increasing across generations.
 type Database struct {
-	// Instance is the one that Epoch belongs to. It is empty before the first epoch of a generation or incarnation.
+	// Instance names the instance to which Epoch was assigned. It is empty before the first epoch of a generation or
+	// incarnation.
 	Instance string
 	Epoch    uint32
-	// AdmittedEpoch is the latest epoch that was admitted. The losses that were found until then are accepted.
+	// AdmittedEpoch is the latest epoch that was admitted. All losses found up to that epoch count as accepted.
 	AdmittedEpoch uint32
 	// UncheckedBelow is the latest epoch that was admitted after an incomplete check (F6).
 	UncheckedBelow uint32
-	// UncheckedAttempt is the same limit for submitted branches, which have no epoch. Up to it, an attempt without a record
-	// may be a commit whose branch is still prepared here.
+	// UncheckedAttempt is the equivalent of UncheckedBelow for submitted branches, which have no epoch. If an attempt
+	// at or below it has no record, it may have committed and left its branch prepared in this database.
 	UncheckedAttempt Attempt
 	// Watermark is a position that the instance has stored durably (F1).
 	Watermark uint64
 	// Start is the position at which the generation or the incarnation began. No check covers earlier decisions (F7).
 	Start uint64
-	// Forgotten is the highest Finish of a commit here whose record is gone. A check is incomplete below it (F4).
+	// Forgotten is the highest Finish position of this database's commits whose records were dropped. A check that
+	// starts from a lower watermark is incomplete (F4).
 	Forgotten uint64
-	// Incomplete says that of the last check of an epoch that is not admitted. It has covered the commits that finished
-	// before the Unix time IncompleteSinceMS.
+	// Incomplete means that the current epoch is not admitted, and that its last check could not cover every commit.
+	// Only the commits that finished before the Unix time IncompleteSinceMS are known to be covered.
 	Incomplete        bool
 	IncompleteSinceMS int64
-	// Disagreement is nil unless the agents have disagreed, and that has not ended.
+	// Disagreement is set when the agents disagree about which server is the primary, and stays set until that is resolved.
 	Disagreement *Disagreement
 }
 
-// Disagreement says that the agents of a database have reached another writable server beside the current instance. That
-// server may be a copy, and its agent must not become the majority when the others are away (F3).
+// Disagreement records that some agents of a database have reached a writable server other than the current instance.
+// That server may be a copy, so its agents must not count as a majority just because the other agents are down (F3).
 type Disagreement struct {
 	// Agents is the highest number of agents that have reached any server at once.
 	Agents uint32
-	// Witnesses has the endpoints of the agents that have last reached the current instance, sorted. They may have left
+	// Witnesses lists the endpoints of the agents that last reached the current instance, sorted. They may have left
 	// the registry since, because an agent unregisters when it stops.
 	Witnesses []string
 }
 
-// Proto returns the form that commands and snapshots have, which is nil for nil.
+// Proto converts d to the message used in commands and snapshots. It returns nil if d is nil.
 func (d *Disagreement) Proto() *fsmpb.Disagreement {
 	if d == nil {
 		return nil
@@ -79,8 +81,9 @@ func (p *Participant) Counts(epoch uint32) bool {
 	return p.Database == nil || p.Database.Admitted() && p.Database.Epoch == epoch
 }
 
-// PresumesAbort reports whether a submitted branch must be rolled back if its attempt has begun and has no record, and
-// if it is prepared on the instance of the given epoch. A check has then covered every commit that it could belong to (F5).
+// PresumesAbort reports whether presumed abort applies to a submitted branch that is prepared on the instance of the
+// given epoch, and whose attempt has begun but has no record. It applies only if a check has covered every commit to
+// which the branch could belong (F5).
 func (m *Machine) PresumesAbort(participant string, epoch uint32, a Attempt) bool {
 	d := m.Database(participant)
 	return d != nil && d.Admitted() && d.Epoch == epoch && a.Generation == m.generation && d.UncheckedAttempt.Less(a)
@@ -137,7 +140,7 @@ func (m *Machine) setDatabase(participant string, d *Database) Result {
 	return Result{Participant: &next}
 }
 
-// registerData starts the record of new data, which are not expected to have any earlier commit (F7).
+// registerData resets the database record for a new incarnation, which is not expected to contain any earlier commit (F7).
 func (m *Machine) registerData(participant string, isDatabase bool, index uint64) {
 	old := m.Database(participant)
 	if !isDatabase {
@@ -151,8 +154,9 @@ func (m *Machine) registerData(participant string, isDatabase bool, index uint64
 	m.releaseKept(participant)
 }
 
-// forgetUnproven is called when a removed participant returns with its data. Its agent has deleted the evidence of the
-// commits above the watermark too, so a check would report those as lost. If there are any, it cannot tell instead.
+// forgetUnproven is called when a removed participant returns with its data. Its agent has deleted the evidence of
+// commits, even above the watermark, so a check would wrongly report those commits as lost. If there are any,
+// forgetUnproven marks them as forgotten, which makes the check incomplete instead.
 func (m *Machine) forgetUnproven(participant string, index uint64) {
 	d := *m.Database(participant)
 	if unproven, _ := m.commitsToCheck(participant, d.Watermark); len(unproven) > 0 {
@@ -164,8 +168,8 @@ func (m *Machine) forgetUnproven(participant string, index uint64) {
 	}
 }
 
-// forgetInstances is part of the start of a generation. The lost history may have had other epochs and commits (F7).
-// A disagreement stays, because a restore of the cluster corrects no agent's address.
+// forgetInstances clears each database's instance when a generation starts, because the lost history may have contained other
+// epochs and commits (F7). A disagreement is kept, since restoring the cluster does not correct a misconfigured agent.
 func (m *Machine) forgetInstances(index uint64) {
 	for _, p := range m.Participants() {
 		if d := p.Database; d != nil {
@@ -176,7 +180,7 @@ func (m *Machine) forgetInstances(index uint64) {
 	}
 }
 
-// inEpoch returns a copy of a database's record, or a rejection if a command about it is of another epoch.
+// inEpoch returns a copy of a database's record, or a rejection if epoch is not the current one.
 func (m *Machine) inEpoch(participant string, epoch uint32) (Database, *Result) {
 	switch d := m.Database(participant); {
 	case d == nil:
@@ -265,7 +269,7 @@ func (m *Machine) applyRaiseWatermark(c *fsmpb.RaiseWatermark) Result {
 	return Result{Participant: m.participants[c.GetParticipant()]}
 }
 
-// outdatedVoter returns a participant whose vote or receipt for a COMMIT is not of its admitted epoch, or "".
+// outdatedVoter returns a participant whose vote or receipt for a COMMIT does not come from its admitted epoch, or "".
 func (m *Machine) outdatedVoter(t *Txn, c *fsmpb.Decide) string {
 	if !c.GetCommit() || c.GetByOperator() {
 		return ""
@@ -283,15 +287,15 @@ func (m *Machine) outdatedVoter(t *Txn, c *fsmpb.Decide) string {
 	return ""
 }
 
-// dropEpochs makes a decided record smaller. t must not be stored yet.
+// dropEpochs clears the epochs of a decided record to save space. t must not be stored yet.
 func (t *Txn) dropEpochs() {
 	for i := range t.Branches {
 		t.Branches[i].Epoch = 0
 	}
 }
 
-// LastCommit returns the position at which the latest commit with a branch in a database has finished. It is no part of
-// the state: it is 0 for the commits in a snapshot, so no command may read it.
+// LastCommit returns the position at which the latest commit with a branch in a database finished. Snapshots omit this
+// value, so it can differ between replicas, and the result of a command must never depend on it.
 func (m *Machine) LastCommit(participant string) uint64 { return m.lastCommits[participant] }
 
 func (m *Machine) noteFinish(t *Txn) {

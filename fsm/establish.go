@@ -44,13 +44,13 @@ func (m *Machine) announce(n *fsmpb.NodeAddress) {
 }
 
 // StartGeneration turns a state from a backup or a surviving node into the first state of a new log, at the given
-// index. Every since and watch position below index expires.
+// index. Every since value and watch position below index expires.
 func (m *Machine) StartGeneration(generation uint32, index uint64) {
 	m.advanceGeneration(generation, index)
 	m.index = index
 	m.leaderID = ""
-	// A client of a restored copy must not discover the original nodes. Their addresses move to keys that are
-	// no node ids, where they only help to identify the cluster.
+	// A client of a restored copy must not discover the original nodes. Their addresses move to keys that are not valid
+	// node ids, where they only help to identify the cluster.
 	former := map[string]NodeAddress{}
 	for _, n := range m.nodes {
 		id := "@" + n.RPCAddress

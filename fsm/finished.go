@@ -67,7 +67,7 @@ const (
 	maxReasonKept = 15 // larger codes are kept as 0
 )
 
-// appendTo appends the form that o has in a snapshot.
+// appendTo appends the snapshot encoding of o to b.
 func (o *outcome) appendTo(b []byte) []byte {
 	b = append(append(b, o.id[:]...), o.content[:]...)
 	return append(append(b, o.outcomeBits), o.finish[:]...)
@@ -124,8 +124,8 @@ func (t *Txn) HasContent(d Digest) bool {
 	return t.Refused || t.Digest() == d
 }
 
-// outcomeIndex maps id hashes to their numbers in a queue, modulo 2^32. It uses the first 4 bytes of the hash as the
-// key, and the whole hash if that prefix is already in use. To save memory, it does not say in which queue.
+// outcomeIndex maps id hashes to their numbers in a queue, modulo 2^32. It uses the first 4 bytes of the hash as the key, and
+// the whole hash if that prefix is already in use. To save memory, it does not record which queue holds the id.
 type outcomeIndex struct {
 	byPrefix map[uint32]uint32
 	byHash   map[idHash]uint32
@@ -150,7 +150,7 @@ func (x *outcomeIndex) remove(id idHash) {
 	}
 }
 
-// find returns the number of an id. If the id is unknown, it may return that of another.
+// find returns the number of an id. If the id is unknown, it may return the number of a different id.
 func (x *outcomeIndex) find(id idHash) (number uint32, ok bool) {
 	if number, ok = x.byHash[id]; !ok {
 		number, ok = x.byPrefix[id.prefix()]
@@ -223,8 +223,8 @@ func (m *Machine) NextForget(upTo uint64, records, outcomes int) (c *fsmpb.Forge
 	return &fsmpb.Forget{Retention: &fsmpb.Retention{UpTo: upTo, Records: uint64(records), Outcomes: uint64(outcomes)}}, due >= forgetBatch
 }
 
-// applyForget drops the oldest records, and then outcomes: first the old ones, then those of the largest submitter (P8).
-// So a submitter loses a young outcome only while no other submitter has more.
+// applyForget drops the oldest records. It then drops the expired outcomes, followed by those of the submitter that has
+// the most (P8). A submitter therefore loses an outcome early only if no other submitter has more.
 func (m *Machine) applyForget(forget *fsmpb.Forget) {
 	m.idsLost = m.idsLost && forget.GetLostIdsBefore() != m.generation
 	f := &m.finished
@@ -251,7 +251,8 @@ func (m *Machine) applyForget(forget *fsmpb.Forget) {
 	f.submitters = slices.DeleteFunc(f.submitters, func(o submitterOutcomes) bool { return o.len() == 0 })
 }
 
-// dropRecord drops the oldest record and gives its outcome to its submitter. Without databases it saves the decoding.
+// dropRecord drops the oldest record and moves its outcome to the submitter's queue. Only databases need the full
+// record of a commit, so it is not decoded unless hasDatabases is set.
 func (m *Machine) dropRecord(hasDatabases bool) {
 	f := &m.finished
 	r := f.records.at(f.records.first)

@@ -26,7 +26,7 @@ type ListQuery struct {
 	Limit int
 	// Match filters transactions. It must not retain its argument.
 	Match func(*Txn) bool
-	// OnlyLive skips the finished transactions that need no operator, which are most.
+	// OnlyLive skips the finished transactions that need no operator, which are the majority.
 	OnlyLive bool
 }
 

@@ -10,13 +10,13 @@ import (
 	"github.com/concordat-tx/concordat/fsm/fsmpb"
 )
 
-// The retention drops records by age and number. Two kinds of commits must outlive it: those that a check of a database
-// could still ask about (F1), and those that a check has found lost (F6).
+// Retention drops records by age and by count. Two kinds of commits must be kept longer: those that a future check of a
+// database may need (F1), and those that a check has found to be lost (F6).
 
 const (
-	// MaxLostCommits limits the list of one database. A check that finds more is incomplete.
+	// MaxLostCommits limits the lost commits listed for one database. A check that finds more is incomplete.
 	MaxLostCommits = 100_000
-	// maxKeptCommits limits both kinds together, so that an agent which raises no watermark cannot fill the state.
+	// maxKeptCommits limits both kinds together, so that an agent that never advances its watermark cannot fill the state.
 	maxKeptCommits = 2 * MaxLostCommits
 )
 
@@ -59,7 +59,8 @@ func (k keptCommits) remove(participant, id string) {
 	}
 }
 
-// dropped returns the record of an id if only a database keeps it, or nil. So that id is not used again meanwhile.
+// dropped returns the record of an id that retention has dropped but that is still kept for a database, or nil. Finding
+// such a record prevents the id from being reused.
 func (k keptCommits) dropped(id string) *Txn {
 	for _, commits := range k {
 		if c := commits[id]; c.dropped {
@@ -69,7 +70,7 @@ func (k keptCommits) dropped(id string) *Txn {
 	return nil
 }
 
-// Checked reports whether a check of its database expects branch i of the commit t (F4).
+// Checked reports whether a check for lost commits must look for branch i of the committed transaction t (F4).
 func (t *Txn) Checked(i int) bool {
 	b := &t.Branches[i]
 	return b.Vote != VoteReadOnly && !b.Settled.NeedsOperator()
@@ -99,7 +100,7 @@ func (m *Machine) keepOrForget(t *Txn) {
 			continue
 		}
 
-		// No check asks about a branch that was given up, and it may still be prepared.
+		// Checks skip a branch that was given up, although it may still be prepared.
 		if b.Settled.NeedsOperator() && d.UncheckedAttempt.Less(t.Attempt) {
 			next := *d
 			next.UncheckedAttempt = t.Attempt
@@ -113,7 +114,8 @@ func (m *Machine) keepOrForget(t *Txn) {
 	}
 }
 
-// storeKept stores c if the state needs it, and otherwise removes it. Then the database's record remembers that.
+// storeKept stores c if it is still needed, and otherwise removes it. If that discards the last copy of the record, it
+// advances Database.Forgotten.
 func (m *Machine) storeKept(participant string, c keptCommit) {
 	p := m.participants[participant]
 	_, stored := m.kept[participant][c.txn.ID]
@@ -144,9 +146,9 @@ func (m *Machine) releaseKept(participant string) {
 	}
 }
 
-// dropUnacceptedLosses is part of the start of an epoch. What the former instance lacked says nothing about the new one,
-// and an operator who saw it under the new epoch would accept other losses unseen (F6). The next check lists again what
-// is still missing. It cannot do that for decisions from before Database.Start, so those stay.
+// dropUnacceptedLosses runs when an epoch starts. The losses of the former instance say nothing about the new one. If
+// they stayed on the list, an operator could review them and unknowingly accept different losses (F6). The next check
+// lists again what is still missing. It cannot do that for decisions from before Database.Start, so those stay.
 func (m *Machine) dropUnacceptedLosses(participant string) {
 	d := m.Database(participant)
 	for _, c := range m.kept[participant] {
@@ -158,7 +160,7 @@ func (m *Machine) dropUnacceptedLosses(participant string) {
 	}
 }
 
-// CommitToCheck is a commit about which a check must ask, or which it takes off the list of losses.
+// CommitToCheck is a commit that a check must either look for in the database or remove from the list of losses.
 type CommitToCheck struct {
 	Txn *Txn
 	// LostBranches is the result of the previous check: bit i is set if branch i was missing.
@@ -202,7 +204,7 @@ func (s *state) commitsToCheck(participant string, watermark uint64) (commits []
 		}
 	}
 
-	// A watermark also passes the losses that were accepted, so it says nothing about those.
+	// The watermark also advances past accepted losses, so it does not prove that the instance has those commits.
 	for id, c := range kept {
 		_, asked := found[id]
 		if !asked && c.listed() && c.lostIn > d.AdmittedEpoch && s.position(c.txn.DecideIndex) > d.Start {
@@ -212,7 +214,7 @@ func (s *state) commitsToCheck(participant string, watermark uint64) (commits []
 
 	commits = slices.SortedFunc(maps.Values(found), func(a, b CommitToCheck) int { return decidedAt(a.Txn).compare(decidedAt(b.Txn)) })
 
-	// No leader of this log has written a watermark that is ahead of it.
+	// A watermark beyond the end of the log cannot have come from a leader of this log, so it proves nothing.
 	return commits, d.Forgotten <= watermark && watermark <= s.Position()
 }
 
@@ -300,7 +302,8 @@ func (s *state) CountLosses(participant string) (listed, unaccepted int) {
 	return listed, unaccepted
 }
 
-// AwaitsAcceptance reports whether the last check of a participant's database forbids an admission without an operator (F6).
+// AwaitsAcceptance reports whether the last check of a participant's database has a result that an operator must accept
+// before admission (F6).
 func (m *Machine) AwaitsAcceptance(participant string) bool {
 	d := m.Database(participant)
 	if d == nil || d.Admitted() {
@@ -311,7 +314,7 @@ func (m *Machine) AwaitsAcceptance(participant string) bool {
 }
 
 // Losses returns up to limit commits that a participant's database has lost, as WithLosses does, in the order of their
-// decisions. next is the after of the next page, or zero.
+// decisions. To get the next page, pass next as after. It is zero on the last page.
 func (m *Machine) Losses(participant string, after Position, limit int) (commits []*Txn, next Position) {
 	p := page[*Txn]{limit: limit, compare: func(a, b *Txn) int { return decidedAt(a).compare(decidedAt(b)) }}
 	for _, c := range m.kept[participant] {

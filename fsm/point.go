@@ -5,15 +5,15 @@ import (
 	"slices"
 )
 
-// This file has the cluster's part of a restore point (docs/design/pause.md).
+// This file implements the cluster's part of a restore point (docs/design/pause.md).
 
 // pointAuditRecords is how many of the newest audit records a restore point has.
 const pointAuditRecords = 100
 
 // SnapshotWithoutTransactions returns the state that a restore point needs. Its size does not depend on the load.
 //
-// At a point, the databases have applied every commit, and a return rolls back all other branches. So no record has a
-// decision that they still need.
+// At a restore point, the databases have applied every commit, and restoring to that point rolls back all other
+// branches. The databases therefore need none of the recorded decisions.
 func (m *Machine) SnapshotWithoutTransactions() *Snapshot {
 	s := m.state
 	s.nodes = maps.Clone(m.nodes)
@@ -27,9 +27,9 @@ func (m *Machine) SnapshotWithoutTransactions() *Snapshot {
 	return &Snapshot{s}
 }
 
-// ReturnParticipant records that the database of a registered participant has returned to a restore point, and has a
-// new incarnation. Like any new data, it is then expected to have no earlier commit (F7). It is not a command: call it
-// only on a state that no replica runs on, after DetachParticipants.
+// ReturnParticipant records that the database of a registered participant was recovered to a restore point, and has a
+// new incarnation. Like any new incarnation, it is not expected to contain any earlier commit (F7). It is not a
+// command: call it only on a state that no replica is using, after DetachParticipants.
 func (m *Machine) ReturnParticipant(name, incarnation string) {
 	old := m.participants[name]
 	m.participants[name] = &Participant{Name: name, Kind: old.Kind, State: ParticipantActive, Incarnation: incarnation, Returned: true}

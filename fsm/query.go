@@ -65,7 +65,7 @@ func (m *Machine) OutcomeCount() (count int) {
 	return count
 }
 
-// LargestSubmitter returns the submitter that has the most of them, or "".
+// LargestSubmitter returns the submitter that has the most retained outcomes, or "".
 func (m *Machine) LargestSubmitter() string {
 	if o := m.finished.largest(); o != nil {
 		return o.submitter

@@ -44,8 +44,8 @@ type Participant struct {
 	Splits []string
 	// Database is nil unless the data are in a server that can fail over.
 	Database *Database
-	// Returned means that the database has returned to a restore point together with this state, and has not registered
-	// since. No other cluster knows its Incarnation, so it may register without an operator.
+	// Returned means that the database was recovered to a restore point together with this state, and has not
+	// registered since. No other cluster knows its Incarnation, so it may register without an operator.
 	Returned bool
 }
 
@@ -78,8 +78,8 @@ func (p *Participant) Open() bool { return p.State == ParticipantActive }
 // Detached reports whether p has not registered since the cluster was restored from a backup.
 func (p *Participant) Detached() bool { return len(p.Endpoints) == 0 }
 
-// DetachParticipants drops all endpoints, so that a cluster that starts from this state calls no participant
-// until it registers again (ADR 0040). It is not a command: call it only on a state that no replica runs on.
+// DetachParticipants drops all endpoints, so that a cluster that starts from this state calls no participant until it
+// registers again (ADR 0040). It is not a command: call it only on a state that no replica is using.
 func (m *Machine) DetachParticipants() {
 	for _, p := range m.Participants() {
 		detached := *p

@@ -30,7 +30,7 @@ const (
 	KindExpired RejectionKind = "expired"
 	// KindRunRefused: the run has a refusal (A3).
 	KindRunRefused RejectionKind = "run refused"
-	// KindOldEpoch: a receipt or a command is not of the current epoch of the participant's database (F2).
+	// KindOldEpoch: a receipt or a command does not belong to the current epoch of the participant's database (F2).
 	KindOldEpoch RejectionKind = "old epoch"
 	// KindLossNotAccepted: the instance lacks commits, or may lack some, and the command does not accept that (F6).
 	KindLossNotAccepted RejectionKind = "loss not accepted"
@@ -38,7 +38,7 @@ const (
 	KindParticipantUnknown RejectionKind = "participant unknown"
 	// KindParticipantClosed: a branch names a participant that is draining or removed, or a removed one registers itself.
 	KindParticipantClosed RejectionKind = "participant closed"
-	// KindQuarantined: the participant is quarantined, and the command does not lift that.
+	// KindQuarantined: the participant is quarantined, and the command does not lift the quarantine.
 	KindQuarantined RejectionKind = "participant quarantined"
 	// KindVotes: the votes are invalid, or a COMMIT lacks a yes vote from some branch.
 	KindVotes RejectionKind = "votes missing"

@@ -15,7 +15,7 @@ import (
 // still arrive. The leader therefore first logs a refusal of the run. Whichever of the refusal and the Begin comes first
 // in the log takes effect, and the other does not (rule A3 in docs/design/interactive-protocol.md).
 
-// Refusal says whether the log has ruled out that a run begins, and how much that proves about the past.
+// Refusal says whether the log prevents a run from beginning, and whether the run may have committed earlier.
 type Refusal uint8
 
 // The kinds of refusal, from the weakest to the strongest.
@@ -105,7 +105,7 @@ func (m *Machine) noteRun(id, run string) {
 }
 
 // checkRun rejects a Begin if it lists an application branch of another run, or if its run was refused. A run must also
-// state a since, so that a late Begin is still rejected after its refusal has expired (A6).
+// carry a since value, so that a late Begin is still rejected after its refusal has expired (A6).
 func (m *Machine) checkRun(c *fsmpb.Begin) Result {
 	id := c.GetId()
 	run := c.GetRun()

@@ -11,7 +11,7 @@ import (
 // back. The decision or refusal that shows this expires, so the state keeps the branch's name until an operator has
 // seen it (A8).
 
-// MaxSplits limits Participant.Splits, so that an agent cannot fill the state with invented ones.
+// MaxSplits limits Participant.Splits, so that an agent cannot fill the state with false reports.
 const MaxSplits = 100
 
 func (m *Machine) applyRecordSplits(c *fsmpb.RecordSplits) Result {

@@ -103,7 +103,7 @@ type Txn struct {
 	Refused bool
 	// Acknowledged means that an operator has acknowledged the heuristic or given-up branches.
 	Acknowledged bool
-	// MayRepeatLost means that the transaction began while IDsLost held, and nothing showed that its id was new.
+	// MayRepeatLost means that the transaction began while IDsLost was true, and nothing showed that its id was new.
 	MayRepeatLost bool
 	// OutcomeOnly means that the full record was dropped. Only ID, State, Refused, FinishIndex, Reason.Code,
 	// Heuristic and HasContent are valid.
@@ -135,7 +135,7 @@ type Branch struct {
 	// Application means that an application has prepared the branch (A2). Digest is that of its Name. A participant
 	// may have several such branches, but then no other.
 	Application bool
-	// Epoch is that of an application branch's receipt, until the decision (F2).
+	// Epoch is the epoch in an application branch's receipt. It is cleared when the transaction is decided (F2).
 	Epoch uint32
 	// Content is the payload before the decision and the result after it, or the name of an application branch.
 	Content []byte

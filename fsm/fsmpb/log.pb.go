@@ -1359,7 +1359,7 @@ func (x *Finish) GetSettled() []uint32 {
 	return nil
 }
 
-// Forget drops one batch of the finished transactions that the retention does not cover.
+// Forget drops one batch of the finished transactions that are no longer retained.
 type Forget struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// If it is unset, no transaction is dropped.
@@ -2488,7 +2488,7 @@ func (x *AcknowledgeClaim) GetLiftQuarantine() bool {
 	return false
 }
 
-// StartEpoch turns to an instance of a participant's database. Receipts and votes of earlier epochs no longer count (F3).
+// StartEpoch switches to an instance of a participant's database. Receipts and votes of earlier epochs no longer count (F3).
 type StartEpoch struct {
 	state       protoimpl.MessageState `protogen:"open.v1"`
 	Participant string                 `protobuf:"bytes,1,opt,name=participant,proto3" json:"participant,omitempty"`
@@ -2497,7 +2497,7 @@ type StartEpoch struct {
 	Instance string `protobuf:"bytes,3,opt,name=instance,proto3" json:"instance,omitempty"`
 	// The watermark that the instance has.
 	Watermark uint64 `protobuf:"varint,4,opt,name=watermark,proto3" json:"watermark,omitempty"`
-	// The instance's own row names it. That admits it if a new generation has forgotten the last one (F7).
+	// The instance's own row names it. This admits it if a new generation has forgotten which one was admitted (F7).
 	WasAdmitted bool `protobuf:"varint,5,opt,name=was_admitted,json=wasAdmitted,proto3" json:"was_admitted,omitempty"`
 	// Set if agents reach other servers too. It replaces the stored one, unless the instance stays the same.
 	Disagreement  *Disagreement `protobuf:"bytes,6,opt,name=disagreement,proto3" json:"disagreement,omitempty"`
@@ -2577,12 +2577,12 @@ func (x *StartEpoch) GetDisagreement() *Disagreement {
 	return nil
 }
 
-// Disagreement says that the agents of a database have reached another writable server beside the current instance (F3).
+// Disagreement records that agents of a database have reached a writable server other than the current instance (F3).
 type Disagreement struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// How many agents reached any server.
 	Agents uint32 `protobuf:"varint,1,opt,name=agents,proto3" json:"agents,omitempty"`
-	// The endpoints of those that have last reached the current instance, sorted.
+	// The endpoints of the agents that last reached the current instance, sorted.
 	Witnesses     []string `protobuf:"bytes,2,rep,name=witnesses,proto3" json:"witnesses,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2962,7 +2962,7 @@ type RefuseRuns_Run struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Id    string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
 	Run   string                 `protobuf:"bytes,2,opt,name=run,proto3" json:"run,omitempty"`
-	// A since that has not expired shows that the run has not committed in any history (A7).
+	// An unexpired since value proves that the run has not committed in any history (A7).
 	Since         uint64 `protobuf:"varint,3,opt,name=since,proto3" json:"since,omitempty"`
 	HasSince      bool   `protobuf:"varint,4,opt,name=has_since,json=hasSince,proto3" json:"has_since,omitempty"`
 	unknownFields protoimpl.UnknownFields

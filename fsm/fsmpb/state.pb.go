@@ -224,7 +224,7 @@ func (*Item_Record) isItem_Kind() {}
 
 func (*Item_KeptCommit) isItem_Kind() {}
 
-// Header has all that exists once.
+// Header holds the parts of the state that occur only once.
 type Header struct {
 	state           protoimpl.MessageState `protogen:"open.v1"`
 	ClusterId       string                 `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
@@ -843,7 +843,7 @@ func (x *Attempts) GetLastSequence() uint64 {
 type Outcomes struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	Submitter string                 `protobuf:"bytes,1,opt,name=submitter,proto3" json:"submitter,omitempty"`
-	// There are millions, so each is not a message but 24 bytes (fsm/finished.go).
+	// There are millions, so each is packed into 24 bytes instead of a message (fsm/finished.go).
 	Outcomes      []byte `protobuf:"bytes,2,opt,name=outcomes,proto3" json:"outcomes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
