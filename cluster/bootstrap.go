@@ -17,15 +17,15 @@ import (
 	"github.com/concordat-tx/concordat/cluster/internal/transport"
 )
 
-// A node cannot tell its first start from the loss of its disk. If empty nodes created a cluster by themselves, two
-// lost disks would give a second cluster that knows no committed transaction. So a node with an empty data directory
-// waits, and only Bootstrap creates a cluster (ADR 0027). It takes effect with one write at the first of the peers:
-// a cluster id, and the incarnation of every initial member. Each other member fetches these from any peer that has them.
+// A node cannot tell its first start from the loss of its disk. If empty nodes created a cluster by themselves, two lost disks
+// would produce a second cluster that knows nothing of the committed transactions. So a node with an empty data directory
+// waits, and only Bootstrap creates a cluster (ADR 0027). It takes effect with one write at the first of the peers: a cluster
+// id, and the incarnation of every initial member. Each other member fetches these from any peer that has them.
 
 const (
 	// askInterval is how often a waiting node asks its peers whether they belong to a cluster.
 	askInterval = time.Second
-	// claimLifetime is how long a claim counts. The members of a running cluster renew it about every second.
+	// claimLifetime is how long a claim remains valid. The members of a running cluster renew it about every second.
 	claimLifetime = 15 * time.Second
 )
 
@@ -54,8 +54,9 @@ type waitState struct {
 	claim    atomic.Pointer[claim] // the latest
 }
 
-// claim is the call of a node that knows this one as a member with other data. Only so does a node learn of its
-// cluster if its Config.Peers names no member. The caller may be anybody, so the node keeps running.
+// claim records a call from a peer that knows this node as a member, but with a different data directory. If
+// Config.Peers names no member, this is the only way for the node to learn of its cluster. The caller is not trusted,
+// so a claim does not stop the node.
 type claim struct {
 	by *transport.RefusedError
 	at time.Time
@@ -91,8 +92,8 @@ func (r *Replica) MustJoin() error {
 // Bootstrap creates a cluster of Config.Peers, if all of them wait and list the same peers. The peers must include
 // nodes. If this node belongs to a cluster already, Bootstrap changes nothing.
 //
-// It returns nil once all members have entered the cluster. Call it again after any error but
-// ErrBootstrapRefused: at another node after a *NotFirstError.
+// It returns nil once all members have entered the cluster. Every error except ErrBootstrapRefused can be retried.
+// After a *NotFirstError, retry on the node that the error names.
 func (r *Replica) Bootstrap(nodes []string) error {
 	if err := r.create(nodes); err != nil {
 		return err
@@ -136,7 +137,7 @@ func (r *Replica) create(nodes []string) error {
 	return r.enter(datadir.RandomID(), members)
 }
 
-// checkBootstrap returns the reason not to create a cluster. It prefers one that waiting cannot remove.
+// checkBootstrap returns an error if the cluster must not be created. A permanent error takes precedence over a temporary one.
 func (r *Replica) checkBootstrap(nodes []string, answers []answer) (silent error) {
 	self := r.cfg.NodeID
 	own := r.cfg.peerIDs()
@@ -191,8 +192,8 @@ func (r *Replica) askPeers() []answer {
 	return answers
 }
 
-// enterIfNamed enters the cluster whose bootstrap has named this node's incarnation, if a peer offers that. It does
-// not while another peer objects to this node.
+// enterIfNamed makes this node an initial member if a peer reports a bootstrap that lists this node's incarnation. It
+// does nothing while any peer objects to this node.
 func (r *Replica) enterIfNamed(answers []answer) (entered bool, err error) {
 	if r.objection(answers) != nil {
 		return false, nil
@@ -206,7 +207,8 @@ func (r *Replica) enterIfNamed(answers []answer) (entered bool, err error) {
 	return false, nil
 }
 
-// enter makes this node an initial member of a cluster. A failure stops the node, and its next start continues.
+// enter makes this node an initial member of a cluster. A failure stops the node, which completes the remaining steps
+// when it restarts.
 func (r *Replica) enter(clusterID string, members []datadir.InitialMember) error {
 	var servers []raft.Server
 	for _, m := range members {
@@ -233,8 +235,8 @@ func (r *Replica) enter(clusterID string, members []datadir.InitialMember) error
 	return nil
 }
 
-// objection returns the error of a node for which a peer has no place as an initial member: ErrMustJoin, or the
-// advice to replace it.
+// objection returns an error if a peer will not accept this node as an initial member. The error is either ErrMustJoin
+// or advises replacing the node.
 func (r *Replica) objection(answers []answer) (first error) {
 	for _, a := range answers {
 		switch {
@@ -313,7 +315,8 @@ func (r *Replica) awaitCluster() bool {
 	return true
 }
 
-// onCalled handles the call of a member to this waiting node. lost is set if the member knows it with other data.
+// onCalled handles a call from a member while this node is waiting. lost is set if the member has recorded a different
+// data directory for this node.
 func (r *Replica) onCalled(lost *transport.RefusedError) {
 	if lost != nil {
 		r.wait.claim.Store(&claim{lost, time.Now()})

@@ -28,7 +28,7 @@ type Config struct {
 	NodeID string
 	// DataDir holds this node's log, snapshots and identity, and nothing else.
 	DataDir string
-	// Peers lists the nodes that Bootstrap makes a cluster, including this node. Later the log determines the
+	// Peers lists the nodes from which Bootstrap forms a cluster, including this node. Later the log determines the
 	// members, and Peers only supplies addresses.
 	Peers []Peer
 	// Address is this node's Raft address if Peers is empty. The node then cannot be an initial member.

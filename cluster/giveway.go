@@ -8,16 +8,17 @@ import (
 	"time"
 )
 
-// Raft keeps a leader for as long as it sends heartbeats, even if it cannot serve. Such a leader gives way, provided that
-// the voters that are demonstrably healthier form a majority without it (ADR 0086). This affects only liveness.
+// Raft keeps a leader for as long as it sends heartbeats, even if it cannot serve. Such a leader steps down ("gives way"),
+// provided that the voters that are demonstrably healthier form a majority without it (ADR 0086). This affects only liveness.
 //
 // Any part of the leader may be stuck. So until the leader has given way, this code does not log, and waits for Raft's main
 // loop, the disk and the state machine only with a timeout.
 
 const (
-	// slowerFactor is how many times as slow as the healthy voters the leader must be.
+	// slowerFactor is how many times slower than the healthy voters the leader must be before it gives way.
 	slowerFactor = 4
-	// confirmations is the number of consecutive comparisons that must show it, because a single sync can be slow by chance.
+	// confirmations is the number of consecutive comparisons that must find the leader impaired, because a single sync
+	// can be slow by chance.
 	confirmations = 2
 )
 
@@ -107,12 +108,13 @@ func (r *Replica) diagnose(term uint64) (reason string) {
 	return reason
 }
 
-// compareWithFollowers returns in what respect this leader is worse than a majority of the voters, or "".
+// compareWithFollowers describes how this leader is worse than a majority of the voters. It returns "" if the leader is
+// not worse.
 func (r *Replica) compareWithFollowers(term uint64) (reason string) {
 	h := r.health
 	followers := r.followersIn(term)
 
-	// A follower's earlier slow write may excuse a leader that is slow, but not one that commits nothing.
+	// A recent slow write on a follower is a reason to keep a slow leader, but not one that commits nothing.
 	withEarlierWrites := h.stuckFor() < h.sustained
 	theirTime, healthy := r.testFollowers(term, followers, withEarlierWrites)
 	if !healthy {
@@ -128,7 +130,7 @@ func (r *Replica) compareWithFollowers(term uint64) (reason string) {
 	}
 	isStuck := func() bool { return h.stuckFor() >= max(h.sustained, limit) }
 	if isStuck() {
-		r.sleep(h.slow) // so that the comparisons are apart
+		r.sleep(h.slow) // space out the comparisons
 		if !isStuck() {
 			return ""
 		}

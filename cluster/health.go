@@ -17,7 +17,7 @@ import (
 
 // This file collects the symptoms of an impaired node, and giveway.go acts on those of the leader (ADR 0086).
 
-// thresholds are the times of ADR 0086. All are multiples of the configured heartbeat timeout.
+// thresholds are the time limits described in ADR 0086. All are multiples of the configured heartbeat timeout.
 type thresholds struct {
 	slow      time.Duration // an operation that takes no longer is never a symptom
 	sustained time.Duration // how long a symptom must last

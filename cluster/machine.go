@@ -93,7 +93,7 @@ func (m *machine) countDecisions(index uint64, results []fsm.Result) {
 	}
 }
 
-// Decisions counts the decisions that this process has applied, except those that its log had at the start.
+// Decisions counts the decisions that this process has applied, except those that were already in its log at startup.
 func (r *Replica) Decisions() (commits uint64, aborts map[fsm.ReasonCode]uint64) {
 	r.machine.mu.RLock()
 	defer r.machine.mu.RUnlock()
@@ -102,7 +102,7 @@ func (r *Replica) Decisions() (commits uint64, aborts map[fsm.ReasonCode]uint64)
 
 // StoreConfiguration implements raft.ConfigurationStore. It also gets the configuration of each snapshot.
 func (m *machine) StoreConfiguration(index uint64, c raft.Configuration) {
-	// From now on, an empty log on a node that joined is a lost log.
+	// From now on, an empty log on a node that joined means that the log was lost.
 	if err := m.replica.dir.SetBootstrapped(); err != nil {
 		m.replica.fail.stop(err)
 	}

@@ -12,7 +12,8 @@ import (
 	"github.com/concordat-tx/concordat/cluster/datadir"
 )
 
-// metrics are the measurements of events. Package node derives gauges from Status, LogBytes and PeerContacts.
+// metrics holds the metrics that are updated as events occur. Package node derives gauges from Status, LogBytes and
+// PeerContacts.
 type metrics struct {
 	apply, batch, sync, snapshot prometheus.Histogram
 	snapshotBytes                prometheus.Gauge

@@ -69,7 +69,7 @@ func (r *Replica) probe(id string) bool {
 	return err == nil
 }
 
-// probeEach probes members concurrently and returns their errors. The error of this node is nil.
+// probeEach probes members concurrently and returns their errors. The entry for this node is nil.
 func (r *Replica) probeEach(members []Member) []error {
 	errs := make([]error, len(members))
 	var probes sync.WaitGroup

@@ -42,7 +42,7 @@ var (
 	ErrAbandoned = errors.New("the replica stopped while the command was in flight")
 )
 
-// rejections are the errors of a command that has reached no log.
+// rejections lists the errors which guarantee that a command was not written to any log.
 var rejections = []error{
 	// Rejected by Raft's main loop before it wrote anything.
 	raft.ErrNotLeader, raft.ErrEnqueueTimeout, raft.ErrLeadershipTransferInProgress,

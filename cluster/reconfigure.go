@@ -106,8 +106,8 @@ func (r *Replica) RemoveMember(ctx context.Context, id string, before uint64, fo
 	})
 }
 
-// revoke revokes the identity of a member. That takes effect with its removal, so no crash can leave a removed node
-// with rights, or a member without them.
+// revoke revokes the identity of a member. The revocation takes effect only when the member is removed, so a crash can
+// neither leave a removed node with access nor lock out a current member.
 func (r *Replica) revoke(ctx context.Context, node string) error {
 	if r.cfg.TrustDomain == "" {
 		return nil // without TLS, no operator could reinstate it
@@ -153,7 +153,7 @@ func (r *Replica) maintainMembers() {
 				continue
 			}
 			err := r.reconfigure(context.Background(), func(c configuration, _ uint64) error {
-				// A learner that has stopped since it caught up would only raise the quorum.
+				// A learner that has stopped since it caught up would only increase the quorum size if it were promoted.
 				if current, _ := find(c.members, m.ID); current != old || !old.Voter && !r.probe(m.memberID()) {
 					return nil
 				}

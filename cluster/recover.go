@@ -76,8 +76,8 @@ func (s *StoredState) readSnapshot(snaps *snapshotStore) error {
 	return errors.Join(err, file.Close())
 }
 
-// readLog applies the entries after the snapshot. Raft does not store its commit index. But a proposer has one
-// entry in flight, so each of its entries proves that the earlier decisions were committed. Only its last entry
+// readLog applies the entries after the snapshot. Raft does not store its commit index. However, a proposer has at most
+// one entry in flight, so each of its entries proves that the earlier decisions were committed. Only its last entry
 // lacks that proof.
 func (s *StoredState) readLog(logs raft.LogStore, last uint64) error {
 	var held []raft.Log // from the entry with the Uncertain decisions on
@@ -121,8 +121,8 @@ func (s *StoredState) apply(entries []raft.Log) error {
 	return nil
 }
 
-// AuditOffline records a restore or recovery in the state that StartGeneration writes next. Its operator has shown no
-// credentials, so the caller is the user id of this process.
+// AuditOffline records a restore or recovery in the state that StartGeneration writes next. An offline command has no
+// credentials, so the user id of this process is recorded as the caller.
 func AuditOffline(state *fsm.Machine, nodeID, method, reason string) {
 	state.AddAudit(time.Now().UnixMilli(), &fsmpb.Audit{
 		Id: datadir.RandomID(), Recorder: "node/" + nodeID, Caller: fmt.Sprintf("uid/%d", os.Getuid()), Method: method,

@@ -16,7 +16,7 @@ type Status struct {
 	// Joined is this node's Member.Joined. Voter is false while it is a learner, and after its removal.
 	Joined uint64
 	Voter  bool
-	// Replaces is the member that this node has joined to replace. It is empty once that member is removed.
+	// Replaces is the member that this node replaces. It is empty once that member is removed.
 	Replaces string
 	// ClusterID is empty while the node waits with an empty data directory.
 	ClusterID string

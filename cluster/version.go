@@ -40,8 +40,8 @@ func (r *Replica) negotiateVersion() {
 	}
 }
 
-// commonVersion returns the highest version that all members support. If that is the current one, it also names
-// a member that holds it back. Each member must answer now, because one that is down may return downgraded.
+// commonVersion returns the highest version that all members support. If that is the current one, it also names a member that
+// blocks the upgrade. Each member must answer now, because one that is down may restart with an older release.
 func (r *Replica) commonVersion() (version uint32, waitingFor string) {
 	current := r.Version()
 	version = uint32(fsm.MaxVersion)

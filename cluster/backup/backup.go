@@ -104,9 +104,9 @@ func Restore(m *fsm.Machine, dataDir, nodeID, reason string) error {
 	return cluster.StartGeneration(dataDir, nodeID, m, 0)
 }
 
-// RestorePoint is Restore for the state of a restore point. incarnations has the new incarnation of each database, which
-// returnDatabases stores there. That is called only if nothing forbids the restore, and before dataDir is written. If
-// dataDir has the result of an earlier call for the same incarnations, RestorePoint does nothing.
+// RestorePoint is like Restore, but takes the state of a restore point. incarnations maps each database to its new
+// incarnation, and returnDatabases must store these in the databases. It is called after all checks have passed and before
+// dataDir is written. RestorePoint does nothing if an earlier call with the same incarnations has already written dataDir.
 func RestorePoint(m *fsm.Machine, incarnations map[string]string, dataDir, nodeID, reason string, returnDatabases func() error) error {
 	if err := checkUnused(dataDir); err != nil {
 		if hasReturned(dataDir, nodeID, incarnations) {
@@ -129,7 +129,7 @@ func RestorePoint(m *fsm.Machine, incarnations map[string]string, dataDir, nodeI
 	return cluster.StartGeneration(dataDir, nodeID, m, 0)
 }
 
-// hasReturned reports whether dataDir is that of the node, and its state has the incarnations.
+// hasReturned reports whether dataDir belongs to the node and already contains the given incarnations.
 func hasReturned(dataDir, nodeID string, incarnations map[string]string) bool {
 	stored, err := cluster.ReadState(dataDir)
 	if err != nil || stored.NodeID != nodeID {

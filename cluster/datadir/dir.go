@@ -54,7 +54,7 @@ type Identity struct {
 	// Timeline is empty in a new cluster. Each restore and each recovery starts a log with a random timeline, which
 	// the nodes that join inherit. Nodes of different timelines refuse each other (ADR 0040).
 	Timeline string `json:"timeline,omitempty"`
-	// Replaces is the node that this one has joined to replace, if that has another id.
+	// Replaces is the node that this one has joined to replace, if their ids differ.
 	Replaces string `json:"replaces,omitempty"`
 	// Revoked lists the nodes that were revoked when this one joined. It applies until the log has arrived.
 	Revoked []string `json:"revoked,omitempty"`
@@ -313,6 +313,6 @@ func RandomID() string {
 	return hex.EncodeToString(b[:])
 }
 
-// ErrReplace ends the error of a node whose data is lost, damaged or outdated. Such a node must join as a new
-// member: it may have cast Raft votes and acknowledged entries that its data no longer contains.
+// ErrReplace is the advice appended to the error of a node whose data is lost, damaged or outdated. Such a node must
+// join as a new member: it may have cast Raft votes and acknowledged entries that its data no longer contains.
 var ErrReplace = errors.New("start it with the data directory that it used last, if that is intact; otherwise replace the node with 'concordat cluster replace'")

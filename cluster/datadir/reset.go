@@ -95,8 +95,8 @@ func (d *Dir) completeReset() error {
 
 type rename struct{ from, to string }
 
-// resetMoves lists the renames of a Reset. A rename that was done lacks its source or its target directory, so
-// the whole list can be repeated after a crash.
+// resetMoves lists the renames of a Reset. Once a rename is done, its source or its target directory no longer exists
+// and it is skipped, so the whole list can be repeated after a crash.
 func resetMoves(previous string) (moves []rename) {
 	for _, name := range dataFiles {
 		moves = append(moves, rename{name, filepath.Join(resetMovingOut, previousDir, name)})

@@ -47,7 +47,7 @@ func (s *Store) WaitDurable(index uint64) error {
 	return w.err
 }
 
-// await is like WaitDurable, but treats a failed write as the caller's own.
+// await is like WaitDurable, but also fails the calling operation if the background write failed.
 func (s *Store) await(index uint64) error {
 	err := s.WaitDurable(index)
 	if err != nil {

@@ -7,8 +7,8 @@ import (
 )
 
 // A follower learns of a commit from the next request that it gets. Without new entries, Raft sends one every
-// CommitTimeout, even if the follower knows everything. A short CommitTimeout therefore keeps an idle cluster busy.
-// It is long instead, and the transport sends a commit notice only when a follower needs one (ADR 0059).
+// CommitTimeout, even if the follower knows everything. A short CommitTimeout therefore keeps an idle cluster busy. So
+// CommitTimeout is set high, and the transport sends a commit notice only when a follower needs one (ADR 0059).
 
 // noticeDelay is how long a commit waits for another request to carry it.
 const noticeDelay = 20 * time.Millisecond

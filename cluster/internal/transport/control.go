@@ -102,7 +102,8 @@ func (t *Transport) handleControl(rpc raft.RPC, message control) {
 	case message.Leader == "" || !t.layer.Follows(message.Leader, message.Term):
 		err = errNotFollowing
 	case message.GivesWay:
-		// A request that was already on its way can remind Raft of the leader during the election. So every notice does this.
+		// A request still in flight can make Raft follow the old leader again during the election, so forget the leader
+		// after every notice.
 		err = t.ForgetLeader(message.Term)
 		t.layer.OnGaveWay(string(message.Leader), message.Term)
 	default:

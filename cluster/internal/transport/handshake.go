@@ -53,7 +53,7 @@ type hello struct {
 	// Waits means that the sender has an empty data directory. Peers is then its Config.Peers.
 	Waits bool     `json:"waits,omitempty"`
 	Peers []string `json:"peers,omitempty"`
-	// InitialMembers are those that the bootstrap of the sender's cluster has named.
+	// InitialMembers lists the nodes with which the sender's cluster was bootstrapped.
 	InitialMembers []datadir.InitialMember `json:"initial_members,omitempty"`
 	// Probe means that the connection closes after the verdict.
 	Probe   bool     `json:"probe,omitempty"`
@@ -228,7 +228,7 @@ func (l *streamLayer) check(h hello, expected string) *refusal {
 	case h.Waits:
 		return l.refuseWaiting(h, self)
 	case !l.admits(id):
-		// Not Removed: if this node's log is behind, that would stop a member.
+		// Do not answer Removed, which stops the peer: it may be a member that this node's log does not show yet.
 		return &refusal{UnknownNode, fmt.Sprintf("node %q does not know %s as a member, and no member names it", self.ID, id)}
 	case h.MaxVersion < l.Version():
 		return &refusal{OlderRelease, fmt.Sprintf("the cluster version is %d, but node %q supports at most %d: %v",
@@ -262,7 +262,7 @@ func (l *streamLayer) recordPeer(h hello) (refused *refusal) {
 	return refused
 }
 
-// contradiction returns a refusal if h does not continue p, the record of its sender.
+// contradiction returns a refusal if h is inconsistent with p, this node's record of the sender.
 func (l *streamLayer) contradiction(h hello, p datadir.Peer) *refusal {
 	self, _ := datadir.ParseMemberID(l.self)
 	switch known := p.Incarnation != ""; {
@@ -313,7 +313,7 @@ func (l *streamLayer) dialHandshake(conn *peerConn, expected, address string, pr
 			return l.refuse(l.check(theirs, expected), theirs, address)
 		}
 		if expected == l.self && theirs.memberID() == l.self && theirs.Refusal.Code == AlreadyRunning {
-			l.OnRefused(refusedBy(theirs, address)) // this node has started at the address of its twin
+			l.OnRefused(refusedBy(theirs, address)) // another process with this node's id already runs at its address
 		}
 		return l.reportRefusal(sent, theirs, address)
 	}

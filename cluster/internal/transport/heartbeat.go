@@ -87,11 +87,12 @@ func (t *Transport) recordArrival(rpc raft.RPC) {
 	}
 }
 
-// steadyAfter is the length of a silence, and the time for which requests must then arrive to end it.
+// steadyAfter is the shortest gap between requests that counts as a silence. Requests must then keep arriving for the
+// same duration before they count as steady.
 const steadyAfter = time.Second
 
 // LastSteadyArrival is like LastArrival, but ignores a few requests after a silence. When a partition heals or this
-// process thaws, the last requests of a leader that has long stepped down may still arrive.
+// process resumes after a pause, the last requests of a leader that has long stepped down may still arrive.
 func (t *Transport) LastSteadyArrival() time.Time {
 	t.mu.Lock()
 	defer t.mu.Unlock()

@@ -14,9 +14,9 @@ import (
 
 func (l *streamLayer) isMember(id string) bool { return slices.Contains(l.Members(), id) }
 
-// admits reports whether a peer of this cluster and timeline may exchange Raft messages with this node. A peer
-// outside the configuration may have joined in a part of the log that this node lacks, and may need its vote. Its
-// own word for that suffices only while this node has no other leader, and never if its name is revoked.
+// admits reports whether a peer of this cluster and timeline may exchange Raft messages with this node. A peer outside
+// the configuration may have joined in a part of the log that this node lacks, and may need its vote. Such a peer's
+// claim to be a member is accepted only while this node has no other leader, and never if its name is revoked.
 func (l *streamLayer) admits(id string) bool {
 	members := l.Members()
 	vouches := func(member string) bool { return slices.Contains(l.latestHello(member).Members, id) }
@@ -54,7 +54,8 @@ const (
 	maxRefusals = 16
 	// refusalDelay gives a new member time to become known before its refusal is reported.
 	refusalDelay = 5 * time.Second
-	// farewell is how long a process that was a member may keep calling unreported. It learns of its removal that way.
+	// farewell is how long a former member may keep calling before it is reported. These calls are how it learns of its
+	// removal.
 	farewell = time.Minute
 	// refusalMemory is how long a refusal is reported after it last occurred.
 	refusalMemory = 5 * time.Minute
@@ -71,7 +72,8 @@ type refusalRecord struct {
 	wasMember   bool
 }
 
-// noteRefusal remembers and returns e, the refusal of or by the sender of h. It logs only a peer's first refusal.
+// noteRefusal remembers and returns e, a refusal in either direction between this node and the sender of h. It logs
+// only a peer's first refusal.
 func (l *streamLayer) noteRefusal(e *RefusedError, h hello, address string) error {
 	if e.Code == NotReady || e.Code == Waiting || l.Dir.Identity().Waits() {
 		return e

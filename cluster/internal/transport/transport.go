@@ -30,7 +30,7 @@ type Config struct {
 	Timeout    time.Duration // of one RPC or handshake
 	Logger     hclog.Logger
 
-	Ready     func() bool                                  // the next four functions know what the data directory holds
+	Ready     func() bool                                  // whether the next four functions reflect the stored state yet
 	Members   func() (ids []string)                        // of the latest configuration
 	Leader    func() (id string)                           // "" if any peer may be a new leader
 	IsRevoked func(node string) bool                       // takes a node id

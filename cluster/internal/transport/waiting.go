@@ -9,8 +9,8 @@ import (
 	"github.com/concordat-tx/concordat/cluster/datadir"
 )
 
-// No Raft connection starts or ends at a node that waits for its cluster (datadir.Identity.Waits), and no peer
-// records it. Its handshakes end in a refusal, and only tell each side who the other is.
+// A node that is waiting for its cluster (datadir.Identity.Waits) has no Raft connections, and no peer records its
+// identity. Its handshakes always end in a refusal, and serve only to identify the two sides to each other.
 
 // Answer is what a peer tells a waiting node.
 type Answer struct {
