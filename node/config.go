@@ -41,7 +41,7 @@ type Config struct {
 	// Agents, if set, has the agents that run inside this node. The Node starts and stops it.
 	Agents *agent.Host
 
-	// Dev is set only by 'concordat dev'. No flag or setting of 'concordat server' leads to it.
+	// Dev is set only by 'concordat dev'. No flag or setting of 'concordat server' enables it.
 	Dev DevService
 
 	// Replaces names the member whose place this node takes, if any. Only Join reads it.

@@ -120,6 +120,6 @@ func stopHTTP(s *http.Server) error {
 // ConsoleConfig configures ServeConsole.
 type ConsoleConfig = console.LocalConfig
 
-// ServeConsole serves the web console of the nodes in a process that is a client of theirs, on 127.0.0.1, until the
-// caller closes the result. It fails if the port is in use.
+// ServeConsole serves the web console on 127.0.0.1, from a client process rather than a node, until the caller closes
+// the result. It fails if the port is in use.
 func ServeConsole(cfg ConsoleConfig) (io.Closer, error) { return console.ServeLocal(cfg) }

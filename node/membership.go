@@ -20,14 +20,14 @@ const (
 	membershipEvery = 250 * time.Millisecond
 	// learnerReportEvery is how often a learner logs why it does not vote yet.
 	learnerReportEvery = 10 * time.Second
-	// removedGrace is how long a removed node still tells clients the members.
+	// removedGrace is how long a removed node keeps serving the member list to clients.
 	removedGrace = client.RefreshInterval + time.Second
 )
 
-// Join makes the node in cfg a learner of the cluster that has a member at one of the given gRPC addresses. Start
-// it next. Join does nothing if the data directory has a log, unless cfg.Replaces is the node's own id: then the
-// cluster removes the old member, and only after that the old data moves to a subdirectory. A node that replaces
-// another id removes that member once it votes, even after a restart. Join changes nothing if the cluster refuses.
+// Join makes the node in cfg a learner of the cluster that has a member at one of the given gRPC addresses. Call Start
+// afterwards. Join does nothing if the data directory has a log, unless cfg.Replaces is the node's own id: then the
+// cluster removes the old member, and only then is the old data moved to a subdirectory. A node that replaces another
+// id removes that member once it votes, even after a restart. Join changes nothing if the cluster refuses.
 func Join(ctx context.Context, cfg Config, members []string) error {
 	id := cfg.Cluster.NodeID
 	path := cfg.Cluster.DataDir

@@ -31,7 +31,7 @@ const (
 	maxAuditRecordBytes = 4 << 10
 )
 
-// GetPolicy returns the leader's policy. It does not wait for an election, because a request waits for it.
+// GetPolicy returns the leader's policy. It does not wait for an election, because another request is blocked on the answer.
 func (s *Server) GetPolicy(ctx context.Context, req *pb.GetPolicyRequest) (*pb.Policy, error) {
 	return atLeaderOnce(ctx, s, pb.Access_GetPolicy_FullMethodName, req, func(l *coordinator.Leadership) (*pb.Policy, error) {
 		p := view(s, (*fsm.Machine).Policy)
@@ -110,7 +110,7 @@ func hasScope(g *pb.Grant) bool {
 	return len(g.GetParticipants()) > 0 || len(g.GetRead()) > 0 || g.GetIdPrefix() != "" || g.GetAllIds()
 }
 
-// completeGrant checks a grant, and sets the default id prefix in that of a client.
+// completeGrant checks a grant, and sets the default id prefix if the grant is for a client.
 func completeGrant(g *pb.Grant) error {
 	id, err := parseIdentity(g.GetIdentity(), auth.Client, auth.Operator, auth.Backup)
 	if (hasScope(g) || auth.Role(g.GetRole()) == auth.Client) && g.GetIdPrefix() == "" && !g.GetAllIds() {
@@ -144,7 +144,7 @@ func checkGranted(field string, participants []string) error {
 	return nil
 }
 
-// parseIdentity parses the field identity, which must have one of the roles.
+// parseIdentity parses a request's identity field, which must have one of the roles.
 func parseIdentity(text string, roles ...auth.Role) (auth.Identity, error) {
 	id, err := auth.ParseIdentity(text)
 	if err != nil || !slices.Contains(roles, id.Role) {

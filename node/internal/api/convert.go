@@ -26,8 +26,8 @@ func reasonProto(r *fsm.Reason) *pb.Reason {
 	return &pb.Reason{Code: pb.Reason_Code(r.Code), Participant: r.Participant, Message: r.Message}
 }
 
-// outcomeResponse is leaderResponse for Submit, Get and Abort. Their callers act on the outcome, so a transaction
-// that may have committed is an error, which says where it is prepared (P10).
+// outcomeResponse is like leaderResponse, for Submit, Get and Abort. Their callers act on the outcome, so if the id may
+// have committed in a lost history, it returns an error that says where the id is still prepared (P10).
 func (s *Server) outcomeResponse(ctx context.Context, l *coordinator.Leadership, a transactions.View, err error) (*pb.TransactionResponse, error) {
 	switch {
 	case rpc.ReasonOf(err) == rpc.ReasonExpired:

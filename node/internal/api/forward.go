@@ -64,7 +64,8 @@ func retryAtLeader[T any](ctx context.Context, s *Server, clientRetries bool, me
 		case slices.Contains(leaderLost, e.Reason) && ctx.Err() == nil && s.shouldRetry(maybeApplied && !clientRetries):
 			retry.Sleep(ctx, wait)
 		case maybeApplied && (e.Definite() || e.Reason == rpc.ReasonOutcomeUnknown && ctx.Err() == nil):
-			// A rejection of this try would tell the client that nothing has happened, which an earlier try makes untrue.
+			// Returning this rejection would tell the client that the request had no effect, but an earlier try may
+			// have been applied.
 			lost := rpc.Errorf(rpc.ReasonConnectionLost, "the leader was lost before it answered: retry with the same id: %w", err)
 			lost.Txn = e.Txn
 			return r, lost

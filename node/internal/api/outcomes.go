@@ -52,8 +52,9 @@ func (s *Server) Outcomes(ctx context.Context, req *pb.OutcomesRequest) (*pb.Out
 		return nil, replicated.NotLeader(s.Replica) // nothing may be forgotten without the leader's floor
 	}
 
-	// Each answer may decode a finished record, which for 1,000 large ones takes 100 ms. So the log is applied between
-	// two branches, and the work ends when the participant gives up. Otherwise its retries would pile up on a busy node.
+	// Each answer may decode a finished record, which for 1,000 large ones takes 100 ms. So release the lock after each
+	// branch, to let log entries be applied, and stop when the participant gives up. Otherwise its retries would pile
+	// up on a busy node.
 	for i, b := range req.GetBranches() {
 		if err := ctx.Err(); err != nil {
 			return nil, err

@@ -35,7 +35,7 @@ func (s *Server) Pause(ctx context.Context, req *pb.PauseRequest) (*pb.PauseResp
 		})
 }
 
-// Resume ends a pause, and fails unless that has lasted until now.
+// Resume ends a pause. It fails if the pause has already ended.
 func (s *Server) Resume(ctx context.Context, req *pb.ResumeRequest) (*pb.ResumeResponse, error) {
 	token := req.GetToken()
 	if err := cmp.Or(require(token != "", "token", "the token that Pause returned", "%q", token), checkBytes("token", len(token), maxPauseTokenBytes)); err != nil {

@@ -15,10 +15,13 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
+// The node proxies read-only calls to participants, for clients that can reach only the nodes.
+
 const (
 	// maxSmallRead is the number of keys up to which a Read is not throttled.
 	maxSmallRead = 16
-	// costPerByte is the estimated processor time for a proxied response. Its duration may include waits for locks.
+	// costPerByte is the estimated processor time for a proxied response. The call's duration would be a poor measure,
+	// because it may include lock waits.
 	costPerByte = 20 * time.Nanosecond
 )
 
@@ -48,8 +51,8 @@ func (s *Server) Describe(ctx context.Context, req *pb.DescribeRequest) (*pb.Des
 	return r, s.proxy(ctx, name, pb.Participant_Describe_FullMethodName, req, r)
 }
 
-// proxyLarge is proxy for responses that may have megabytes. Each pair of caller and participant has its own
-// throttle, so that a call that hangs delays no other pair.
+// proxyLarge is like proxy, for responses that may be megabytes in size. Each pair of caller and participant has its
+// own throttle, so that a call that hangs delays no other pair.
 func (s *Server) proxyLarge(ctx context.Context, participant, method string, req, r proto.Message) error {
 	key := [2]string{access.CallerOf(ctx).String()}
 	s.Replica.View(func(m *fsm.Machine) {

@@ -111,5 +111,3 @@ func (s *Server) AcknowledgeLostCommits(ctx context.Context, req *pb.Acknowledge
 			return l.Databases.AcknowledgeLostCommits(ctx, req)
 		})
 }
-
-// The node proxies read-only calls to participants, for clients that can reach only the nodes.

@@ -139,8 +139,8 @@ func (s *Server) peer(id string) (*rpc.Conn, error) {
 	return s.peers.Get(address, auth.Node.Named(id))
 }
 
-// Reach returns an error if the API of another node does not answer. A rejection is an answer. If the node has not
-// announced its address yet, there is no evidence against it, and Reach returns nil.
+// Reach returns an error if the API of another node does not answer. A rejection counts as an answer. If the node has
+// not announced its address yet, there is no evidence against it, and Reach returns nil.
 func (s *Server) Reach(ctx context.Context, node string) error {
 	if replicated.AddressOf(s.Replica, node) == "" {
 		return nil
@@ -161,7 +161,7 @@ func (s *Server) Reach(ctx context.Context, node string) error {
 // process, or the leader's list.
 const askTimeout = time.Second
 
-// ask calls another node in this node's own name.
+// ask calls another node with this node's own identity.
 func ask[Req, Resp any](ctx context.Context, s *Server, node string, method clusterMethod[Req, Resp], req *Req) (*Resp, error) {
 	conn, err := s.peer(node)
 	if err != nil {

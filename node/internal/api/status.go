@@ -120,12 +120,12 @@ func (s *Server) Statistics(ctx context.Context, req *pb.StatisticsRequest) (out
 	return out, err
 }
 
-// relayStatistics asks another member in the caller's name, so that it shows only what the caller may see.
+// relayStatistics asks another member on the caller's behalf, so that it shows only what the caller may see.
 func (s *Server) relayStatistics(ctx context.Context, node string) (*pb.StatisticsResponse, error) {
 	if !s.IsMember(node) {
 		return nil, rpc.Errorf(rpc.ReasonNotFound, "%.64q is not a member: see 'concordat cluster status'", node)
 	}
-	// Followers rarely call each other, so their connection may still remember a failure of long ago.
+	// Followers rarely call each other, so their connection may still report an old failure.
 	conn, err := s.peers.Redial(replicated.AddressOf(s.Replica, node), auth.Node.Named(node))
 	if err != nil {
 		return nil, err

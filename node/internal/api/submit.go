@@ -26,7 +26,7 @@ func (s *Server) Submit(ctx context.Context, req *pb.SubmitRequest) (*pb.Transac
 		return nil, err
 	}
 
-	// An earlier call may have used a chosen id, so this since must not pass for proof that the id is new.
+	// An earlier call may have used a chosen id, so this since value must not count as proof that the id is new.
 	if req.GetChosenId() && req.Since != nil {
 		req.Since = new(fsm.SinceOfCall(req.GetSince()))
 	}

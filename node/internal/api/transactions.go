@@ -107,7 +107,7 @@ func (s *Server) getLocal(id string) (*pb.TransactionResponse, error) {
 	return s.response(rec, s.Since()), nil
 }
 
-// checkHasState returns NO_LEADER if this node waits for a cluster. Its empty state would deny every transaction.
+// checkHasState returns NO_LEADER if this node waits for a cluster. Its empty state would report every transaction as unknown.
 func (s *Server) checkHasState() error {
 	if waiting := s.Replica.Waiting(); waiting != "" {
 		return rpc.Errorf(rpc.ReasonNoLeader, "%s", waiting)
@@ -122,7 +122,7 @@ func notFound(id string) error {
 }
 
 // List returns one page of transactions from this node's state, which may be stale. The log lacks the votes and
-// acknowledgements of an unfinished transaction, so for a page with one it prefers the leader's answer.
+// acknowledgements of an unfinished transaction, so if the page contains such a transaction, List prefers the leader's answer.
 func (s *Server) List(ctx context.Context, req *pb.ListRequest) (*pb.ListResponse, error) {
 	if err := cmp.Or(checkList(req), s.checkHasState()); err != nil {
 		return nil, err

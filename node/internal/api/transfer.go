@@ -50,7 +50,7 @@ func (s *Server) HandOver(ctx context.Context, to string) (*pb.TransferLeadershi
 	return awaitSuccessor(ctx, s.Replica.Status, to, term)
 }
 
-// StepDown is HandOver to another node, but does not wait until that node leads. It returns the node's id.
+// StepDown is like HandOver, but does not wait until the successor leads. It returns the node's id.
 func (s *Server) StepDown(ctx context.Context, to string) (string, error) {
 	to, err := s.successor(ctx, to)
 	if err != nil {

@@ -41,7 +41,7 @@ const (
 	writeTimeout = 5 * time.Minute
 )
 
-// host is what differs between a Node and a local console.
+// host abstracts the differences between a Node and a local console.
 type host interface {
 	// signIn checks a token or the code of a link, and returns the cookie value of a session with the given key.
 	signIn(r *http.Request, secret, key string) (session string, err error)

@@ -15,8 +15,8 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// row is a transaction in a list: one of the log, one that its caller has reported, or both. It is much cheaper to encode
-// than the message.
+// row is one line in a list of transactions. It is built from a log record, a caller's report, or both. It is much
+// cheaper to encode than the protobuf message.
 type row struct {
 	ID            string               `json:"id"`
 	Name          string               `json:"name,omitempty"`
@@ -78,8 +78,8 @@ func readTransactions(ctx context.Context, c *client.Client, r *http.Request) (a
 	return object{"rows": rows, "next": list.GetNext()}, nil
 }
 
-// addFailures merges two lists that begin with the newest transaction. If the log has more rows, it leaves out the
-// rollbacks that are older than this page.
+// addFailures merges two lists that are sorted newest first. If the log has more rows, it leaves out the rollbacks that
+// are older than this page.
 func addFailures(rows []row, failures []explain.Interactive, more bool) []row {
 	for _, report := range failures {
 		same := slices.IndexFunc(rows, func(r row) bool { return r.ID == report.ID })

@@ -18,7 +18,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/client"
 )
 
-// codeLifetime limits the code in a link, which also works only once. A link stays in the terminal, in the browser's
+// codeLifetime is how long the single-use code in a sign-in link is valid. A link stays in the terminal, in the browser's
 // history and perhaps in its command line, and must not give a later reader the role of a production certificate.
 const codeLifetime = time.Minute
 
@@ -42,7 +42,7 @@ type LocalConfig struct {
 type Demo interface {
 	// State returns what web/demo.js shows, as a value for JSON.
 	State() any
-	// SetFault starts a fault of the named process. An empty fault restores the process.
+	// SetFault injects a fault into the named process. An empty fault restores the process.
 	SetFault(ctx context.Context, process, fault string) error
 }
 
@@ -131,7 +131,7 @@ func (l *local) admit(r *http.Request, session, key string) (context.Context, *c
 	return r.Context(), l.cfg.Client, nil
 }
 
-// sessionHash keeps the time of a lookup from revealing a session.
+// sessionHash hashes a session before it is looked up, to prevent timing attacks.
 func sessionHash(session, key string) [sha256.Size]byte {
 	return sha256.Sum256([]byte(session + " " + key))
 }

@@ -20,8 +20,8 @@ type NodeConfig struct {
 	Guard *access.Guard
 	// DialCluster returns a client with the node's certificate, for reads. It is called when the console is first used.
 	DialCluster func() (*client.Client, error)
-	// DialSelf returns a client that calls only this node, in memory, for one action. The node then audits the
-	// action. No node would audit a call with a node's certificate, because it takes that for a forwarded call.
+	// DialSelf returns a client that calls only this node, in memory, for one action. The node then audits the action.
+	// No node would audit a call with a node's certificate, because it looks like a forwarded call.
 	DialSelf func() (*client.Client, error)
 }
 
@@ -62,7 +62,7 @@ func (n *Node) signIn(r *http.Request, token, key string) (string, error) {
 	return access.NewSession(token, key, time.Now().Add(sessionLifetime)), nil
 }
 
-// signOut has nothing to forget. Revoking the token ends all its sessions.
+// signOut does nothing, because a node stores no sessions. Revoking the token ends all its sessions.
 func (n *Node) signOut(_, _ string) {}
 
 // admit accepts a session, and otherwise a token or a certificate like the rest of the HTTP port.

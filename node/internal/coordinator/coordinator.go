@@ -83,7 +83,7 @@ func (c *Coordinator) Alerts() []*pb.Alert {
 func (c *Coordinator) Lead(ctx context.Context, won cluster.Leadership) {
 	for ctx.Err() == nil {
 		c.leadGeneration(ctx, won)
-		won.PreviousHeard = time.Time{} // a new generation follows no election
+		won.PreviousHeard = time.Time{} // the next generation starts without an election
 	}
 }
 

@@ -1,5 +1,5 @@
-// Package coordinator does the work of the leader. That work is in the packages below this folder, its parts. This
-// package only creates them, starts them and stops them.
+// Package coordinator does the work of the leader. The work is divided among its subpackages, which are called parts.
+// This package only creates them, starts them and stops them.
 //
 // A Coordinator lives as long as its node. Each time the node is elected, it creates a Leadership with a new set of
 // parts. All that they hold is in memory only: the next leader rebuilds it from the replicated state.

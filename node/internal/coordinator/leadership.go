@@ -48,7 +48,7 @@ type Leadership struct {
 	wg            sync.WaitGroup // background goroutines
 }
 
-// newLeadership creates the parts, each from those before it. It starts no goroutine. end cancels state.Ctx.
+// newLeadership creates the parts, in dependency order. It starts no goroutine. end cancels state.Ctx.
 func (c *Coordinator) newLeadership(state *replicated.State, end context.CancelFunc) *Leadership {
 	l := &Leadership{State: state, alerts: alert.Set{Log: c.Log}}
 	config := c.Config
@@ -86,7 +86,7 @@ func (c *Coordinator) newLeadership(state *replicated.State, end context.CancelF
 		Pauses: l.Pauses, Log: c.Log,
 	}
 
-	// These are all the ways in which a part calls one that comes after it.
+	// These callbacks are the only calls that go against the dependency order.
 	l.clients.Hooks = participants.Hooks{
 		Compare: l.History.Compare, Probed: l.Registry.DropFormerAgents, Wake: l.Transactions.Wake, Watch: l.Databases.Watch,
 	}
@@ -104,8 +104,8 @@ func (l *Leadership) housekeep() {
 	}
 }
 
-// evaluateAlerts collects the alerts of all parts. The order matters in one case: the history_lost of a participant that
-// follows a newer generation replaces that of its claim.
+// evaluateAlerts collects the alerts of all parts. The order matters in one case: if a participant follows a newer
+// generation, that history_lost alert replaces the one for its claim.
 func (l *Leadership) evaluateAlerts() []*pb.Alert {
 	return slices.Concat(l.Transactions.Alerts(), l.History.Alerts(), l.clients.Alerts(), l.Runs.Alerts(), l.Databases.Alerts(), l.Reports.Alerts())
 }

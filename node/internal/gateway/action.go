@@ -8,7 +8,7 @@ import (
 )
 
 // action is what a caller should do after an error. Every error names one, so that the libraries need no list of
-// reasons, and a new reason needs no new library.
+// reasons, and adding a reason does not require a library upgrade.
 type action string
 
 const (
@@ -28,7 +28,7 @@ type callError struct {
 
 func (e *callError) Unwrap() error { return e.error }
 
-// nextAction returns the action after a call has failed for a reason.
+// nextAction returns what the caller should do after c has failed with the given reason.
 func (c *call) nextAction(reason rpc.ErrorReason) action {
 	submit, isSubmit := c.message.(*pb.SubmitRequest)
 	outdated := reason == rpc.ReasonRunRefused || reason == rpc.ReasonExpired || reason == rpc.ReasonWrongGeneration
@@ -46,19 +46,19 @@ func (c *call) nextAction(reason rpc.ErrorReason) action {
 	return fail
 }
 
-// rejected reports whether the caller may conclude that a call which has failed for a reason had no effect. Knowing
-// that of this request is not enough, because a proxy may have sent it twice.
+// rejected reports whether the caller may conclude from the given reason that its call had no effect. It is not enough
+// that this particular request had none, because a proxy may have sent it twice.
 func (c *call) rejected(reason rpc.ErrorReason) bool {
 	switch {
 	case !reason.Definite():
 		return false
 	case reason.Code() == codes.ResourceExhausted, reason == rpc.ReasonParticipantUnavailable:
-		// These conditions pass by themselves, so a duplicate may still commit the prepared branches of a run. Only a
+		// These conditions are transient, so a duplicate may still commit the prepared branches of a run. Only a
 		// Release rules that out. A request that was not read may belong to a run too.
 		submit, _ := c.message.(*pb.SubmitRequest)
 		return c.message != nil && submit.GetRun() == ""
 	case reason.Code() == codes.Unavailable:
-		// This node has no leader to ask. A proxy may have turned to it because the leader died after it committed.
+		// This node has no leader to ask. A proxy may have retried here because the leader died after it committed.
 		return false
 	}
 	return true

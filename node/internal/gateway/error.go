@@ -134,8 +134,8 @@ func printable(text string) string {
 	return quoted
 }
 
-// annotate adds to the error of a call the id and since that the client needs to learn the outcome. It turns errors
-// caused by the request's timeout into DEADLINE. err may be nil.
+// annotate adds to the error of a call the id and since value that the client needs to learn the outcome. It turns
+// errors caused by the request's timeout into DEADLINE. err may be nil.
 func (c *call) annotate(ctx context.Context, err error) error {
 	if err == nil {
 		return nil

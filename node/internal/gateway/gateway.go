@@ -266,8 +266,8 @@ func (g *Gateway) invoke(w http.ResponseWriter, r *http.Request, c *call) (err e
 	return nil
 }
 
-// send makes a unary call. A Submit bypasses the connection, to save processor time. Its handler returns as soon as
-// ctx ends, whereas that of an audited method first records the result. Only the connection limits the memory of lists.
+// send makes a unary call. A Submit bypasses the connection, to save processor time. Its handler returns as soon as ctx ends,
+// whereas that of an audited method first records the result. Lists also need the connection, which limits their memory use.
 func (g *Gateway) send(ctx context.Context, c *call) (proto.Message, error) {
 	if m, ok := c.message.(*pb.SubmitRequest); ok && len(m.GetBranches())+len(m.GetReceipts())+len(m.GetOwnReceipts()) <= fsm.MaxBranches {
 		return g.cfg.Call(ctx, c.route.rpc, m)

@@ -80,7 +80,7 @@ func (a *Attempts) Allocate() fsm.Attempt {
 	return a.last
 }
 
-// Decided records that an attempt's decision is applied, and so its Begin.
+// Decided records that an attempt's decision is applied, which implies that its Begin is too.
 func (a *Attempts) Decided(done fsm.Attempt) {
 	a.mu.Lock()
 	defer a.mu.Unlock()

@@ -133,8 +133,8 @@ func (d *Driver) awaitsAck(i int) bool {
 	return d.rec.Owes(i) && d.branches[i].Settled == fsm.Unsettled && !d.rec.State.Finished()
 }
 
-// backoff returns the delay after the given number of failures. It doubles from RetryMin to RetryMax.
-// The back-off library would keep state for each branch, and draw a jitter that tests cannot set.
+// backoff returns the delay after the given number of failures. It doubles from RetryMin to RetryMax. A backoff library
+// would keep state for each branch, and draw a jitter that tests cannot set.
 func (d *Driver) backoff(failed uint32) time.Duration {
 	delay := d.cfg.RetryMax
 	if doublings := failed - 1; d.cfg.RetryMin <= delay>>doublings { // so the shift cannot overflow

@@ -36,7 +36,7 @@ export function queryString(parameters) {
 const queries = new Map(); // by path
 
 // Returns the latest state of a GET: {data, time, took, error}. The first three describe the last success; took is in
-// seconds. The query loads every `seconds` for as long as each drawing of the page asks for it. A view that derives
+// seconds. The query loads every `seconds` for as long as each render of the page asks for it. A view that derives
 // the interval from the state sets state.seconds instead.
 export function query(name, parameters = {}, seconds = 1) {
   const path = `api/${name}${queryString(parameters)}`;
@@ -49,7 +49,7 @@ export function refresh() {
   redraw();
 }
 
-// Runs after each drawing. It forgets the queries that the drawing did not use, and starts those that are due.
+// Runs after each render. It forgets the queries that the render did not use, and starts those that are due.
 export function poll() {
   const slack = 300; // ms; a timer that fires early must not skip a turn
   for (const [path, state] of queries) {

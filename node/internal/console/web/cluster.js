@@ -18,7 +18,7 @@ let lastNodes = {};
 let leaderless; // {from, to}: the first and the last time since the latest leader at which no node knew one
 let clockOffset = 0; // ms by which the server's clock is ahead
 
-// Returns the seconds since a time of the server.
+// Returns the seconds since a timestamp from the server's clock.
 export function age(time) {
   return Math.max(0, Date.now() + clockOffset - new Date(time)) / 1000;
 }

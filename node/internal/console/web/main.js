@@ -78,7 +78,7 @@ function topBar({ error, time }) {
     localStorage.sessionKey && h('button.plain', { name: 'sign-out', onclick: signOut }, 'Sign out'));
 }
 
-// Says what the page knows, and since when, if that is not the current state of the cluster.
+// If the page cannot show the cluster's current state, says what it does know and since when.
 function staleNotice({ error, time }) {
   const links = about.node && otherConsoles();
   if (error) return notice('bad', error.message, time ? `. Showing data as of ${format.dateTime(time)}.` : '.', links);

@@ -112,7 +112,7 @@ export function table(columns, rows, textIfEmpty) {
     h('tbody', rows.map((row) => h('tr', columns.map(([title, style, cell]) => h('td', { class: style, 'data-title': title }, cell(row)))))));
 }
 
-// A list holds still while this is true, so that a row does not change just before the user opens it.
+// A list stops updating while this is true, so that a row does not change just before the user opens it.
 export function pointsAtRow() {
   return Boolean(document.querySelector('tbody a:is(:hover, :focus-visible)'));
 }

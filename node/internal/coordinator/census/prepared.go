@@ -29,7 +29,7 @@ type Census struct {
 	Clients *participants.Clients
 	History *history.Checker
 	Runs    *interactive.Runs
-	// Alerts are those of the cluster that fire now.
+	// Alerts holds the cluster alerts that are currently firing.
 	Alerts *alert.Set
 	Log    hclog.Logger
 	// RetentionAge is how long the cluster remembers an id.
@@ -105,7 +105,8 @@ func (c *Census) NeedsOperator(b *pb.PreparedBranch) bool {
 	}
 	rec, refusal := c.State.Run(application.ID, application.Run)
 	_, lost := c.Runs.DecisionOf(b.GetBranch().GetParticipant(), application, rec, refusal)
-	// Only the agent knows that a branch is older than a restore of its database. Then no presumption applies (A7).
+	// Only the agent knows that a branch is older than a restore of its database. Presumed abort does not apply to such
+	// a branch (A7).
 	return lost || b.GetNeedsOperator() && rec == nil && refusal != fsm.RefusedCertain
 }
 

@@ -13,7 +13,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc"
 )
 
-// Locate adds to an error about an id where that id is prepared. It returns e.
+// Locate annotates e, an error about a transaction id, with the participants at which that id is prepared. It returns e.
 func (c *Census) Locate(ctx context.Context, e *rpc.Error) *rpc.Error {
 	if !replicated.Read(c.State, (*fsm.Machine).IDsLost) && !c.Alerts.Fires(alert.LostDecision) && !c.History.LossClaimed(ctx) {
 		return e // it is not worth asking the participants
@@ -45,8 +45,8 @@ func (c *Census) CheckUnknown(ctx context.Context, id string) error {
 	return nil
 }
 
-// ForgetLostIDs ends fsm.Machine.IDsLost once nothing has waited for an operator during the retention. The lost ids
-// would then be forgotten in any case (P8).
+// ForgetLostIDs clears fsm.Machine.IDsLost once nothing has waited for an operator for a whole retention period. By
+// then, the lost ids would have been forgotten anyway (P8).
 func (c *Census) ForgetLostIDs() {
 	if !replicated.Read(c.State, (*fsm.Machine).IDsLost) {
 		return

@@ -24,20 +24,20 @@ import (
 // The callers of all functions hold watcher.turn.
 
 const (
-	// checkBatch is the number of branches in one CheckCommits, and checkTimeout its first time limit.
+	// checkBatch is the number of branches in one CheckCommits, and checkTimeout is its initial timeout.
 	checkBatch   = 256
 	checkTimeout = 10 * time.Second
 	// recordBatch is the number of commits in one RecordCheck.
 	recordBatch = 1000
-	// recheckShare limits two things to 1/recheckShare of the time: the repeated checks of an instance that waits for an
-	// operator, and the leader's own work for any check, which a faulty agent could cause again and again.
+	// recheckShare limits each of two activities to 1/recheckShare of the time: rechecking an instance that is waiting
+	// for an operator, and the leader's own work on checks, which a faulty agent could trigger repeatedly.
 	recheckShare = 10
-	// admitTimeout is the first limit of the write of the participant's row.
+	// admitTimeout is the initial timeout for writing the participant's row.
 	admitTimeout = 3 * time.Second
 )
 
-// use takes the next steps towards using an instance: a new epoch, the check, the admission, a new watermark. With
-// accept, an operator has accepted its losses.
+// use performs whichever steps an instance still needs: starting an epoch, checking for lost commits, admitting the
+// instance and raising its watermark. accept means that an operator has accepted its losses.
 func (w *watcher) use(ctx context.Context, found *sighting, accept bool) error {
 	d := w.State.Database(w.name)
 	if d == nil {
@@ -69,7 +69,7 @@ func (s *sighting) contradicts(d *fsm.Database) bool {
 func (w *watcher) startEpoch(ctx context.Context, d *fsm.Database, found *sighting) error {
 	c := &fsmpb.StartEpoch{Participant: w.name, Epoch: d.Epoch + 1, Instance: found.GetName(), Watermark: found.GetWatermark(), Disagreement: found.disagreement.Proto()}
 	if d.Instance == "" {
-		// The row may be ahead of a restored log. An agent must not be able to use up the numbers that way.
+		// The row's epoch may be ahead of a restored log. Cap the jump, so that an agent cannot exhaust the epoch numbers.
 		c.Epoch = max(c.Epoch, min(found.GetEpoch(), fsm.MaxEpoch/2)+1)
 		c.WasAdmitted = found.GetAdmitted() && found.GetEpoch() >= d.Epoch
 	}
@@ -87,7 +87,7 @@ func (w *watcher) startEpoch(ctx context.Context, d *fsm.Database, found *sighti
 	return nil
 }
 
-// checkAndAdmit admits the instance, or else sets DatabaseStatus.Blocked.
+// checkAndAdmit admits the instance, or else marks the participant's client as blocked.
 func (w *watcher) checkAndAdmit(ctx context.Context, found *sighting, accept bool) error {
 	start := w.State.Now()
 	if start < w.nextCheck && !accept {
@@ -145,14 +145,15 @@ func (w *watcher) check(ctx context.Context, found *sighting) (epoch uint32, _ e
 		return 0, err
 	}
 
-	// The evidence of a commit is deleted after the watermark has passed it, so its absence counts only if that has not moved.
+	// The evidence of a commit is deleted after the watermark has passed it, so missing evidence proves a loss only if
+	// the watermark has not moved during the check.
 	if slices.ContainsFunc(lost, func(branches uint64) bool { return branches != 0 }) {
 		if again := w.lookAt(ctx, found.agents[0], d.Instance, false); again == nil || again.GetWatermark() != found.GetWatermark() {
 			return 0, errServerChanged
 		}
 	}
 
-	// Commits leave the list first, which makes room for others.
+	// Log removals from the list first, to make room for the additions.
 	var changes, added []*fsmpb.RecordCheck_Commit
 	listed, _ := state.CountLosses(w.name)
 	for i, c := range commits {
@@ -232,11 +233,11 @@ func (w *watcher) findLost(ctx context.Context, found *sighting, d *fsm.Database
 	return lost, nil
 }
 
-// raiseWatermark has the participant's row written if it is behind the log, and logs the new watermark (F1, F5).
+// raiseWatermark asks an agent to update the participant's row if it is behind the log, and logs the new watermark (F1, F5).
 func (w *watcher) raiseWatermark(ctx context.Context, found *sighting) error {
 	finishedBelow := w.State.Attempts.FinishedBelow() // before the position, which must cover it
 
-	// The epoch and the position must be from one state. A later position may cover commits on another instance.
+	// The epoch and the position must be read from the same state. A later position may cover commits on another instance.
 	var d *fsm.Database
 	var position, lastCommit uint64
 	w.State.Replica.View(func(m *fsm.Machine) { d, position, lastCommit = m.Database(w.name), m.Position(), m.LastCommit(w.name) })

@@ -13,21 +13,21 @@ import (
 // that reach it. check.go then looks for lost commits there.
 
 const (
-	// While the database is busy, the agent in use makes a new connection after reconnectEvery. A failure brings that
-	// forward, but not to less than reconnectPause after the previous one.
+	// While the database is busy, the agent in use makes a new connection after reconnectEvery. After a failure it
+	// reconnects sooner, but at most once per reconnectPause.
 	reconnectEvery = 5 * time.Second
 	reconnectPause = time.Second
 
-	// backoffFactor is the length of the backoff after a new connection, as a multiple of the time that it has taken.
+	// backoffFactor is the length of the backoff after a new connection, as a multiple of the time that it took to connect.
 	backoffFactor = 10
 
-	// A survey costs each agent a new connection. Without a sign of a problem it is due after surveyEvery, and while the
-	// agents disagree after surveyAgainEvery.
+	// A survey costs each agent a new connection. Surveys normally run every surveyEvery, and every surveyAgainEvery
+	// while the agents disagree.
 	surveyEvery      = 30 * time.Second
 	surveyAgainEvery = 3 * time.Second
 
-	// awaitAgentsFor is how long a leader waits for agents that are silent or reach no server, before it turns to another
-	// instance without them.
+	// awaitAgentsFor is how long a leader waits for agents that are silent or reach no server, before it switches to
+	// another instance without them.
 	awaitAgentsFor = 10 * time.Second
 )
 
@@ -54,7 +54,8 @@ func (w *watcher) findInstance(ctx context.Context, d *fsm.Database, afterFailur
 		return current
 	}
 
-	// Only a new connection shows where the address leads by now. It costs the server far more, so most rounds make none.
+	// Only a new connection shows which server the address now points to. Connecting is far more expensive for the
+	// server, so most rounds skip it.
 	sinceReconnect := now - time.Duration(w.reconnectedAt.Load())
 	reconnectDue := w.failurePending || w.client.Busy() && sinceReconnect >= reconnectEvery
 	if inOrder && !reconnectDue {
@@ -72,8 +73,8 @@ func (w *watcher) findInstance(ctx context.Context, d *fsm.Database, afterFailur
 	return current // its server may only refuse new connections
 }
 
-// backOff delays the next new connection, after one that has succeeded in the given time. Many databases may share a server,
-// and their watchers know nothing of each other. But that time grows with the load of all, so all of them slow down.
+// backOff delays the next new connection in proportion to the time that the last one took. Many databases may share a server,
+// and their watchers do not coordinate. But connection time grows with their combined load, so they all slow down together.
 func (w *watcher) backOff(took time.Duration) {
 	w.backoffUntil.Store(int64(w.State.Now() + min(backoffFactor*took, surveyEvery)))
 }
@@ -86,7 +87,8 @@ func (w *watcher) choose(ctx context.Context, d *fsm.Database, s survey) *sighti
 		s = w.survey(ctx, d.Instance)
 	}
 
-	// Stay with the current instance, if an agent reaches it. Another one must be the only writable server, and pass each test.
+	// Stay with the current instance, if an agent reaches it. Switch only to an instance that is the sole writable
+	// server and passes all the checks below.
 	chosen := s.sightings[d.Instance]
 	others := s.except(d.Instance)
 	severalWritable := len(s.sightings) > 1
@@ -113,7 +115,8 @@ func (w *watcher) choose(ctx context.Context, d *fsm.Database, s survey) *sighti
 			w.minoritySince = w.State.Now()
 		}
 
-		// A witness is an agent that used to reach the current instance. Its address is right, whatever keeps the others away.
+		// A witness is an agent that used to reach the current instance. Its address is known to be correct, even if
+		// the other agents cannot confirm it.
 		hasWitness := w.reachedByWitness(d, others[0])
 		haveDisagreed := d.Disagreement != nil
 		switch waited := w.State.Now() - w.minoritySince; {
@@ -169,7 +172,7 @@ func dataOf(instance string) string {
 	return data
 }
 
-// avoidOtherAgents keeps the leader from calling the agents that reach only other servers than the chosen one.
+// avoidOtherAgents keeps the leader from calling the agents that reach only servers other than the chosen one.
 func (w *watcher) avoidOtherAgents(chosen *sighting, s survey) {
 	w.client.MarkOtherServers(func(address string) bool {
 		reaches := func(seen *sighting) bool { return slices.Contains(seen.agents, address) }

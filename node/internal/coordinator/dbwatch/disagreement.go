@@ -11,8 +11,8 @@ import (
 )
 
 // This file logs that the agents of a database have reached different servers (F3 of docs/design/failover.md). Without that
-// record, a new leader that reaches only the misconfigured agent would take its copy for a new primary. A witness is an
-// agent that has reached the current instance and no other. The callers of all functions hold watcher.turn.
+// record, a new leader that reaches only the misconfigured agent would mistake that agent's copy for a new primary. A witness
+// is an agent that has reached the current instance and no other. The callers of all functions hold watcher.turn.
 
 // noteDisagreement sets sighting.disagreement if the agents reach several instances.
 func (s survey) noteDisagreement() {
@@ -27,7 +27,8 @@ func (s survey) noteDisagreement() {
 		}
 	}
 
-	// An agent whose DSN lists several servers would lead to the copy as soon as the primary is down. So it is no witness.
+	// An agent whose DSN lists several servers would connect to the copy as soon as the primary went down, so it does
+	// not count as a witness.
 	for _, seen := range s.sightings {
 		seen.disagreement = seen.witnessing(uint32(len(reached)))
 		seen.disagreement.Witnesses = slices.DeleteFunc(seen.disagreement.Witnesses, func(agent string) bool { return reached[agent] > 1 })
@@ -39,8 +40,9 @@ func (s *sighting) witnessing(agents uint32) *fsm.Disagreement {
 	return &fsm.Disagreement{Agents: agents, Witnesses: slices.Sorted(slices.Values(s.agents))}
 }
 
-// disagreementAfter returns what becomes of the logged disagreement after a survey that has reached the current instance.
-// Either may be nil. Silence is no agreement: an agent that is away, or whose copy is down, may return as it was.
+// disagreementAfter returns what becomes of the logged disagreement after a survey that has reached the current
+// instance. Either may be nil. Silence does not count as agreement: an agent that is down, or whose copy is down, may
+// come back with the same wrong address.
 func disagreementAfter(logged *fsm.Disagreement, current *sighting) *fsm.Disagreement {
 	switch {
 	case current.disagreement != nil && logged != nil:

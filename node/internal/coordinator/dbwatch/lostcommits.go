@@ -16,7 +16,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// This file has what an operator sees and does after a database has lost commits, or has two primaries (F3, F6).
+// This file implements the operator's requests for a database that has lost commits, or has two primaries (F3, F6).
 
 // lossPage is the number of commits in one response of ListLostCommits.
 const lossPage = 1000
@@ -35,7 +35,7 @@ func (ws *Watchers) checkHasDatabase(ctx context.Context, participant string) er
 	return nil
 }
 
-// ListLostCommits returns the page of a database's list of losses that follows after.
+// ListLostCommits returns one page of a database's lost commits, starting after the given position.
 func (ws *Watchers) ListLostCommits(ctx context.Context, participant string, after fsm.Position) (*pb.ListLostCommitsResponse, error) {
 	if err := ws.checkHasDatabase(ctx, participant); err != nil {
 		return nil, err
@@ -87,14 +87,14 @@ func (ws *Watchers) AcceptInstance(ctx context.Context, req *pb.AcceptInstanceRe
 		return nil, err
 	}
 
-	// A retry of a request that has chosen an instance must not accept the losses that it has found.
+	// If the first try of this request chose an instance, a retry must not accept the losses that were then found there.
 	hasSeenLosses := req.GetEpoch() == d.Epoch && replicated.Read(ws.State, func(m *fsm.Machine) bool { return m.AwaitsAcceptance(name) })
 	w.avoidOtherAgents(found, s)
 
-	// The pauses between checks limit a faulty agent, not an operator.
+	// The delays between checks protect against a faulty agent, so skip them for an operator.
 	w.nextSurvey = 0
 	w.nextCheck = 0
-	if found.GetName() == d.Instance { // the operator's word ends a disagreement that no agent keeps up any more
+	if found.GetName() == d.Instance { // the operator's choice ends the disagreement, unless an agent still disagrees
 		if err := w.recordDisagreement(ctx, ws.State.Database(name), found.disagreement); err != nil {
 			return nil, err
 		}

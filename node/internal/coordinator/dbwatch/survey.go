@@ -40,7 +40,7 @@ func (s *sighting) leftBehind(d *fsm.Database) bool {
 	return d.Instance != "" && s.GetAdmitted() && s.GetEpoch() < d.AdmittedEpoch
 }
 
-// lookAt asks one agent, and returns nil unless that reaches the given instance and no other.
+// lookAt asks one agent, and returns nil unless the agent reaches the given instance and no other.
 func (w *watcher) lookAt(ctx context.Context, address, instance string, reconnect bool) *sighting {
 	resp, err := w.listInstances(ctx, address, &pb.ListInstancesRequest{Reconnect: reconnect})
 	if err != nil || len(resp.GetInstances()) != 1 || resp.GetInstances()[0].GetName() != instance {
@@ -72,10 +72,10 @@ func (w *watcher) listInstances(ctx context.Context, address string, req *pb.Lis
 	return resp, err
 }
 
-// survey is what new connections of all agents have reached.
+// survey records which instances the agents reached when each opened a new connection.
 type survey struct {
 	sightings map[string]*sighting // by the name of the instance
-	voters    int                  // the agents of which an instance needs a majority
+	voters    int                  // an instance needs a majority of this many agents
 }
 
 // survey asks all agents. See ListInstancesRequest for testWrite.
@@ -101,8 +101,9 @@ func (w *watcher) survey(ctx context.Context, testWrite string) survey {
 
 	s := survey{sightings: map[string]*sighting{}}
 	for i, e := range endpoints {
-		// The endpoint of a separate agent stays registered when that dies. But a node that cannot open the database
-		// does not answer either, and one with a wrong address must not be the majority then.
+		// A separate agent stays registered after it dies, so it normally does not count while it is silent. An agent
+		// inside a node always counts: it is also silent when it cannot open the database, and a misconfigured node
+		// must not become the majority as a result.
 		if e.Usable() || e.InNode() || awaitsAgents {
 			s.voters++
 		}
@@ -125,7 +126,8 @@ func (w *watcher) survey(ctx context.Context, testWrite string) survey {
 		_ = w.recordDisagreement(ctx, d, disagreementAfter(d.Disagreement, s.sightings[d.Instance])) // the next survey repeats it
 	}
 
-	// Agents that have disagreed go on counting. Otherwise the one with a wrong address would win when the others restart.
+	// During a disagreement, absent agents still count as voters. Otherwise the one with a wrong address would win when
+	// the others restart.
 	if d := w.State.Database(w.name); d != nil && d.Disagreement != nil {
 		s.voters = max(s.voters, int(d.Disagreement.Agents))
 	}
@@ -134,7 +136,7 @@ func (w *watcher) survey(ctx context.Context, testWrite string) survey {
 
 func (s survey) hasMajority(seen *sighting) bool { return 2*len(seen.agents) > s.voters }
 
-// except returns the sightings of all other instances than one, sorted by name.
+// except returns the sightings of all instances but the given one, sorted by name.
 func (s survey) except(instance string) (others []*sighting) {
 	for _, name := range slices.Sorted(maps.Keys(s.sightings)) {
 		if name != instance {

@@ -9,12 +9,12 @@ import (
 )
 
 const (
-	// The first time limits of ListInstances on an open connection, and on new ones.
+	// The initial timeouts of ListInstances on an existing connection and on new connections.
 	lookTimeout   = time.Second
 	surveyTimeout = 3 * time.Second
 )
 
-// databaseTimeouts are the limits of a watcher's calls (docs/design/slow-databases.md).
+// databaseTimeouts holds the timeouts of a watcher's calls (docs/design/slow-databases.md).
 //
 // They grow only after a slow success, so that a dead server cannot delay a failover.
 type databaseTimeouts struct {
@@ -22,7 +22,7 @@ type databaseTimeouts struct {
 	check, admit watchStep
 }
 
-// forListInstances returns the limit of a ListInstances, and a function that takes its response.
+// forListInstances returns the timeout for a ListInstances call, and a function that adapts the timeout to the response.
 func (t *databaseTimeouts) forListInstances(req *pb.ListInstancesRequest) (time.Duration, func(*pb.ListInstancesResponse)) {
 	timeout := &t.look
 	base := lookTimeout
@@ -37,21 +37,22 @@ func (t *databaseTimeouts) forListInstances(req *pb.ListInstancesRequest) (time.
 	}
 }
 
-// observeSuccess adapts a limit to the time of a success, or does nothing if that is 0. It at most doubles the limit,
-// because one long wait, as for a server that has stood still, says little about the next.
+// observeSuccess adapts a timeout to the duration of a successful call. It does nothing if took is 0. The timeout at
+// most doubles, because a single long wait, such as a server stall, says little about the next call.
 func observeSuccess(timeout *retry.Timeout, limit, took time.Duration) {
 	if took > 0 {
 		timeout.Observe(min(took, limit))
 	}
 }
 
-// watchStep is the limit of one kind of call. A call that exceeds it goes on, to show whether it only needs more time.
+// watchStep holds the timeout for one kind of call. A call that times out keeps running in the background, to find out
+// whether it only needed more time.
 type watchStep struct {
 	timeout  retry.Timeout
 	overtime retry.Overtime
 }
 
-// callStep is CallAgent with the limit of step, which is at least base. The call must be safe if it arrives late.
+// callStep is like CallAgent, but uses the timeout of step, which is at least base. The call must be safe if it arrives late.
 func callStep[R any](ctx context.Context, w *watcher, address string, step *watchStep, base time.Duration, call func(context.Context, pb.ParticipantClient) (R, error)) (R, error) {
 	observeSuccess(&step.timeout, step.timeout.Get(base), step.overtime.Took())
 	ctx, cancel := context.WithTimeout(ctx, step.timeout.Get(base))

@@ -16,8 +16,8 @@ import (
 )
 
 const (
-	// A round of a watcher follows the previous one after watchPause. While no instance is in use, it follows after
-	// searchPause, until that has lasted for searchEagerlyFor.
+	// watchPause is the interval between a watcher's rounds. While no instance is in use, the interval is searchPause,
+	// for up to searchEagerlyFor.
 	watchPause       = time.Second
 	searchPause      = 250 * time.Millisecond
 	searchEagerlyFor = time.Minute
@@ -56,7 +56,7 @@ type watcher struct {
 	turn           *semaphore.Weighted
 	nextSurvey     time.Duration // in State.Now, as are the next two
 	nextCheck      time.Duration // see recheckShare
-	minoritySince  time.Duration // since when too few agents reach the only instance; 0 if that is not so
+	minoritySince  time.Duration // when the sole instance was first seen with only a minority of agents, or 0
 	writtenEpoch   uint32        // the epoch in which this leader has last written the participant's row
 	witnesses      []string      // the agents that have last reached the current instance; nil until this leader has seen any
 	failurePending bool          // something has failed since the last new connection
@@ -85,8 +85,8 @@ func (ws *Watchers) Watch(ctx context.Context, participant string) {
 	ws.watcherOf(participant).run(ctx)
 }
 
-// AgentJoined has the next round ask all agents, because the address of one that has just registered may lead anywhere.
-// If no instance is admitted, it runs that round, so that a new database is usable when the registration returns.
+// AgentJoined makes the next round ask all agents, because the address of one that has just registered may point to any
+// server. If no instance is admitted, it runs that round, so that a new database is usable when the registration returns.
 func (ws *Watchers) AgentJoined(ctx context.Context, participant string) {
 	w := ws.watcherOf(participant)
 	w.hasNewAgent.Store(true)
@@ -130,7 +130,7 @@ func (w *watcher) awaitRound(ctx context.Context, pause time.Duration) (afterFai
 	return retry.Sleep(ctx, due-w.State.Now()) == nil
 }
 
-// watchOnce runs one round. It reports whether all is in order, which it also is for a participant without a database.
+// watchOnce runs one round. It reports whether the database is healthy, and returns true for a participant without a database.
 func (w *watcher) watchOnce(ctx context.Context, afterFailure bool) (ok bool) {
 	if w.turn.Acquire(ctx, 1) != nil {
 		return false

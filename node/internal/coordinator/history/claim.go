@@ -16,7 +16,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// proposeAgainAfter separates the tries of proposeGeneration.
+// proposeAgainAfter is the delay between retries in proposeGeneration.
 const proposeAgainAfter = 100 * time.Millisecond
 
 // logClaim logs that a participant's fence is ahead of the log, and returns the error for the call that found it.
@@ -84,8 +84,8 @@ func (h *Checker) outdated() bool {
 }
 
 // LossClaimed reports whether a participant that the caller may use says that the log is incomplete: it is quarantined,
-// or follows a newer generation. These nodes have begun no generation for that, so no since shows that an id is new.
-// The claim may be false, so it does not affect other callers.
+// or follows a newer generation. The cluster has not started a generation for such a claim, so a since value cannot
+// prove that an id is new. The claim may be false, so it does not affect other callers.
 func (h *Checker) LossClaimed(ctx context.Context) bool {
 	return slices.ContainsFunc(h.State.Registered(), func(p *fsm.Participant) bool {
 		return (p.Quarantine != nil || h.Clients.Get(p.Name).Superseded()) && access.CallerOf(ctx).SeesParticipant(p.Name)

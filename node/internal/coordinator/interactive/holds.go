@@ -16,10 +16,10 @@ import (
 // running for some time, and ends their sessions if their run has ended (A9).
 //
 // A database shows the agent only a short hash of a running branch's run: its tag. The leader remembers the latest
-// holding runs in order to turn tags into names. Whether a run has ended is always read from the log.
+// holding runs in order to map tags back to runs. Whether a run has ended is always read from the log.
 
 const (
-	// keptHeldRuns is the number of holding runs that the leader remembers of each caller.
+	// keptHeldRuns is the number of holding runs that the leader remembers per caller.
 	keptHeldRuns = 8192
 	// maxEndedRuns limits the runs of one caller in an answer. A caller can choose runs that all have the same tag.
 	maxEndedRuns = 256
@@ -39,7 +39,7 @@ func (rs *Runs) RememberHeldRun(ctx context.Context, id, run string) {
 	rs.heldRuns.Add(access.CallerOf(ctx).String(), heldRun{id: id, run: run, tag: receipt.RunTag(id + ":" + run), at: rs.State.Now()})
 }
 
-// InheritRuns remembers the runs that ended under earlier leaders. The log does not say which of them were holding.
+// InheritRuns remembers the runs that ended under earlier leaders. The log does not say which of them had holds.
 func (rs *Runs) InheritRuns() {
 	for _, r := range replicated.Read(rs.State, (*fsm.Machine).LatestRuns) {
 		rs.heldRuns.Add("earlier leaders", heldRun{id: r.ID, run: r.Run, tag: receipt.RunTag(r.ID + ":" + r.Run)})

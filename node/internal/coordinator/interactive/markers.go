@@ -62,7 +62,7 @@ func (rs *Runs) judgeMarkers(ctx context.Context, participant string, markers []
 	return deletable, watermark, err
 }
 
-// judgeMarker compares one marker with the state. withinRetention means that the marker is so young that the state
+// judgeMarker compares one marker with the state. withinRetention means that the marker is so recent that the state
 // would still have a COMMIT of its run.
 func judgeMarker(m *fsm.Machine, p *fsm.Participant, b receipt.Branch, withinRetention bool) markerVerdict {
 	// After a restore of the cluster, markers tell the operator which of the lost runs have committed.

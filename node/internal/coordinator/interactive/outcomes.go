@@ -33,7 +33,7 @@ func (rs *Runs) ApplicationOutcomes(ctx context.Context, req *pb.ApplicationOutc
 			"the leader answers only a registered SQL database that it has reached; see the state of %s in 'concordat participants list'", participant)
 	}
 
-	// A deposed leader lacks the newest records, and would have markers deleted that its successor needs.
+	// A deposed leader lacks the newest records, and could let the agent delete markers that its successor needs.
 	if err := rs.State.Verify(ctx); err != nil {
 		return nil, err
 	}
@@ -53,8 +53,8 @@ func (rs *Runs) ApplicationOutcomes(ctx context.Context, req *pb.ApplicationOutc
 		out.Watermark = watermark
 	}
 
-	// Any other server than the admitted one may hold a branch whose commit the state has forgotten (F2). The agent of a
-	// removed participant gets no fences, so it can only check its own row.
+	// Any server other than the admitted one may hold a branch whose commit the state has forgotten (F2). The agent of
+	// a removed participant gets no fences, so it can only check its own row.
 	r := rs.State.Participant(participant)
 	mayPresume := r.Counts(req.GetEpoch()) || r.State == fsm.ParticipantRemoved
 
@@ -111,7 +111,7 @@ func (rs *Runs) DecisionOf(participant string, b receipt.Branch, rec *fsm.Txn, r
 		// The run may have committed in a history that this log lacks.
 		return nil, true
 	case refusal == fsm.RefusedPresumed && rs.unchecked(participant, b):
-		// The run may be a commit that was forgotten before the database went back (F6).
+		// The run may be a commit that was forgotten before the database reverted to an older state (F6).
 		return nil, true
 	case refusal == fsm.RefusedPresumed:
 		// The agent checks that no restore of its database has brought back a committed branch.
@@ -124,7 +124,7 @@ func (rs *Runs) DecisionOf(participant string, b receipt.Branch, rec *fsm.Txn, r
 }
 
 // unchecked reports whether a branch is older than an incomplete check of its database. The participant's row says that
-// too, but only once it is written, and a former primary's row counts as admitted before that.
+// too, but only after it has been updated. Until then, the row of a former primary still appears admitted.
 func (rs *Runs) unchecked(participant string, b receipt.Branch) bool {
 	d := rs.State.Database(participant)
 	return d != nil && b.Epoch < d.UncheckedBelow

@@ -16,8 +16,8 @@ type PreparedBranch struct {
 	Field           string // of the request
 }
 
-// parseReceipts parses the receipts of a run, followed by its own receipts. It returns INVALID_ARGUMENT for one that
-// is malformed, repeated, or of another id, run or cluster (A2).
+// parseReceipts parses the receipts of a run, followed by its own receipts. It returns INVALID_ARGUMENT for one that is
+// malformed, repeated, or belongs to another id, run or cluster (A2).
 func (rs *Runs) parseReceipts(id, run string, receipts, own []string) ([]PreparedBranch, error) {
 	list := make([]PreparedBranch, 0, len(receipts)+len(own))
 	for i := range cap(list) {
@@ -46,7 +46,7 @@ func (rs *Runs) parseReceipts(id, run string, receipts, own []string) ([]Prepare
 	return list, nil
 }
 
-// ParseSubmit is parseReceipts for a Submit, in which a participant has either receipts or a payload.
+// ParseSubmit calls parseReceipts for a Submit, in which a participant has either receipts or a payload.
 func (rs *Runs) ParseSubmit(req *pb.SubmitRequest) ([]PreparedBranch, error) {
 	list, err := rs.parseReceipts(req.GetId(), req.GetRun(), req.GetReceipts(), req.GetOwnReceipts())
 	for _, a := range list {
@@ -57,7 +57,7 @@ func (rs *Runs) ParseSubmit(req *pb.SubmitRequest) ([]PreparedBranch, error) {
 	return list, err
 }
 
-// ParseBranches parses names that a participant reports. Each must be of that participant and this cluster.
+// ParseBranches parses names that a participant reports. Each must belong to that participant and this cluster.
 func (rs *Runs) ParseBranches(field, participant string, names ...string) ([]receipt.Branch, error) {
 	list := make([]receipt.Branch, len(names))
 	owner := receipt.Digest(participant)

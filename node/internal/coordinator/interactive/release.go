@@ -32,7 +32,7 @@ func (rs *Runs) Release(ctx context.Context, req *pb.ReleaseRequest) (pb.Outcome
 			return 0, history.NotReady(id)
 		}
 
-		// The since proves that the run has not committed, unless a participant says that history was lost (A7).
+		// The since value proves that the run has not committed, unless a participant says that history was lost (A7).
 		proof := req.Since != nil && !rs.History.LossClaimed(ctx)
 		if err := rs.refuseRuns(ctx, id, metrics.CauseReleased, &fsmpb.RefuseRuns_Run{Id: id, Run: run, Since: req.GetSince(), HasSince: proof}); err != nil {
 			return 0, err
@@ -61,8 +61,8 @@ func (rs *Runs) Release(ctx context.Context, req *pb.ReleaseRequest) (pb.Outcome
 	return pb.Outcome_OUTCOME_UNSPECIFIED, nil
 }
 
-// usableReceipts returns the receipts of a Release that are valid, and whose participants the caller may know. The
-// others are no error: a caller passes on what services have sent, and one bad receipt must not keep all branches locked.
+// usableReceipts returns the receipts of a Release that are valid, and whose participants the caller may see. It ignores the
+// others, because a caller passes on what services have sent, and one bad receipt must not keep all branches locked.
 func (rs *Runs) usableReceipts(ctx context.Context, req *pb.ReleaseRequest) (list []PreparedBranch) {
 	receipts := req.GetReceipts()
 	for _, text := range receipts[:min(len(receipts), fsm.MaxBranches)] {

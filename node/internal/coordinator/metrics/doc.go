@@ -1,3 +1,3 @@
 // Package metrics defines the leader's counters, gauges and histograms. They last as long as the process, and the parts
-// of each leadership count in them.
+// of each leadership update them.
 package metrics

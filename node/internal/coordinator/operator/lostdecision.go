@@ -95,8 +95,8 @@ func (o *Resolver) decisionIsOpen(rec *fsm.Txn, waiting []*pb.PreparedBranch) bo
 	return len(waiting) > 0 && (rec == nil || !rec.Resolved())
 }
 
-// checkEvidence returns an error if the markers contradict an operator's decision, or if those of a database that cannot
-// be asked might (A7). run is the result of chooseRun. A forged marker can block a decision, but never outweighs a real one.
+// checkEvidence returns an error if the markers contradict an operator's decision, or if an unreachable database might hold
+// markers that do (A7). run is the result of chooseRun. A forged marker can block a decision, but never outweighs a real one.
 func (o *Resolver) checkEvidence(req *pb.ResolveRequest, rec *fsm.Txn, run string, e *pb.Evidence) error {
 	id := req.GetId()
 	refuse := func(format string, args ...any) error {
@@ -172,8 +172,8 @@ func (o *Resolver) chooseRun(req *pb.ResolveRequest, waiting []*pb.PreparedBranc
 	return run, checkRepeated(run, waiting)
 }
 
-// checkRepeated returns an error if a run has several waiting branches at one participant. Without the run's record,
-// nothing tells an independent call from one that a proxy has repeated.
+// checkRepeated returns an error if a run has several waiting branches at one participant. Without the run's record, an
+// independent call cannot be distinguished from one that a proxy has repeated.
 func checkRepeated(run string, waiting []*pb.PreparedBranch) error {
 	for i := 1; i < len(waiting); i++ { // they are sorted by participant and name
 		a, b := waiting[i-1], waiting[i]
@@ -185,7 +185,7 @@ func checkRepeated(run string, waiting []*pb.PreparedBranch) error {
 	return nil
 }
 
-// checkAttempts returns an error if the branches cannot be of one committed transaction. Every participant has
+// checkAttempts returns an error if the branches cannot all belong to one committed transaction. Every participant has
 // prepared the attempt that commits, and holds at most one attempt (P6).
 func (o *Resolver) checkAttempts(waiting []*pb.PreparedBranch) error {
 	var first *pb.BranchRef

@@ -20,8 +20,8 @@ import (
 const (
 	changeEvery, changeBurst = 50 * time.Millisecond, 200
 	lineEvery, lineBurst     = 10 * time.Second, 100
-	// Invented runs must not fill the retention, which would make the since of every client expire. At this rate
-	// they need an hour for fsm.DefaultRetentionOutcomes.
+	// Refusals of fabricated runs must not push real outcomes out of retention, which would expire every client's since
+	// value. At this rate, it takes an hour to reach fsm.DefaultRetentionOutcomes.
 	refusalEvery, refusalBurst = time.Millisecond, 10_000
 )
 
@@ -53,7 +53,7 @@ func (cs *Clients) Pace(ctx context.Context) error {
 	return nil
 }
 
-// MayRefuseRun reports whether a participant's allowance covers the refusal of one more run, and takes that from it.
+// MayRefuseRun reports whether a participant's allowance covers the refusal of one more run, and if so deducts it.
 func (cs *Clients) MayRefuseRun(participant string) bool {
 	return cs.Allowances.of(participant).refusals.Allow()
 }

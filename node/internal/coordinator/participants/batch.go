@@ -19,8 +19,9 @@ const (
 	// MaxBatches limits the batches of either kind in flight to one participant. Decisions that arrive meanwhile share the
 	// next one, so batches grow with the load.
 	MaxBatches = 4
-	// ownDelay is how long a caller has to settle its own branches before their agents get the decisions (A5). The
-	// decisions of ownWindow wait together. With less, agents compete with busy callers, which costs the database.
+	// ownDelay is how long a caller has to settle its own branches before their agents get the decisions (A5).
+	// Decisions made within one ownWindow are sent together. With a shorter delay, agents would race busy callers for
+	// the same branches, which adds load on the database.
 	ownDelay, ownWindow = 200 * time.Millisecond, 200 * time.Millisecond
 )
 

@@ -103,9 +103,9 @@ func (p *Client) dispatch() {
 }
 
 func (p *Client) send(c *Call) {
-	// The fence names an epoch, which is the number of one start of the database's server. The leader may use that server
-	// only once it has admitted it, after a check for lost commits (F2 of docs/design/failover.md). Pending tests that. It
-	// comes after the request is built, or a new epoch could begin in between and get into the fence.
+	// The fence names an epoch, which is the number of one start of the database's server. The leader may use that server only
+	// once it has admitted it, after a check for lost commits (F2 of docs/design/failover.md). Pending checks this, and must
+	// be called after the request is built. Otherwise a new epoch could begin between the two steps and end up in the fence.
 	var request proto.Message
 	conn, err := p.Connection()
 	if err == nil {

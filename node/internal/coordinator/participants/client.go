@@ -49,7 +49,7 @@ type Client struct {
 	probed   chan struct{} // see Probed
 	failure  chan struct{} // see Failures
 
-	// deferral ends when there is a reason not to defer the first round of probes any longer. See takeOver.
+	// deferral is cancelled when the first round of probes should no longer be deferred. See takeOver.
 	deferral    context.Context
 	endDeferral context.CancelFunc
 	tookOver    chan struct{} // closed when takeOver has returned
@@ -221,7 +221,7 @@ func (p *Client) Endpoints() []Endpoint {
 	return slices.Clone(p.endpoints)
 }
 
-// EndpointsInUseFirst is Endpoints with the endpoint in use at the front.
+// EndpointsInUseFirst is like Endpoints, but puts the endpoint in use at the front.
 func (p *Client) EndpointsInUseFirst() []Endpoint {
 	p.mu.Lock()
 	defer p.mu.Unlock()

@@ -56,7 +56,7 @@ type Clients struct {
 	reach   sync.Map    // twophase.Reach by participant
 	wg      sync.WaitGroup
 
-	// byName is replaced and never changed, so that a transaction finds its clients without a lock.
+	// byName is copy-on-write, so that a transaction finds its clients without a lock.
 	byName atomic.Pointer[map[string]*Client]
 	mu     sync.Mutex // guards closed, the additions to wg, and the writes of byName
 	closed bool
@@ -142,7 +142,7 @@ func (cs *Clients) ReachOf(participant string) twophase.Reach {
 	return twophase.NotProbed
 }
 
-// Callable reports whether the leader calls and believes the participant with the record r, which may be nil.
+// Callable reports whether the leader calls and trusts the participant with the record r, which may be nil.
 func Callable(r *fsm.Participant) bool {
 	return r != nil && r.State != fsm.ParticipantRemoved && r.Quarantine == nil
 }

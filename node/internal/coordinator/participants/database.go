@@ -57,14 +57,14 @@ func (p *Client) Pending() error {
 // UpdateReach makes Clients.ReachOf follow a change of Pending.
 func (p *Client) UpdateReach() { p.update(func() {}) }
 
-// InstanceAdmitted lets the branches continue that have waited while Pending returned an error.
+// InstanceAdmitted wakes the branches that were waiting while Pending returned an error.
 func (p *Client) InstanceAdmitted() {
 	p.UpdateReach()
 	p.RequestProbe() // the other agents learn the instance from its fence
 	p.owner.Hooks.Wake(p.Name)
 }
 
-// MarkOtherServers says which agents reach only another server than the cluster uses, so that the client avoids them.
+// MarkOtherServers marks the agents that reach only servers other than the one in use, so that the client avoids them.
 // reachesOther must not call the client.
 func (p *Client) MarkOtherServers(reachesOther func(address string) bool) {
 	p.update(func() {
@@ -101,11 +101,11 @@ func (p *Client) CallAgent(ctx context.Context, address string, timeout time.Dur
 	return err
 }
 
-// Failures returns a channel that holds at most one call of NoteFailure.
+// Failures returns the channel that NoteFailure signals. It buffers one signal.
 func (p *Client) Failures() <-chan struct{} { return p.failure }
 
-// NoteFailure has the agent in use make a new connection, because something has failed that a moved address would
-// explain (F3). It does nothing for a participant without a database.
+// NoteFailure reports a failure that could mean that the database's address now points to another server. The agent in
+// use is then asked to open a new connection (F3). It does nothing for a participant without a database.
 func (p *Client) NoteFailure() {
 	if !p.hasDatabase.Load() {
 		return
@@ -117,9 +117,9 @@ func (p *Client) NoteFailure() {
 	}
 }
 
-// NoteFailureAt takes a caller's word that a run has failed at a participant. That may be the only sign of a moved
-// address: the new server refuses every branch, so the leader makes no call. Lies cost the database at most one
-// connection a second.
+// NoteFailureAt handles a caller's unverified report that a run failed at a participant. This may be the only sign that
+// the address points to a new server: that server rejects every branch, so the leader never has a reason to call it.
+// False reports cost the database at most one connection per second.
 func (cs *Clients) NoteFailureAt(caller *access.Caller, participant string) {
 	if participant != "" && caller.SeesParticipant(participant) && cs.State.Database(participant) != nil {
 		p := cs.Get(participant)

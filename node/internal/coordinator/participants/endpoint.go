@@ -23,9 +23,9 @@ type Endpoint struct {
 	noDatabase bool
 	// cannotConnect means that the process has only the connections that are already open. They can still settle branches.
 	cannotConnect bool
-	// otherServer means that the process reaches only another server than the cluster uses, as of the last survey.
+	// otherServer means that the process reaches only servers other than the one in use, as of the last survey.
 	otherServer bool
-	// toldStandby is when the last probe began that said that another endpoint is in use.
+	// toldStandby is the start time of the last probe that told this endpoint that it is a standby.
 	toldStandby time.Time
 	// databaseProblem is the cause that the process has given for noDatabase or cannotConnect.
 	databaseProblem string
@@ -97,7 +97,8 @@ func (e *Endpoint) databaseCause() string {
 	return rpc.NoDatabaseCause(e.Problem)
 }
 
-// maxDownBytes bounds why a participant is down. A list of transactions repeats that for each of its branches.
+// maxDownBytes limits the text that explains why a participant is down, because a list of transactions repeats it for
+// each branch.
 const maxDownBytes = 1 << 10
 
 // describeDown wraps ErrDown with the problem of each endpoint. If all endpoints serve a different incarnation,

@@ -61,11 +61,11 @@ func (p *Client) bind(ctx context.Context, conn *rpc.Conn) {
 	}
 }
 
-// Uncalled reports whether the participant was registered when this leadership began, and has got no fence from it
-// yet. If it knows this term all the same, it has seen another leader.
+// Uncalled reports whether the participant was registered when this leadership began, and has not been sent a fence
+// since. If it nevertheless knows this term, it must have heard from another leader.
 func (p *Client) Uncalled() bool { return p.createdBeforeReady && !p.sent.Load() }
 
-// BranchRef returns how calls name branch i of t.
+// BranchRef returns the reference that identifies branch i of t.
 func BranchRef(t *fsm.Txn, i int) *pb.BranchRef {
 	b := &t.Branches[i]
 	return &pb.BranchRef{Id: t.ID, Attempt: rpc.AttemptProto(t.Attempt), Participant: b.Participant, Digest: b.Digest[:]}

@@ -15,8 +15,8 @@ import (
 )
 
 const (
-	// probeTimeout bounds one probe, and probePause separates the probes of a participant that is down. A restart
-	// is thus detected within 150 ms, and a healed partition within a second.
+	// probeTimeout bounds one probe, and probePause is the interval between probes of a participant that is down. A
+	// restart is thus detected within 150 ms, and a healed partition within a second.
 	probeTimeout = 500 * time.Millisecond
 	probePause   = 100 * time.Millisecond
 	// FirstProbeWait is how long a request waits for the first probe of a participant.
@@ -28,13 +28,13 @@ const (
 	// checkBusyEvery and checkIdleEvery replace it for a database. Only a probe reveals that an agent has lost its database.
 	checkBusyEvery = 500 * time.Millisecond
 	checkIdleEvery = time.Second
-	// idleStandbyRest is how long the rounds of probes skip an endpoint of an idle database that is not in use. With
-	// checkIdleEvery, it must stay below the 5 s for which an agent believes DescribeRequest.standby.
+	// idleStandbyRest is how long probes skip a standby endpoint of an idle database. Its sum with checkIdleEvery must
+	// stay below 5 s, after which an agent stops relying on DescribeRequest.standby.
 	idleStandbyRest = 3500 * time.Millisecond
 	// busyFor is how long a participant counts as busy after a call about a branch.
 	busyFor = 2 * time.Second
-	// wakeStandbysAfter is how long such calls must continue before the standbys are told. They then open sessions for a
-	// takeover, which a single transaction is not worth.
+	// wakeStandbysAfter is how long such calls must continue before the standbys are told. They then open sessions for
+	// a takeover, which is not worthwhile for a single transaction.
 	wakeStandbysAfter = 250 * time.Millisecond
 )
 
@@ -51,7 +51,7 @@ func (p *Client) HasBeenProbed() bool {
 	}
 }
 
-// RequestProbe has the next round of probes start at once. It does not wait for it.
+// RequestProbe triggers the next round of probes immediately, without waiting for the result.
 func (p *Client) RequestProbe() {
 	p.endDeferral()
 	select {
@@ -110,7 +110,8 @@ func (p *Client) needsStandbys() bool {
 // Busy reports whether the leader has called the participant about a branch, or heard of a failure there, within busyFor.
 func (p *Client) Busy() bool { return p.state.Now() < time.Duration(p.busyUntil.Load()) }
 
-// ProbeAll probes the registered endpoints concurrently. Unless the round was requested, it skips those that may rest.
+// ProbeAll probes the registered endpoints concurrently. Unless the round was requested, it skips those for which
+// mayRest is true.
 func (p *Client) ProbeAll(ctx context.Context, requested bool) {
 	p.Refresh()
 	var probes sync.WaitGroup

@@ -52,8 +52,8 @@ func (cs *Clients) Alerts() (alerts []*pb.Alert) {
 	return alerts
 }
 
-// alerts returns the alerts that follow from the participant's probes. Their source is the cluster, so they contain
-// the participant's words only as a quotation.
+// alerts returns the alerts that follow from the participant's probes. Their source is the cluster, so any text from
+// the participant appears only in quotes.
 func (p *Client) alerts() (alerts []*pb.Alert) {
 	if reported := p.lostBranches.Load(); reported != nil {
 		a := alert.New(alert.LostDecision, p.Name, "participant "+p.Name+" reports prepared branches whose decision is not in the log",

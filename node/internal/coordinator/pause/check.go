@@ -24,7 +24,7 @@ func (s *Pauses) checkPausable(ctx context.Context, p *pause) error {
 			return rpc.ParticipantErrorf(name, rpc.ReasonParticipantUnavailable, "no pause, because participant %s is unavailable: see 'concordat doctor'", name)
 		}
 
-		// Only then can a branch be prepared whose outcome the log lacks. Its other branches may have committed.
+		// Only in these cases can the log lack the outcome of a prepared branch, whose sibling branches may have committed.
 		lacksOutcomes := s.State.Generation > 1 || r.Database != nil && r.Database.UncheckedBelow > 0
 		if lacksOutcomes && s.Census.MayHoldWaiting(r) {
 			return rpc.ParticipantErrorf(name, rpc.ReasonConflictingState, "no pause, because participant %s has a prepared branch that waits for an operator, "+
@@ -34,8 +34,8 @@ func (s *Pauses) checkPausable(ctx context.Context, p *pause) error {
 	return s.checkWhole(p)
 }
 
-// checkWhole returns an error if the cluster knows that a transaction may be done only in a part of p's participants,
-// or if one of them has got another server since p began (S4).
+// checkWhole returns an error if the cluster knows of a transaction that may have been applied at only some of p's
+// participants, or if one of them has switched servers since p began (S4).
 func (s *Pauses) checkWhole(p *pause) error {
 	waitsForOperator := func(participant, problem string) error {
 		return rpc.ParticipantErrorf(participant, rpc.ReasonConflictingState,

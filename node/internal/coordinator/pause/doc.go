@@ -1,4 +1,4 @@
-// Package pause holds commits back for a moment, so that backups of several databases fit together.
+// Package pause holds commits back for a moment, so that backups of several databases are consistent with each other.
 //
 // During a pause, no transaction is committed in one of its participants and not yet in another. So the snapshots and log
 // positions that are taken there meanwhile are consistent. A restore point is such a set of positions.

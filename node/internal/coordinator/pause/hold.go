@@ -86,7 +86,7 @@ func (s *Pauses) awaitCommits(ctx context.Context, p *pause, limit time.Duration
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
 
-	// The proposals come first: one that is no longer among them is in the state.
+	// Read the proposals before the state. A commit that has left the proposals is then certain to be in the state.
 	s.mu.Lock()
 	proposed := slices.Collect(maps.Keys(s.proposed))
 	s.mu.Unlock()
@@ -125,8 +125,8 @@ func (s *Pauses) awaitCommits(ctx context.Context, p *pause, limit time.Duration
 	return nil
 }
 
-// lateParticipant returns one of p's participants that has yet to apply the commit of an id, or "". The acknowledgements
-// of other participants do not matter, so a service that is down keeps no database from its backup.
+// lateParticipant returns one of p's participants that has yet to apply the commit of an id, or "". The acknowledgements of
+// other participants do not matter, so a service that is down does not block the backup of a database.
 func (s *Pauses) lateParticipant(p *pause, id string) string {
 	rec := s.State.Record(id)
 	if rec == nil || rec.State != fsm.Committing {
@@ -146,8 +146,8 @@ func (s *Pauses) lateParticipant(p *pause, id string) string {
 	return ""
 }
 
-// releasePause proposes the decisions that a pause has held back, and starts the rest. It returns nil if that pause has
-// ended before.
+// releasePause proposes the decisions that a pause has held back, and starts the cooldown (see restFactor). It returns
+// nil if the pause has already ended.
 func (s *Pauses) releasePause(token string) (p *pause, held time.Duration) {
 	s.mu.Lock()
 	if p = s.current; p == nil || p.token != token {

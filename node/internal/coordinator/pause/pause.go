@@ -26,8 +26,8 @@ const (
 	catchUpLimit = 3 * time.Second
 	// pausePoll is the interval at which it looks at those commits.
 	pausePoll = time.Millisecond
-	// After each pause comes a rest, in which no other pause may start. It is restFactor times as long, so pauses take at
-	// most a tenth of the time (S5).
+	// Each pause is followed by a cooldown, during which no other pause may start. It lasts restFactor times as long as
+	// the pause, so pauses take at most a tenth of the time (S5).
 	restFactor = 9
 )
 
@@ -46,7 +46,7 @@ type Pauses struct {
 	// Transactions must be set before the first pause.
 	Transactions Transactions
 
-	// turn is held from the start of a pause until the end of the rest after it. Callers get it in their order of arrival.
+	// turn is held from the start of a pause until the end of its cooldown. Callers get it in their order of arrival.
 	turn *semaphore.Weighted
 
 	mu       sync.Mutex // guards the fields below, and the changing ones of current
@@ -64,7 +64,7 @@ type pause struct {
 	token, caller string
 	participants  map[string]*fsm.Participant // as they were at its start
 
-	// These change.
+	// The remaining fields are guarded by Pauses.mu.
 	since  time.Duration // in State.Now: when it began to hold commits back; 0 while it catches up
 	expiry *time.Timer   // set with since
 	held   []func()      // each proposes a decision
@@ -75,14 +75,15 @@ func (p *pause) covers(t Transaction) bool {
 	return p != nil && slices.ContainsFunc(t.Participants(), func(c *participants.Client) bool { return p.participants[c.Name] != nil })
 }
 
-// coversRecord is covers for a record, which may be nil.
+// coversRecord is like covers, but takes a record, which may be nil.
 func (p *pause) coversRecord(rec *fsm.Txn) bool {
 	return rec != nil && slices.ContainsFunc(rec.Branches, func(b fsm.Branch) bool { return p.participants[b.Participant] != nil })
 }
 
 func (p *pause) names() []string { return slices.Sorted(maps.Keys(p.participants)) }
 
-// Pause returns when the participants have applied every commit, and get no new one until Resume or the limit.
+// Pause returns once the participants have applied every commit. New commits are held back until Resume is called or
+// limit expires.
 func (s *Pauses) Pause(ctx context.Context, participants []string, limit time.Duration) (*pb.PauseResponse, error) {
 	p, err := s.startPause(ctx, participants, limit)
 	if err != nil {
@@ -134,7 +135,8 @@ func (s *Pauses) startPause(ctx context.Context, participants []string, limit ti
 	return nil, err
 }
 
-// awaitTurn acquires Pauses.turn. Each caller has one place in the queue, so that a busy report cannot starve the backups.
+// awaitTurn acquires Pauses.turn. Each caller has one place in the queue, so that a busy reporting job cannot starve
+// the backups.
 func (s *Pauses) awaitTurn(ctx context.Context, caller string) error {
 	s.mu.Lock()
 	alreadyWaits := s.waiting[caller]
@@ -171,7 +173,7 @@ func (s *Pauses) Resume(ctx context.Context, token string) (*pb.ResumeResponse, 
 		return nil, errPauseEnded()
 	}
 
-	// A deposed leader still has its pause, while its successor commits.
+	// A deposed leader may still believe that the pause is in effect while its successor is committing.
 	err := errPauseEnded()
 	if s.State.Verify(ctx) == nil {
 		err = s.checkWhole(p)
@@ -202,7 +204,7 @@ func (s *Pauses) Token() string {
 	return ""
 }
 
-// endPause ends a pause without success. It does nothing if that has ended before.
+// endPause ends a pause without success. It does nothing if the pause has already ended.
 func (s *Pauses) endPause(token, result string) {
 	if p, held := s.releasePause(token); p != nil {
 		s.recordPause(p, held, result)

@@ -71,7 +71,8 @@ func (s *Pauses) CreatePoint(ctx context.Context, exclude []string, limit time.D
 	return point, nil
 }
 
-// coverage divides the registered participants. It fails unless those that remain are all databases.
+// coverage splits the registered participants into covered and excluded ones. It fails if a covered participant is not
+// a database.
 func (s *Pauses) coverage(exclude []string) (covered, excluded []string, _ error) {
 	var others []string
 	for _, r := range s.State.Registered() {
@@ -99,8 +100,9 @@ func (s *Pauses) coverage(exclude []string) (covered, excluded []string, _ error
 // stampAndLocate returns the position of each database's log at a time when all have the stamp (S6). Each step waits for
 // all databases, because several may share one log. If a step fails, the database's watcher removes what is left.
 //
-// A stamp prevents an automatic failover (S7). So neither the caller's cancellation nor the end of the pause interrupts a
-// step: that would skip CLEAR, or let a WRITE arrive after it. Steps that outlast the pause give no point, because Resume fails.
+// A stamp prevents an automatic failover (S7). So neither the caller's cancellation nor the end of the pause interrupts
+// a step: that would skip CLEAR, or let a WRITE arrive after it. If the steps outlast the pause, Resume fails and no
+// restore point is created.
 func (s *Pauses) stampAndLocate(ctx context.Context, p *pause, limit time.Duration) (targets []*pb.RecoveryTarget, _ error) {
 	for _, name := range p.names() {
 		r := p.participants[name]

@@ -11,7 +11,7 @@ const maxCallers = 128
 // List keeps the latest values of each caller in bounded memory. A busy caller displaces only its own values. It is
 // safe for concurrent use.
 type List[T any] struct {
-	// PerCaller is the number of values that it keeps of each caller. Set it before the first Add.
+	// PerCaller is the number of values kept per caller. Set it before the first Add.
 	PerCaller int
 
 	mu      sync.Mutex // guards the fields below

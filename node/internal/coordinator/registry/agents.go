@@ -12,7 +12,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// This file has the rules for endpoints inside nodes (ADR 0068). In all else they are ordinary endpoints.
+// This file has the rules for endpoints inside nodes (ADR 0068). In all other respects, they are ordinary endpoints.
 
 // movedTo reports whether the endpoint's node has announced another address. The agents of a new node can register
 // before it has announced any; announced is then empty.
@@ -34,7 +34,7 @@ func (reg *Registry) checkAttach(ctx context.Context, req *pb.AddParticipantRequ
 
 	registered := reg.State.Participant(req.GetName())
 	if registered != nil && registered.Returned && registered.Incarnation == d.GetIncarnation() {
-		return nil // these data have returned to a restore point for this cluster alone
+		return nil // the database was recovered to a restore point, and only this cluster knows it
 	}
 
 	detached := registered != nil && registered.Detached()
@@ -48,7 +48,7 @@ func (reg *Registry) checkAttach(ctx context.Context, req *pb.AddParticipantRequ
 }
 
 // DropFormerAgents removes the endpoints of nodes that have left the cluster, have moved, or no longer list the
-// database. A mistake does no harm, because an agent that runs registers again.
+// database. A mistake does no harm, because a running agent registers again.
 func (reg *Registry) DropFormerAgents(ctx context.Context, p *participants.Client) {
 	endpoints := p.Endpoints()
 	var former []string

@@ -69,7 +69,7 @@ func RejectionError(r *fsm.Rejection, id string) *rpc.Error {
 	return rpc.TxnErrorf(id, cmp.Or(rejections[r.Kind], rpc.ReasonConflictingState), "%w", r)
 }
 
-// Expired returns the error for an id whose since is older than what the state remembers (P10).
+// Expired returns the error for an id whose since value is older than what the state remembers (P10).
 func Expired(id string) *rpc.Error {
 	return rpc.TxnErrorf(id, rpc.ReasonExpired,
 		"transaction %s may have committed since its first try, and been forgotten or lost in a restore: check the data before you submit it under a new id", id)

@@ -22,8 +22,8 @@ func (s *State) Record(id string) *fsm.Txn {
 	return Read(s, func(m *fsm.Machine) *fsm.Txn { return m.Txn(id) })
 }
 
-// RecordOrOutcome returns the full record of an id or, if the state has kept only its outcome, a record with that. It
-// returns nil for an unknown id.
+// RecordOrOutcome returns the full record of an id or, if the state has kept only its outcome, an outcome-only record.
+// It returns nil for an unknown id.
 func (s *State) RecordOrOutcome(id string) *fsm.Txn {
 	return Read(s, func(m *fsm.Machine) *fsm.Txn { return m.TxnOrOutcome(id) })
 }
@@ -64,7 +64,7 @@ func DatabaseInfo(m *fsm.Machine, participant string) *pb.DatabaseInfo {
 	return info
 }
 
-// Older reports whether t is of an older generation than this leadership.
+// Older reports whether t belongs to an older generation than this leadership.
 func (s *State) Older(t *fsm.Txn) bool { return t.Attempt.Generation < s.Generation }
 
 // Disputed reports whether rec has a branch at a quarantined participant and began before the term of its claim.

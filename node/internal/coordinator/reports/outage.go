@@ -14,9 +14,9 @@ import (
 )
 
 // If every interactive transaction fails before its Submit, the log shows nothing, and the cluster looks idle. So the
-// leader compares the faults in the reports with the commits, and raises an alert when the faults prevail.
-// It counts by how many the faults lead. Their share in a window of time would show an outage late, because failing
-// transactions are often slow.
+// leader compares the faults in the reports with the commits, and raises an alert when faults outnumber commits. It
+// tracks the difference between the two counts. A failure rate over a time window would reveal an outage late, because
+// failing transactions are often slow.
 //
 // A caller can forge reports. So each source has its own count, which nobody else's reports can change, and the alert
 // names the source. A source is a caller or, for abandoned runs, the participant whose agent has found them.
@@ -31,7 +31,8 @@ const (
 	maxNamedSources = 5
 )
 
-// isFault reports whether a rollback was against the will of the application. A declined payment is not.
+// isFault reports whether a rollback was caused by a failure. One that the application chose, as for a declined
+// payment, is not a fault.
 func isFault(failure pb.Report_Failure) bool {
 	switch failure {
 	case pb.Report_FAILURE_UNSPECIFIED, pb.Report_APPLICATION_ERROR, pb.Report_ROLLBACK_ONLY, pb.Report_CANCELED:
@@ -103,7 +104,7 @@ func (o *outages) committed(r *reported) {
 	}
 }
 
-// Alerts returns the alert outage, or none.
+// Alerts returns the outage alert, if it is firing.
 func (s *Store) Alerts() []*pb.Alert { return s.outages.alerts(s.AlertAfter) }
 
 // alerts returns one alert for all sources whose faults have gone on for longer than after, or none. A single burst,
@@ -136,7 +137,7 @@ func (o *outages) alerts(after time.Duration) []*pb.Alert {
 	return []*pb.Alert{a}
 }
 
-// describe contains no text that the source has chosen.
+// describe summarizes the streak without including any text that the source controls.
 func (s *streak) describe(source string) string {
 	latest := s.latest.report.GetFailure().String()
 	if participant := s.latest.report.GetParticipant(); participant != "" {

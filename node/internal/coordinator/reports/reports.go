@@ -56,7 +56,7 @@ type Store struct {
 	released                       recent.List[release]   // by caller
 
 	abandoned  recent.List[*reported] // by the participant whose agent has found the run
-	abandoning sync.Mutex             // makes it one step to look for a run in abandoned, and to add it
+	abandoning sync.Mutex             // makes the lookup and insertion of a run in abandoned atomic
 }
 
 // New returns an empty Store.
@@ -109,7 +109,7 @@ func (s *Store) Clean(caller *access.Caller, r *pb.Report) *pb.Report {
 	if _, known := pb.Report_Failure_name[int32(r.GetFailure())]; known && r.GetFailure() != pb.Report_ABANDONED {
 		clean.Failure = r.GetFailure()
 	}
-	// A caller must not blame a database that it may not use, nor learn from the list whether that exists.
+	// A caller must not blame a database that it may not use, nor learn from the list whether the database exists.
 	if name := r.GetParticipant(); name != "" && caller.SeesParticipant(name) && s.State.Participant(name) != nil {
 		clean.Participant = name
 	}
@@ -144,7 +144,7 @@ func cleanDuration(d *durationpb.Duration) *durationpb.Duration {
 	return durationpb.New(d.AsDuration())
 }
 
-// cleanName returns the end of a name, with a replacement for each character that is not printable.
+// cleanName keeps only the end of a long name, and replaces unprintable characters.
 func cleanName(name string) string {
 	tail := []rune(name[max(0, len(name)-maxReportName*utf8.UTFMax):])
 	return strings.Map(func(r rune) rune {
@@ -155,8 +155,8 @@ func cleanName(name string) string {
 	}, string(tail[max(0, len(tail)-maxReportName):]))
 }
 
-// NoteRollback keeps the report of a transaction that has rolled back without a decision. If the log has the id,
-// its outcome is not for a caller to say, and the report is dropped.
+// NoteRollback keeps the report of a transaction that has rolled back without a decision. If the log has the id, the
+// logged outcome is authoritative, and the report is dropped.
 func (s *Store) NoteRollback(caller *access.Caller, id string, report *pb.Report) {
 	if s.State.RecordOrOutcome(id) != nil {
 		return
@@ -269,8 +269,8 @@ func (r *reported) participantsFor(caller *access.Caller) []string {
 	return slices.DeleteFunc(names, func(name string) bool { return !caller.SeesParticipant(name) })
 }
 
-// outcomeOfReport returns the outcome to show with r. A rollback leaves its id free, so the log may have the id by
-// now. Then the log is right.
+// outcomeOfReport returns the outcome to show with r. A rollback leaves its id free, so the log may have the id by now.
+// In that case, the logged outcome takes precedence.
 func (s *Store) outcomeOfReport(r *reported) (_ pb.Outcome, logged bool) {
 	if r.outcome != pb.Outcome_OUTCOME_UNSPECIFIED {
 		return r.outcome, true

@@ -8,16 +8,16 @@ import (
 	"github.com/concordat-tx/concordat/node/internal/coordinator/recent"
 )
 
-// A run commits only the branches whose receipts its caller has, and the others are rolled back (A4). That is right
-// after a call that has failed. But it also hides a request that took part with a copied header, and answered with a
-// success. So the leader counts such branches, and keeps the latest in memory. No decision depends on them.
+// A run commits only the branches whose receipts its caller has, and the others are rolled back (A4). That is the
+// correct result for a failed call. But it also hides a request that joined the run through a copied header and
+// reported success. So the leader counts such branches, and keeps the latest in memory. No decision depends on them.
 
 // keptUnlisted is the number of branches that the leader keeps for each participant.
 const keptUnlisted = 250
 
 // unlistedBranches holds the latest branches that were rolled back although their runs have committed.
 type unlistedBranches struct {
-	adding sync.Mutex // makes it one step to look for a branch, and to add it
+	adding sync.Mutex // makes the lookup and insertion of a branch atomic
 	latest recent.List[unlistedBranch]
 }
 
@@ -39,7 +39,8 @@ func (s *Store) NoteUnlisted(participant string, b receipt.Branch) {
 	s.Metrics.Unlisted.WithLabelValues(participant).Inc()
 }
 
-// UnlistedAt returns the sorted participants at which this leader has had an unlisted branch of a commit rolled back.
+// UnlistedAt returns the sorted participants at which this leader has ordered the rollback of a branch that the id's
+// commit does not list.
 func (s *Store) UnlistedAt(id string) (participants []string) {
 	for _, b := range s.unlisted.latest.Find(1, func(b unlistedBranch) bool { return b.ID == id }) {
 		participants = append(participants, b.participant)

@@ -29,7 +29,7 @@ type Deps struct {
 	Log     hclog.Logger
 }
 
-// Keeper applies the retention during one leadership. It is safe for concurrent use, except that calls of Forget must not
+// Keeper enforces retention during one leadership. It is safe for concurrent use, except that calls of Forget must not
 // overlap.
 type Keeper struct {
 	Deps
@@ -90,8 +90,9 @@ func (k *Keeper) Forget() {
 // RetainedFor returns an age up to which the state has the outcome of every finished transaction.
 func (k *Keeper) RetainedFor() time.Duration { return time.Duration(k.retained.Load()) }
 
-// CheckShareOfIDs refuses a new id of the identity that has the most, once the retention is full: the id would be
-// forgotten early, and a late retry would run again. A retry with a since cannot, because it gets EXPIRED.
+// CheckShareOfIDs rejects a new id if retention is at its limit and the submitter already has the most ids. The id
+// would be forgotten early, so a late retry would run the transaction again. Requests with a since value are exempt,
+// because their late retries fail with EXPIRED.
 func (k *Keeper) CheckShareOfIDs(submitter string, hasSince bool) *rpc.Error {
 	if hasSince || k.mostIDs.Load() != submitter {
 		return nil

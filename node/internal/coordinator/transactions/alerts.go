@@ -28,7 +28,7 @@ type condition struct {
 	last      *fsm.Txn // added last
 }
 
-// with returns the condition with one more transaction, whose branch b causes it.
+// with returns c with rec added. b is the branch that causes the alert.
 func (c condition) with(rec *fsm.Txn, b twophase.Branch) condition {
 	c.failed = c.failed + uint64(b.Failed)
 	c.lastError = cmp.Or(b.Err, c.lastError)

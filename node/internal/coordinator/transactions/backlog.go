@@ -68,8 +68,8 @@ func (rn *Runner) countBacklog(rec *fsm.Txn, n int) {
 	rn.quotas.unfinished.Add(rec.Submitter, n)
 }
 
-// transactionLocked returns the unfinished transaction with the id, or nil. A record of the backlog gets its transaction
-// now, but its driver only from leaveBacklog.
+// transactionLocked returns the unfinished transaction with the id, or nil. For a record in the backlog, it creates the
+// transaction on demand, but only leaveBacklog starts the driver.
 func (rn *Runner) transactionLocked(id string) *transaction {
 	if t := rn.transactions[id]; t != nil || rn.backlog.size.Load() == 0 {
 		return t

@@ -15,7 +15,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// This file has what an operator can do to running transactions.
+// This file implements an operator's actions on running transactions.
 
 // Retry ends the backoff of transaction id or, if participant is set, of all branches at that participant. It
 // returns the number of affected transactions.

@@ -102,7 +102,7 @@ func (rn *Runner) startResumed(resumed []*transaction) {
 	}
 }
 
-// StopLost stops the resumed transactions whose decision now belongs to an operator.
+// StopLost stops the resumed transactions that an operator must now decide.
 func (rn *Runner) StopLost() {
 	for _, t := range rn.all() {
 		if t.resumed {
@@ -111,7 +111,7 @@ func (rn *Runner) StopLost() {
 	}
 }
 
-// stopIfLost drops the driver if the decision now belongs to an operator. Its timeout would abort the transaction.
+// stopIfLost drops the driver if an operator must now decide the transaction. Otherwise the driver's timeout would abort it.
 func (t *transaction) stopIfLost(time.Duration) []twophase.Effect {
 	if t.runner.State.DecisionLost(t.shared.rec) {
 		t.shared.driver = nil

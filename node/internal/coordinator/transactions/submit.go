@@ -40,8 +40,8 @@ func (rn *Runner) Submit(ctx context.Context, req *pb.SubmitRequest) (View, erro
 
 	view, err := rn.submit(ctx, s)
 
-	// An id that was aborted before it began matches any content. But that is not the outcome of this run, which may
-	// have committed earlier and been forgotten. Told ABORT, the caller would roll back its own branches (A6).
+	// An id that was aborted before it began matches any content. But that is not the outcome of this run, which may have
+	// committed earlier and been forgotten. If the caller were told ABORT, it would roll back its own branches (A6).
 	if err == nil && interactive && view.Record.Refused {
 		return View{}, idReused(req.GetId(), view.Record)
 	}
@@ -54,7 +54,7 @@ func (rn *Runner) Submit(ctx context.Context, req *pb.SubmitRequest) (View, erro
 type submission struct {
 	req      *pb.SubmitRequest
 	receipts []interactive.PreparedBranch
-	// content tells a retry from another transaction with the same id.
+	// content distinguishes a retry from another transaction with the same id.
 	content fsm.Digest
 	// digests has one entry for each branch: payloads, then receipts, then own receipts. own is the last part.
 	digests, own []fsm.Digest
@@ -68,7 +68,7 @@ func (rn *Runner) newSubmission(req *pb.SubmitRequest) (submission, error) {
 
 	content, digests := twophase.ContentDigest(twophase.Branches(req))
 	if req.GetRun() != "" && len(receipts) == 0 {
-		// Receipts name their run. Without any, two runs with equal payloads would pass for retries of each other.
+		// Receipts name their run. Without any, two runs with equal payloads would be mistaken for retries of each other.
 		content = fsm.DigestOf(append(content[:], req.GetRun()...))
 	}
 
@@ -245,8 +245,8 @@ func (rn *Runner) checkNewID(m *fsm.Machine, req *pb.SubmitRequest, receipts []i
 		}
 	}
 
-	// The server that has the branch is no longer the database's, or may have lost it in a restart (F2). Any other
-	// epoch is left to the state machine: this leader may be deposed, and its successor may have committed the run.
+	// The server that has the branch is no longer the primary, or may have lost it in a restart (F2). Any other epoch
+	// is left to the state machine: this leader may be deposed, and its successor may have committed the run.
 	for _, a := range receipts {
 		if p := m.Participant(a.ParticipantName); p != nil && p.Open() && !p.Detached() && p.Database != nil && a.Epoch < p.Database.Epoch {
 			return replicated.OldEpoch(a.ID, a.ParticipantName)

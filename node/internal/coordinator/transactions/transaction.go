@@ -23,7 +23,7 @@ const shareDelay = 20 * time.Millisecond
 // request) handles it too, unless another one is already handling events. That goroutine is the handler. It must
 // never block, because it may be the one that reads a stream or runs the proposer's callbacks.
 //
-// All that changes is in handler, shared and queue, each of which has one rule for access. The other fields are set
+// All mutable state is in handler, shared and queue, each of which has its own access rule. The other fields are set
 // before the driver starts.
 type transaction struct {
 	runner       *Runner
@@ -184,7 +184,7 @@ func (t *transaction) handleNext() (effects []twophase.Effect, ok bool) {
 }
 
 // completedExcept returns a channel that is closed when every branch but those in own has applied the decision. It
-// returns nil if own is empty, because t.completed tells that. The caller must call stop when it no longer waits.
+// returns nil if own is empty, because t.completed covers that case. The caller must call stop when it no longer waits.
 func (t *transaction) completedExcept(own []fsm.Digest) (_ <-chan struct{}, stop func()) {
 	if len(own) == 0 {
 		return nil, func() {}
