@@ -17,9 +17,8 @@ import (
 	"github.com/concordat-tx/concordat/rpc/auth"
 )
 
-// Work is one branch of a transaction, as the Work function of a kind receives it. Its field ID is the transaction's
-// id, and Payload has the at most 64 KiB that the caller submitted for this participant. The libraries and the
-// command line send JSON.
+// Work is one branch of a transaction, as the Work function of a kind receives it. Its field ID is the transaction's id, and
+// Payload is what the caller submitted for this participant, at most 64 KiB. The libraries and the command line send JSON.
 type Work = resource.Work
 
 // Config configures Serve. Store, Nodes and Listener are required.
@@ -89,7 +88,7 @@ func Serve(ctx context.Context, c Config) (err error) {
 
 var flagsAsFields = strings.NewReplacer("--credentials: ", "", "--credentials", "Credentials", "--insecure", "Insecure")
 
-// validate names the fields of c in the errors for which package agent would name flags.
+// validate checks c here so that errors name its fields. Package agent would name command-line flags instead.
 func (c Config) validate() error {
 	switch {
 	case c.Store == nil:

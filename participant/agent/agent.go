@@ -44,13 +44,13 @@ const (
 	MinMySQLConnections    = sqldb.MinMySQLConnections
 )
 
-// openTimeout is the first limit of a try to open a database.
+// openTimeout is the initial timeout for opening a database.
 const openTimeout = 30 * time.Second
 
-// OpenTimeout limits the tries to open one database. The zero value is ready.
+// OpenTimeout is an adaptive timeout for opening one database. The zero value is ready to use.
 type OpenTimeout struct{ timeout retry.Timeout }
 
-// Try calls open. If that runs out of time, also in a step that has only a share of it, the next try gets twice as much.
+// Try calls open. If it times out, or any of its steps does, the timeout is doubled for the next try.
 func (o *OpenTimeout) Try(ctx context.Context, open func(context.Context) (Store, error)) (Store, error) {
 	limit := o.timeout.Get(openTimeout)
 	ctx, cancel := context.WithTimeout(ctx, limit)

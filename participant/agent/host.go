@@ -145,7 +145,8 @@ func (h *Host) Status() (list []*pb.AgentStatus) {
 // Interceptor returns an interceptor that passes the calls for an agent to that agent. It must follow the node's
 // Guard. Such a call never reaches a handler of the node, because the Guard has authorized it for the agent.
 func (h *Host) Interceptor() grpc.UnaryServerInterceptor {
-	// The agents have quotas of their own. A read that the node relays to one of them must not wait for its own turn.
+	// The agents have quotas of their own. A read that the node relays to one of them must not wait for a slot that the
+	// same read already holds.
 	quotas := access.Quotas()
 
 	return func(ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {

@@ -20,9 +20,9 @@ import (
 )
 
 const (
-	// reopenPause separates two tries to open a database.
+	// reopenPause is the delay between tries to open a database.
 	reopenPause = time.Second
-	// awaitClusterPause separates two looks at whether the node belongs to a cluster.
+	// awaitClusterPause is the interval at which an agent checks whether its node belongs to a cluster yet.
 	awaitClusterPause = 250 * time.Millisecond
 	// storeFloorEvery is how often an agent calls Server.StoreFloor.
 	storeFloorEvery = 5 * time.Second
@@ -48,7 +48,7 @@ type hosted struct {
 	open         *openStore // nil while the database is not open
 	problem      error      // why the database is not open, or the error of the last ping
 	unregistered error      // why the endpoint is not in the registry
-	problemSince time.Time  // since when either of them is set
+	problemSince time.Time  // when problem or unregistered became non-nil
 	hasServed    bool       // both were nil at some time
 	outageLog    OutageLog
 }
@@ -211,7 +211,8 @@ func (a *hosted) setProblem(step error) {
 	a.problemSince = time.Now()
 }
 
-// report stores err in one of the agent's two problems, and logs it if a line is due. It ignores the errors of a shutdown.
+// report stores err in one of the agent's two problems, and logs it subject to a rate limit. It ignores the errors of a
+// shutdown.
 func (a *hosted) report(ctx context.Context, problem *error, err error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()

@@ -23,7 +23,7 @@ import (
 var _ sqldb.ApplicationDatabase = (*manager)(nil)
 
 // publish copies the participant's row to concordat_owner, from which applications name their branches (A1). They
-// cannot begin one before the first admission, nor prepare one on another instance than the admitted one.
+// cannot begin one before the first admission, nor prepare one on any instance but the admitted one.
 func (m *manager) publish(ctx context.Context, tx *sql.Tx) error {
 	var cluster, instance, owner string
 	o := receipt.Owner{Participant: receipt.Digest(m.options.Name)}
@@ -72,8 +72,9 @@ func (m *manager) PreparedApplications(ctx context.Context) (list []receipt.Bran
 	return list, wrap("list application branches", err)
 }
 
-// expire sets the Timeout of branches to 0 if their deadline has passed. The name is from before the work, so its
-// timeout alone would let the branch of a slow handler keep its locks twice as long. While the markers are locked, that timeout must do.
+// expire sets the Timeout of branches to 0 if their deadline has passed. A branch is named before its work starts, so
+// relying on the timeout in the name could let a slow handler's branch keep its locks twice as long. If the marker
+// table is locked, the deadlines cannot be read and that timeout still applies.
 func (m *manager) expire(ctx context.Context, branches []receipt.Branch) error {
 	expired, err := m.readWrittenMarkers(ctx, m.control, among(branches)+" AND deadline < UTC_TIMESTAMP(3)")
 	if errorNumber(err) == errLockTimeout {
@@ -147,7 +148,7 @@ func (m *manager) readMarkers(ctx context.Context, db querier, condition string,
 	return mapping[bool](ctx, db, "SELECT branch, TRUE FROM concordat_marker WHERE "+condition, args...)
 }
 
-// readWrittenMarkers is readMarkers, and includes those of running and prepared branches.
+// readWrittenMarkers is like readMarkers, but includes the markers of running and prepared branches.
 func (m *manager) readWrittenMarkers(ctx context.Context, db beginner, condition string, args ...any) (found map[string]bool, err error) {
 	err = transact(ctx, db, sql.LevelReadUncommitted, func(tx *sql.Tx) (err error) {
 		found, err = m.readMarkers(ctx, tx, condition, args...)
@@ -172,7 +173,7 @@ type admission struct {
 }
 
 // settlingConn returns a control connection on which decisions may be applied. Unless the cluster has named an
-// instance, the DSN may lead to a copy, so the row must name it.
+// instance, the DSN may point to a copy, so the participant's row must show that the server is admitted.
 func (m *manager) settlingConn(ctx context.Context) (_ *sql.Conn, a admission, _ error) {
 	hasTarget := m.target.Instance() != ""
 	c, err := m.control.Conn(ctx)
@@ -237,9 +238,9 @@ func (m *manager) SettleApplications(ctx context.Context, decisions []sqldb.Appl
 	return settlements, nil
 }
 
-// flushLog makes the commits durable that c has seen. InnoDB shows another session's commit before it has flushed it, so
-// a crash could bring the branch back as prepared when the cluster has forgotten its run. Any durable write flushes the
-// log up to its own end. It must use the same connection, which a restart of the server would break.
+// flushLog makes every commit that c has seen durable. InnoDB shows another session's commit before it has flushed it,
+// so a crash could bring the branch back as prepared when the cluster has forgotten its run. Any durable write flushes
+// the log up to its own end. It must use the same connection, which a restart of the server would break.
 func (m *manager) flushLog(ctx context.Context, c *sql.Conn) error {
 	return execOn(ctx, c, "UPDATE concordat_participant SET flushes = flushes + 1 WHERE name = ?", m.options.Name)
 }
@@ -307,7 +308,8 @@ func finishApplication(ctx context.Context, c *sql.Conn, d sqldb.ApplicationDeci
 	return execOn(ctx, c, fmt.Sprintf("XA %s '%s','%s'", verb, gtrid, bqual))
 }
 
-// confirmHazards withdraws each HEURISTIC_HAZARD whose branch is still prepared, which one without a marker can be.
+// confirmHazards withdraws each HEURISTIC_HAZARD whose branch is still prepared, because a missing marker does not
+// prove that a branch has ended.
 func (m *manager) confirmHazards(ctx context.Context, decisions []sqldb.ApplicationDecision, settlements []resource.Settlement) error {
 	isHazard := func(s resource.Settlement) bool { return s.Settled == pb.Settled_HEURISTIC_HAZARD }
 	if !slices.ContainsFunc(settlements, isHazard) {

@@ -57,7 +57,7 @@ func statement[T any](c *conn, query string, f func() (T, error)) (result T, err
 	return result, c.guard.record(err)
 }
 
-// outdated reports whether the cluster has turned to another instance than that of c (F2).
+// outdated reports whether the cluster has switched away from c's instance (F2).
 func (c *conn) outdated() bool { return c.target != nil && c.target.Check(c.instance) != nil }
 
 // IsValid reports whether the pool may reuse the connection.
@@ -104,7 +104,7 @@ var errArguments = errors.New("wrong number of arguments")
 // NumInput keeps database/sql from counting the arguments, because conn would not see its error.
 func (s *stmt) NumInput() int { return -1 }
 
-// withArguments is statement for s. It first checks the number of arguments.
+// withArguments checks the number of arguments, and then executes s through statement.
 func withArguments[T any](s *stmt, args []driver.NamedValue, f func() (T, error)) (T, error) {
 	return statement(s.c, s.query, func() (none T, _ error) {
 		if want := s.Stmt.NumInput(); len(args) != want {

@@ -41,8 +41,8 @@ func sizePools(maxBranches, limit int) poolSizes {
 }
 
 // poolConnector makes the connections of one pool. database/sql would end an attempt with its caller's context, so a
-// caller with little time would never get a connection from a slow server. Here the attempt goes on, and another caller
-// gets its connection.
+// caller with little time would never get a connection from a slow server. poolConnector lets the attempt continue, and
+// hands the connection to another caller.
 type poolConnector struct {
 	*connector
 	db         *sql.DB

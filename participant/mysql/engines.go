@@ -8,8 +8,8 @@ import (
 	"time"
 )
 
-// A write to a table whose engine is not transactional, such as MyISAM, silently survives a rollback. The server tells
-// that only afterwards. So a branch refuses a statement that names such a table, or something that uses one.
+// A write to a table whose engine is not transactional, such as MyISAM, silently survives a rollback. The server
+// reports that only afterwards. So a branch refuses a statement that names such a table, or something that uses one.
 
 // unsafeObjects are those tables, and the views, tables with triggers, and routines that use them. Each has a sentence
 // that names the table and its engine.
@@ -53,7 +53,7 @@ func (u *unsafeObjects) namedInAnyDatabase(words []name) string {
 	return ""
 }
 
-// usedBy is reachedBy for a statement of a branch.
+// usedBy applies reachedBy to a statement of a branch.
 func (u *unsafeObjects) usedBy(statement string) string {
 	if len(u.tables) == 0 { // as on most servers
 		return ""
@@ -70,8 +70,9 @@ type unsafeCache struct {
 	read    time.Time
 }
 
-// refreshUnsafeObjects reloads the list if it has expired. Other branches use the old list meanwhile, if there is one. It uses s,
-// which is in the journal's role and in no transaction, because another connection may take as long as the branch has.
+// refreshUnsafeObjects reloads the list if it has expired. Other branches use the old list meanwhile, if there is one.
+// It uses s, which is in the journal's role and in no transaction, because opening another connection could use up the
+// branch's budget.
 func (m *manager) refreshUnsafeObjects(ctx context.Context, s *session) error {
 	cache := &m.unsafe
 	now := time.Now()
@@ -102,7 +103,7 @@ const (
 		" WHERE table_type = 'BASE TABLE' AND engine NOT IN (SELECT engine FROM information_schema.engines WHERE transactions = 'YES' AND xa = 'YES')" +
 		" AND table_schema NOT IN ('mysql', 'sys', 'information_schema', 'performance_schema')"
 
-	// The body of a trigger counts for its table.
+	// A trigger's body is attributed to its table.
 	selectBodies = "SELECT table_schema, table_name, view_definition, 'view' FROM information_schema.views WHERE table_schema NOT IN ('mysql', 'sys')" +
 		" UNION ALL SELECT event_object_schema, event_object_table, action_statement, 'trigger' FROM information_schema.triggers" +
 		" UNION ALL SELECT routine_schema, routine_name, COALESCE(routine_definition, ''), 'routine' FROM information_schema.routines WHERE routine_schema NOT IN ('mysql', 'sys')"

@@ -13,18 +13,18 @@ import (
 )
 
 // A running application branch holds a user-level lock that is named after its database, its session and its deadline.
-// Locks cannot be listed without the performance schema, so the agent tries each session that has a branch with each
-// tick that has passed. concordat_begin_branch builds the same name.
+// Locks cannot be listed without the performance schema, so the agent tests the lock name for every combination of a
+// session that runs a branch and an elapsed tick. concordat_begin_branch builds the same name.
 const (
 	sqlDeadlineLock = "CONCAT_WS(':', 'concordat', CRC32(CAST(%s AS BINARY)), %s, %s)"
 	// sqlTick is a time in UTC, in fifths of a second.
 	sqlTick = "TIMESTAMPDIFF(MICROSECOND, '2000-01-01', %s) DIV 200000"
-	// maxTicks is how far the agent looks back after a start or an outage: two of the longest timeouts.
+	// maxTicks is how far the agent looks back after a start or an outage: twice the longest branch timeout.
 	maxTicks = 600
 )
 
-// EndExpired kills the sessions whose running branch has passed its deadline by at least 0.2 s. Only a session's own
-// lock counts, so none can have another killed.
+// EndExpired kills the sessions whose running branch has passed its deadline by at least 0.2 s. A lock counts only if
+// the session that it names holds it, so one session cannot get another killed.
 func (m *manager) EndExpired(ctx context.Context) (ended []uint64, err error) {
 	holders, err := m.findTickLocks(ctx, "", &m.expired)
 	if err != nil {
@@ -45,8 +45,8 @@ type tickSearch struct {
 
 func (s *tickSearch) finish() { s.tried, s.last = s.last, 0 }
 
-// findTickLocks runs a round of search. It returns the sessions that hold their own lock with the prefix and a tick, by the
-// name of that lock. The last tick has ended at least 0.2 s ago.
+// findTickLocks runs one round of the search, which covers ticks that ended at least 0.2 s ago. It returns a map from
+// lock name to session id, for each session that holds a lock named with its own id, the prefix and one of those ticks.
 func (m *manager) findTickLocks(ctx context.Context, prefix string, search *tickSearch) (holders map[string]uint64, _ error) {
 	if search.last == 0 {
 		if err := m.control.QueryRowContext(ctx, "SELECT "+fmt.Sprintf(sqlTick, "UTC_TIMESTAMP(3)")+" - 2").Scan(&search.last); err != nil {
@@ -70,7 +70,7 @@ func (m *manager) findTickLocks(ctx context.Context, prefix string, search *tick
 
 var errOtherUser = errors.New("belongs to another user")
 
-// killHolders kills sessions, given by the name of a lock. It spares one that has released its lock since.
+// killHolders kills the sessions in holders, which is keyed by lock name. It spares one that has released its lock since.
 func (m *manager) killHolders(ctx context.Context, holders map[string]uint64) (ended []uint64, denied error) {
 	for lock, session := range holders {
 		switch err := execOn(ctx, m.control, "KILL CONNECTION IS_USED_LOCK('"+lock+"')"); {
@@ -96,8 +96,8 @@ func (s server) killAdvice() string {
 
 var mayKill = regexp.MustCompile(`^GRANT .*\b(CONNECTION.ADMIN|SUPER|ALL PRIVILEGES)\b.* ON \*\.\* TO `)
 
-// diagnoseKill checks that the agent may kill the sessions of other users. It does not know the users of applications, so
-// it advises the privilege only once it has missed it.
+// diagnoseKill checks that the agent may kill the sessions of other users. It does not know the users of applications,
+// so it warns about the privilege only after a KILL has been denied.
 func (m *manager) diagnoseKill(ctx context.Context, f *sqlbranch.Findings) error {
 	var grant string
 	granted := false

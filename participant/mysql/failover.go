@@ -32,12 +32,13 @@ func (m *manager) identify(ctx context.Context, c *conn) error {
 	return err
 }
 
-// identifyByLock is identify for the connection of a branch. The name of an instance contains the server's start, and to
-// tell that, the server computes all of its status variables. That is too slow for each branch.
+// identifyByLock is a faster identify for the connection of a branch. The name of an instance contains the server's
+// start time, and to report that, the server computes all of its status variables. That is too slow for each branch.
 //
-// So c takes a user-level lock with a random name, and a control connection looks who holds it. Such a lock exists only in
-// the memory of one running server. If the control connection sees it, both have reached the same instance. Each check
-// has a new name. Otherwise a session on a second server could hold a lock of that name too, and the two would pass for one.
+// So c takes a user-level lock with a random name, and a control connection checks who holds it. Such a lock exists
+// only in the memory of one running server. If the control connection sees it, both have reached the same instance.
+// Each check has a new name. Otherwise a session on a second server could hold a lock of that name too, and the two
+// servers would be mistaken for one.
 func (m *manager) identifyByLock(ctx context.Context, c *conn) error {
 	lock := "concordat:" + rand.Text()
 	id, err := c.queryText(ctx, "SELECT CONCAT(IF(GET_LOCK('"+lock+"', 0) = 1, CONNECTION_ID(), 0))")
@@ -72,7 +73,7 @@ func (m *manager) checkNewConnection(ctx context.Context, c *conn) error {
 		return nil
 	}
 
-	// The cluster never turns to other data, so waiting for that would not help.
+	// The cluster never switches to another incarnation by itself, so waiting would not help.
 	incarnation, err := c.queryText(ctx, fmt.Sprintf("SELECT COALESCE(MIN(incarnation), '') FROM %s WHERE name = '%s'", m.server.Table("concordat_participant"), m.options.Name))
 	if err == nil && incarnation != m.incarnation {
 		return sqlbranch.ErrIncarnation
@@ -96,7 +97,7 @@ func (m *manager) RequireWatermark(watermark uint64) { m.target.RequireWatermark
 
 var errEvidenceAwaitsAdmission = participant.Transient(errors.New("the server is not admitted yet, so it keeps the evidence of its commits"))
 
-// deleteEvidence is write for a transaction that deletes markers or entries. It fails while they must stay (F1).
+// deleteEvidence is like write, for a transaction that deletes markers or entries. It fails while they must stay (F1).
 //
 // A server that awaits its admission may be a replica that has yet to apply its relay log. That log deletes the same
 // rows, and replication would stop at a missing one, before the commits that the cluster is waiting for.
@@ -158,7 +159,7 @@ func (m *manager) lookAt(ctx context.Context, pool *sql.DB, testWrite string) (*
 	}
 	defer c.Close()
 
-	// A write would not show read_only, because MySQL exempts the agent's privilege CONNECTION_ADMIN.
+	// A test write would not detect read_only, because MySQL exempts the agent's privilege CONNECTION_ADMIN.
 	found := &pb.Instance{Name: rawConn(c).instance}
 	var incarnation string
 	var readOnly bool

@@ -66,8 +66,9 @@ func pairs(ctx context.Context, db querier, query string, args ...any) (map[stri
 	}, args...)
 }
 
-// byKey returns a FROM clause that joins a table to a column named wanted, which has the keys. The server then looks up
-// each row by its primary key. With IN it may scan, and wait for the row of a prepared branch.
+// byKey returns a FROM clause that joins table with a derived table of the keys, whose column is named "wanted". This
+// forces a primary key lookup for each row. With an IN list, the server might scan the table instead, and block on a
+// row that a prepared branch has locked.
 func byKey(table string, keys []string) string {
 	rows := make([]string, len(keys))
 	for i, key := range keys {
@@ -76,7 +77,7 @@ func byKey(table string, keys []string) string {
 	return " FROM (" + strings.Join(rows, " UNION ALL ") + ") AS list STRAIGHT_JOIN " + table + " FORCE INDEX (PRIMARY)"
 }
 
-// maxKeys is the most keys for one byKey.
+// maxKeys is the maximum number of keys to pass to byKey.
 const maxKeys = 250
 
 // beginner is a *sql.DB or *sql.Conn.
@@ -102,7 +103,7 @@ func (m *manager) write(ctx context.Context, f func(tx *sql.Tx) error) error {
 	return m.options.writeHook(func() error { return transact(ctx, m.control, sql.LevelDefault, f) })
 }
 
-// snapshot is the state of one id, as one query has read it.
+// snapshot is the state of one id, as read by a single query.
 type snapshot struct {
 	sqlbranch.View
 	floor  rpc.Attempt
@@ -117,7 +118,8 @@ func (m *manager) loadState(ctx context.Context, ref resource.Ref) (s snapshot, 
 		// fails and the branch is dropped from m.preparedHere.
 		held := []resource.Ref{ref}
 		if !m.preparedHere.has(ref) {
-			// The list comes first: the entry proves a commit that happens in between.
+			// List the prepared branches before reading the entry. If a branch commits in between, the entry then shows
+			// the commit.
 			if held, err = m.ownRefs(ctx, ref.ID); err != nil {
 				return s, err
 			}
@@ -144,7 +146,7 @@ func (m *manager) read(ctx context.Context, id string, held []resource.Ref) (sna
 	return m.readWith(ctx, id, held, "")
 }
 
-// readWith is read, and scans further columns into dest in the same round trip. columns begins with a comma.
+// readWith is like read, but also scans additional columns into dest in the same round trip. columns begins with a comma.
 func (m *manager) readWith(ctx context.Context, id string, held []resource.Ref, columns string, dest ...any) (s snapshot, err error) {
 	var entry, overlay []byte
 	dest = append([]any{&s.floor.Generation, &s.floor.Term, &s.floor.Sequence, &entry, &s.result, &overlay, &s.closed}, dest...)
@@ -200,7 +202,7 @@ func (m *manager) fold(ctx context.Context, id string) error {
 
 var errChanged = participant.Transient(errors.New("another process changed the branch concurrently"))
 
-// replaceOverlay stores the overlay of a prepared branch. It returns errChanged unless the stored one is still old.
+// replaceOverlay stores the overlay of a prepared branch. It returns errChanged unless the stored one still equals old.
 func (m *manager) replaceOverlay(ctx context.Context, tx *sql.Tx, old *sqlbranch.Overlay, next sqlbranch.Overlay) error {
 	if old == nil {
 		err := execOn(ctx, tx, "INSERT INTO concordat_overlay (participant, id, body) VALUES (?, ?, ?)", m.options.Name, next.Branch.ID, next.Encode())

@@ -31,8 +31,8 @@ const (
 	controlWaitTimeout = "5"
 	controlIdleTime    = 3500 * time.Millisecond
 
-	// tableLockTimeout is the lock_wait_timeout of the agent's own statements, in seconds; MySQL accepts no less. The
-	// statement that locks a table may be waiting for a branch which only the agent can settle (P17).
+	// tableLockTimeout is the lock_wait_timeout of the agent's own statements, in seconds; MySQL accepts no smaller
+	// value. The statement that locks a table may be waiting for a branch which only the agent can settle (P17).
 	tableLockTimeout = "1"
 )
 
@@ -66,7 +66,7 @@ type Options struct {
 	// to three, which stay open for five minutes after a branch.
 	MaxConnections int
 	// AcceptLostCommits lets the database continue without an operator after a failover that has lost commits, provided
-	// that the cluster can name them all. The alert lost_commits fires all the same. Set it in all processes of the
+	// that the cluster can name them all. The lost_commits alert still fires. Set it in all processes of the
 	// participant. See docs/operate/failover.md.
 	AcceptLostCommits bool
 	// Logger receives warnings about the database. The default is slog.Default().
@@ -265,7 +265,7 @@ func parseDSN(dsn string, password func(context.Context) (string, error)) (*mysq
 	// XA START fails in an implicit transaction, and lock waits must be short (P12).
 	cfg.Params["autocommit"] = "1"
 	cfg.Params["innodb_lock_wait_timeout"] = "1"
-	// A limit for the whole server would hide markers and journal entries from the agent.
+	// A global sql_select_limit would hide markers and journal entries from the agent.
 	cfg.Params["sql_select_limit"] = myschema.NoSelectLimit
 	return cfg, nil
 }

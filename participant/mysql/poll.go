@@ -11,7 +11,8 @@ import (
 // Poll reports whether a branch is running, or an application branch has written its marker since the last call.
 //
 // XA RECOVER cannot be part of a query, and it can crash MySQL. But a prepared branch has written its marker, which
-// READ UNCOMMITTED shows. Poll has a connection of its own in that level, because changing the level is a statement too.
+// READ UNCOMMITTED shows. Poll has a connection of its own at that isolation level, because changing the level would
+// take an extra statement.
 func (m *manager) Poll(ctx context.Context) (result sqldb.PollResult, _ error) {
 	var running bool
 	var markers uint64

@@ -108,7 +108,7 @@ func (m *manager) executeBranch(ctx context.Context, w participant.Work) (result
 		return nil, err
 	}
 	sent := false
-	defer func() { // also if the work panics
+	defer func() { // even if the work panics
 		if !sent {
 			s.abandon()
 		}
@@ -181,9 +181,9 @@ func (m *manager) callWork(ctx context.Context, s *session, w participant.Work) 
 	return result, err
 }
 
-// lockEntry locks the entry row, writing it as for a new id, and returns the previous entry if the branch may
-// run. The same statement acquires the branch's user-level lock, and violates NOT NULL if another session holds
-// it. It also acquires the lock of the session, by which a drain finds the branch, and fails alike during a drain.
+// lockEntry locks the entry row, writing it as for a new id, and returns the previous entry if the branch may run. The
+// same statement acquires the branch's user-level lock, and violates NOT NULL if another session holds it. It also
+// acquires the lock of the session, by which a drain finds the branch, and fails in the same way during a drain.
 func (m *manager) lockEntry(ctx context.Context, s *session, w participant.Work) (e resource.JournalEntry, err error) {
 	err = execOn(ctx, s.conn, m.server.insertWithLockTimeout()+fmt.Sprintf(" INTO %s (participant, id, body, branch, session) VALUES ("+
 		"'%s', '%s', X'%x', X'%x', IF(GET_LOCK('%s', 0) = 1 AND GET_LOCK(%s, 0) = 1 AND IS_FREE_LOCK(%s), CONNECTION_ID(), NULL))"+
@@ -220,7 +220,8 @@ func (m *manager) lockEntry(ctx context.Context, s *session, w participant.Work)
 	return seen.Entry, nil
 }
 
-// insertWithLockTimeout returns the start of an INSERT with the tableLockTimeout. The session's setting is the Work's.
+// insertWithLockTimeout returns the start of an INSERT with the tableLockTimeout. The timeout is set for this statement
+// only, because the session's setting belongs to the Work.
 func (s server) insertWithLockTimeout() string {
 	if s.MariaDB {
 		return "SET STATEMENT lock_wait_timeout = " + tableLockTimeout + " FOR INSERT"

@@ -168,7 +168,8 @@ func (m *manager) Forget(ctx context.Context, floor rpc.Attempt, refs []resource
 	return wrap("forget", err)
 }
 
-// deleteEntries is forgetID for the usual ids, which have no overlay and of which nothing remains. It removes them from refs.
+// deleteEntries is the fast path of forgetID, for ids that have no overlay and whose entries become empty. It removes
+// those ids from refs.
 func (m *manager) deleteEntries(ctx context.Context, tx *sql.Tx, ids []string, floor rpc.Attempt, refs map[string][]resource.Ref) error {
 	const on = " ON participant = ? AND id = wanted"
 	var empty []string

@@ -6,14 +6,15 @@ import (
 	"strings"
 )
 
-// A name is that of a table, view or routine, in lower case.
+// A name identifies a table, view or routine, in lower case.
 type name struct{ database, object string }
 
-// references are the objects that a statement or the body of a routine may use. They may be too many, but never too few.
+// references are the objects that a statement or the body of a routine may use. The lists may include objects that are
+// not used, but never omit one that is.
 type references struct {
 	tables []name // also views
 	words  []name // every name outside strings and comments; any of them may be a routine
-	// inexact means that the text could not be read for sure. Then words has all its words, which may name anything.
+	// inexact means that the text could not be parsed reliably. Then words has all its words, which may name anything.
 	inexact bool
 }
 
@@ -28,7 +29,7 @@ var (
 	dottedName = `(?:` + identifier.String() + `)(?:\.(?:` + identifier.String() + `))*(?:\.\*)?`
 	number     = regexp.MustCompile(`^\d[\d.a-fx]*$`)
 
-	// token matches a comment, a name, or else a string, a variable or a sign. The first two are its groups.
+	// token matches a comment, a name, or else a string, a variable or a punctuation character. The first two are its groups.
 	token = regexp.MustCompile(`(` + comment + `)|(` + dottedName + `)|'[^']*'|@[\w$.]+|\S`)
 )
 
@@ -43,7 +44,7 @@ var (
 )
 
 // findReferences reads just enough of MariaDB's and MySQL's SQL to tell a table from a column or a string: it follows
-// the clause that each name is in. A name without a database belongs to this one.
+// the clause that each name is in. A name without a database belongs to the given database.
 func findReferences(sql, database string) (found references) {
 	sql = strings.ToLower(sql)
 	tokens := tokenize(sql)
@@ -97,7 +98,7 @@ func findReferences(sql, database string) (found references) {
 	return found
 }
 
-// allWords returns the references of a text that cannot be read for sure.
+// allWords returns the references of a text that cannot be parsed reliably.
 func allWords(sql string) references {
 	sql = strings.ToLower(sql)
 	found := references{inexact: true}
@@ -115,7 +116,7 @@ func allWords(sql string) references {
 
 // sqlToken is a name with its qualifiers, or anything else that is not a comment.
 type sqlToken struct {
-	text  string   // as written, so that a name such as order.id is no keyword
+	text  string   // as written, so that a name such as order.id is not a keyword
 	parts []string // the identifiers between its dots, with their quotes; nil unless it may be a name
 }
 
@@ -128,7 +129,7 @@ func tokenize(sql string) (tokens []sqlToken) {
 	return tokens
 }
 
-// isAmbiguous reports whether the server may divide the text around t differently, and find a keyword or a table there.
+// isAmbiguous reports whether the server may tokenize the text around t differently, and find a keyword or a table there.
 func (t sqlToken) isAmbiguous() bool {
 	switch {
 	case t.text == ".", t.text == `\`: // shop . log, IGNORE .log, \NJOIN

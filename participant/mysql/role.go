@@ -37,7 +37,8 @@ func (s *session) useWorkRoles(ctx context.Context) error {
 	return err
 }
 
-// diagnoseCallers tries what a caller's statements must not be able to do. s is of no use afterwards.
+// diagnoseCallers checks that a caller's statements can neither reach the journal nor see other sessions. s must not be
+// used afterwards.
 func (m *manager) diagnoseCallers(ctx context.Context, s *session, f *sqlbranch.Findings) error {
 	err := s.useWorkRoles(ctx)
 	if err != nil {

@@ -48,7 +48,7 @@ func (s server) setupAdvice() string {
 	return "run " + schema.SetupCommand + " with --agent-user " + s.User.Name
 }
 
-// checkServer returns the findings of Diagnose that forbid a start, and logs the others.
+// checkServer returns the findings of Diagnose that prevent startup, and logs the others.
 func (m *manager) checkServer(ctx context.Context) error {
 	findings, err := m.diagnose(ctx)
 	for _, f := range findings {

@@ -22,7 +22,7 @@ func (m *manager) CheckSupport(ctx context.Context) (problem string, _ error) {
 	return support.Problem(), nil
 }
 
-// readForNewBranch is read and CheckSupport in one round trip.
+// readForNewBranch combines read and CheckSupport in one round trip.
 func (m *manager) readForNewBranch(ctx context.Context, id string) (s snapshot, problem string, err error) {
 	if !m.server.MariaDB {
 		s, err = m.read(ctx, id, nil)

@@ -68,7 +68,8 @@ func (m *manager) lostBranch() resource.Settlement {
 	}
 }
 
-// crashHint ends the message about a branch that has disappeared with the known way in which the server loses one.
+// crashHint returns a suffix for the message about a missing branch, which describes the known way in which MySQL can
+// lose one.
 func (m *manager) crashHint() string {
 	if m.server.MariaDB {
 		return ""

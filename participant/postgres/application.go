@@ -23,7 +23,7 @@ const (
 	// sqlAdmitted reports whether a participant's row names this instance.
 	sqlAdmitted   = `instance = ` + sqlInstance
 	sqlPresumable = `SELECT ` + sqlAdmitted + `, unchecked_below FROM concordat.participant WHERE name = $1`
-	// sqlPreparers returns the prepared ones of the branches $1, each with its role as setRole takes it.
+	// sqlPreparers returns those of the branches in $1 that are prepared, each with its role in the form that setRole expects.
 	sqlPreparers = `SELECT gid, coalesce(nullif(pg_get_userbyid(ownerid), current_user), '') FROM pg_catalog.pg_prepared_xact()
 WHERE gid = ANY($1) AND dbid = ` + sqlThisDatabase
 	// sqlEachMarker looks up the markers of the branches $1. See forEachID for its form.
@@ -74,11 +74,11 @@ func queryBranches(ctx context.Context, conn *pgx.Conn, sql string, args ...any)
 	return branches, err
 }
 
-// applicationCall is a decision and what has become of it.
+// applicationCall is a decision and the progress of applying it.
 type applicationCall struct {
 	sqldb.ApplicationDecision
 	result *resource.Settlement
-	role   string // that has prepared the branch; see setRole
+	role   string // the role that prepared the branch; see setRole
 	gone   bool   // the branch is not prepared: another session has settled it
 }
 
@@ -151,7 +151,8 @@ func (s *store) findPrepared(ctx context.Context, calls []*applicationCall) (pre
 	return prepared, nil
 }
 
-// judgeByMarkers sets the results of branches that are no longer prepared. Its snapshot is newer than that finding (A5).
+// judgeByMarkers sets the results of branches that are no longer prepared. It reads the markers in a snapshot taken
+// after the branches were found to be gone (A5).
 func (s *store) judgeByMarkers(ctx context.Context, gone []*applicationCall) {
 	marked := map[string]bool{}
 	err := s.withControl(ctx, func(conn *pgx.Conn) error {
@@ -168,8 +169,8 @@ func (s *store) judgeByMarkers(ctx context.Context, gone []*applicationCall) {
 	}
 }
 
-// finishApplications settles prepared branches on separate sessions, so that they share WAL syncs. A failure is the
-// result of its branch only.
+// finishApplications settles prepared branches on separate sessions, so that they share WAL syncs. A failure affects
+// only its own branch.
 func (s *store) finishApplications(ctx context.Context, calls []*applicationCall) {
 	var all sync.WaitGroup
 	for _, c := range calls {

@@ -221,8 +221,8 @@ func (s *store) finishAs(ctx context.Context, conn *pgx.Conn, role string, d sql
 	return err
 }
 
-// setRole makes a session act as role, or as the agent if role is empty. Only the role that has prepared
-// a transaction may settle it. The session keeps the role, because the next branch usually has the same.
+// setRole makes a session act as role, or as the agent if role is empty. Only the role that has prepared a transaction
+// may settle it. The session keeps the role, because the next branch usually needs the same one.
 func setRole(ctx context.Context, conn *pgx.Conn, role string) error {
 	data := conn.PgConn().CustomData()
 	if current, _ := data["role"].(string); current == role {

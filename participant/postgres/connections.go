@@ -14,7 +14,7 @@ import (
 )
 
 const (
-	// The sizes of the pools control and settlers, unless Options.MaxConnections lowers them.
+	// The sizes of the control and settlers pools, unless Options.MaxConnections lowers them.
 	controlConnections = 8
 	settleConnections  = 8
 	// lookConnections are the new connections of ListInstances to one host, which belong to no pool: see sqlbranch.Looks.
@@ -29,7 +29,7 @@ const (
 	testControlAfter = 5 * time.Second
 )
 
-// poolSizes are the most connections of each pool of a store.
+// poolSizes holds the maximum size of each of a store's pools.
 type poolSizes struct{ work, control, settlers int }
 
 func (p poolSizes) total() int { return p.work + p.control + p.settlers + lookConnections }
@@ -61,8 +61,8 @@ func (s *store) newPool(ctx context.Context, config *pgxpool.Config, size int) *
 	return wrapPool(p)
 }
 
-// limitAttempts limits the connection attempts of a pool in number and in time. The pool lets an attempt go on when its
-// caller has given up, and keeps the connection for the next.
+// limitAttempts limits the connection attempts of a pool in concurrency and duration. The pool lets an attempt continue
+// after its caller has given up, and keeps the connection for the next caller.
 func (s *store) limitAttempts(config *pgxpool.Config) {
 	connecting := make(chan struct{}, sqlbranch.MaxConnecting)
 	limitedByDSN := config.ConnConfig.ConnectTimeout != 0
@@ -124,7 +124,7 @@ func (s *store) Logins() *sqldb.Logins { return &s.logins }
 
 var _ sqldb.ConnectionLimiter = (*store)(nil)
 
-// sqlConnections identifies the server by its start, in microseconds, and its port.
+// sqlConnections identifies the server by its start time, in microseconds, and its port.
 const sqlConnections = `SELECT concat_ws(' ', extract(epoch FROM pg_postmaster_start_time()), current_setting('port')),
 	current_setting('max_connections')::int,
 	current_setting('superuser_reserved_connections')::int + coalesce(current_setting('reserved_connections', true)::int, 0)`

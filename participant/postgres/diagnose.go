@@ -54,8 +54,8 @@ func (s *store) checkStandbys(ctx context.Context, conn *pgx.Conn, f *sqlbranch.
 	return nil
 }
 
-// sqlSubtransactions lists the connected physical standbys. Of a WAL sender, any role may see the name and the database,
-// and only those of logical replication have a database. PostgreSQL's own backup tools read the log too, but serve no queries.
+// sqlSubtransactions lists the connected physical standbys. Any role may see a WAL sender's name and database, and only
+// logical replication senders have a database. PostgreSQL's own backup tools read the log too, but serve no queries.
 const sqlSubtransactions = `SELECT current_setting('wal_level') = 'logical',
 	EXISTS (SELECT FROM pg_catalog.pg_replication_slots WHERE slot_type = 'logical'),
 	ARRAY(SELECT a.application_name FROM pg_catalog.pg_stat_replication JOIN pg_catalog.pg_stat_activity a USING (pid)
@@ -160,9 +160,9 @@ func (s *store) Diagnose(ctx context.Context) ([]*pb.Finding, error) {
 	return f, nil
 }
 
-// sqlRoles returns the statements that roles lack for application branches: first those for the roles of the prepared
-// branches $1, then for all login roles that may write to a table, except administrators. The last column has the login
-// roles granted to the agent.
+// sqlRoles returns the statements that would grant the privileges that application branches still need: first those for
+// the roles of the prepared branches $1, then for all login roles that may write to a table, except administrators. The
+// last column has the login roles granted to the agent.
 const sqlRoles = `WITH missing AS (
 	SELECT r.oid, rolcanlogin AND NOT rolsuper AND NOT rolcreaterole AND has_database_privilege(r.oid, current_database(), 'CONNECT') AS candidate, statement
 	FROM pg_catalog.pg_roles r, LATERAL (VALUES
@@ -210,7 +210,7 @@ func (s *store) diagnoseApplications(ctx context.Context, conn *pgx.Conn, f *sql
 		level = pb.Finding_BROKEN
 		problem = "the agent may not settle prepared application branches"
 		hint = strings.Join(stuck, "; ")
-	case executesSQL: // the grants would widen what submitted SQL can do, so they are no advice
+	case executesSQL: // do not recommend grants that would widen what submitted SQL can do
 		level = pb.Finding_FINE
 		problem = problem + "; " + hint + " (submitted SQL can then act as them)"
 		hint = ""

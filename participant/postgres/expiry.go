@@ -12,12 +12,13 @@ import (
 const (
 	// timeoutLock is the first key of the advisory lock whose second key is the timeout of a branch, in milliseconds.
 	timeoutLock = "1668247156" // "cont"
-	// sqlRunning selects each runningBranch. Only a session's own lock counts, so none can have another ended.
+	// sqlRunning selects each runningBranch. Only a session's own lock counts, so one session cannot get another terminated.
 	sqlRunning = `SELECT pid, virtualtransaction, min(objid::bigint) FROM pg_catalog.pg_locks
 WHERE classid = ` + timeoutLock + ` AND locktype = 'advisory' AND objsubid = 2 AND pid IS NOT NULL AND database = ` + sqlThisDatabase + ` GROUP BY 1, 2`
-	// expiryGrace lets a living application roll back by itself, and keep its connection.
+	// expiryGrace lets a running application roll back by itself, and keep its connection.
 	expiryGrace = 200 * time.Millisecond
-	// maxSearchGap is how late a branch may be seen first, if its locks are to be free a second after its timeout (L9).
+	// maxSearchGap is the longest delay in noticing a branch that still lets its locks be released a second after its
+	// timeout (L9).
 	maxSearchGap = 400 * time.Millisecond
 )
 
@@ -65,7 +66,7 @@ func (s *store) EndExpired(ctx context.Context) (ended []uint64, err error) {
 	return ended, err
 }
 
-// ageAt returns how old the session's transaction was at t, or 0 if the server does not tell.
+// ageAt returns how old the session's transaction was at t, or 0 if the server does not report it.
 func (b runningBranch) ageAt(ctx context.Context, conn *pgx.Conn, t time.Time) (age time.Duration) {
 	batch := &pgx.Batch{} // one transaction, with which the role ends
 	batch.Queue(`SELECT `+sqlActAsLogin+` FROM pg_catalog.pg_stat_get_activity($1)`, b.PID)

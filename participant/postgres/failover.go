@@ -22,7 +22,7 @@ import (
 var _ sqldb.FailoverDatabase = (*store)(nil)
 
 const (
-	// sqlDescribeInstance reads the participant's row, and which server that is on.
+	// sqlDescribeInstance reads the participant's row, and identifies the server.
 	sqlDescribeInstance = `SELECT this.name, instance = this.name, epoch, watermark, watermark_ms, stamp, incarnation, pg_is_in_recovery(),
 	concat(host(inet_server_addr()), ':', current_setting('port'))
 FROM concordat.participant p, (SELECT ` + sqlInstance + ` AS name) this WHERE p.name = $1`

@@ -46,7 +46,7 @@ func (s *store) Bind(ctx context.Context, b resource.Binding) error {
 	return s.bind(ctx, b, func(pgx.Tx) error { return nil })
 }
 
-// bind is Bind, and runs also in the same transaction, which has locked the participant's row.
+// bind implements Bind. It runs its last argument in the same transaction, while the participant's row is locked.
 func (s *store) bind(ctx context.Context, b resource.Binding, also func(pgx.Tx) error) error {
 	bind := func(tx pgx.Tx) error {
 		if _, err := tx.Exec(ctx, sqlLockForWriting("concordat.participant")); err != nil {
@@ -127,8 +127,8 @@ func (s *store) deriveOwner(ctx context.Context, tx pgx.Tx) (ownerRow, error) {
 	return ownerRow{owner.String(), instance}, nil
 }
 
-// publishOwner updates concordat.owner if tx has changed what it must say. Prepared branches hold locks on that table,
-// so a new term or watermark must not even read it (P17).
+// publishOwner updates concordat.owner if tx has changed the values from which it is derived. Prepared branches hold
+// locks on that table, so a new term or watermark must not even read it (P17).
 func (s *store) publishOwner(ctx context.Context, tx pgx.Tx, published ownerRow) error {
 	current, err := s.deriveOwner(ctx, tx)
 	if err != nil || current == published {

@@ -19,9 +19,9 @@ import (
 // While a system catalog is locked, a login hangs in the server. No timeout or cancel request applies to it yet, and it
 // does not notice that its client has left. An agent that kept retrying would soon occupy every connection slot (P17).
 //
-// The agent therefore watches the logins that it has given up until the server closes them. Each one beyond
+// The agent therefore watches the logins that it has abandoned until the server closes them. Each one beyond
 // toleratedHungLogins doubles the pause between attempts, so that a whole day adds fewer than 20. It never stops
-// trying, because a proxy may lead the next attempt to another server.
+// trying, because a proxy may route the next attempt to another server.
 const toleratedHungLogins = 4
 
 // hungLoginsByDatabase has a *hungLogins for each address and database. It is global, because the logins of an Open
@@ -49,7 +49,8 @@ func (h *hungLogins) allowAttempt() error {
 	return nil
 }
 
-// limitHungLogins applies that limit to dial. The connections' configuration needs notingLogin too.
+// limitHungLogins wraps dial with the backoff described at toleratedHungLogins. The connections' configuration needs
+// notingLogin too.
 func limitHungLogins(dial sqlbranch.DialFunc, database string) sqlbranch.DialFunc {
 	return func(ctx context.Context, network, address string) (net.Conn, error) {
 		stored, _ := hungLoginsByDatabase.LoadOrStore(address+"/"+database, &hungLogins{})

@@ -80,7 +80,7 @@ func (s *store) open(ctx context.Context) error {
 	}
 	c.DialFunc = s.sockets.Track(limitHungLogins(c.DialFunc, c.Database))
 	c.ValidateConnect = notingLogin(c.ValidateConnect)
-	// Branches get the DSN's way of executing queries. The journal's queries need typed parameters.
+	// Branches use the DSN's query execution mode. The journal's queries need typed parameters.
 	journal := config.Copy()
 	journal.ConnConfig.DefaultQueryExecMode = pgx.QueryExecModeCacheStatement
 	journal.ConnConfig.StatementCacheCapacity = maxStatements
@@ -201,7 +201,7 @@ func checkPooler(ctx context.Context, conn *pgx.Conn) (err error) {
 	for range 5 { // other clients of the pooler may take a session in between
 		var pids [3]string
 		for i, c := range []*pgx.Conn{conn, conn, other} {
-			// Without a prepared statement, which would be missing in another session.
+			// Avoid a prepared statement, which would not exist if the pooler switched sessions.
 			results, err := c.PgConn().Exec(ctx, "SELECT pg_backend_pid()").ReadAll()
 			if err != nil {
 				return fmt.Errorf("check for a pooler: %w", err)

@@ -38,7 +38,7 @@ type Options struct {
 	// Work executes the payload of a submitted branch. If nil, such branches vote ABORTED(UNSUPPORTED).
 	Work Work
 	// AcceptLostCommits lets the database continue without an operator after a failover that has lost commits, provided
-	// that the cluster can name them all. The alert lost_commits fires all the same. Set it in all processes of the
+	// that the cluster can name them all. The lost_commits alert still fires. Set it in all processes of the
 	// participant. See docs/operate/failover.md.
 	AcceptLostCommits bool
 	// MaxBranches is how many branches execute concurrently, each on its own connection. The default is 16.

@@ -15,15 +15,15 @@ import (
 	"github.com/concordat-tx/concordat/participant/internal/sqldb"
 )
 
-// After a change of the leader, all waiting work arrives at an agent that has been a standby. pgxpool opens a connection
-// for each caller that finds none idle, and the caller then waits for that very connection. A login costs the server far
-// more than a branch, so nothing would finish until all callers had logged in.
+// After a leader change, all waiting work arrives at an agent that has been a standby. pgxpool opens a connection for
+// each caller that finds none idle, and the caller then waits for that particular connection. A login costs the server
+// far more than a branch, so nothing would finish until all callers had logged in.
 //
 // A standby of a busy database therefore keeps a session open in each pool, and callers queue for the open sessions while
 // the pool grows. The options of pgxpool offer neither: MinConns would also apply to an idle database.
 
 // growEvery is how often the pools of a store open another session while the open ones are serving the queue. Logins
-// slow those down, so unlimited growth would make the queue longer, and cause still more logins.
+// slow the open sessions down, so unlimited growth would make the queue longer, and cause still more logins.
 const growEvery = 100 * time.Millisecond
 
 // sessionWait is how long a caller waits for a session of a pool that may be unable to grow.
@@ -126,7 +126,8 @@ func (s *store) acquire(ctx context.Context, p *pool) (pooledConn, error) {
 
 var errSessionIsFree = errors.New("an open session has become free")
 
-// tryAcquire calls Acquire once, subject to the dialLimit. It leaves a slow login with errSessionIsFree.
+// tryAcquire calls Acquire once, subject to the dialLimit. If a session becomes idle during a slow login, it stops
+// waiting and returns errSessionIsFree.
 func (s *store) tryAcquire(ctx context.Context, p *pool) (pooledConn, error) {
 	done, err := p.awaitTurn(ctx, s.growth)
 	if err != nil {

@@ -14,10 +14,11 @@ import (
 	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
 )
 
-// Settings of sessions, as lists of expressions. They are made after connecting, because pgbouncer rejects unknown
+// Settings of sessions, as lists of expressions. They are applied after connecting, because pgbouncer rejects unknown
 // startup parameters.
 const (
-	// workSettings is all that changes in a session of the application's Work. A dead client then loses its locks.
+	// workSettings is the only change to a session that runs the application's Work. It makes the server notice a dead
+	// client and release its locks.
 	workSettings = `pg_catalog.set_config('client_connection_check_interval', '1s', false)`
 	// textSettings is for sessions whose values this package converts, and whose statements it prepares.
 	textSettings = workSettings + `, pg_catalog.set_config('client_encoding', 'UTF8', false), pg_catalog.set_config('bytea_output', 'hex', false),
@@ -79,7 +80,8 @@ func (s *store) initBranchSession(ctx context.Context, conn *pgx.Conn) error {
 		return err
 	}
 
-	// A Work uses the application's tables, so it needs their search path. From here on, see sqlEquals.
+	// A Work uses the application's tables, so it needs their search path. From here on, this package's statements must
+	// qualify every name; see sqlEquals.
 	_, err := conn.Exec(ctx, "RESET search_path")
 	return wrap("set up the session", err)
 }

@@ -18,7 +18,7 @@ import (
 )
 
 const (
-	// maxRounds is how often a call reads the state of an id before it returns errBusy.
+	// maxRounds is how many times a call reads the state of an id before it returns errBusy.
 	maxRounds = 5
 	// fenceWait is how long withEntryLock waits for the lock.
 	fenceWait = 100 * time.Millisecond

@@ -32,8 +32,8 @@ func (s *store) replicated(write func() error) error {
 	return errUnreplicated
 }
 
-// awaitStandby waits until the synchronous standbys, if there are any, have everything that conn has read. A primary
-// shows a prepared transaction before that, and after a canceled wait or a restart also a commit.
+// awaitStandby waits until the synchronous standbys, if there are any, have everything that conn has read. On the primary, a
+// prepared transaction is visible before it is replicated. So is a commit, after a canceled wait or a restart.
 func (s *store) awaitStandby(ctx context.Context, conn *pgx.Conn) error {
 	return s.replicated(func() error {
 		// A row lock is the smallest write whose commit waits.

@@ -21,7 +21,7 @@ var errTxControl = errors.New("only the coordinator ends a branch: do not call C
 func (branchTx) Commit(context.Context) error   { return errTxControl }
 func (branchTx) Rollback(context.Context) error { return errTxControl }
 
-// callWork calls the Work. It returns an error also for failures that the Work has ignored or not yet seen.
+// callWork calls the Work. It also returns failures that the Work has ignored or not yet seen.
 func (x *execution) callWork(ctx context.Context, tx pgx.Tx) ([]byte, error) {
 	failed := &tx.Conn().Config().Tracer.(*tracer).failures
 	conn := tx.Conn().PgConn()
@@ -30,7 +30,7 @@ func (x *execution) callWork(ctx context.Context, tx pgx.Tx) ([]byte, error) {
 	_, refused := errors.AsType[*resource.Refusal](err)
 	switch {
 	case !refused && conn.TxStatus() == 'E' && failed.server != nil && classOf(failed.server).code == pb.Reason_CONFLICT:
-		return nil, failed.server // so that the transaction restarts, also if the Work did not wrap the error
+		return nil, failed.server // so that the transaction restarts even if the Work did not wrap the error
 	case err != nil:
 		return nil, err
 	case conn.IsBusy():

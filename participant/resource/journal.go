@@ -7,8 +7,8 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// The journal keeps a vote binding (P5), makes repeated and late requests harmless (P6), and is forgotten only when no
-// such request can do harm (P8). docs/design/protocol.md has these rules, and test/model checks them.
+// The journal makes a vote irrevocable (P5), makes repeated and late requests harmless (P6), and is forgotten only when
+// no such request can do harm (P8). docs/design/protocol.md has these rules, and test/model checks them.
 
 // JournalEntry is a participant's durable state for one transaction id. Its methods implement the rules
 // for duplicate, late and reordered requests. They do no I/O and never modify the receiver; they return the

@@ -131,7 +131,7 @@ func Aborted(code pb.Reason_Code, message string) Vote {
 	return Vote{Kind: pb.Vote_VOTE_ABORTED, Code: code, Message: message}
 }
 
-// Refusal is the error of participant.Refuse and participant.Conflict. If application code returns it, also wrapped,
+// Refusal is the error of participant.Refuse and participant.Conflict. If application code returns it, even wrapped,
 // the Manager votes Aborted with its Code and Message.
 type Refusal struct {
 	Code    pb.Reason_Code

@@ -74,7 +74,7 @@ type Options struct {
 	AppUsers []string
 	// Participants are added to the database. Without any, the first agent that connects adds its own.
 	Participants []string
-	// Settings declares for how long a function's change of a setting of PostgreSQL lasts: "transaction" or "session".
+	// Settings declares the scope in which functions change each PostgreSQL setting: "transaction" or "session".
 	// Earlier declarations of other settings stay.
 	Settings map[string]string
 	// AllowPublished declares that the subscribers of PostgreSQL's publications can cope with Concordat's tables.
@@ -127,8 +127,8 @@ func (p *Plan) Note(findings sqlbranch.Findings) {
 	}
 }
 
-// CreateAgent records that the plan creates the agent's user, and checks its password. Clients normalize and encode
-// other characters than ASCII in different ways.
+// CreateAgent records that the plan creates the agent's user, and checks its password. The password must be ASCII,
+// because clients normalize and encode other characters in different ways.
 func (p *Plan) CreateAgent(options Options) {
 	p.CreatesAgent = true
 	p.Require(options.AgentPassword != "",
@@ -138,8 +138,8 @@ func (p *Plan) CreateAgent(options Options) {
 	p.Require(!strings.ContainsFunc(options.AgentPassword, isUnprintable), "the agent's password must consist of printable ASCII characters")
 }
 
-// NewParticipants returns those of the wanted names that the database lacks. They need no escaping. If the database will
-// have several, it warns, because that fails applications which name none.
+// NewParticipants returns those of the wanted names that the database lacks. They need no escaping. If the database
+// will have several, it warns, because applications that do not name their participant then fail.
 func (p *Plan) NewParticipants(wanted []string, state State) (names []string) {
 	for _, name := range wanted {
 		err := fsm.CheckParticipant("--participant", name)

@@ -1,6 +1,6 @@
 package schema
 
-// This file drains a database: it makes a moment in which the server has no branch (M1 to M5 of docs/design/drain.md).
+// This file drains a database: it creates a window in which the server has no branches (M1 to M5 of docs/design/drain.md).
 
 import (
 	"context"
@@ -16,7 +16,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// Instance is one database on one server, from a start of that server to its end.
+// Instance is one database on one server, from the server's startup until its shutdown.
 type Instance struct {
 	Database string
 	// Admitted means that the cluster has let branches prepare here. A former primary does not know that it has a successor.

@@ -37,7 +37,7 @@ const (
 //
 // A wrong separator makes the password a part of one of those, as in "host=db;password=secret", and drivers, resolvers
 // and servers quote them. They also shorten and escape what they quote, so the whole message is left out if any of them
-// has an unusual character. Such a name can be right, so it is no error by itself.
+// has an unusual character. Such a name can be right, so it is not an error in itself.
 func HidePassword(err error, code string, hosts []string, names ...string) error {
 	isUnusualName := func(name string) bool { return !plainName.MatchString(name) }
 	isUnusualHost := func(host string) bool {

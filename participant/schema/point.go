@@ -20,10 +20,10 @@ type Row struct {
 	ReadOnly bool
 }
 
-// Return is the return of one database to a restore point.
+// Return holds the state for returning one database to a restore point.
 type Return struct {
-	// Incarnation is the participant's new one. It begins with the point's stamp and a hash of the first node's id, so that
-	// a repeated return recognizes it.
+	// Incarnation is the participant's new incarnation. It begins with the point's stamp and a hash of the first node's
+	// id, so that a repeated return recognizes it.
 	Incarnation string
 
 	admin       Admin
@@ -31,9 +31,9 @@ type Return struct {
 	applied     bool
 }
 
-// CheckPoint returns an error unless a participant's database is at the restore point with the given stamp, and no
-// agent uses it. It changes nothing. A database that has returned to that point passes too, until a cluster admits it,
-// but only for the same nodeID. Two first nodes would be two clusters that both may use the database.
+// CheckPoint returns an error unless a participant's database is at the restore point with the given stamp, and no agent uses
+// it. It changes nothing. A database that has returned to that point passes too, until a cluster admits it, but only for the
+// same nodeID. Restoring with two different first nodes would create two clusters that could both use the database.
 func CheckPoint(ctx context.Context, admin Admin, participant, stamp, nodeID string) (*Return, error) {
 	state, err := admin.Inspect(ctx)
 	if err != nil {
@@ -75,7 +75,7 @@ func CheckPoint(ctx context.Context, admin Admin, participant, stamp, nodeID str
 }
 
 // Apply rolls back the prepared branches, and gives the participant its new incarnation. None of these branches had the
-// decision COMMIT at the point. The stamp goes last, so that after an interruption the database passes CheckPoint again.
+// decision COMMIT at the point. The stamp is removed last, so that after an interruption the database passes CheckPoint again.
 func (r *Return) Apply(ctx context.Context) error {
 	if r.applied {
 		return nil

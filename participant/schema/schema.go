@@ -1,13 +1,13 @@
 // Package schema installs, upgrades and removes Concordat's tables and routines in a SQL database. It is not public:
 // its API may change in any release. It has what PostgreSQL (pgschema) and MariaDB and MySQL (myschema) share.
 //
-// Only an administrator's command changes a schema. Agents check it, and refuse one that does not fit. If they
-// installed it themselves, a wrong DSN would change a production database, and an old agent would put old routines back.
-// The application's migration tool must not install it either, because the application would own code that the agent runs.
+// Only an administrator's command changes a schema. Agents check it, and refuse an incompatible one. If they installed
+// it themselves, a wrong DSN would change a production database, and an old agent would put old routines back. The
+// application's migration tool must not install it either, because the application would own code that the agent runs.
 //
-// To change the schema after a release, add a file to the directory migrations, also if only a routine changes.
-// The file ends by recording its number, and the oldest version whose agents still work. A released migration is never
-// edited, and a released routine keeps its signature, because services upgrade their libraries months after the database.
+// To change the schema after a release, add a file to the migrations directory, even if only a routine changes. The file ends
+// by recording its number, and the oldest version whose agents still work. A released migration is never edited, and a
+// released routine keeps its signature, because services upgrade their libraries months after the database.
 package schema
 
 import (
@@ -29,7 +29,7 @@ type Source struct {
 	Migrations []string
 	// Routines creates or replaces the routines. It follows the migrations, and may be repeated.
 	Routines string
-	// ServerRoutines has the further routines of each kind of server, such as "mariadb", if several kinds share the schema.
+	// ServerRoutines has the additional routines of each kind of server, such as "mariadb", if several kinds share the schema.
 	ServerRoutines map[string]string
 }
 

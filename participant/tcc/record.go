@@ -45,8 +45,8 @@ func (m *manager) read(id string) (record, error) {
 	return copyRecord(seen), err
 }
 
-// updateIf passes the record of id to change, and stores it if change returns true. When updateIf returns nil, all that
-// change has seen and done is durable.
+// updateIf passes the record of id to change, and stores it if change returns true. When updateIf returns nil,
+// everything that change read or wrote is durable.
 func (m *manager) updateIf(id string, change func(r *record) (changed bool)) error {
 	var next store.Record
 	return m.UpdateRecord(id, func(tx *store.Tx, stored *store.Record) (save bool, _ error) {

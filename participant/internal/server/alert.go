@@ -129,7 +129,7 @@ func (a *alerts) raise(c condition, ref resource.Ref, args ...any) {
 	a.raiseLocked(c, ref, args...)
 }
 
-// raiseIfPrepared is raise for the branchAlerts. If the branch has left the in-doubt set since the caller saw it,
+// raiseIfPrepared raises one of the branchAlerts, but only if the branch is still in the in-doubt set. Otherwise
 // nothing would resolve the alert.
 func (a *alerts) raiseIfPrepared(c condition, ref resource.Ref, args ...any) {
 	a.mu.Lock()

@@ -35,7 +35,7 @@ func (s *Server) blockerLoop(ctx context.Context, db sqldb.BlockerFinder) {
 			continue
 		}
 
-		// The statement precedes the names, which a user can choose, and which may be truncated.
+		// Put the SQL statement first, because the names are user-controlled and the text may be truncated.
 		problem := fmt.Errorf("to cancel it, run %s It is session %d, on table %s (user %q, client %q)", b.Cancel, b.Session, b.Table, b.User, b.Client)
 		s.alerts.raise(condition{kind: alertBlocked, message: "a statement that waits for a prepared branch blocks the agent"}, resource.Ref{}, "error", problem)
 		s.alerts.recordFailures(alertBlocked, resource.Ref{}, 0, problem)

@@ -25,7 +25,7 @@ type Config struct {
 	ResourceManager resource.Manager
 	Cluster         Cluster
 	Logger          hclog.Logger // if nil, nothing is logged
-	// Credentials, if set, are watched for the alert about them.
+	// Credentials, if set, are watched for expiry and reload failures, which raise an alert.
 	Credentials *auth.Credentials
 	// Guard, if set, must intercept the Server's calls. The Server keeps its policy current, and confirms new fences
 	// with Cluster, which must then be the Go client. agent.Serve sets it.

@@ -13,7 +13,7 @@ import (
 // A branch that is not prepared holds its locks in a session of the application. If that application will not end the
 // branch, the agent ends the session. This is always safe: without a receipt, no commit can depend on the branch.
 
-// The times between two searches.
+// The intervals between searches for sessions to end.
 const (
 	expiryPause   = 250 * time.Millisecond
 	lostHoldPause = 500 * time.Millisecond

@@ -21,7 +21,7 @@ import (
 // checkWorkers is how many submitted branches CheckCommits commits at a time.
 const checkWorkers = 16
 
-// epochFence keeps the work of a database on the instance that the latest fence has named (F2).
+// epochFence restricts a database's work to the instance named by the latest fence (F2).
 type epochFence struct {
 	db      sqldb.FailoverDatabase // nil if the participant has none
 	current atomic.Pointer[epoch]  // nil before the first fence with an instance
@@ -30,7 +30,7 @@ type epochFence struct {
 	stopWork atomic.Pointer[context.CancelFunc] // of the latest whileIn
 }
 
-// epoch identifies an instance. A restored cluster may use the numbers of the lost history again.
+// epoch identifies an instance. A restored cluster may reuse epoch numbers from the lost history.
 type epoch struct{ generation, number uint32 }
 
 func epochOf(p *pb.Fence) epoch { return epoch{p.GetGeneration(), p.GetEpoch()} }
@@ -39,7 +39,7 @@ func (e epoch) before(o epoch) bool {
 	return e.generation < o.generation || e.generation == o.generation && e.number < o.number
 }
 
-// follow turns to the instance of a verified fence, or returns an error if that is of an older epoch.
+// follow switches to the instance named by a verified fence. It returns an error if the fence belongs to an older epoch.
 func (f *epochFence) follow(ctx context.Context, p *pb.Fence) error {
 	if f.db == nil {
 		return nil
@@ -70,8 +70,8 @@ func (f *epochFence) follow(ctx context.Context, p *pb.Fence) error {
 	return f.check(p)
 }
 
-// check returns an error unless p is of the current epoch. A vote or an acknowledgement needs that after the work too,
-// because a part of it may have run on the next instance.
+// check returns an error unless p belongs to the current epoch. It must be called again before a vote or
+// acknowledgement is sent, because part of the work may have run on the next instance.
 func (f *epochFence) check(p *pb.Fence) error {
 	if current := f.current.Load(); current != nil && *current != epochOf(p) {
 		return rpc.Errorf(rpc.ReasonNotReady, "epoch %d of the database has ended: it has restarted or failed over", p.GetEpoch())
@@ -87,8 +87,8 @@ func (f *epochFence) now() epoch {
 	return epoch{}
 }
 
-// whileIn runs work only if e is the current epoch and ctx has not ended, and delays the next one until work returns.
-// That epoch cancels work, which may be waiting for a dead server.
+// whileIn runs work only if e is the current epoch and ctx has not ended, and keeps the epoch from changing until work
+// returns. The arrival of a newer epoch cancels work, which may be waiting for a dead server.
 func (f *epochFence) whileIn(ctx context.Context, e epoch, work func(context.Context)) {
 	if f.changing.Acquire(ctx, 1) != nil {
 		return
@@ -103,7 +103,8 @@ func (f *epochFence) whileIn(ctx context.Context, e epoch, work func(context.Con
 	}
 }
 
-// requireWatermark must precede the deletion of evidence that a message with the watermark has allowed (F1).
+// requireWatermark keeps evidence of commits from being deleted on a server with a lower watermark. Call it before
+// acting on a message that permits such a deletion (F1).
 func (f *epochFence) requireWatermark(watermark uint64) {
 	if f.db != nil {
 		f.db.RequireWatermark(watermark)
@@ -117,7 +118,7 @@ func (s *Server) ListInstances(ctx context.Context, req *pb.ListInstancesRequest
 		return nil, s.errNoDatabase()
 	}
 	resp, err := s.fence.epoch.db.ListInstances(ctx, req)
-	if resp.GetTookMs() > 0 { // the leader must learn that, also if this request has found nothing
+	if resp.GetTookMs() > 0 { // the leader needs the duration even if this request found nothing
 		return resp, nil
 	}
 	return resp, err
@@ -196,7 +197,8 @@ func (s *Server) CheckCommits(ctx context.Context, req *pb.CheckCommitsRequest) 
 	return resp, s.fence.epoch.check(req.GetFence())
 }
 
-// checkSubmitted is an ordinary Commit, which is acknowledged only for a branch that is prepared or has its entry.
+// checkSubmitted checks a branch by running an ordinary Commit, which is acknowledged only if the branch is prepared or
+// the journal records its commit.
 func (s *Server) checkSubmitted(ctx context.Context, ref resource.Ref) (committed bool, _ error) {
 	unlock, err := s.locks.lock(ctx, ref, nil)
 	if err != nil {
@@ -239,9 +241,9 @@ func (s *Server) checkApplications(ctx context.Context, runs []string, wanted ma
 	return err
 }
 
-// rollBackPresumed rolls back submitted branches after the answer PRESUMED_ABORT to an inquiry of the epoch asked (F5).
-// Another instance may hold such a branch although it has committed, so the answer is not kept: a branch that stays
-// prepared is part of a later inquiry.
+// rollBackPresumed rolls back submitted branches for which the leader answered PRESUMED_ABORT (F5). asked is the epoch
+// of the inquiry. The answer is not remembered, because another instance may hold such a branch even though its
+// transaction committed. A branch that stays prepared is included in a later inquiry.
 func (q *inquirer) rollBackPresumed(ctx context.Context, refs []resource.Ref, asked epoch) {
 	if len(refs) == 0 {
 		return
@@ -258,7 +260,8 @@ func (q *inquirer) rollBackPresumed(ctx context.Context, refs []resource.Ref, as
 			st, err := q.callSettle(ctx, ref, rollback)
 			unlock()
 
-			// Any other result means that the list of prepared branches was outdated. It is no sign of a heuristic.
+			// Any other result means that the list of prepared branches was outdated. It does not indicate a heuristic
+			// outcome.
 			switch {
 			case err != nil:
 				q.warnUnlessDown("cannot roll back a branch that belongs to no commit, trying again later", "txn", ref.ID, "attempt", ref.Attempt, "error", err)

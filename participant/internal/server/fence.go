@@ -148,8 +148,8 @@ func admit(b resource.Binding, p *pb.Fence, prepare bool) (newer bool, err error
 // bind stores the cluster, generation and term of p, which is newer than old. It does nothing if the binding has
 // changed since old was read.
 //
-// The write goes on when ctx ends, and the next request waits for it. A probe has too little time for a slow database,
-// and each write that it cancelled would cost a connection.
+// The write continues after ctx ends, and the next request waits for it. A probe's timeout is too short for a slow
+// database, and each write that it cancelled would cost a connection.
 func (f *fence) bind(ctx context.Context, old *resource.Binding, p *pb.Fence) error {
 	if isPlausible(old, p) { // an earlier write may be waiting for a former instance, until follow ends that
 		if err := f.epoch.follow(ctx, p); err != nil {
@@ -196,7 +196,7 @@ func (f *fence) bind(ctx context.Context, old *resource.Binding, p *pb.Fence) er
 	return nil
 }
 
-// bindInBackground is fence.startBind.
+// bindInBackground implements fence.startBind.
 func (s *Server) bindInBackground(b resource.Binding, done func(error)) {
 	write := func(ctx context.Context) (err error) {
 		defer s.recoverPanic("Bind", resource.Ref{}, &err)
@@ -221,8 +221,8 @@ func isPlausible(b *resource.Binding, p *pb.Fence) bool {
 	return p.GetClusterId() == b.ClusterID && p.GetGeneration() == b.Generation && p.GetTerm()-b.Term <= maxTermStep
 }
 
-// confirmFence returns NOT_READY unless the newer fence p is plausible after b, or one of the participant's own
-// nodes confirms it (P14). A stored fence never falls, so a false one would lock the real cluster out.
+// confirmFence returns NOT_READY unless the newer fence p is plausible after b, or one of the participant's own nodes
+// confirms it (P14). A stored fence never decreases, so a false one would lock the real cluster out.
 func (c Config) confirmFence(ctx context.Context, b *resource.Binding, p *pb.Fence) error {
 	if isPlausible(b, p) || c.Guard == nil || !c.Guard.Enforces() {
 		return nil
@@ -259,8 +259,8 @@ func (f *fence) forget(ctx context.Context, floor rpc.Attempt, refs []resource.R
 // detect that the nodes were restored from older copies (P14). A separate process remembers it across such a restore,
 // but an agent inside a node loses its memory together with the node.
 //
-// It writes nothing to an idle database. The floor rises with the transactions of all participants, but those that are
-// missing from such copies have made their own databases busy.
+// It writes nothing to an idle database. The floor rises with the transactions of all participants, but any transaction
+// that such a copy lacks has made its own databases busy, so their agents store the floor.
 func (s *Server) StoreFloor(ctx context.Context) error {
 	floor := *s.fence.floor.Load()
 	if _, idle := s.activity.idle(); idle || !s.fence.binding.Load().Floor.Less(floor) {

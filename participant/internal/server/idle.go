@@ -9,9 +9,9 @@ import (
 	"github.com/concordat-tx/concordat/internal/retry"
 )
 
-// The background loops of an agent send its database some twenty statements a second. A server may have hundreds of
-// databases, most of them without any transaction, so the loops wait while their database is idle. Then
-// only pingLoop runs, and wakes them when it finds a branch.
+// The background loops of an agent send its database about twenty statements a second. A server may have hundreds of
+// databases, most of them without any transaction, so the loops wait while their database is idle. Then only pingLoop
+// runs, and wakes them when it finds a branch.
 
 const (
 	// idleAfter is how long a database counts as busy after the last sign of a branch. That covers an election, and one
@@ -20,13 +20,13 @@ const (
 	// turnEvery is how often one of the waiting loops runs a round anyway. A ping does not see everything: for example,
 	// a marker may become deletable long after its commit.
 	turnEvery = 5 * time.Second
-	// A loop that a call about a branch has woken waits for a random time between these two. All at once, the loops would
-	// take the open sessions away from that call, and open more.
+	// When a call about a branch wakes the loops, each waits for a random time between these bounds. If all started at
+	// once, they would take the open sessions that the call needs, and open more.
 	minStagger, maxStagger = 50 * time.Millisecond, 250 * time.Millisecond
 )
 
 // activity knows whether a database is busy or idle, and holds the loops back while it is idle. A nil *activity is
-// always busy: it is that of a participant without a database.
+// always busy, and is used for participants without a database.
 type activity struct {
 	turns chan struct{} // unbuffered, so the waiting loops receive from it in the order of their arrival
 
@@ -51,7 +51,7 @@ func (a *activity) markBusy() {
 	}
 }
 
-// markCalled is markBusy for a call of the leader about a branch.
+// markCalled is like markBusy, but also records that the leader has called about a branch.
 func (a *activity) markCalled() {
 	if a == nil {
 		return
@@ -106,7 +106,7 @@ func (a *activity) idleWithin(d time.Duration) bool {
 }
 
 // awaitRound returns when a loop should run its next round: at once if the database is busy, and otherwise when it
-// becomes busy, when the loop gets a turn, or when urgent delivers. urgent may be nil. The error is that of ctx.
+// becomes busy, when the loop gets a turn, or when urgent delivers. urgent may be nil. It fails only if ctx ends.
 func (a *activity) awaitRound(ctx context.Context, urgent <-chan struct{}) error {
 	if resumed, idle := a.idle(); idle {
 		select {
@@ -120,7 +120,7 @@ func (a *activity) awaitRound(ctx context.Context, urgent <-chan struct{}) error
 	return ctx.Err()
 }
 
-// pause separates two rounds of a loop: it sleeps for d, and longer while the database is idle. The error is that of ctx.
+// pause waits between two rounds of a loop: for d, or longer while the database is idle. It fails only if ctx ends.
 func (a *activity) pause(ctx context.Context, d time.Duration) error {
 	if err := retry.Sleep(ctx, d); err != nil {
 		return err

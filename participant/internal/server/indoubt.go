@@ -156,7 +156,7 @@ func (d *inDoubtSet) due(now time.Time) (refs []resource.Ref) {
 	return refs
 }
 
-// overdue returns the undecided branches that are at least after old, with their ages. It returns each once.
+// overdue returns the undecided branches whose age is at least after, with their ages. It returns each once.
 func (d *inDoubtSet) overdue(now time.Time, after time.Duration, decided func(resource.Ref) bool) map[resource.Ref]time.Duration {
 	refs := map[resource.Ref]time.Duration{}
 	for b := range d.all {

@@ -15,10 +15,11 @@ import (
 
 const (
 	maxBatch = 1000 // branches per inquiry or batch of decisions
-	// inquiryTimeout is for questions about branches that hold locks. It is short, so that a dead node delays them little.
+	// inquiryTimeout applies to inquiries about branches that hold locks. It is short, so that a dead node delays them little.
 	inquiryTimeout = 500 * time.Millisecond
-	// forgetInquiryTimeout is for questions about settled branches. They cost the leader most, and nothing waits for them, so
-	// a busy leader gets the time to answer. It must stay below the 30 s that the leader adds to the age of a marker.
+	// forgetInquiryTimeout applies to inquiries about settled branches. They are the most expensive for the leader, and
+	// nothing waits for them, so a busy leader gets the time to answer. It must stay below the 30 s that the leader
+	// adds to the age of a marker.
 	forgetInquiryTimeout = 20 * time.Second
 	// inquireEvery is the longest interval between checks for due inquiries.
 	inquireEvery = 100 * time.Millisecond
@@ -56,12 +57,13 @@ func (q *inquirer) inquireLoop(ctx context.Context) {
 	}
 }
 
-// standbyLease is how long a leader's word that it uses another endpoint lasts. It exceeds the longest round of probes.
+// standbyLease is how long this process stays on standby after the leader has said that it uses another endpoint. It
+// exceeds the longest round of probes.
 const standbyLease = 5 * time.Second
 
-// standsBy reports whether the leader uses another endpoint. This process then leaves it to that one to watch an idle
-// database. Inside a node it also leaves it the submitted branches. Settling them too would be safe, but it would add to the
-// load exactly when that endpoint is late with them. Without a leader the lease ends, and every process asks (P7).
+// standsBy reports whether the leader uses another endpoint. If so, that endpoint alone watches an idle database, and
+// an agent inside a node also leaves the submitted branches to it. Settling them here too would be safe, but would add
+// load just when the other endpoint is falling behind. Without a leader the lease ends, and every process asks (P7).
 func (s *Server) standsBy() bool {
 	until := s.standbyUntil.Load()
 	return until != nil && time.Now().Before(*until)
@@ -75,7 +77,7 @@ func (s *Server) setStandby(standby bool) {
 	}
 }
 
-// rescanSoon makes inquireLoop call rescan, also if the database is idle.
+// rescanSoon makes inquireLoop call rescan, even if the database is idle.
 func (s *Server) rescanSoon() {
 	s.doubt.stale.Store(true)
 	wake(s.rescanNow)
@@ -162,7 +164,7 @@ func answerLabel(a pb.BranchOutcome_Answer) string {
 	return a.String()
 }
 
-// queryNodes completes req to an inquiry about refs, and sends it with askAll.
+// queryNodes fills in req as an inquiry about refs, and sends it with askAll.
 func (s *Server) queryNodes(ctx context.Context, timeout time.Duration, req *pb.OutcomesRequest, refs []resource.Ref, handle func(*pb.OutcomesResponse) (done bool)) error {
 	req.ClusterId = s.fence.binding.Load().ClusterID
 	req.Participant = s.cfg.Name

@@ -10,7 +10,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// loginPause separates the tries of loginLoop.
+// loginPause is the delay between retries in loginLoop.
 const loginPause = time.Second
 
 // loginProblem returns an error if this process cannot open new connections. The leader then prefers another endpoint.
@@ -23,7 +23,7 @@ func (s *Server) loginProblem() error {
 	return nil
 }
 
-// loginLoop repeats a failed login until one succeeds or ctx ends. An agent that the leader has left needs no new
+// loginLoop repeats a failed login until one succeeds or ctx ends. An agent that the leader no longer uses needs no new
 // connection, so it would otherwise never notice that the problem is over.
 func (s *Server) loginLoop(ctx context.Context, db sqldb.LoginReporter) {
 	var timeout retry.Timeout

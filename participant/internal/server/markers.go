@@ -65,7 +65,8 @@ func (c *markerCleaner) markerLoop(ctx context.Context, db sqldb.ApplicationData
 func (c *markerCleaner) deleteMarkers(ctx context.Context, db sqldb.ApplicationDatabase, after string) (next string, err error) {
 	ctx, done := c.timeout.Start(ctx, settleTimeout)
 	defer done()
-	// The markers are read before the question. An earlier "no record" could be from before a branch's Submit.
+	// Read the markers before asking the leader. In the opposite order, an answer of "no record" could predate the
+	// branch's Submit.
 	start := time.Now()
 	page, err := db.Markers(ctx, after, maxBatch)
 	if err != nil {
@@ -79,7 +80,7 @@ func (c *markerCleaner) deleteMarkers(ctx context.Context, db sqldb.ApplicationD
 	if len(page) == maxBatch {
 		next = page[maxBatch-1].Name
 	}
-	// Markers of a former cluster stay. The leader would reject the whole question for one of them.
+	// Skip the markers of a former cluster, because a single one would make the leader reject the whole inquiry.
 	cluster, err := c.clusterID(ctx)
 	owned := c.owns(cluster)
 	if page = slices.DeleteFunc(page, func(m sqldb.Marker) bool { return !owned(m.Branch) }); err != nil || len(page) == 0 {

@@ -54,7 +54,7 @@ func askAll[R any](ctx context.Context, nodes []string, timeout time.Duration, a
 	return errors.Join(errs...)
 }
 
-// clusterID returns the cluster that the data are bound to, also if only another process has seen its leader.
+// clusterID returns the cluster that the data are bound to, even if only another process has seen its leader.
 func (s *Server) clusterID(ctx context.Context) (string, error) {
 	if id := s.fence.binding.Load().ClusterID; id != "" {
 		return id, nil
@@ -89,7 +89,7 @@ func (s *Server) askLeader(ctx context.Context, timeout time.Duration, req *pb.A
 	return resp, err
 }
 
-// cutOffAfter is how long a participant that a leader calls may reach no node before it raises alertNodes.
+// cutOffAfter is how long a participant may receive a leader's calls without reaching any node before it raises alertNodes.
 const cutOffAfter = 5 * time.Second
 
 // followOffers keeps the participant working after its configured nodes have moved or left, until ctx ends. It

@@ -10,9 +10,9 @@ import (
 // warnEvery is how often a warning is repeated while its cause lasts.
 const warnEvery = time.Minute
 
-// OutageLog logs the results of something that is tried again and again, such as a ping. It writes at most one warning
-// a minute, and one line when the outage has ended. Comparing the errors would not do: those of one outage alternate.
-// Set the exported fields before the first use. It is safe for concurrent use.
+// OutageLog logs the results of a repeated operation, such as a ping. It writes at most one warning a minute, and one
+// line when the outage has ended. Suppressing repeated errors would not be enough, because a single outage produces
+// alternating errors. Set the exported fields before the first use. It is safe for concurrent use.
 type OutageLog struct {
 	Logger             hclog.Logger
 	Failure, Recovered string // the messages
@@ -22,7 +22,7 @@ type OutageLog struct {
 	warned   bool // the last line was a warning
 }
 
-// Report logs the result of one try, if a line is due.
+// Report records the result of one try, and logs it subject to the rate limit.
 func (o *OutageLog) Report(err error) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -39,7 +39,7 @@ func (o *OutageLog) Report(err error) {
 }
 
 // warnUnlessDown logs the failure of a call to the resource manager. While the database is unreachable every call
-// fails, and the pings have reported the cause, so the line is then only for debugging.
+// fails, and the pings have reported the cause, so the failure is then logged at debug level.
 func (s *Server) warnUnlessDown(message string, args ...any) {
 	level := hclog.Warn
 	if s.reach.failing.Load() {

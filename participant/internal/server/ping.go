@@ -10,10 +10,10 @@ import (
 	"github.com/concordat-tx/concordat/participant/internal/sqldb"
 )
 
-// The times between two pings. A ping is one statement that shows whether this process reaches its database.
+// The intervals between pings. A ping is one statement that shows whether this process reaches its database.
 const (
 	busyPingEvery = 250 * time.Millisecond
-	// idlePingEvery is also how late the first branch in an idle database may be seen.
+	// idlePingEvery also bounds the delay in noticing the first branch in an idle database.
 	idlePingEvery = time.Second
 	// standbyPingEvery applies to an idle database while the leader uses another endpoint. The ping keeps one connection
 	// open, so it must come before the MySQL participant closes an unused one.
@@ -60,7 +60,7 @@ func (s *Server) databaseProblem() string {
 }
 
 // Pings delivers the results of the pings. It drops those that the receiver is too slow for, and delivers nothing if
-// the resource manager is no ApplicationDatabase.
+// the resource manager is not an ApplicationDatabase.
 func (s *Server) Pings() <-chan Ping { return s.reach.results }
 
 // pinger checks whether this process reaches its database.
@@ -74,7 +74,8 @@ func newPinger(s *Server) *pinger {
 	return &pinger{Server: s, outageLog: OutageLog{Logger: s.log, Failure: "cannot reach the database; retrying", Recovered: "the database answers again"}}
 }
 
-// pingLoop pings the database until ctx ends. While that is idle, it also hands out the turns of the other loops.
+// pingLoop pings the database until ctx ends. While the database is idle, it also lets the other loops take turns
+// running a round.
 func (p *pinger) pingLoop(ctx context.Context, db sqldb.ApplicationDatabase) {
 	var pinged time.Time
 	nextTurn := time.Now().Add(turnEvery)
@@ -83,7 +84,7 @@ func (p *pinger) pingLoop(ctx context.Context, db sqldb.ApplicationDatabase) {
 			p.activity.markBusy()
 		}
 
-		// Polling starts a little early, so that the loops make no break while a long branch is running.
+		// Polling starts a little early, so that the loops do not pause while a long branch is running.
 		switch {
 		case !p.activity.idleWithin(idlePingEvery): // the other loops find the branches
 			pinged = time.Now()
@@ -133,7 +134,7 @@ func (p *pinger) readIncarnation(ctx context.Context) (sqldb.PollResult, error) 
 
 // ping runs one statement, and records its result.
 func (p *pinger) ping(ctx context.Context, statement func(context.Context) (sqldb.PollResult, error)) {
-	// The statement gets more and more time, so a timer reports the silence.
+	// The statement's timeout can grow, so a separate timer reports a late answer.
 	reported := make(chan struct{})
 	silent := time.AfterFunc(pingTimeout, func() {
 		defer close(reported)

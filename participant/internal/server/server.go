@@ -32,7 +32,7 @@ type Server struct {
 	cfg     Config
 	log     hclog.Logger
 	rm      resource.Manager
-	db      sqldb.Database // rm, or nil if it is no Database
+	db      sqldb.Database // rm, or nil if it is not a Database
 	fence   *fence
 	locks   KeyedMutex
 	doubt   *inDoubtSet

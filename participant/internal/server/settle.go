@@ -60,8 +60,8 @@ func (s *Server) settleRequest(ctx context.Context, f *pb.Fence, b *pb.BranchRef
 func (s *Server) applyDecision(ctx context.Context, ref resource.Ref, d decision) (st resource.Settlement, err error) {
 	start := time.Now()
 	s.activity.markCalled()
-	// The leader repeats more calls at once than a slow database finishes within their timeout. Each would be cancelled
-	// halfway, with its connection, and take time from settleLater. So they share its slots.
+	// The leader may retry more calls at once than a slow database can finish within their timeout. Each would be cancelled
+	// halfway, lose its connection, and slow settleLater down. So these retries share settleLater's concurrency limit.
 	if s.isSettling(ref) {
 		if !s.retrySlots.TryAcquire(1) {
 			return st, rpc.Errorf(rpc.ReasonOutcomeUnknown, "the %s will be retried: the participant is busy with %d other retries", d, maxSettling)
@@ -142,14 +142,14 @@ func (s *Server) callSettle(ctx context.Context, ref resource.Ref, d decision) (
 const (
 	firstSettleDelay = 20 * time.Millisecond
 	lastSettleDelay  = 2 * time.Second
-	// settleTimeout is the first limit of a long background call to the resource manager.
+	// settleTimeout is the initial timeout of a long background call to the resource manager.
 	settleTimeout = 10 * time.Second
 	// maxRetried limits the branches in settleLater, to twice the number that the cluster can leave
 	// unacknowledged here. Further branches rely on the leader's retries.
 	maxRetried = 4096
 	// maxSettling limits the concurrent retries, by settleLater and by the leader, and the concurrent decisions of a batch.
 	maxSettling = 64
-	// maxBatchWorkers limits the concurrent decisions of all batches, with those that outlive their requests.
+	// maxBatchWorkers limits the concurrent decisions of all batches, including those that outlive their requests.
 	maxBatchWorkers = 4 * maxSettling
 )
 

@@ -10,7 +10,8 @@ import (
 	"github.com/concordat-tx/concordat/participant/resource"
 )
 
-// supportPause is the time between two checks of a busy or unsupported server. An idle one is checked in its turn.
+// supportPause is the time between two checks of a busy or unsupported server. An idle one is checked only when this
+// loop gets a turn; see turnEvery.
 const supportPause = 2 * time.Second
 
 // supportLoop keeps alertUnsupported active while the database refuses new branches because of its server's version or

@@ -24,8 +24,8 @@ const (
 	lastTryDelay  = 200 * time.Millisecond
 	// The last 1/voteShare of the prepare budget is reserved for sending the vote.
 	voteShare = 10
-	// cleanupTimeout limits resource manager calls that run outside a request's context. For those that are repeated, it
-	// is the first limit.
+	// cleanupTimeout limits resource manager calls that run outside a request's context. For those that are repeated,
+	// it is the initial timeout.
 	cleanupTimeout = 2 * time.Second
 )
 
@@ -151,8 +151,8 @@ func (s *Server) checkVote(ctx context.Context, w resource.Work, v resource.Vote
 	return v, nil
 }
 
-// abortOversized rolls back a branch whose result is too large to send. This breaks no vote (P5): every earlier Prepare
-// had the same result, so PREPARED was never sent.
+// abortOversized rolls back a branch whose result is too large to send. This does not retract a vote (P5): every
+// earlier Prepare had the same result, so PREPARED was never sent.
 func (s *Server) abortOversized(ctx context.Context, w resource.Work, size int) (resource.Vote, error) {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), cleanupTimeout)
 	defer cancel()

@@ -9,8 +9,8 @@ import (
 	"github.com/concordat-tx/concordat/participant/internal/sqldb"
 )
 
-// A pool closes unused sessions within seconds, because many databases may share a server's max_connections. But a login
-// costs far more than a branch. So an agent that expects a branch keeps using the few sessions that one needs.
+// A pool closes unused sessions within seconds, because many databases may share a server's max_connections. But a
+// login costs far more than a branch. So an agent that expects a branch keeps a few sessions warm.
 
 const (
 	// warmFor is how long the agent in use expects another branch after the last one.

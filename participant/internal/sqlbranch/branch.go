@@ -30,7 +30,7 @@ const (
 	Rollback Decision = "ROLLBACK"
 )
 
-// On applies the journal's rule for d to e.
+// On returns the journal's verdict on applying d to the branch ref in entry e.
 func (d Decision) On(e resource.JournalEntry, ref resource.Ref) resource.SettleVerdict {
 	if d == Commit {
 		return e.OnCommit(ref)
@@ -77,7 +77,8 @@ func RefusePayload[C any](context.Context, C, participant.Work) ([]byte, error) 
 	return nil, abort.Errorf(pb.Reason_UNSUPPORTED, "this participant accepts no payloads: its agent was started without --allow-sql, or its service has not set Options.Work")
 }
 
-// Reasons of votes on a server that takes no new branches. A drain lasts for seconds, so its vote is a conflict, which is retried.
+// The abort messages for a server that accepts no new branches. A drain lasts for seconds, so its vote is a conflict,
+// which is retried.
 const (
 	Closed   = "the server takes no new branches, because 'concordat database remove' or 'concordat database drain --keep-closed' has closed it"
 	Draining = "the database is being drained for maintenance, and takes no new branches for a few seconds"

@@ -30,8 +30,8 @@ func CheckCluster(name, own string, clusters map[string]string) error {
 }
 
 // CheckName fails if the database has participants, and none of them is name. A new name is usually a mistake in the
-// name or the DSN, and adding it would fail every application that relies on the database's only participant. So an agent
-// adds just the first participant, and an administrator the others.
+// name or the DSN, and adding it would fail every application that relies on the database's only participant. So an
+// agent adds just the first participant, and an administrator must add any others.
 func CheckName(name string, participants []string) error {
 	if len(participants) == 0 || slices.Contains(participants, name) {
 		return nil

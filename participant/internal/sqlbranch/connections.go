@@ -10,8 +10,8 @@ import (
 // need few connections.
 const MaxRefusing = 2
 
-// WarmControlSessions is how many of a store's sessions for its own statements KeepWarm keeps: one for a call about a
-// branch, and one for the background loops.
+// WarmControlSessions is the number of control sessions that KeepWarm keeps open: one for a call about a branch, and
+// one for the background loops.
 const WarmControlSessions = 2
 
 // CheckMaxConnections validates the option MaxConnections, which may be 0 for no limit.

@@ -48,7 +48,8 @@ func (c *Cursor) Finished(limit int, page func(after string, dest []any, add fun
 	}
 }
 
-// Listing has the prepared branches that a database lists, under the names they were prepared with, and since when.
+// Listing maps each prepared branch that a database lists, under its original name, to the time since which it has been
+// prepared.
 type Listing map[resource.Ref]time.Time
 
 // Held returns the branches under their current attempts, oldest first. overlays is keyed by id.

@@ -8,14 +8,16 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// Looks runs the queries of ListInstances. The leader must not wait longer for a dead server, so it raises its limit only
-// when a look has succeeded late (docs/design/slow-databases.md). The zero value is ready, and safe for concurrent use.
+// Looks runs the queries, or "looks", with which ListInstances identifies a server. A dead server must not make the
+// leader wait longer, so the leader raises its timeout only after a look has succeeded late
+// (docs/design/slow-databases.md). The zero value is ready, and safe for concurrent use.
 type Looks struct {
 	byPath sync.Map // of *retry.Overtime
 }
 
-// Do returns the result of look, and the value for ListInstancesResponse.TookMs. It returns shortly before ctx ends, even
-// if look goes on. path is comparable, and tells the addresses apart, and the open connections from the new ones.
+// Do returns the result of look, and the value for ListInstancesResponse.TookMs. It returns shortly before ctx ends,
+// even if look is still running. Durations are tracked separately for each path, a comparable value that distinguishes
+// addresses, and existing connections from new ones.
 func (l *Looks) Do(ctx context.Context, sockets *Sockets, path any, look func(context.Context) (*pb.Instance, error)) (_ *pb.Instance, tookMs uint32, _ error) {
 	ctx, cancel := BeforeDeadline(ctx)
 	defer cancel()

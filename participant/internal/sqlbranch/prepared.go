@@ -36,7 +36,7 @@ func (p *PreparedSet) Add(b Prepared) {
 	delete(p.gone, b.ID)
 }
 
-// Get returns the branch of id, also if the database no longer lists it.
+// Get returns the branch of id, even if the database no longer lists it.
 func (p *PreparedSet) Get(id string) (b Prepared, known bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()

@@ -77,7 +77,7 @@ func encodeRow(m proto.Message) []byte {
 	return body
 }
 
-// decodeRow fails also for a field that this version does not know, because writing the row back would drop it.
+// decodeRow also rejects a field that this version does not know, because writing the row back would drop it.
 func decodeRow(body []byte, m proto.Message) bool {
 	return proto.Unmarshal(body, m) == nil && len(m.ProtoReflect().GetUnknown()) == 0
 }

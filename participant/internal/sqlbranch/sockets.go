@@ -15,20 +15,22 @@ import (
 )
 
 const (
-	// DialTimeout limits TCP's handshake, unless the DSN has a limit. The kernel does that, so it is quick on a slow server too.
+	// DialTimeout limits the TCP handshake, unless the DSN sets a timeout. The server's kernel completes the handshake,
+	// so it is quick even if the database is slow.
 	DialTimeout = 5 * time.Second
-	// ConnectTimeout is the first limit of a whole connection attempt, which grows as a retry.Timeout.
+	// ConnectTimeout is the initial timeout of a whole connection attempt, which grows as a retry.Timeout.
 	ConnectTimeout = 5 * time.Second
 	// MaxConnecting is how many connection attempts a pool makes at a time.
 	MaxConnecting = 2
 	// SlowLogin is how long a caller waits for its own login before it takes a session that has become free.
 	SlowLogin = 250 * time.Millisecond
-	// lingerTimeout is how long a connection that was given up waits for the server to close it.
+	// lingerTimeout is how long an abandoned connection waits for the server to close it.
 	lingerTimeout = time.Minute
 )
 
-// StartConnectTimeout gives a connection attempt a sixth of the time for opening a store: that takes three connections, and
-// the first host of each may hang. A store that fails to open forgets its limits, so only its caller's can grow.
+// StartConnectTimeout sets the connect timeout to a sixth of the time allowed for opening the store, because opening
+// takes three connections, and the first host of each may hang. A store that fails to open discards its own timeouts,
+// so only the caller's deadline can grow from one try to the next.
 func StartConnectTimeout(opening context.Context, timeout *retry.Timeout) {
 	timeout.Observe(Budget(opening) / 6 / 2) // the limit is twice that
 }
@@ -36,8 +38,8 @@ func StartConnectTimeout(opening context.Context, timeout *retry.Timeout) {
 // DialFunc opens a network connection.
 type DialFunc = func(ctx context.Context, network, address string) (net.Conn, error)
 
-// Sockets are the network connections of a store. A slow server is waited for, so when another instance has replaced it,
-// something must end all that waiting: see CloseAll. The zero value is ready, and safe for concurrent use.
+// Sockets tracks the network connections of a store. Calls wait a long time for a slow server, so they must be
+// interrupted when another instance replaces it; see CloseAll. The zero value is ready, and safe for concurrent use.
 type Sockets struct {
 	mu     sync.Mutex // guards the fields below
 	ctx    context.Context
@@ -54,7 +56,8 @@ func (s *Sockets) Context() context.Context {
 	return s.ctx
 }
 
-// CloseAll closes all connections in the background, also those in use, and ends the attempts. Later ones work again.
+// CloseAll closes all connections in the background, including those in use, and cancels pending dials. Later dials are
+// not affected.
 func (s *Sockets) CloseAll() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -109,7 +112,7 @@ func (c *trackedConn) CloseWrite() error                     { return c.Conn.(so
 // LimitSessions returns a DialFunc that waits while the server has n of its connections. dial must return connections
 // over TCP or Unix sockets.
 //
-// A pool is not enough for that. The MySQL driver gives a statement up by closing its connection, and the pool then
+// A pool is not enough for that. The MySQL driver cancels a statement by closing its connection, and the pool then
 // opens another. But the server keeps the session until the statement has ended. So such a connection counts until the
 // server has closed it too.
 func LimitSessions(dial DialFunc, n int) DialFunc {

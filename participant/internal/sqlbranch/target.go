@@ -10,8 +10,8 @@ import (
 	"github.com/concordat-tx/concordat/participant/resource"
 )
 
-// Target is the server that a store must use, as the cluster has last said (F1 and F2 of docs/design/failover.md). The
-// zero value allows any server. It is safe for concurrent use.
+// Target is the server that a store must use, according to the cluster's latest instruction (F1 and F2 of
+// docs/design/failover.md). The zero value allows any server. It is safe for concurrent use.
 type Target struct {
 	instance atomic.Pointer[string]
 
@@ -61,9 +61,9 @@ func (t *Target) CheckWatermark(found uint64) error {
 	return nil
 }
 
-// ErrIncarnation is the error of a connection to other data than those that a store has opened: the participant's row has
-// another incarnation, or is missing. Only opening a store creates that row. The text is short, because
-// an alert quotes only 200 characters.
+// ErrIncarnation means that a connection has reached a different database from the one that the store opened: the
+// participant's row has another incarnation, or is missing. Only opening a store creates that row. The text is short,
+// because an alert quotes only 200 characters.
 var ErrIncarnation = errors.New("the database was set up again or replaced: check the DSN, and restart a separate agent")
 
 // NotAdmitted is the result of a decision that must wait until the cluster has admitted the server.

@@ -37,8 +37,8 @@ var (
 // scrapeTimeout is how long a scrape waits for the census. The other metrics of the process wait with it.
 const scrapeTimeout = 2 * time.Second
 
-// CensusCollector is a prometheus.Collector that calls Census on every scrape. A census goes on when its scrape has
-// given up, and scrapes that come meanwhile share it.
+// CensusCollector is a prometheus.Collector that calls Census on every scrape. A census keeps running after its scrape
+// has timed out, and scrapes that arrive meanwhile share its result.
 type CensusCollector struct {
 	Database Database
 

@@ -23,7 +23,7 @@ type Database interface {
 // leader's decisions. The database stores the receipt.Owner from which applications name their branches: Bind updates
 // its cluster and generation, and FailoverDatabase.Admit its epoch.
 //
-// Methods are safe for concurrent use, also by several processes and beside a caller that settles its own branch.
+// Methods are safe for concurrent use, even by several processes, and while a caller settles its own branch.
 type ApplicationDatabase interface {
 	Database
 	// Poll is the Server's only frequent call while the database is idle, so it must be one read-only statement. The
@@ -58,7 +58,7 @@ type PollResult struct {
 	Branches bool
 }
 
-// The lowest limits of connections with which the resource managers work.
+// The minimum number of connections that each resource manager needs.
 const (
 	MinPostgresConnections = 6
 	MinMySQLConnections    = 10
@@ -97,9 +97,9 @@ type HoldEnder interface {
 
 // SessionEnder is an optional interface for an ApplicationDatabase whose own timeouts do not limit a whole branch (L9).
 type SessionEnder interface {
-	// EndExpired ends the sessions of application branches that are not prepared and are past their deadline, and returns
-	// their ids. It leaves a living application a moment to roll back. While the database is busy, the Server calls it
-	// four times a second, never concurrently.
+	// EndExpired ends the sessions of application branches that are not prepared and are past their deadline, and
+	// returns their ids. It gives a running application a moment to roll back. While the database is busy, the Server
+	// calls it four times a second, never concurrently.
 	EndExpired(ctx context.Context) (sessions []uint64, err error)
 }
 

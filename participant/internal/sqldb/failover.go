@@ -48,16 +48,16 @@ type Admission struct {
 	// The instance must be the server's, and the epoch at least the row's.
 	Instance string
 	Epoch    uint32
-	// The row's watermark must be at least From. Within one epoch, it never falls.
+	// The row's watermark must be at least From. Within one epoch, it never decreases.
 	From, Watermark uint64
 	// WatermarkMS is the Unix time of Watermark.
 	WatermarkMS int64
-	// UncheckedBelow is the lowest epoch to whose branches a presumed abort applies (F6). It never falls,
-	// because a restored cluster may have forgotten an incomplete check.
+	// UncheckedBelow is the lowest epoch to whose branches a presumed abort applies (F6). It never decreases, because a
+	// restored cluster may have forgotten an incomplete check.
 	UncheckedBelow uint32
 }
 
-// ErrAdmission is the error of Admit on a server that is not as the leader has seen it.
+// ErrAdmission is returned by Admit if the server's state differs from what the leader saw.
 var ErrAdmission = errors.New("the server is another instance, is read-only, or has a later epoch or an earlier watermark than the leader has seen")
 
 // ErrStamp is the error of WriteStamp and ClearStamp if the participant's row is not as they expect.

@@ -7,8 +7,8 @@ import (
 	"time"
 )
 
-// Logins must have failed for minLoginPatience before that is a problem. On a server that was slow but did answer, they get
-// slowLoginFactor times as long as the last one took: another agent would not be faster there.
+// Logins count as a problem once they have failed for minLoginPatience. If the last successful login was slow, the
+// threshold is slowLoginFactor times its duration, because another agent would be no faster on that server.
 const (
 	minLoginPatience = 2 * time.Second
 	slowLoginFactor  = 3

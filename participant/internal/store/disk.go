@@ -33,7 +33,8 @@ type disk struct {
 const (
 	marksName = "SYNCED"
 	markBytes = 64 // length (8), checksum (4), padded file name (48), checksum of the mark (4)
-	// zeroBytes are written ahead of a log, at most. Syncing allocated blocks needs no file system journal commit.
+	// zeroBytes is the maximum number of zeros written ahead of a log's end. Syncing allocated blocks needs no file
+	// system journal commit.
 	zeroBytes = 256 << 10
 )
 

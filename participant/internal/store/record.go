@@ -10,10 +10,11 @@ import (
 // maxCachedBytes is the encoded size of the largest record whose contents Store.records keeps.
 const maxCachedBytes = 512
 
-// Record is the journal record of one transaction id. Nobody may change what it points to: the cache shares that.
+// Record is the journal record of one transaction id. The data that it points to is shared with the cache, and must not
+// be modified.
 type Record struct {
 	Entry resource.JournalEntry
-	// The state of the kinds; nil if there is none.
+	// State that is specific to one kind of participant; nil if there is none.
 	KV  *journalpb.KVBranch
 	TCC *journalpb.Reservations
 }
@@ -79,8 +80,8 @@ func (tx *Tx) EachRecord(f func(id string, r Record) error) error {
 	})
 }
 
-// UpdateRecord passes the record of id to change in the committer, and returns once all that change has seen and
-// written is durable. If change returns true, the record is stored, and the committer calls saved after the sync.
+// UpdateRecord passes the record of id to change in the committer, and returns once everything that change read or
+// wrote is durable. If change returns true, the record is stored, and the committer calls saved after the sync.
 func (s *Store) UpdateRecord(id string, change func(*Tx, *Record) (save bool, err error), saved func()) error {
 	var r Record
 	var save bool

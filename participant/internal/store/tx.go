@@ -106,7 +106,7 @@ func (s *Store) Snapshot() Snapshot {
 	}
 }
 
-// Latest is View for one read, without the cost of a snapshot: a second read may show a later state.
+// Latest is like View, for a single read, without the cost of a snapshot: a second read may show a later state.
 func (s *Store) Latest(f func(*Tx) error) error {
 	if err := s.Failure(); err != nil {
 		return err

@@ -39,7 +39,7 @@ func (t *checkRun) sendBatch(fence *pb.Fence, decisions ...decision) (acknowledg
 	return resp.GetDone(), err
 }
 
-// mixedBatch sends a batch with the usual states of a branch, calls after, and checks that the results were true.
+// mixedBatch sends a batch with the usual states of a branch, calls after, and checks that the reported results were accurate.
 func (t *checkRun) mixedBatch(after func()) {
 	other := t.newPrepared().at(t.nextAttempt())
 	decisions := []decision{{t.newPrepared(), true}, {t.newPrepared(), false}, {other, true}, {t.newBranch(), true}, {t.newBranch(), false}}

@@ -1,4 +1,4 @@
-// Package pgschema is package schema for PostgreSQL. It is not public: its API may change in any release.
+// Package pgschema implements package schema for PostgreSQL. It is not public: its API may change in any release.
 //
 // Its functions expect a session that has run SafePath.
 package pgschema
@@ -26,22 +26,23 @@ var files embed.FS
 // Current is the schema of this release.
 var Current = schema.MustLoad(files)
 
-// SafePath must be the first statement of a session. The owner of a database chooses the search path of all its
-// sessions, and could so replace any function or operator by one that runs with our privileges. SET calls neither.
+// SafePath must be the first statement of a session. The owner of a database chooses the search path of all its sessions, and
+// could use it to replace any function or operator with one that runs with our privileges. SET calls neither.
 const SafePath = "SET search_path = pg_catalog, pg_temp"
 
 // ownerRole owns the schema. It cannot log in and owns nothing else, so routines with SECURITY DEFINER can reach only
 // Concordat's tables.
 const ownerRole = "concordat_owner"
 
-// sqlCanBecome returns the condition that the row r of pg_roles can act as a role anyway, and so gains nothing if
-// that role runs its code. Before PostgreSQL 16, CREATEROLE lets a role grant itself every role but a superuser.
+// sqlCanBecome returns a SQL condition that is true if the role in row r of pg_roles can already act as the given role,
+// and so gains nothing from making that role run its code. Before PostgreSQL 16, CREATEROLE lets a role grant itself
+// every role but a superuser.
 func sqlCanBecome(role string) string {
 	return `(pg_has_role(r.oid, ` + role + `, 'MEMBER') OR r.rolcreaterole AND current_setting('server_version_num')::int < 160000
 	AND NOT (SELECT rolsuper FROM pg_roles WHERE rolname = ` + role + `))`
 }
 
-// sqlWeakerOwners lists the roles that could put code into the schema, and are weaker than the session's user.
+// sqlWeakerOwners lists the roles that could put code into the schema, and are less privileged than the session's user.
 var sqlWeakerOwners = `WITH schema AS (SELECT * FROM pg_namespace WHERE nspname = 'concordat'),
 tables AS (SELECT oid, relowner, relacl FROM pg_class WHERE relnamespace = (SELECT oid FROM schema)),
 owners (role) AS (
@@ -180,8 +181,8 @@ func Diagnose(ctx context.Context, conn *pgx.Conn, f *sqlbranch.Findings) (compl
 	return complete, checkPublications(ctx, conn, f, pb.Finding_ADVICE, "")
 }
 
-// sqlObjectName names the object id of a catalog, such as "function public.log_in(text)" or "view public.orders".
-// One that another session has just dropped has no name.
+// sqlObjectName names the object given by the columns catalog and id, such as "function public.log_in(text)" or "view
+// public.orders". One that another session has just dropped has no name.
 const sqlObjectName = `left(regexp_replace(coalesce(pg_describe_object(catalog, id, 0), 'a dropped object'), '^rule _RETURN on ', ''), 200)`
 
 // objects are values of sqlObjectName, in any order and perhaps repeated.
@@ -214,7 +215,7 @@ func checkKnownRisks(ctx context.Context, conn *pgx.Conn, f *sqlbranch.Findings)
 	return err
 }
 
-// checkTestedVersion warns of an untested server. version is such as "18.1" or "19beta2".
+// checkTestedVersion warns of an untested server. version is a string such as "18.1" or "19beta2".
 func checkTestedVersion(version string, f *sqlbranch.Findings) {
 	var major int
 	_, _ = fmt.Sscanf(version, "%d", &major) // an unreadable version counts as untested
@@ -244,7 +245,7 @@ func CheckServer(ctx context.Context, conn *pgx.Conn, roles ...string) (problems
 			strings.Join(withheld, ", "))), nil
 	}
 
-	// A service may also grant a function, and let it fail.
+	// A managed service may also grant access to a function but make it fail when called.
 	_, err = conn.Exec(ctx, "SELECT pg_control_system(), pg_postmaster_start_time()")
 	if err != nil && !conn.IsClosed() {
 		return append(problems, fmt.Errorf(needed+": %v", strings.Join(instanceFunctions, ", "), err)), nil

@@ -86,7 +86,7 @@ func ConnectError(err error) error {
 	return fmt.Errorf("the server refuses the connection: %v", err)
 }
 
-// WithAdvice is ConnectError with what an administrator can do about it. It shows no password.
+// WithAdvice is like ConnectError, but adds advice for an administrator. It shows no password.
 func WithAdvice(err error, c *pgx.ConnConfig) error {
 	role := quoteName(c.User)
 	database := quoteName(cmp.Or(c.Database, c.User))

@@ -18,7 +18,7 @@ import (
 const drainKey = "1668247140" // "cond" in ASCII; the routine drain_lock has it too
 
 const (
-	// SQLShareDrainLock is what a branch evaluates at its begin. It is false during a drain.
+	// SQLShareDrainLock is what a branch evaluates when it begins. It is false during a drain.
 	SQLShareDrainLock = "pg_catalog.pg_try_advisory_xact_lock_shared(" + drainKey + ", 0)"
 	// sqlDrainLocks selects the holders of the drain lock, and those who wait for it.
 	sqlDrainLocks = `SELECT pid, virtualtransaction, mode, granted FROM pg_locks WHERE locktype = 'advisory' AND (classid, objid, objsubid) = (` + drainKey + `, 0, 2)
@@ -131,7 +131,8 @@ END $$`)
 
 func (l *drainLock) EarlierBranches(ctx context.Context) ([]string, error) {
 	for {
-		// This is read first: a request that is not answered may be on its way, but an answered one must be visible.
+		// Read this before querying the locks. An unanswered request may not have reached the server yet, but an
+		// answered one must be visible there.
 		var answered bool
 		select {
 		case <-l.answered:

@@ -15,7 +15,8 @@ func (a *admin) ReadRow(ctx context.Context, participant string) (row schema.Row
 }
 
 func (a *admin) Renew(ctx context.Context, participant, incarnation string) error {
-	// A flushed commit also makes the rollbacks before it durable. A standby may not exist yet.
+	// Flush the commit locally, which also makes the earlier rollbacks durable. Do not wait for a standby, which may
+	// not exist yet.
 	return pgx.BeginFunc(ctx, a.conn, func(tx pgx.Tx) error {
 		if _, err := tx.Exec(ctx, "SET LOCAL synchronous_commit = local"); err != nil {
 			return err

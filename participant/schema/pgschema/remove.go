@@ -31,7 +31,7 @@ func (a *admin) CheckRemoval(ctx context.Context) error {
 		return err
 	}
 
-	// The agent's role could close the database, and then not finish.
+	// Check ownership first. The agent's role could otherwise close the database and then fail to drop the schema.
 	var owns bool
 	if err := a.conn.QueryRow(ctx, `SELECT pg_has_role(nspowner, 'USAGE') FROM pg_namespace WHERE nspname = 'concordat'`).Scan(&owns); err != nil {
 		return err

@@ -161,7 +161,7 @@ func checkCount(uses []settingUse, scopes map[string]string, level pb.Finding_Le
 	return false
 }
 
-// checkScopes adds a finding for each setting that lacks its row in the table, or a scope that it needs.
+// checkScopes adds a finding for each setting that is missing from the table or lacks a required scope.
 func checkScopes(uses []settingUse, scopes map[string]string, f *sqlbranch.Findings) {
 	for _, use := range uses {
 		scope, listed := scopes[use.Name]

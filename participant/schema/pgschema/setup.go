@@ -233,8 +233,8 @@ WHERE rolcanlogin AND NOT rolsuper AND rolname <> ALL ($2) AND NOT `+sqlAgentCan
 var loginGroups = []string{"rds_iam", "rds_ad"}
 
 // checkGroups looks at the roles that the agent will join through app. pg_hba.conf can choose how a role logs in by its
-// groups, also indirect ones, and roles belong to the server. So the grant could lock out the agents of other databases.
-// Only a superuser may read that file, so most groups get a warning.
+// groups, including indirect ones, and roles belong to the server. So the grant could lock out the agents of other
+// databases. Only a superuser may read that file, so most groups get a warning.
 func (p *planner) checkGroups(ctx context.Context, app role) error {
 	var groups []string
 	err := p.conn.QueryRow(ctx, `SELECT ARRAY(SELECT g.rolname::text FROM pg_roles g
@@ -305,7 +305,7 @@ func (p *planner) checkOwner(ctx context.Context) error {
 
 	trusted := sqlCanBecome("$2::name")
 	name := p.agent.name
-	if !p.agent.exists { // since PostgreSQL 16, a creator that is no superuser becomes a member of the new role
+	if !p.agent.exists { // since PostgreSQL 16, a non-superuser becomes a member of a role that it creates
 		trusted = `(r.rolsuper OR CASE WHEN current_setting('server_version_num')::int < 160000 THEN r.rolcreaterole
 	ELSE pg_has_role(r.oid, $2::name, 'MEMBER') AND NOT current_setting('is_superuser')::boolean END)`
 		name = p.self.name

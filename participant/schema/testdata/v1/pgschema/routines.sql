@@ -53,7 +53,7 @@ RETURNS text LANGUAGE sql AS $$
 	END
 $$;
 
--- The key of a run's advisory lock: the first 64 bits of its SHA-256. By it, the agent also finds a session whose run has ended.
+-- The key of a run's advisory lock: the first 64 bits of its SHA-256. The agent also uses it to find a session whose run has ended.
 CREATE OR REPLACE FUNCTION concordat.lock_key(run text)
 RETURNS bigint LANGUAGE sql AS $$
 	SELECT pg_catalog.textcat('x', pg_catalog.encode(pg_catalog.sha256(pg_catalog.textsend(run)), 'hex'))::bit(64)::bigint
@@ -135,7 +135,7 @@ BEGIN
 
 	-- num_nulls only serves to make these calls one expression.
 	unused := num_nulls(
-		-- "ID:RUN TIMEOUT PARTICIPANT", for the later steps. If they miss it, the application has ended the transaction.
+		-- "ID:RUN TIMEOUT PARTICIPANT", for the later steps. If it is missing, the application has ended the transaction.
 		set_config('concordat.branch', concat(run, ' ', timeout, ' ', participant), true),
 		-- These decide whose tables a statement reaches: see has_expected_role_and_path.
 		set_config('concordat.expected_role', current_setting('role'), true),
@@ -256,7 +256,7 @@ BEGIN
 	END IF;
 
 	-- Another instance may lack transactions that have committed in other databases. The cluster checks that by itself
-	-- within seconds, so a retry can help. But it does not turn to a logical copy without an operator.
+	-- within seconds, so a retry can help. But it does not switch to a logical copy without an operator.
 	IF split_part(chosen.instance, '/', 1) <> split_part(concordat.instance(), '/', 1) THEN
 		RAISE 'concordat: this is a copy of the database of participant %. Connect to the original. If the copy replaces it, point the agents to the copy, and see ''concordat alerts list''',
 			chosen.participant USING ERRCODE = 'YC002';
@@ -269,7 +269,7 @@ BEGIN
 END
 $$;
 
--- The error for a change that no statement's text has explained, of a setting whose scope is not declared.
+-- The error for a setting without a declared scope that has changed although no statement's text explains it.
 CREATE OR REPLACE PROCEDURE concordat.refuse_undeclared_change(setting text)
 SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 BEGIN
@@ -505,7 +505,7 @@ $$;
 -- Writes the marker: a row that commits with the branch, and so tells afterwards whether the branch has committed.
 -- The agent deletes a marker soon after the commit, but not while it is watched. watched_until is the time until which
 -- the application will ask for the outcome, in milliseconds since 1970, or 0.
--- The INSERT may wait while another session extends the table. That is no conflict between transactions, so the
+-- The INSERT may wait while another session extends the table. That is not a conflict between transactions, so the
 -- branch's own lock timeout, which may be very short, does not apply.
 CREATE OR REPLACE PROCEDURE concordat.mark_branch(receipt text, watched_until bigint, caller_path text DEFAULT pg_catalog.current_setting('search_path'))
 SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET lock_timeout = '5s' LANGUAGE plpgsql AS $$
@@ -718,7 +718,7 @@ $$;
 -- caller's, and its own change of it ends when it returns. So those in PL/pgSQL only compute, and get the caller's path as
 -- an argument. Those in LANGUAGE sql, which follow them, read and change the path.
 
--- Returns one of the four.
+-- Returns one of the four settings listed above.
 CREATE OR REPLACE FUNCTION concordat.stored_settings(store text)
 RETURNS jsonb SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 BEGIN
@@ -826,7 +826,7 @@ BEGIN
 	FOR changed, old_value IN SELECT key, value FROM jsonb_each_text(expected)
 		WHERE NOT saved ? key AND coalesce(value, '') <> coalesce(CASE key WHEN 'search_path' THEN caller_path ELSE current_setting(key, true) END, '')
 	LOOP
-		-- That of an extension gets its default when the session loads the extension.
+		-- An extension's setting gets its default when the session loads the extension.
 		IF old_value IS NULL AND EXISTS (SELECT FROM pg_settings WHERE lower(name) = changed AND source <> 'session') THEN
 			CALL concordat.keep_settings(changed, caller_path);
 			CONTINUE;
@@ -870,7 +870,7 @@ $$;
 CREATE OR REPLACE FUNCTION concordat.store_settings(local_names text, session_names text, caller_path text)
 RETURNS void SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 DECLARE
-	-- A function may have changed one of these names already. Its value must not pass for the old one.
+	-- A function may have changed one of these names already. Its value must not be mistaken for the old one.
 	saved jsonb := concordat.classify_changes('alone', caller_path);
 	initial jsonb := concordat.stored_settings('concordat.initial_settings');
 	setting text;
