@@ -10,8 +10,8 @@ import (
 	"github.com/concordat-tx/concordat/rpc/auth"
 )
 
-// AsParticipant returns an interceptor for the calls that an agent inside this node makes. The node forwards them in
-// the name of the participant, as a member may for any caller. So the agent has the rights and the quotas of a separate
+// AsParticipant returns an interceptor for the calls that an agent inside this node makes. The node forwards them on
+// behalf of the participant, as a member may for any caller. So the agent has the rights and the quotas of a separate
 // agent, and none of the node's.
 func (g *Guard) AsParticipant(name string) grpc.UnaryClientInterceptor {
 	return func(ctx context.Context, method string, req, reply any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {

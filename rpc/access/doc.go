@@ -6,6 +6,6 @@
 // it, so handlers only filter their responses. A check in a handler would be easy to forget, whereas a method without
 // a row is denied. See docs/operate/security.md.
 //
-// A call may pass the HTTP gateway or a follower. Neither has a client's rights, and both name the original caller.
-// So a hop that loses the caller is denied, and cannot lend its own identity.
+// A call may pass through the HTTP gateway or a follower. Neither has a client's rights, and both name the original caller. If
+// a hop fails to pass the caller on, the call is therefore denied, instead of running with that hop's privileges.
 package access

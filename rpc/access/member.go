@@ -11,8 +11,8 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// checkMember refuses a call that a node has sent or forwarded, unless that node is a member. Other nodes may call
-// the methods for NonMembers in their own name.
+// checkMember refuses a call that a node has sent or forwarded, unless that node is a member. Other nodes may call the
+// methods for NonMembers on their own behalf.
 func (g *Guard) checkMember(ctx context.Context, r *row, c *Caller) error {
 	peer, _ := auth.PeerOf(ctx)
 	switch {

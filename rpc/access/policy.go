@@ -16,7 +16,7 @@ import (
 )
 
 const (
-	// followInterval is how often a participant asks for the policy, and so how long a revocation takes to reach it.
+	// followInterval is how often a participant asks for the policy, which determines how quickly a revocation reaches it.
 	followInterval = time.Second
 	// fetchTimeout gives the client time to detect a frozen node and try another.
 	fetchTimeout = 3 * time.Second
@@ -28,8 +28,8 @@ var noPolicy = &fsm.Policy{}
 // SetPolicy makes p the policy unless the Guard has a newer one, and closes the connections of revoked peers.
 func (g *Guard) SetPolicy(p *fsm.Policy) { g.store(p, nil) }
 
-// store is like SetPolicy, but also replaces the policy outdated if that has a higher version than p. This happens
-// after the cluster has lost history.
+// store is like SetPolicy, but if the current policy is the one passed as outdated, it replaces it regardless of
+// version. The leader's version can be lower than the current one after the cluster has lost history.
 func (g *Guard) store(p, outdated *fsm.Policy) {
 	g.storing.Lock()
 	defer g.storing.Unlock()
@@ -55,7 +55,8 @@ func (g *Guard) Follow(ctx context.Context) {
 // policy.
 func (g *Guard) LacksPolicy() bool { return g.fetchesPolicy() && g.policy.Load() == noPolicy }
 
-// fetchesPolicy is false in a node, which gets the policy from its replica, also for the agents inside it.
+// fetchesPolicy reports whether the Guard must poll the leader for the policy. A node, and the agents inside it, get
+// the policy from the node's replica instead.
 func (g *Guard) fetchesPolicy() bool { return g.Enforces() && g.self.Role != auth.Node }
 
 // fetch updates the policy to at least the one that the leader had when fetch was called, or returns NOT_READY.
@@ -94,7 +95,7 @@ func (g *Guard) fetch(ctx context.Context) error {
 	return nil
 }
 
-// ownContext hides the caller and the metadata of a request, for the calls that a Guard makes in its own name.
+// ownContext hides the caller and the metadata of a request, for the calls that a Guard makes on its own behalf.
 type ownContext struct{ context.Context }
 
 func (ownContext) Value(any) any { return nil }

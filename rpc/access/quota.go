@@ -18,13 +18,13 @@ import (
 // callBytes is what a call is charged in addition to its request.
 const callBytes = 64 << 10
 
-// statusRate is how many Status requests over HTTP a node answers for one identity in a second. They take no turns,
-// and a follower cannot see that other clients are busy.
+// statusRate is how many Status requests over HTTP a node answers for one identity in a second. They need their own
+// limit because they bypass limit.Turns, and a follower cannot see that other clients are busy.
 const statusRate = 300
 
-// Quotas returns an interceptor that gives each identity its share of the calls in progress, and its turns. It must
-// follow Guard.Unary. The calls of nodes are exempt, and those of participants need no turn: transactions need them
-// to finish. Without access control, nothing tells these from the calls of clients, so all are exempt.
+// Quotas returns an interceptor that gives each identity its share of the calls in progress, and schedules them fairly with
+// limit.Turns. It must follow Guard.Unary. The calls of nodes are exempt, and those of participants need no turn: transactions
+// need them to finish. Without access control, these cannot be distinguished from the calls of clients, so all are exempt.
 func Quotas() grpc.UnaryServerInterceptor {
 	// All calls together fit into the one connection over which a node forwards them.
 	memory := &limit.Quota{Capacity: rpc.DefaultMaxStreams * callBytes, Of: "bytes for calls in progress (each takes 64 KiB plus its request)"}
@@ -50,7 +50,7 @@ func Quotas() grpc.UnaryServerInterceptor {
 				return nil, rpc.QuotaError(fmt.Errorf("%s may ask for the status %d times a second", owner, statusRate))
 			}
 		}
-		if c.Role == auth.Participant || info.FullMethod == pb.Cluster_Status_FullMethodName { // a client takes a slow Status for a dead node
+		if c.Role == auth.Participant || info.FullMethod == pb.Cluster_Status_FullMethodName { // a slow Status makes the node look dead
 			return next(ctx, req)
 		}
 		endTurn, err := turns.Wait(ctx, owner)
@@ -58,8 +58,8 @@ func Quotas() grpc.UnaryServerInterceptor {
 			return nil, err
 		}
 		resp, err := next(ctx, req)
-		// Like the refusal above, one of the handler uses its whole turn, which slows a caller that does not back off.
-		// So does a call whose work may go on.
+		// If the handler asks the caller to retry later, the call uses up its whole turn, like the refusal above. This
+		// slows down a caller that does not back off. The same applies to a call whose work may still be running.
 		if e := rpc.FromError(err); e == nil || e.Definite() && e.RetryAfter == 0 {
 			endTurn()
 		}

@@ -12,10 +12,9 @@ import (
 	"github.com/concordat-tx/concordat/fsm"
 )
 
-// NewSession returns a session of the console for the secret of a token: ID.EXPIRY.SIGNATURE. The signature also
-// covers binding, a random secret of the session. Every node can verify it with the token's public key. Neither the
-// session nor the replicated state reveals the private key, so they suffice neither to recover the token nor to
-// create or extend a session.
+// NewSession returns a session of the console for the secret of a token: ID.EXPIRY.SIGNATURE. The signature also covers
+// binding, a random secret of the session. Every node can verify it with the token's public key. Neither the session nor the
+// replicated state reveals the private key, so they cannot be used to recover the token, or to create or extend a session.
 func NewSession(secret, binding string, expires time.Time) string {
 	claim := TokenID(secret) + "." + expires.UTC().Format(time.RFC3339)
 	return claim + "." + base64.RawURLEncoding.EncodeToString(ed25519.Sign(privateKey(secret), []byte(claim+"."+binding)))

@@ -182,11 +182,11 @@ func earlier(a, b time.Time) time.Time {
 	return a
 }
 
-// ErrOtherDomain means that a certificate is of another trust domain, or of another cluster in the same one.
+// ErrOtherDomain means that a certificate belongs to another trust domain, or to another cluster in the same one.
 var ErrOtherDomain = errors.New("belongs to another cluster")
 
-// verify checks that chain[0] names an identity of this cluster, is valid now for the usage, and leads to a trusted CA.
-// It returns until when that holds. Its errors are also sent to the certificate's owner.
+// verify checks that chain[0] names an identity of this cluster, is valid now for the usage, and chains to a trusted
+// CA. It returns the time at which that result expires. Its errors are also sent to the certificate's owner.
 func (b *bundle) verify(chain []*x509.Certificate, usage x509.ExtKeyUsage) (until time.Time, err error) {
 	p, err := parsePeer(chain[0])
 	switch leaf := chain[0]; {
@@ -199,7 +199,8 @@ func (b *bundle) verify(chain []*x509.Certificate, usage x509.ExtKeyUsage) (unti
 	case leaf.SerialNumber.Sign() <= 0 || leaf.SerialNumber.BitLen() > 160: // it could not be revoked
 		return until, fmt.Errorf("the certificate of %s needs a positive serial number of at most 20 bytes", p.Identity)
 	}
-	// Going down from the trusted CAs, no signature is checked with a key that a stranger chose to be slow.
+	// Build the chain downward from the trusted CAs, so that an attacker cannot have a signature checked with a key
+	// that was chosen to be slow.
 	intermediates := x509.NewCertPool()
 	for _, ca := range reachable(b.trusted, chain[1:min(len(chain), 1+maxIntermediates)], signs) {
 		intermediates.AddCert(ca)

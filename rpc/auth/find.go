@@ -21,8 +21,8 @@ const InsecureWarning = "--insecure: TLS and access control are off; any process
 // content matches several lines, PEM, PEM in Base64 as in a Kubernetes Secret, and a token.
 var content = regexp.MustCompile(`\n|-----BEGIN|LS0tLS1CRUdJT|\bcct_\w{30}`)
 
-// CheckPath returns an error if path looks like the content of a file. The error does not contain it, unlike that of
-// opening it.
+// CheckPath returns an error if path looks like the content of a file. Unlike the error from opening such a path, this
+// one does not reveal the content.
 func CheckPath(path string) error {
 	if content.MatchString(path) {
 		return errors.New("expected a path, but got what looks like a secret or the content of a file; write it to a file, and specify the path")

@@ -316,7 +316,8 @@ func (c *Credentials) TLSConfig() *tls.Config {
 	b := c.current.Load()
 	return &tls.Config{
 		MinVersion: tls.VersionTLS13, RootCAs: b.pool, Certificates: []tls.Certificate{b.pair},
-		// By default, Go withholds a certificate whose CA the server does not list, and nobody says why.
+		// By default, Go withholds a certificate whose CA the server does not list, and the resulting error does not
+		// explain why.
 		GetClientCertificate: func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return &b.pair, nil },
 	}
 }

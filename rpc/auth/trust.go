@@ -7,7 +7,7 @@ import (
 	"slices"
 )
 
-// Trust says how far a process has come in a change of CAs.
+// Trust describes a process's progress in a CA rotation.
 type Trust struct {
 	Identity
 	// CAs are hashes of the CA certificates that the process has. Only Concordat's own processes name them.
@@ -48,7 +48,8 @@ func (c *Credentials) Rotating() bool {
 	return b.managed && len(b.trusted) > 1
 }
 
-// Lag returns in what another process is behind these credentials, as the rest of a sentence, or "".
+// Lag describes how another process lags behind these credentials, as a phrase that completes a sentence. It returns ""
+// if the process is up to date.
 func (c *Credentials) Lag(t Trust) string {
 	b := c.current.Load()
 	if c.Rotating() && t.Issuer != trustOf(b.Peer, nil).Issuer {

@@ -91,9 +91,9 @@ func (c *Client) relayUnreachable(ctx context.Context, all []NodeStatus) {
 	wg.Wait()
 }
 
-// relayedStatistics asks one relay after the other for the statistics of the node at addr, and returns nil if none
-// gets them. A node's advertised address may be valid only in the cluster's own network. But a configured address is
-// meant to work from here, so no relay hides its failure.
+// relayedStatistics asks each relay in turn for the statistics of the node at addr, and returns nil if none gets them.
+// A node's advertised address may be valid only in the cluster's own network. But a configured address is meant to work
+// from here, so no relay hides its failure.
 func (c *Client) relayedStatistics(ctx context.Context, addr string, relays []string) (_ *pb.StatisticsResponse, relay string) {
 	id := c.router.idAt(addr)
 	if id == "" || slices.Contains(c.listed, addr) {
@@ -108,7 +108,7 @@ func (c *Client) relayedStatistics(ctx context.Context, addr string, relays []st
 	return nil, ""
 }
 
-// isStranger reports whether a node waits with an empty data directory, or another node is of another cluster. Its
+// isStranger reports whether a node waits with an empty data directory, or another node belongs to another cluster. Its
 // address may be that of a former member.
 func isStranger(n NodeStatus, all []NodeStatus) bool {
 	id := n.Status.GetClusterId()
@@ -232,7 +232,8 @@ func (c *Client) Backup(ctx context.Context) (file []byte, err error) {
 	return file, err
 }
 
-// Dev waits until a node accepts a connection, and returns its service Dev. The calls of that service are not retried.
+// Dev waits until a node accepts a connection, and returns a client for its Dev service. The calls of that service are
+// not retried.
 func (c *Client) Dev(ctx context.Context) (dev pb.DevClient, err error) {
 	err = c.onAnyNode(ctx, func(_ context.Context, conn *rpc.Conn) error {
 		dev = pb.NewDevClient(conn)

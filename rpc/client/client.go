@@ -90,7 +90,7 @@ func (c *Client) Close() error {
 // Nodes returns the addresses of every known node, the leader first if it is known.
 func (c *Client) Nodes() []string { return c.router.known() }
 
-// Index returns the highest index seen in any response, or 0. It serves as the since of an id that was never submitted.
+// Index returns the highest index seen in any response, or 0. It serves as the since value for an id that was never submitted.
 func (c *Client) Index() uint64 { return c.index.Load() }
 
 func (c *Client) observeIndex(index uint64) {

@@ -12,8 +12,9 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// A machine that dies closes no connection, so a try at it would wait until its deadline. But a slow try alone proves
-// nothing: a Submit may be waiting for a vote. So slow tries ask the servers (ADR 0017).
+// A machine that dies does not close its connections, so a try that was sent to it would wait until its deadline. But
+// slowness alone proves nothing, because a Submit may be waiting for a vote. So while a try is slow, the client probes
+// the servers (ADR 0017).
 const (
 	slowAfter     = 500 * time.Millisecond // the detector then watches a try
 	probeInterval = 100 * time.Millisecond // between two probes on a connection
@@ -29,7 +30,7 @@ const (
 	untilNewLeader
 )
 
-// slowTry is a try that the detector may give up.
+// slowTry is a try that the detector may abandon.
 type slowTry struct {
 	addr     string
 	conn     *rpc.Conn
@@ -39,7 +40,7 @@ type slowTry struct {
 	giveUp   context.CancelCauseFunc
 }
 
-// failureDetector asks the servers on behalf of all slow tries of a client. It runs while there are any.
+// failureDetector probes the servers on behalf of all slow tries of a client. It runs while there are any.
 type failureDetector struct {
 	pool   *rpc.Pool
 	router *router
@@ -49,7 +50,7 @@ type failureDetector struct {
 	stop    context.CancelFunc
 }
 
-// attend has the detector watch a try until ctx is done.
+// attend makes the detector watch a try until ctx is done.
 func (d *failureDetector) attend(ctx context.Context, try *slowTry) {
 	d.mu.Lock()
 	if len(d.waiting) == 0 {
@@ -92,7 +93,8 @@ func (d *failureDetector) run(ctx context.Context) {
 	}
 }
 
-// connections returns where to ask: on the connections of the slow tries, and at all nodes if a new leader matters.
+// connections returns the connections to probe: those of the slow tries, and those to all nodes if a try would end at a
+// leader change.
 func (d *failureDetector) connections() map[*rpc.Conn]auth.Role {
 	conns := map[*rpc.Conn]auth.Role{}
 	leaderMatters := false
@@ -125,8 +127,8 @@ func probe(ctx context.Context, conn *rpc.Conn, role auth.Role) (*pb.StatusRespo
 	return nil, err
 }
 
-// learn gives up the tries that the result of a probe shows to be hopeless. Any other error than a timeout is either
-// an answer, or the end of the connection, which a try notices itself.
+// learn abandons the tries that cannot succeed according to a probe's result. An error other than a timeout is ignored:
+// it means either that the server answered, or that the connection closed, which a try notices by itself.
 func (d *failureDetector) learn(conn *rpc.Conn, st *pb.StatusResponse, err error) {
 	silent := rpc.ReasonOf(err) == rpc.ReasonDeadline
 	ofOurCluster := st != nil && clusterValueOf(st) == d.router.clusterValue()

@@ -100,7 +100,7 @@ func (c *Client) Discover(ctx context.Context, nodes map[string]string, clusterI
 		if err := cmp.Or(rpc.CheckAddress("nodes", address), fsm.CheckNodeID("nodes", idAt[address])); err != nil {
 			return nil, err
 		}
-		// Not onNode: a node of another timeline must answer, so that it vetoes the offer.
+		// Do not use onNode here. A node of another timeline must be able to answer, so that it vetoes the offer.
 		return pb.NewClusterClient(c.onPeer(address, auth.Node.Named(idAt[address]))).Status(ctx, &pb.StatusRequest{})
 	})
 	statuses = slices.DeleteFunc(statuses, func(a NodeStatus) bool { return !inCluster(a) || a.Status.GetGeneration() != generation })

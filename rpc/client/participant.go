@@ -101,7 +101,7 @@ func (c *Client) tryParticipant(ctx context.Context, name string, call callFunc)
 	return relayed
 }
 
-// viaListedNodes returns further ways to the endpoints that are inside nodes. Behind a forwarded port, the client
+// viaListedNodes returns alternative addresses for the endpoints that are inside nodes. Behind a forwarded port, the client
 // reaches a node only at an address in its own list. TLS rejects the pairs in which that address is another node's.
 func (c *Client) viaListedNodes(endpoints []string) (more []string) {
 	for _, listed := range c.listed {

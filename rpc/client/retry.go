@@ -136,7 +136,7 @@ func (c *Client) retryAcrossNodes(ctx context.Context, p patience, call callFunc
 	return retryCall(ctx, len(c.router.known()), func(ctx context.Context) (*rpc.Error, bool) { return c.tryNext(ctx, p, call) })
 }
 
-// onNode tries each call once at node. An address that the client has discovered must still be of its cluster.
+// onNode tries each call once at node. An address that the client has discovered must still belong to its cluster.
 func (c *Client) onNode(node string) invoker {
 	return func(ctx context.Context, method string, req, reply any, opts ...grpc.CallOption) error {
 		ctx, cancel := withDefaultDeadline(ctx)
@@ -148,7 +148,7 @@ func (c *Client) onNode(node string) invoker {
 	}
 }
 
-// onPeer tries each call once at addr, where peer must answer. It may be of any cluster and timeline.
+// onPeer tries each call once at addr, where peer must answer. The peer may belong to any cluster and timeline.
 func (c *Client) onPeer(addr string, peer auth.Identity) invoker {
 	return via(func(ctx context.Context, call callFunc) error {
 		if e := c.try(ctx, addr, peer, untilSilent, call); e != nil {
@@ -167,7 +167,7 @@ func (c *Client) tryNext(ctx context.Context, p patience, call callFunc) (e *rpc
 	return e, c.router.failed(addr, e)
 }
 
-// try sends a call to addr once. If the detector gives the try up, it returns CONNECTION_LOST: the call may have taken
+// try sends a call to addr once. If the detector abandons the try, it returns CONNECTION_LOST: the call may have taken
 // effect. UNREACHABLE means nothing was sent.
 func (c *Client) try(ctx context.Context, addr string, peer auth.Identity, p patience, call callFunc) *rpc.Error {
 	conn, err := c.connect(ctx, addr, peer)

@@ -142,8 +142,8 @@ func (r *router) setLeader(id string) {
 	}
 }
 
-// update records the nodes and the leader from a status response. It ignores the status of another cluster or
-// timeline than the first, and then returns false.
+// update records the nodes and the leader from a status response. If the status comes from a different cluster or
+// timeline than the first one did, update ignores it and returns false.
 func (r *router) update(st *pb.StatusResponse) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()

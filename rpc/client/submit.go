@@ -57,7 +57,7 @@ func (c *Client) Submit(ctx context.Context, req *pb.SubmitRequest) (*pb.Transac
 			return resp, nil
 		}
 		mayHaveBegun = mayHaveBegun || !e.Definite()
-		// The client may replace its own since while no try can have had an effect (P10).
+		// The client may refresh a since value that it generated, as long as no try can have taken effect (P10).
 		if e.Reason == rpc.ReasonExpired && !mayHaveBegun && req.Since == nil {
 			c.statusOf(ctx, c.Nodes()) // all of them, because a lagging node may return an old index again
 			if newer := c.Index(); newer > index {
@@ -74,7 +74,8 @@ func (c *Client) Submit(ctx context.Context, req *pb.SubmitRequest) (*pb.Transac
 	}
 }
 
-// since returns the since of a request that has none. index is from a response before its first try.
+// since generates the since value for a request that has none. index must come from a response received before the
+// request's first try.
 func since(index uint64, newID bool) *uint64 {
 	if newID {
 		return &index

@@ -117,8 +117,8 @@ func (r *request) skip(bracket jsontext.Kind) bool {
 	return true
 }
 
-// parseMessage decodes an object. Its error does not depend on the order of the fields: it is about the first
-// unknown field in the alphabet, or else the first invalid one in the proto file.
+// parseMessage decodes an object. Its error does not depend on the order of the fields: it names the alphabetically
+// first unknown field, or else the first invalid one in the proto file.
 func (r *request) parseMessage(m protoreflect.Message, except []string) *fsm.FieldError {
 	if !r.skip('{') {
 		return badField("", "a JSON object", excerpt(string(r.read())))

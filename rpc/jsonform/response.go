@@ -23,9 +23,9 @@ import (
 
 const resultName protoreflect.FullName = "concordat.v1.BranchStatus.result"
 
-// Line returns the JSON form of m as one line that ends in a newline. It is that of protojson with default values,
-// except that fields are sorted by name and branch results are embedded as by Object.SetBytes. protojson itself
-// is too slow for the response to every commit.
+// Line returns the JSON form of m as one line that ends in a newline. The output matches protojson with default values,
+// except that fields are sorted by name and branch results are embedded as by Object.SetBytes. protojson itself is too
+// slow for the response to every commit.
 func Line(m proto.Message) ([]byte, error) {
 	e := encoder{text: make([]byte, 0, 1<<10)}
 	if e.message(m.ProtoReflect()); e.err != nil {

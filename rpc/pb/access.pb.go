@@ -170,7 +170,7 @@ type Grant struct {
 	// The KV participants that it may read outside of transactions. "*" stands for all.
 	Read []string `protobuf:"bytes,4,rep,name=read,proto3" json:"read,omitempty"`
 	// It may submit, see and abort only transactions whose ids begin with this: at most 12 bytes of [A-Za-z0-9._-].
-	// The default is NAME-. No prefix may begin another one.
+	// The default is NAME-. No prefix may start with another grant's prefix.
 	IdPrefix string `protobuf:"bytes,5,opt,name=id_prefix,json=idPrefix,proto3" json:"id_prefix,omitempty"`
 	// Instead of a prefix: it may see and abort the transactions of all clients, and take their ids.
 	AllIds bool `protobuf:"varint,6,opt,name=all_ids,json=allIds,proto3" json:"all_ids,omitempty"`

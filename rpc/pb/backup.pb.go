@@ -107,7 +107,7 @@ func (x *BackupChunk) GetData() []byte {
 
 type CreatePointRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The participants to leave out. It must name all those that are no database.
+	// The participants to leave out. It must name every participant that is not a database.
 	Exclude []string `protobuf:"bytes,1,rep,name=exclude,proto3" json:"exclude,omitempty"`
 	// As in PauseRequest.
 	LimitMs       uint32 `protobuf:"varint,2,opt,name=limit_ms,json=limitMs,proto3" json:"limit_ms,omitempty"`

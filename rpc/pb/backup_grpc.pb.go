@@ -33,7 +33,7 @@ type BackupsClient interface {
 	// backup at a time and rejects further calls with OVERLOADED.
 	Create(ctx context.Context, in *CreateBackupRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[BackupChunk], error)
 	// CreatePoint returns a position in the log of each database, such that databases which are recovered to these
-	// positions have all of a transaction or nothing. It pauses their commits meanwhile (docs/design/pause.md).
+	// positions contain no partial transaction. It pauses their commits meanwhile (docs/design/pause.md).
 	CreatePoint(ctx context.Context, in *CreatePointRequest, opts ...grpc.CallOption) (*RestorePoint, error)
 }
 
@@ -82,7 +82,7 @@ type BackupsServer interface {
 	// backup at a time and rejects further calls with OVERLOADED.
 	Create(*CreateBackupRequest, grpc.ServerStreamingServer[BackupChunk]) error
 	// CreatePoint returns a position in the log of each database, such that databases which are recovered to these
-	// positions have all of a transaction or nothing. It pauses their commits meanwhile (docs/design/pause.md).
+	// positions contain no partial transaction. It pauses their commits meanwhile (docs/design/pause.md).
 	CreatePoint(context.Context, *CreatePointRequest) (*RestorePoint, error)
 	mustEmbedUnimplementedBackupsServer()
 }

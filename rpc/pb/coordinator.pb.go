@@ -537,8 +537,8 @@ type SubmitRequest struct {
 	OwnReceipts []string `protobuf:"bytes,8,rep,name=own_receipts,json=ownReceipts,proto3" json:"own_receipts,omitempty"`
 	// The run that prepared the receipts: 8 to 15 of [A-Za-z0-9].
 	Run string `protobuf:"bytes,9,opt,name=run,proto3" json:"run,omitempty"`
-	// The application chose the id, so an earlier call may have submitted it before since. Such a since still
-	// expires, but does not show that the id is younger than a restore (P10).
+	// The application chose the id, so an earlier call may have submitted it before `since`. That value still
+	// expires, but does not prove that the id was first used after a restore (P10).
 	ChosenId bool `protobuf:"varint,10,opt,name=chosen_id,json=chosenId,proto3" json:"chosen_id,omitempty"`
 	// The run has asked services to hold their branches open between calls. Once it is decided, the agents end the
 	// sessions that still run one of its branches. This is not logged, and a retry may differ in it.
@@ -1436,7 +1436,7 @@ type ResolveRequest struct {
 	// Stop waiting for these participants to acknowledge the decision.
 	GiveUp []string `protobuf:"bytes,2,rep,name=give_up,json=giveUp,proto3" json:"give_up,omitempty"`
 	// An operator has checked the data of the heuristic or given-up branches, so the record may expire. It also
-	// ends the alert split for this id.
+	// ends the split alert for this id.
 	Acknowledge bool `protobuf:"varint,3,opt,name=acknowledge,proto3" json:"acknowledge,omitempty"`
 	// The decision of a transaction whose own decision the cluster has lost (P14). The leader sends it to every branch
 	// of the id that waits for an operator. Set exactly one of give_up, acknowledge and decision.
@@ -3411,7 +3411,7 @@ func (x *ParticipantInfo) GetDatabase() *DatabaseInfo {
 	return nil
 }
 
-// DatabaseInfo says which server of a database the cluster uses, and what that has lost (docs/operate/failover.md).
+// DatabaseInfo says which server of a database the cluster uses, and what it has lost (docs/operate/failover.md).
 type DatabaseInfo struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The current instance; empty before the first.
@@ -3422,7 +3422,7 @@ type DatabaseInfo struct {
 	Admitted bool `protobuf:"varint,3,opt,name=admitted,proto3" json:"admitted,omitempty"`
 	// The number of commits in ListLostCommits.
 	LostCommits uint32 `protobuf:"varint,4,opt,name=lost_commits,json=lostCommits,proto3" json:"lost_commits,omitempty"`
-	// The cluster has forgotten too much to list all losses of this instance. An operator's acceptance ends that.
+	// The cluster has forgotten too much to list all losses of this instance. Cleared when an operator accepts it.
 	CannotTell bool `protobuf:"varint,5,opt,name=cannot_tell,json=cannotTell,proto3" json:"cannot_tell,omitempty"`
 	// Transactions that finished before this time are checked. Unset if none are.
 	CannotTellSince *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=cannot_tell_since,json=cannotTellSince,proto3" json:"cannot_tell_since,omitempty"`
@@ -3704,7 +3704,7 @@ type AcceptInstanceRequest struct {
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// It may be empty if the agents reach only one, or if the current one waits for an acceptance.
 	Instance string `protobuf:"bytes,2,opt,name=instance,proto3" json:"instance,omitempty"`
-	// To accept the losses that ListLostCommits has returned, its epoch. Those of another epoch are not accepted, because
+	// The epoch from ListLostCommits, to accept the losses that it returned. Losses of another epoch are not accepted, because
 	// the operator has not seen them. With 0, no loss is accepted.
 	Epoch         uint32 `protobuf:"varint,3,opt,name=epoch,proto3" json:"epoch,omitempty"`
 	unknownFields protoimpl.UnknownFields

@@ -56,7 +56,7 @@ type CoordinatorClient interface {
 	// stream at any node, without gaps or duplicates. EXPIRED means that the token is older than the retention.
 	Watch(ctx context.Context, in *WatchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[WatchEvent], error)
 	// Abort aborts an undecided transaction, or prevents an unknown id from beginning. For a decided transaction it
-	// returns the outcome. After the cluster has lost history, an unknown id needs a since.
+	// returns the outcome. After the cluster has lost history, an unknown id needs `since`.
 	Abort(ctx context.Context, in *AbortRequest, opts ...grpc.CallOption) (*TransactionResponse, error)
 	// Release rolls back a run of an interactive transaction. Unless the run has a record, it logs a refusal, so that
 	// the run can never begin (A3). It does not use up the id.
@@ -248,7 +248,7 @@ type CoordinatorServer interface {
 	// stream at any node, without gaps or duplicates. EXPIRED means that the token is older than the retention.
 	Watch(*WatchRequest, grpc.ServerStreamingServer[WatchEvent]) error
 	// Abort aborts an undecided transaction, or prevents an unknown id from beginning. For a decided transaction it
-	// returns the outcome. After the cluster has lost history, an unknown id needs a since.
+	// returns the outcome. After the cluster has lost history, an unknown id needs `since`.
 	Abort(context.Context, *AbortRequest) (*TransactionResponse, error)
 	// Release rolls back a run of an interactive transaction. Unless the run has a record, it logs a refusal, so that
 	// the run can never begin (A3). It does not use up the id.
@@ -672,13 +672,13 @@ type ClusterClient interface {
 	AcknowledgeClaim(ctx context.Context, in *AcknowledgeClaimRequest, opts ...grpc.CallOption) (*ParticipantInfo, error)
 	// ListLostCommits returns one page of the commits that a participant's database has lost in a failover or restore.
 	ListLostCommits(ctx context.Context, in *ListLostCommitsRequest, opts ...grpc.CallOption) (*ListLostCommitsResponse, error)
-	// AcceptInstance lets a database continue although it has lost commits, or the cluster cannot tell. For another
-	// instance than the current one it only chooses that instance, which continues if the check finds no loss.
+	// AcceptInstance lets a database continue although it has lost commits, or the cluster cannot tell. Given an
+	// instance other than the current one, it only chooses that instance, which continues if the check finds no loss.
 	AcceptInstance(ctx context.Context, in *AcceptInstanceRequest, opts ...grpc.CallOption) (*ParticipantInfo, error)
 	// AcknowledgeLostCommits takes accepted losses off the list, once an operator has repaired them.
 	AcknowledgeLostCommits(ctx context.Context, in *AcknowledgeLostCommitsRequest, opts ...grpc.CallOption) (*ParticipantInfo, error)
 	// Pause holds back the commits of some participants, and returns when these have applied all earlier ones. Snapshots
-	// that the caller opens there before Resume have all of a transaction or nothing, provided that Resume succeeds.
+	// that the caller opens there before Resume contain no partial transaction, provided that Resume succeeds.
 	// Pauses take turns, so the call may wait (docs/design/pause.md).
 	Pause(ctx context.Context, in *PauseRequest, opts ...grpc.CallOption) (*PauseResponse, error)
 	// Resume ends a pause. It succeeds only if the pause has lasted until this call. After any error, discard the
@@ -872,13 +872,13 @@ type ClusterServer interface {
 	AcknowledgeClaim(context.Context, *AcknowledgeClaimRequest) (*ParticipantInfo, error)
 	// ListLostCommits returns one page of the commits that a participant's database has lost in a failover or restore.
 	ListLostCommits(context.Context, *ListLostCommitsRequest) (*ListLostCommitsResponse, error)
-	// AcceptInstance lets a database continue although it has lost commits, or the cluster cannot tell. For another
-	// instance than the current one it only chooses that instance, which continues if the check finds no loss.
+	// AcceptInstance lets a database continue although it has lost commits, or the cluster cannot tell. Given an
+	// instance other than the current one, it only chooses that instance, which continues if the check finds no loss.
 	AcceptInstance(context.Context, *AcceptInstanceRequest) (*ParticipantInfo, error)
 	// AcknowledgeLostCommits takes accepted losses off the list, once an operator has repaired them.
 	AcknowledgeLostCommits(context.Context, *AcknowledgeLostCommitsRequest) (*ParticipantInfo, error)
 	// Pause holds back the commits of some participants, and returns when these have applied all earlier ones. Snapshots
-	// that the caller opens there before Resume have all of a transaction or nothing, provided that Resume succeeds.
+	// that the caller opens there before Resume contain no partial transaction, provided that Resume succeeds.
 	// Pauses take turns, so the call may wait (docs/design/pause.md).
 	Pause(context.Context, *PauseRequest) (*PauseResponse, error)
 	// Resume ends a pause. It succeeds only if the pause has lasted until this call. After any error, discard the

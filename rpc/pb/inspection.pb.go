@@ -69,7 +69,7 @@ func (x *StatisticsRequest) GetNode() string {
 	return ""
 }
 
-// Trust says how far a process has come in a change of CAs.
+// Trust describes a process's progress in a CA rotation.
 type Trust struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// ROLE/NAME.

@@ -1035,7 +1035,7 @@ func (x *DiagnoseResponse) GetConnectionLimits() *ConnectionLimits {
 	return nil
 }
 
-// ConnectionLimits lets a client compare the connections of all agents of a database server with what that allows.
+// ConnectionLimits lets a client compare the connections of all agents of a database server with the server's limit.
 type ConnectionLimits struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// An opaque value that is equal for all databases of one running server.
@@ -1162,7 +1162,7 @@ func (x *ListInstancesRequest) GetTestWrite() string {
 	return ""
 }
 
-// Instance is one database on one writable server, from a start of that server to its end.
+// Instance is one database on one writable server, from the server's startup until its shutdown.
 type Instance struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// DATA/START, at most 128 bytes. DATA differs where the server reveals a logical copy, such as a restored dump.
@@ -1268,7 +1268,7 @@ type ListInstancesResponse struct {
 	// This process is configured to continue after a loss that the cluster can name (F6).
 	AcceptLostCommits bool `protobuf:"varint,2,opt,name=accept_lost_commits,json=acceptLostCommits,proto3" json:"accept_lost_commits,omitempty"`
 	// The longest time in which a request of this kind has found an instance since the last response; 0 if none has. That
-	// includes a request that went on after its deadline, so it tells the leader that the server is slow and not dead.
+	// includes a request that kept running after its deadline, so it tells the leader that the server is slow and not dead.
 	TookMs        uint32 `protobuf:"varint,3,opt,name=took_ms,json=tookMs,proto3" json:"took_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
