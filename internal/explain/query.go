@@ -18,8 +18,8 @@ type facts struct {
 	censuses   []Census
 }
 
-// mayLackDecision reports whether the undecided t is of an older generation, or has a branch at a participant that is
-// quarantined for saying that the log is incomplete.
+// mayLackDecision reports whether the undecided t belongs to an older generation, or has a branch at a participant that
+// is quarantined for saying that the log is incomplete.
 func (f facts) mayLackDecision(t *pb.TransactionResponse) bool {
 	return t.GetAttempt().GetGeneration() < f.generation || slices.ContainsFunc(t.GetBranches(), func(b *pb.BranchStatus) bool {
 		return f.registry[b.GetParticipant()].GetState() == "quarantined"

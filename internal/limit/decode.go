@@ -8,8 +8,8 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 )
 
-// The nested messages and list elements of a request may take decodedBase bytes of memory, plus decodedFactor times
-// the size of the request. Its texts take that size once more.
+// The nested messages and list elements of a request may take decodedBase bytes of memory, plus decodedFactor times the
+// size of the request. Its strings may additionally take up to the size of the request.
 const decodedBase, decodedFactor = 40 << 10, 8
 
 // Unmarshal is proto.Unmarshal for a request. It refuses one with so many small elements that it would take more than

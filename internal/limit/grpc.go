@@ -173,8 +173,8 @@ func openStream(ctx context.Context, info *tap.Info, revoked func(auth.Identity)
 	return context.WithValue(ctx, streamKey{}, s)
 }
 
-// AdmitLongStream reports whether a stream may receive messages for as long as it likes. The estimate of its incomplete
-// requests would only grow, so the number of such streams is limited instead.
+// AdmitLongStream reports whether a stream may receive messages indefinitely. The estimate of its incomplete requests
+// would only grow, so the number of such streams is limited instead.
 func AdmitLongStream(ctx context.Context) bool {
 	s := streamOf(ctx)
 	if s == nil {

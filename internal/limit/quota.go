@@ -5,12 +5,12 @@ import (
 	"sync"
 )
 
-// alpha sets the share of an owner. Alone it gets alpha/(alpha+1) of a Quota, which is 94 %.
+// alpha determines how much of a Quota one owner may use. A sole owner gets alpha/(alpha+1) of it, or 94 %.
 const alpha = 16
 
-// Quota divides a capacity among owners by the dynamic threshold of Choudhury and Hahne: an owner may take more only
-// while it holds less than alpha times what is still free. So one owner leaves a reserve for the next, and owners
-// that all want more end up with equal shares. A Quota is safe for concurrent use.
+// Quota divides a capacity among owners using the dynamic threshold algorithm of Choudhury and Hahne: an owner may take
+// more only while it holds less than alpha times the free capacity. Some capacity therefore remains for a newcomer, and
+// competing owners end up with equal shares. A Quota is safe for concurrent use.
 type Quota struct {
 	Capacity int
 	// Of names the resource in errors, in the plural.
@@ -22,14 +22,14 @@ type Quota struct {
 	counted int // like used, but without what an owner holds beyond the largest share
 }
 
-// Check returns an error for the owner unless it may take n more.
+// Check returns an error if the owner may not take n more units.
 func (q *Quota) Check(owner string, n int) error {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	return q.check(owner, n)
 }
 
-// Take is Check and, if that succeeds, Add.
+// Take atomically checks that the owner may take n more units, and adds them to its usage.
 func (q *Quota) Take(owner string, n int) error {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -40,14 +40,15 @@ func (q *Quota) Take(owner string, n int) error {
 	return err
 }
 
-// Add changes what the owner holds by n, even beyond its share. That does not reduce the reserve of the others.
+// Add changes the owner's usage by n, without checking its share. Usage beyond the largest possible share does not
+// reduce what other owners may take.
 func (q *Quota) Add(owner string, n int) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	q.add(owner, n)
 }
 
-// Used returns what all owners hold.
+// Used returns the total usage of all owners.
 func (q *Quota) Used() int {
 	q.mu.Lock()
 	defer q.mu.Unlock()

@@ -11,7 +11,7 @@ import (
 )
 
 const (
-	// period is the time that one unit of work reserves: a Throttle works for a tenth of the time.
+	// period is the time reserved per unit of work time, so a Throttle is busy for a tenth of the time.
 	period = 10
 	// burst is how far reservations may extend into the future before work has to wait.
 	burst = time.Second

@@ -19,10 +19,10 @@ const (
 	busyCalls = 100
 )
 
-// Turns keeps an owner with hundreds of concurrent calls from crowding out the others: a saturated server divides
-// its throughput in proportion to the calls in flight. While the other owners are busy, a call needs a turn. An owner
-// does not wait while it has at most freeCalls in flight, or as many as the others together. With k times as many, it
-// gets a kth of that number, because its calls may cost far more than those of the others. The zero value is usable.
+// Turns keeps an owner with hundreds of concurrent calls from crowding out the others: a saturated server divides its
+// throughput in proportion to the calls in flight. While the other owners are busy, a call needs a turn. An owner does not
+// wait while it has at most freeCalls in flight, or as many as the others together. With k times as many, it gets only 1/k of
+// that number of turns, because its calls may cost far more than those of the others. The zero value is usable.
 type Turns struct {
 	mu     sync.Mutex // guards the fields below and each lane
 	lanes  map[string]*lane

@@ -19,7 +19,8 @@ import (
 // CanCutOff says whether Relays work on this system.
 const CanCutOff = runtime.GOOS == "linux"
 
-// originDelay is when a relay looks for the origin of a connection at the latest. It cannot once the origin has closed it.
+// originDelay is the longest that a relay waits before it looks up which process opened a connection. The lookup is
+// impossible once that process has closed it.
 const originDelay = 200 * time.Millisecond
 
 // Relays are TCP proxies in front of the children. While a child is cut off, its traffic stalls and no

@@ -7,18 +7,19 @@ import (
 	"time"
 )
 
-// This file has the two ways in which repeated work gets enough time (docs/design/slow-databases.md).
+// This file implements two kinds of adaptive timeout for work that is retried (docs/design/slow-databases.md).
 
 const (
-	// MaxTimeout is the most that a Timeout grows to.
+	// MaxTimeout is the upper bound of a Timeout.
 	MaxTimeout = 2 * time.Minute
-	// firstOvertime is the first limit of a call that goes on in Overtime. It is well below MaxTimeout because only one call
-	// may go on. One that hangs on a dead server would keep a call to its slow successor from getting more time.
+	// firstOvertime is the initial timeout of a call that Overtime keeps running. It is well below MaxTimeout because
+	// only one such call runs at a time. A call that hangs on a dead server would otherwise keep calls to its slow
+	// successor from getting more time.
 	firstOvertime = 15 * time.Second
 )
 
-// Timeout is the time limit of work that is repeated until it succeeds. It is twice the time that the work has taken
-// lately, so a limit that has expired doubles. The zero value is ready, and safe for concurrent use.
+// Timeout is an adaptive timeout for work that is retried until it succeeds. Its value is twice the recent duration of
+// the work, so it doubles each time it expires. The zero value is ready, and safe for concurrent use.
 type Timeout struct {
 	mu    sync.Mutex // guards the fields below
 	grown time.Duration
@@ -52,8 +53,8 @@ func (t *Timeout) Start(ctx context.Context, base time.Duration) (_ context.Cont
 	}
 }
 
-// Overtime tells slow work from work that will never end, for a caller who must not wait longer for the latter. It lets one
-// call at a time go on after its caller has given up, and records how long the successful ones take. The zero value is
+// Overtime distinguishes slow work from hung work, without making the caller wait any longer. It lets one call at a
+// time keep running after its caller has given up, and records how long the successful ones take. The zero value is
 // ready, and safe for concurrent use.
 type Overtime struct {
 	running atomic.Bool
@@ -72,8 +73,8 @@ func (o *Overtime) Took() (took time.Duration) {
 	return took
 }
 
-// WithOvertime returns the result of work, or an error when ctx ends. Unless an earlier call is still running, work then
-// goes on until its own limit or the end of lifetime, and its result is dropped. That limit is 15 s at first, and doubles.
+// WithOvertime returns the result of work, or an error when ctx ends. Unless an earlier call is still running, work then keeps
+// running until its own limit or the end of lifetime, and its result is dropped. That limit is 15 s at first, and doubles.
 func WithOvertime[T any](ctx, lifetime context.Context, o *Overtime, work func(context.Context) (T, error)) (T, error) {
 	timed := func(ctx context.Context) (T, error) {
 		start := time.Now()

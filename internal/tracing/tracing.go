@@ -1,7 +1,7 @@
 // Package tracing records OpenTelemetry spans.
 //
 // It is off until Enable is called; until then, its functions load one pointer and allocate nothing. It imports only
-// the OpenTelemetry API: the program chooses SDK and exporter. docs/operate/monitoring.md lists the spans.
+// the OpenTelemetry API: the program chooses the SDK and the exporter. docs/operate/monitoring.md lists the spans.
 package tracing
 
 import (
@@ -17,7 +17,7 @@ import (
 
 var tracer atomic.Pointer[trace.Tracer] // nil while tracing is off
 
-// Enable makes this process record spans. A nil provider turns that off.
+// Enable makes this process record spans. A nil provider disables tracing.
 func Enable(provider trace.TracerProvider) {
 	if provider == nil {
 		tracer.Store(nil)
@@ -47,7 +47,7 @@ func FromContext(ctx context.Context) Span {
 	return Span{trace.SpanFromContext(ctx)}
 }
 
-// Child is Start with s as the parent. A child of the zero Span begins a new trace.
+// Child is like Start, but uses s as the parent. A child of the zero Span begins a new trace.
 func (s Span) Child(name, id string) Span {
 	ctx := context.Background()
 	if s.span != nil {
@@ -57,7 +57,7 @@ func (s Span) Child(name, id string) Span {
 	return child
 }
 
-// Traceparent returns the W3C header that names s as a parent, or "" if s is not recorded.
+// Traceparent returns the W3C header that propagates s to another process, or "" if s is not recorded.
 func (s Span) Traceparent() string {
 	if !s.Recording() {
 		return ""
@@ -67,7 +67,7 @@ func (s Span) Traceparent() string {
 	return carrier["traceparent"]
 }
 
-// Continue starts a child of the span whose Traceparent another process has sent. Without one it records nothing.
+// Continue starts a child of a remote span, given that span's Traceparent. If traceparent is empty, it records nothing.
 func Continue(traceparent, name, id string) Span {
 	if traceparent == "" || tracer.Load() == nil {
 		return Span{}
@@ -98,7 +98,7 @@ func (s Span) End(err error) {
 	s.span.End()
 }
 
-// Extract returns ctx with the parent span that a request's W3C Trace Context headers name.
+// Extract reads a request's W3C Trace Context headers, and returns ctx with the remote parent span.
 func Extract(ctx context.Context, header func(name string) []string) context.Context {
 	if tracer.Load() == nil {
 		return ctx
@@ -112,12 +112,12 @@ func Extract(ctx context.Context, header func(name string) []string) context.Con
 	return propagation.TraceContext{}.Extract(ctx, carrier)
 }
 
-// Incoming is Extract for a gRPC handler.
+// Incoming is like Extract, but reads the metadata of an incoming gRPC call.
 func Incoming(ctx context.Context) context.Context {
 	return Extract(ctx, func(name string) []string { return metadata.ValueFromIncomingContext(ctx, name) })
 }
 
-// Outgoing returns a context whose gRPC calls name the span in ctx as their parent.
+// Outgoing returns a context that propagates the span in ctx to outgoing gRPC calls.
 func Outgoing(ctx context.Context) context.Context {
 	if tracer.Load() == nil {
 		return ctx
