@@ -15,7 +15,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/auth"
 )
 
-// caFlag adds --ca. The result loads that CA, or returns nil without the flag.
+// caFlag adds --ca. The returned function loads that CA, or returns nil without the flag.
 func caFlag(cmd *cobra.Command) func() (*auth.CA, error) {
 	path := cmd.Flags().String("ca", "", "PEM `file` with your intermediate CA, its chain and its key (default: create a CA)")
 	return func() (*auth.CA, error) {

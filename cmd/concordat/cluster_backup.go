@@ -74,8 +74,8 @@ func checkDestination(path string) error {
 	return nil
 }
 
-// save replaces a file atomically, and returns how a summary names it. If path is "-", the content goes to standard
-// output, and all later output to standard error.
+// save replaces a file atomically, and returns a description of the destination for the command's summary. If path is
+// "-", the content goes to standard output, and all later output to standard error.
 func (a *app) save(path string, content []byte) (where string, err error) {
 	if path != "-" {
 		return path, datadir.ReplaceFile(path, content)

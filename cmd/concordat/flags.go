@@ -46,8 +46,8 @@ func (a *app) query(cmd *cobra.Command, run func(ctx context.Context, c *client.
 	})
 }
 
-// diagnostic is query for a command that operators run during an incident. Unless they have chosen another --deadline,
-// it gives up soon if the cluster has no leader.
+// diagnostic is like query, for a command that operators run during an incident. Unless they have chosen another
+// --deadline, it gives up soon if the cluster has no leader.
 func (a *app) diagnostic(cmd *cobra.Command, run func(ctx context.Context, c *client.Client, args []string) (*output, error)) *cobra.Command {
 	return a.query(cmd, func(ctx context.Context, c *client.Client, args []string) (*output, error) {
 		if a.deadline != rpc.DefaultDeadline {

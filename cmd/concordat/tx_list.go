@@ -114,7 +114,7 @@ acknowledged. A ! after the state marks a transaction that needs an operator: se
 	})
 }
 
-// warnOfSplits names the transactions of the alert split. They need an operator too, but most have no record to list.
+// warnOfSplits names the transactions in the split alert. They need an operator too, but most have no record to list.
 // It gives up silently, because the list must work without a leader.
 func (a *app) warnOfSplits(ctx context.Context, c *client.Client, participant string) {
 	ctx, cancel := context.WithTimeout(ctx, min(a.deadline, 5*time.Second))

@@ -69,7 +69,7 @@ func ReadYAML(file string) (entries map[string]yaml.Node, err error) {
 	return entries, nil
 }
 
-// setFromYAML is set for a value of the file. A relative path starts at dir.
+// setFromYAML calls set with a value from the configuration file. A relative path is resolved against dir.
 func setFromYAML(flags *pflag.FlagSet, f *pflag.Flag, source, dir string, value *yaml.Node) error {
 	values := []string{""}
 	_, isList := f.Value.(pflag.SliceValue)

@@ -23,11 +23,11 @@ const (
 	WithPassword = `(?i)^(\w+://)?[^:/]*:([^/]|/[^/]).*@|(password|token)\s*=`
 )
 
-// Setting makes flags of a client command settings. Its other flags are not: the CONCORDAT_ID of a node must not
-// become the --id of 'tx submit'.
+// Setting marks the named flags of a client command as settings. Its other flags are not: the CONCORDAT_ID of a node
+// must not become the --id of 'tx submit'.
 func Setting(flags *pflag.FlagSet, names ...string) { annotate(flags, settingKey, "true", names...) }
 
-// NodeSetting makes flags of a command that works on a stopped node read that node's settings.
+// NodeSetting marks flags that take their values from a node's settings. It is for commands that operate on a stopped node.
 func NodeSetting(flags *pflag.FlagSet, names ...string) {
 	annotate(flags, settingKey, "node", names...)
 }

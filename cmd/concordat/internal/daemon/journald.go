@@ -18,8 +18,8 @@ func LogOutput(stderr io.Writer) io.Writer {
 	return stderr
 }
 
-// isJournal reports whether w is the stream that systemd has connected to journald (systemd.exec(5)). The variable alone
-// does not show that, because a process inherits it also if its output is redirected.
+// isJournal reports whether w is the stream that systemd has connected to journald (systemd.exec(5)). The variable
+// alone does not show that, because a process inherits it even if its output is redirected.
 func isJournal(w io.Writer) bool {
 	if buffered, ok := w.(*Output); ok {
 		w = buffered.stderr

@@ -69,7 +69,7 @@ func (c *controls) State() any {
 	return map[string]any{"ready": c.ready.Load(), "processes": processes, "checks": c.audit.latest.Load()}
 }
 
-// SetFault starts a fault of a process or, if fault is empty, ends it.
+// SetFault injects a fault into a process, or clears the current one if fault is empty.
 func (c *controls) SetFault(ctx context.Context, name, fault string) error {
 	p, err := c.cluster.process(name)
 	if err != nil {

@@ -60,7 +60,7 @@ func (a *liveAudit) run(ctx context.Context) {
 			a.latest.Store(found)
 			return
 		}
-		// The user may have booked on the command line, so only all data can show a violation.
+		// The user may have booked on the command line, so only a full read can confirm a violation.
 	}
 	if data, err := a.readIdle(ctx, stepTimeout, nil); err == nil {
 		a.latest.Store(a.check(data, initialBalances))

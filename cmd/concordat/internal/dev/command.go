@@ -9,8 +9,8 @@ import (
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/settle"
 )
 
-// runCommand runs the user's command with the variables of ready, and records its exit status. The node works until
-// running ends, which an interrupt of ctx does not cause.
+// runCommand runs the user's command with the variables of ready, and records its exit status. The node keeps working
+// until the context running ends, even if ctx is interrupted.
 func (d *dev) runCommand(ctx, running context.Context, ready Ready) (err error) {
 	command := *d.Command
 	command.Env = []string{config.NodesVariable + "=" + ready.Nodes, config.OperatorVariable + "=" + ready.OperatorCredentials}

@@ -36,8 +36,8 @@ func (d *dev) listen() (list []net.Listener, err error) {
 	return list, os.WriteFile(file, fmt.Appendln(nil, portOf(list[0]), portOf(list[1]), portOf(list[2])), 0o600)
 }
 
-// listenOn opens port. It takes a free one instead if port is 0, or if it is in use and the user has not chosen it.
-// That free port is none of avoid.
+// listenOn opens port. It takes a free one instead if port is 0, or if it is in use and the user has not chosen it. It
+// never picks a free port that is listed in avoid.
 func (d *dev) listenOn(port uint16, avoid []uint16) (net.Listener, error) {
 	if port != 0 {
 		address := fmt.Sprint("127.0.0.1:", port)

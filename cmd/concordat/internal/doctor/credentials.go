@@ -49,7 +49,7 @@ func examineHosts(answers []*pb.StatisticsResponse) (list []Finding) {
 	return list
 }
 
-// examineTrust names the processes that are behind this command's credentials in a change of CAs.
+// examineTrust names the processes that are behind this command's credentials in a CA rotation.
 func examineTrust(answers []*pb.StatisticsResponse, creds *auth.Credentials) (list []Finding) {
 	if creds == nil {
 		return nil
@@ -66,7 +66,7 @@ func examineTrust(answers []*pb.StatisticsResponse, creds *auth.Credentials) (li
 		known[id] = known[id] || len(t.GetCas()) > 0
 	}
 	if creds.Rotating() {
-		// The CA's directory has the identities that are not connected, also those without a file.
+		// The CA's directory has the identities that are not connected, including those without a file.
 		dir := auth.Directory(filepath.Dir(creds.Path()))
 		issued, _ := dir.Missing()
 		files, _ := dir.List()

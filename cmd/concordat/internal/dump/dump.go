@@ -25,9 +25,9 @@ const (
 	// ManifestFile is the last file that a dump writes.
 	ManifestFile = "manifest.json"
 
-	// tries is how often a pause is tried. One can fail through an election or a slow moment.
+	// tries is the maximum number of pauses to try. A pause can fail because of an election or a brief slowdown.
 	tries = 3
-	// restFactor is how many times as long as a pause the leader rests after it (S5 of docs/design/pause.md).
+	// restFactor is the leader's cooldown after a pause, as a multiple of the pause's duration (S5 of docs/design/pause.md).
 	restFactor = 9
 	// progressEvery is the interval between two reports of the progress.
 	progressEvery = 5 * time.Second
@@ -46,10 +46,10 @@ type Database struct {
 type Options struct {
 	Cluster   pb.ClusterClient
 	Databases []Database
-	// Limit is the longest pause, and Deadline the longest wait for a response of the cluster. After a failed
-	// pause, the leader's rest is added to it.
+	// Limit is the longest pause, and Deadline the longest wait for a response of the cluster. After a failed pause,
+	// the leader's cooldown is added to Deadline.
 	Limit, Deadline time.Duration
-	// Progress gets a line for people after each step, and every few seconds. It is not called concurrently.
+	// Progress gets a human-readable line after each step, and every few seconds. It is not called concurrently.
 	Progress func(format string, args ...any)
 }
 
@@ -100,7 +100,7 @@ func Write(ctx context.Context, dir string, o Options) (*Manifest, error) {
 	defer os.RemoveAll(partial) // it finds nothing after the rename
 
 	manifest, err := o.try(ctx, partial)
-	o.Deadline += restFactor * o.Limit // another pause must wait for the rest after the one that has failed
+	o.Deadline += restFactor * o.Limit // the next pause must wait for the failed one's cooldown
 	for try := 1; try < tries && errors.As(err, new(pauseError)) && ctx.Err() == nil; try++ {
 		o.Progress("Trying again after this error: %v", err)
 		manifest, err = o.try(ctx, partial)
@@ -205,7 +205,7 @@ func (o Options) openSnapshots(ctx context.Context, jobs []*job) (*Manifest, err
 	}
 	failed := opening.Wait()
 
-	// Commits go on at once, also after a failure or an interrupt.
+	// End the pause immediately, even after a failure or an interrupt.
 	call, cancel = context.WithTimeout(context.WithoutCancel(ctx), o.Deadline)
 	defer cancel()
 	resumed, err := o.Cluster.Resume(call, &pb.ResumeRequest{Token: pause.GetToken()})

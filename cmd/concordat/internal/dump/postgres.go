@@ -62,7 +62,7 @@ func (p *postgres) openSnapshot(wait context.Context) error {
 	return p.conn.QueryRow(wait, "SELECT pg_export_snapshot()").Scan(&p.snapshot)
 }
 
-// finish leaves out Concordat's schema. So a restored copy has no identity, and no agent takes it for the original.
+// finish leaves out Concordat's schema. So a restored copy has no identity, and no agent mistakes it for the original.
 func (p *postgres) finish() error {
 	args := []string{"--format=custom", "--no-password", "--exclude-schema=concordat", "--snapshot=" + p.snapshot, "--dbname=" + p.dsn}
 	if err := p.pgDump.start(args, func(string) bool { return false }); err != nil {
@@ -78,7 +78,7 @@ func (p *postgres) close() {
 
 var (
 	urlPassword = regexp.MustCompile(`^(postgres(?:ql)?://[^:@/]*):[^@/]*@`)
-	// keyAndValue matches one setting of a DSN that is no URL.
+	// keyAndValue matches one setting of a DSN that is not a URL.
 	keyAndValue = regexp.MustCompile(`(?s)\w+\s*=\s*(?:'(?:\\.|[^'\\])*'|(?:\\.|\S)*)`)
 	isPassword  = regexp.MustCompile(`^password\s*=`).MatchString
 	// hasKeyPassword finds the password of a TLS key in either form of DSN. libpq has no environment variable for it.

@@ -20,7 +20,7 @@ type program struct {
 	err    error
 }
 
-// newProgram returns a program that writes to output, and is killed when ctx ends. env has further variables.
+// newProgram returns a program that writes to output, and is killed when ctx ends. env lists additional environment variables.
 func newProgram(ctx context.Context, name string, output *os.File, env []string) (_ *program, version string, _ error) {
 	text, err := exec.CommandContext(ctx, name, "--version").Output()
 	if err != nil {
@@ -33,7 +33,8 @@ func newProgram(ctx context.Context, name string, output *os.File, env []string)
 	return &program{cmd: cmd}, strings.Join(strings.Fields(string(text)), " "), nil
 }
 
-// start starts the program. isProgress gets each line of its standard error, and reports whether that is no problem.
+// start starts the program. isProgress gets each line of its standard error, and reports whether the line is a progress
+// message rather than an error.
 func (p *program) start(args []string, isProgress func(line string) bool) error {
 	p.cmd.Args = append(p.cmd.Args, args...)
 	stderr, err := p.cmd.StderrPipe()

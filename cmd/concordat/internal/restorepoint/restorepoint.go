@@ -32,7 +32,7 @@ func Parse(file []byte) (*pb.RestorePoint, *fsm.Machine, error) {
 		return nil, nil, err
 	}
 
-	// A database that is missing from the targets would silently stay in the present.
+	// A database that is missing from the targets would silently keep its current data instead of being restored.
 	listed := slices.Clone(point.GetExcluded())
 	for _, target := range point.GetTargets() {
 		listed = append(listed, target.GetParticipant())

@@ -75,7 +75,7 @@ func receive(stream pb.Dev_CheckRollbackClient, progress func(string)) (*pb.Chec
 	}
 }
 
-// describe words an error of the stream for the user. It returns nil for nil.
+// describe rephrases a stream error for the user. It returns nil for nil.
 func describe(err error) error {
 	if err == nil {
 		return nil

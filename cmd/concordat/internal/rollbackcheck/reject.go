@@ -46,7 +46,7 @@ func (s *Server) Intercept(ctx context.Context, req any, _ *grpc.UnaryServerInfo
 	case *pb.ReleaseRequest:
 		c.recorder.addRelease(req)
 	case *pb.ReportRequest:
-		// Callers report a rejection as an error of the cluster, which would raise the alert outage.
+		// Callers report a rejection as an error of the cluster, which would raise the outage alert.
 		if wasSubmitted := c.recorder.addReport(req); wasSubmitted && req.Report != nil {
 			req.Report.Failure = pb.Report_CANCELED
 		}

@@ -58,7 +58,7 @@ func addFailed(result *pb.RollbackCheck, id, name string) {
 	}
 }
 
-// setVerdict decides between passed, inconclusive, and failed, which is neither.
+// setVerdict marks the result as passed or inconclusive. A result with neither mark has failed.
 func setVerdict(result *pb.RollbackCheck) {
 	expected := int(result.ExpectedTransactions)
 	if foundFault := len(result.Changes) > 0 || len(result.RolledBack) > expected; foundFault {

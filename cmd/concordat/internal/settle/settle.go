@@ -1,4 +1,4 @@
-// Package settle brings the transactions of a development cluster to their end, without waiting for their timeouts.
+// Package settle finishes the transactions of a development cluster, without waiting for their timeouts.
 package settle
 
 import (

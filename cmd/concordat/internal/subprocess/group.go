@@ -46,7 +46,7 @@ func (c Command) RunInGroup(ctx context.Context, grace time.Duration) error {
 // processGroup is a process group that does not outlive this process, even if this one is killed. Its leader is a shell,
 // which waits until a pipe from this process is closed, and then kills the group.
 //
-// Some programs, such as timeout(1), leave for a group of their own, which has their pid. So that group is signalled too.
+// Some programs, such as timeout(1), move to a group of their own, whose id is their pid. So that group is signalled too.
 type processGroup struct {
 	leader *exec.Cmd
 	pipe   io.Writer // it stays open until disband

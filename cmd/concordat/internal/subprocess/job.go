@@ -103,7 +103,7 @@ func (j *job) handleInterrupt(ctx context.Context) {
 }
 
 // wait returns when the command has ended, and the group's leader is gone. The terminal stops a whole group at a time,
-// so the leader shows when the job stops.
+// so watching the leader reveals when the job has stopped.
 func (j *job) wait(stopWatching func()) {
 	j.group.follow(j.cmd)
 
