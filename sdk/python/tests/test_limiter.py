@@ -3,7 +3,7 @@ import asyncio
 import pytest
 
 from concordat import OverloadedError
-from concordat._internal.caller.limiter import SUBMITTED, Limiter
+from concordat._internal.caller.limiter import SUBMITTED, Limiter, Permit
 from concordat._internal.runtime import Asyncio, Threads, drive
 
 HOUR = 3600
@@ -32,3 +32,18 @@ def test_submitted_transactions_are_limited_from_the_start() -> None:
         drive(limiter.acquire(Threads(), SUBMITTED, 0, 0))
     with pytest.raises(OverloadedError):
         drive(limiter.acquire(Threads(), SUBMITTED, 0, 0))
+
+
+def test_slow_cluster_does_not_restore_the_limit_of_submitted_transactions() -> None:
+    first = drive(Limiter().acquire(Threads(), SUBMITTED, 0, 0))
+    limit, began = first.limit, first.granted_at
+    limit.decrease(20, "an outage")
+    limit.grow_if_stalled()
+
+    limit.running = 100
+    limit.adjust(Permit(limit, began, exhausted="a timeout"), began)
+    for _ in range(100):
+        limit.adjust(Permit(limit, began, committed=True), began + HOUR)
+
+    limit.running = 30
+    assert not limit.has_room

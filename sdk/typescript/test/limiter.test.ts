@@ -24,3 +24,16 @@ test("submitted transactions are limited from the start", async () => {
   for (let i = 0; i < 256; i++) await limiter.acquire(SUBMITTED, atOnce);
   await assert.rejects(limiter.acquire(SUBMITTED, atOnce), { kind: "overloaded" });
 });
+
+test("a slow cluster does not restore the limit of submitted transactions", async () => {
+  const { limit, grantedAt } = await new Limiter().acquire(SUBMITTED, atOnce);
+  limit.decrease(20, "an outage");
+  limit.growIfStalled();
+
+  limit.running = 100;
+  limit.adjust({ limit, grantedAt, exhausted: "a timeout" }, grantedAt);
+  for (let i = 0; i < 100; i++) limit.adjust({ limit, grantedAt, committed: true }, grantedAt + HOUR);
+
+  limit.running = 30;
+  assert.equal(limit.hasRoom, false);
+});

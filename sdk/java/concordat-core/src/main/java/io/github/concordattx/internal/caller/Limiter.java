@@ -156,7 +156,7 @@ final class Limiter {
     }
 
     /** The state of one transaction name. The limiter's monitor guards it. */
-    private static final class Limit {
+    static final class Limit {
         final String name;
         final double initial;
         /** Oldest first. */

@@ -37,4 +37,23 @@ class LimiterTest {
         acquire(256, Limiter.SUBMITTED, 0);
         assertThatThrownBy(() -> acquire(1, Limiter.SUBMITTED, 0)).isInstanceOf(ConcordatException.Overloaded.class);
     }
+
+    @Test
+    void aSlowClusterDoesNotRestoreTheLimitOfSubmittedTransactions() {
+        Limiter.Limit limit = new Limiter.Limit(Limiter.SUBMITTED);
+        limit.decrease(20, "an outage");
+        limit.growIfStalled();
+
+        Limiter.Permit permit = limiter.acquire(Limiter.SUBMITTED, null, 0, 0);
+        permit.exhausted = "a timeout";
+        limit.running = 100;
+        limit.adjust(permit, permit.grantedAt);
+
+        permit.exhausted = null;
+        permit.committed = true;
+        for (int i = 0; i < 100; i++) {
+            limit.adjust(permit, permit.grantedAt + HOUR);
+        }
+        assertThat(limit.value).isLessThan(30);
+    }
 }
