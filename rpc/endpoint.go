@@ -11,7 +11,7 @@ import (
 
 // An endpoint says where a participant is served. It has one of two forms (ADR 0068):
 //
-//	host:port       a process of its own, which has the participant's certificate
+//	host:port       a separate process, which has the participant's certificate
 //	NODE@host:port  an agent inside that node, which shares the node's port and certificate
 
 // agentKey is the metadata key that addresses a call to one of the agents inside a node.

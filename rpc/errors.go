@@ -67,7 +67,7 @@ func ParticipantErrorf(name string, reason ErrorReason, format string, args ...a
 	return e
 }
 
-// QuotaError returns the OVERLOADED error for the refusal of a limit.Quota.
+// QuotaError returns the OVERLOADED error for a request that a limit.Quota has rejected.
 func QuotaError(refusal error) *Error {
 	e := Errorf(ReasonOverloaded, "%w; try again later, with fewer at a time", refusal)
 	e.RetryAfter = 250 * time.Millisecond

@@ -17,7 +17,7 @@ import (
 // connectTimeout limits the wait in Ready. On a local network, connecting takes milliseconds unless a SYN is lost.
 const connectTimeout = 500 * time.Millisecond
 
-// ErrConnecting is in the error of Ready if the attempt to connect has not ended yet.
+// ErrConnecting is wrapped by the error that Ready returns while a connection attempt is still in progress.
 var ErrConnecting = errors.New("did not accept a connection")
 
 // Pool keeps one connection per address and expected identity, and replaces one that its user has closed.

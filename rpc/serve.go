@@ -52,8 +52,8 @@ type Server struct {
 	*grpc.Server
 	mux      *mux.Server
 	stopping chan struct{}
-	starting sync.Mutex     // orders the start of a Call and the closing of stopping
-	direct   sync.WaitGroup // counts the calls of Call
+	starting sync.Mutex     // prevents a Call from starting after stopping is closed
+	direct   sync.WaitGroup // counts the in-process calls in flight
 }
 
 // NewServer returns a gRPC server with the standard health and reflection services. It converts every handler
@@ -131,7 +131,7 @@ func Stop(s *Server, grace time.Duration) {
 	<-ctx.Done()
 }
 
-// muxErrorf gives an error of the multiplexer its reason.
+// muxErrorf creates the multiplexer's errors, mapping each gRPC code to a reason.
 func muxErrorf(code codes.Code, format string, args ...any) error {
 	switch code {
 	case codes.Unavailable:

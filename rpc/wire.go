@@ -48,7 +48,7 @@ func AttemptProto(a Attempt) *pb.Attempt {
 	return &pb.Attempt{Generation: a.Generation, Term: a.Term, Sequence: a.Sequence}
 }
 
-// MaxPreparedPage is the most branches in a response of ListPrepared.
+// MaxPreparedPage is the maximum number of branches in a ListPrepared response.
 const MaxPreparedPage = 1000
 
 // RunWaits reports whether a branch that may belong to a run waits for an operator. A submitted branch does not name its

@@ -21,7 +21,7 @@ type pendingCall struct {
 	done  func(error) // called once, with reply filled or an error; it must not block
 }
 
-// maxStatusBytes limits an error. Decoded, a list of empty details takes fifty times its size.
+// maxStatusBytes limits the size of an encoded error, because a list of empty details grows fiftyfold when decoded.
 const maxStatusBytes = 256 << 10
 
 // decode fills reply, or returns the error of the call.

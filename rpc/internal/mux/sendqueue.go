@@ -19,7 +19,7 @@ const (
 
 // sendQueue batches messages into the next frame while the previous one is being sent.
 type sendQueue struct {
-	charge func(bytes int) // is told how the size of the queue changes; see limit.Charger
+	charge func(bytes int) // reports each change in the queue's size; see limit.Charger
 
 	mu      sync.Mutex // guards the fields below
 	changed *sync.Cond
@@ -67,7 +67,7 @@ func (q *sendQueue) close() {
 	q.changed.Broadcast()
 }
 
-// drop discards the frames that send has left.
+// drop discards the frames that were never sent.
 func (q *sendQueue) drop() {
 	q.mu.Lock()
 	defer q.mu.Unlock()
