@@ -20,7 +20,7 @@ import (
 func newDatabaseCommand(a *app) *cobra.Command {
 	return group(&cobra.Command{
 		Use:     "database",
-		Short:   "Set up, drain or detach a PostgreSQL, MariaDB or MySQL database",
+		Short:   "Set up, drain or detach a PostgreSQL, MySQL or MariaDB (experimental) database",
 		Example: "  concordat database setup --admin-dsn postgres:///bank --app-user bank --agent-password-file agent.password",
 	}, newDatabaseSetupCommand(a), newDatabaseDrainCommand(a), newDatabaseRemoveCommand(a))
 }
@@ -45,7 +45,7 @@ func asAdministrator(cmd *cobra.Command, run func(context.Context, schema.Admin)
 	return cmd
 }
 
-// databaseSetup is one run of the command database setup.
+// databaseSetup is one run of 'concordat database setup'.
 type databaseSetup struct {
 	*app
 	options      schema.Options
@@ -88,8 +88,7 @@ agents and libraries. It never downgrades a schema, and never changes a password
 	flags.BoolVar(&s.printSQL, "print-sql", false, "check the database, and print the SQL for psql, mariadb or mysql instead of running it")
 	flags.BoolVar(&s.options.AllowPublished, "allow-published", false, "proceed even if a PostgreSQL publication will include Concordat's tables; set up its subscribers first")
 	flags.StringArrayVar(&s.options.AllowUntestedMariaDB, "allow-untested-mariadb", nil, "release `series` of MariaDB, such as 12.3, to allow although it is untested and may lose writes; stored in the database; repeatable")
-	flags.BoolVar(&s.options.AllowPartitionedTables, "allow-partitioned-tables", false, "proceed even if a MariaDB database has partitioned tables, on which online DDL can lose writes; stored in the database")
-	flags.BoolVar(&s.options.AllowUnsafeDDL, "allow-unsafe-ddl", false, "proceed on MariaDB 11.8.10 or later, where online DDL on any table can lose writes; stored in the database")
+	flags.BoolVar(&s.options.AllowExperimentalMariaDB, "allow-experimental-mariadb", false, "accept that MariaDB is experimental, and that schema changes without precautions can lose committed writes; stored in the database")
 	return asAdministrator(cmd, s.run)
 }
 
@@ -124,7 +123,7 @@ func (s *databaseSetup) run(ctx context.Context, admin schema.Admin) error {
 		return err
 	}
 
-	// The file comes first, so that no user is left whose password is lost.
+	// Write the file first, so that a failure cannot leave a user whose password nobody knows.
 	if generated {
 		if err := os.WriteFile(s.passwordFile, []byte(s.options.AgentPassword+"\n"), 0o600); err != nil {
 			return fmt.Errorf("--agent-password-file: cannot write it: %w", errors.Unwrap(err)) // the path may be a misplaced password
@@ -161,7 +160,7 @@ func (s *databaseSetup) choosePassword() (generated bool, err error) {
 
 	content, err := os.ReadFile(s.passwordFile)
 	if errors.Is(err, fs.ErrNotExist) {
-		s.options.AgentPassword = rand.Text() + "-c1" // password policies ask for all kinds of characters
+		s.options.AgentPassword = rand.Text() + "-c1" // password policies require every class of character
 		return true, nil
 	}
 	s.options.AgentPassword = strings.TrimRight(string(content), "\r\n")

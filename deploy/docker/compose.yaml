@@ -1,4 +1,4 @@
-# Three nodes, PostgreSQL, MariaDB, Prometheus and Grafana on one machine, for evaluation. In this directory, run:
+# Three nodes, PostgreSQL, MariaDB (experimental), Prometheus and Grafana on one machine, for evaluation. In this directory, run:
 #
 #   concordat init --dir credentials --nodes n1=n1,n2=n2,n3=n3
 #   concordat cert issue viewer prometheus --credentials credentials
@@ -110,7 +110,7 @@ services:
   setup-payments:
     <<: *once
     depends_on: {mariadb: {condition: service_healthy}}
-    command: ["database", "setup", "--app-user", "app", "--agent-password-file", "/run/secrets/agent.password"]
+    command: ["database", "setup", "--allow-experimental-mariadb", "--app-user", "app", "--agent-password-file", "/run/secrets/agent.password"]
     environment:
       CONCORDAT_ADMIN_DSN: root:${ADMIN_PASSWORD:?}@tcp(mariadb:3306)/payments
     secrets: [{source: agent, target: agent.password}]

@@ -19,10 +19,7 @@ import (
 func (a *application) startRebuild(table string) (result func() error) {
 	a.Helper()
 	admin := connect(a, mariaDB.AdminDSN(a.options.Name)+"?innodb_lock_wait_timeout=600")
-	rebuild := "ALTER TABLE " + table + " FORCE"
-	if !a.m.server.HasSafeOnlineDDL() {
-		rebuild += ", LOCK=SHARED"
-	}
+	rebuild := "ALTER TABLE " + table + " FORCE" + either(", LOCK=SHARED", "")
 
 	ended := make(chan error, 1)
 	go func() {
@@ -194,23 +191,20 @@ func delayEndOfSession(t *testing.T, conn *sql.Conn) {
 	mustExec(t, conn, "SELECT GREATEST("+strings.Join(assignments, ",")+")")
 }
 
-// Each statement waits for a prepared branch, and must keep its row. For a partitioned table, these are the forms
-// that docs/operate/maintenance.md allows on MariaDB. The row is not in the first partition, which would hide a loss.
+// Each statement waits for a prepared branch, and must keep its row. These are the forms that
+// docs/operate/maintenance.md allows. The row is not in the first partition, which would hide a loss.
 func TestSchemaChangesKeepPreparedWrites(t *testing.T) {
 	t.Parallel()
 	const partitioned = "PARTITION BY HASH (k) PARTITIONS 2"
-	rebuild, index := "OPTIMIZE TABLE t", "CREATE INDEX i ON t (n)"
-	if !newApplication(t).m.server.HasSafeOnlineDDL() {
-		rebuild = "ALTER TABLE t FORCE, LOCK=SHARED"
-		index = index + " LOCK=SHARED"
-	}
+	rebuild := "ALTER TABLE t FORCE" + either(", LOCK=SHARED", "")
+	index := "CREATE INDEX i ON t (n)" + either(" LOCK=SHARED", "")
 
 	for _, test := range []struct{ layout, statement string }{
 		{"", rebuild},
 		{"", index},
 		{"", "ALTER TABLE t MODIFY n BIGINT"},
-		{partitioned, "ALTER TABLE t FORCE" + either(", LOCK=SHARED", "")},
-		{partitioned, "CREATE INDEX i ON t (n)" + either(" LOCK=SHARED", "")},
+		{partitioned, rebuild},
+		{partitioned, index},
 		{partitioned, "ALTER TABLE t ADD note INT, ALGORITHM=INSTANT"},
 		{partitioned, "ALTER TABLE t ADD PARTITION PARTITIONS 1"},
 	} {

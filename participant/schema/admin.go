@@ -82,10 +82,9 @@ type Options struct {
 	// AllowUntestedMariaDB lists release series, such as "12.3", on which branches may run although Concordat has not been
 	// tested with them. The database stores this consent, which may precede an upgrade.
 	AllowUntestedMariaDB []string
-	// AllowPartitionedTables accepts the restrictions of MariaDB's partitioned tables. The database stores this consent too.
-	AllowPartitionedTables bool
-	// AllowUnsafeDDL accepts the same restrictions for all tables, on the releases of MariaDB that need them. It is stored too.
-	AllowUnsafeDDL bool
+	// AllowExperimentalMariaDB accepts that schema changes on MariaDB need precautions. Setup requires this consent once
+	// on every version of MariaDB, and stores it. Other servers ignore it.
+	AllowExperimentalMariaDB bool
 }
 
 // Plan is what setup has found, and what it will do.

@@ -95,7 +95,7 @@ func newDatabase(t *testing.T, isPostgres bool) *database {
 
 	d.adminUser, d.source = either(d, "admin", "root"), either(d, pgschema.Current, myschema.Current)
 	d.options = schema.Options{AgentUser: d.name + "_agent", AgentPassword: either(d, pgServer.Password(), myServer.Password()), AppUsers: []string{d.name}}
-	d.options.AllowUnsafeDDL = true
+	d.options.AllowExperimentalMariaDB = true
 	d.root, d.app = d.connect(d.adminUser), d.connect(d.name)
 	d.do(d.app, "CREATE TABLE item (n int)")
 	return d

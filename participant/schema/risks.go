@@ -21,12 +21,6 @@ type TableRisk struct {
 
 // The risks that setup and doctor report. Each dialect looks for those that apply to its server.
 var (
-	PartitionedTables = TableRisk{
-		Subject: "partitioned tables",
-		Effect:  "in MariaDB, online DDL on a partitioned table can silently lose the committed writes of distributed transactions",
-		Precaution: "if distributed transactions write such a table, never run OPTIMIZE or mysqlcheck --optimize on it, and give " +
-			"ALTER TABLE and CREATE INDEX either ALGORITHM=INSTANT or LOCK=SHARED, which blocks writes",
-	}
 	FulltextIndexes = TableRisk{
 		Subject:    "FULLTEXT indexes",
 		Effect:     "if the server restarts while a branch is prepared, the branch's rows can be missing from a FULLTEXT index",
@@ -50,8 +44,8 @@ var (
 )
 
 // Report adds a finding that names the tables with this risk. Without any, the finding is FINE.
-func (r TableRisk) Report(f *sqlbranch.Findings, level pb.Finding_Level, tables []string) {
-	f.Check(len(tables) == 0, level, r.Subject, "none", ListNames(tables)+": "+r.Effect, r.Precaution+" (see "+BugsPage+")")
+func (r TableRisk) Report(f *sqlbranch.Findings, tables []string) {
+	f.Check(len(tables) == 0, pb.Finding_ADVICE, r.Subject, "none", ListNames(tables)+": "+r.Effect, r.Precaution+" (see "+BugsPage+")")
 }
 
 // ListNames lists database objects for a finding, sorted and without duplicates. It names at most 20, because

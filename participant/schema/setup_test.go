@@ -43,8 +43,8 @@ func TestFromNothingToACommitAndBack(t *testing.T) {
 		findings, err := a.Diagnose(d.Context())
 		must(d, err)
 		for _, f := range findings {
-			isBugOfTheRelease := f.GetSubject() == "online DDL" && f.GetLevel() == pb.Finding_ADVICE
-			if f.GetLevel() != pb.Finding_FINE && !isBugOfTheRelease {
+			isMariaDBWarning := f.GetSubject() == "online DDL" && f.GetLevel() == pb.Finding_ADVICE
+			if f.GetLevel() != pb.Finding_FINE && !isMariaDBWarning {
 				d.Errorf("doctor finds: %v", f)
 			}
 		}

@@ -5,6 +5,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/concordat-tx/concordat/test/support/branchtest"
 	"github.com/concordat-tx/concordat/test/support/dbserver"
 )
 
@@ -51,14 +52,14 @@ func TestRiskyTablesAreNamed(t *testing.T) {
 			d.do(d.app, "CREATE TABLE events (id INT PRIMARY KEY) PARTITION BY HASH (id) PARTITIONS 2")
 		} else {
 			d.do(d.app, "CREATE TABLE by_time (id INT PRIMARY KEY) WITH SYSTEM VERSIONING",
-				"CREATE TABLE by_id (a BIGINT UNSIGNED AS ROW START, b BIGINT UNSIGNED AS ROW END, n INT, PERIOD FOR SYSTEM_TIME (a, b)) WITH SYSTEM VERSIONING")
-			d.wantRisk(a, "tables versioned by transaction id", "by_id")
+				"CREATE TABLE `by-ïd` (a BIGINT UNSIGNED AS ROW START, b BIGINT UNSIGNED AS ROW END, n INT, PERIOD FOR SYSTEM_TIME (a, b)) WITH SYSTEM VERSIONING")
+			d.wantRisk(a, "tables versioned by transaction id", "by-ïd")
 		}
 
 		// The shared MariaDB has no binary log, and so no replicas.
-		inapplicable := map[bool]string{true: "partitioned tables", false: "tables without a primary key"}[myServer.IsMySQL()]
+		inapplicable := map[bool]string{true: "online DDL", false: "tables without a primary key"}[myServer.IsMySQL()]
 		if plan := d.plan(); plan.Err() != nil || strings.Contains(fmt.Sprint(plan.Warnings), inapplicable) || d.finding(a, inapplicable) != "" {
-			d.Errorf("%s are no risk on this server: %v, %v", inapplicable, plan.Err(), plan.Warnings)
+			d.Errorf("this server should get no warning about %s: %v, %v", inapplicable, plan.Err(), plan.Warnings)
 		}
 	})
 }
@@ -73,49 +74,32 @@ func TestReplicatedTablesNeedAKey(t *testing.T) {
 	d.wantRisk(d.setUpAndServe(), "tables without a primary key", "item, nullable")
 }
 
-func TestPartitionedTablesNeedConsent(t *testing.T) {
-	onlyMariaDB(t)
-	d, neighbor := newMySQL(t), newMySQL(t)
-	const create, drop = "CREATE TABLE `év-ents` (id INT PRIMARY KEY) PARTITION BY HASH (id) PARTITIONS 2", "DROP TABLE `év-ents`"
-
-	d.do(d.app, create)
-	d.mentions(d.setup(), "nothing was changed", "partitioned tables: év-ents:", "--allow-partitioned-tables")
-	neighbor.wantRisk(neighbor.setUpAndServe(), "partitioned tables in other databases", d.name+".év-ents")
-
-	// A table that appears after the setup stops no agent, but doctor reports it.
-	d.do(d.app, drop)
-	must(d, d.setup())
-	d.do(d.app, create)
-	defer d.do(d.app, drop)
-	a := d.serve()
-	d.mentions(d.finding(a, "partitioned tables"), "BROKEN év-ents:", "--allow-partitioned-tables")
-
-	d.options.AllowPartitionedTables = true
-	must(d, d.setup())
-	d.options.AllowPartitionedTables = false
-	must(d, d.setup())
-	d.wantRisk(a, "partitioned tables", "év-ents")
-}
-
 func TestUnsafeDDLNeedsConsent(t *testing.T) {
-	d := newMySQL(t)
-	d.options.AllowUnsafeDDL = false
-	if d.text(d.root, "SELECT /*M!110810 NOT */ FALSE") == "0" {
+	onBoth(t, func(d *database) {
+		d.options.AllowExperimentalMariaDB = false
+		if d.isPostgres || myServer.IsMySQL() {
+			must(d, d.setup())
+			return
+		}
+		d.mentions(d.setup(), "nothing was changed", "lose the committed writes", "drain --migration", "--allow-experimental-mariadb")
+
+		// The consent is stored, and covers partitioned tables too.
+		d.do(d.app, "CREATE TABLE events (id INT PRIMARY KEY) PARTITION BY HASH (id) PARTITIONS 2")
+		d.options.AllowExperimentalMariaDB = true
 		must(d, d.setup())
-		return
-	}
-	d.mentions(d.setup(), "nothing was changed", "--allow-unsafe-ddl")
+		d.options.AllowExperimentalMariaDB = false
+		submitted := d.serveWork(func() {})
+		earlier := d.prepare()
 
-	d.options.AllowUnsafeDDL = true
-	must(d, d.setup())
-	d.options.AllowUnsafeDDL = false
-	a := d.setUpAndServe()
-	d.mentions(d.finding(a, "online DDL"), "ADVICE", "LOCK=SHARED")
-
-	// After a patch upgrade from a safe release there is no consent, and branches must still run.
-	d.do(d.root, "DELETE FROM $.allowed WHERE name = 'unsafe DDL'")
-	d.commit(d.serve(), d.prepare())
-	d.mentions(d.finding(a, "online DDL"), "BROKEN", "--allow-unsafe-ddl")
+		// Only setup demands it.
+		d.do(d.root, "DELETE FROM $.allowed WHERE name = 'experimental'")
+		branchtest.MustRun(d, submitted, branchtest.NextRaw(""))
+		a := d.serve()
+		d.commit(a, earlier)
+		d.commit(a, d.prepare())
+		d.mentions(d.finding(a, "online DDL"), "ADVICE", "drain --migration")
+		d.mentions(d.setup(), "--allow-experimental-mariadb")
+	})
 }
 
 func TestUntestedSeriesNeedsConsent(t *testing.T) {

@@ -203,7 +203,7 @@ func (s *soleServer) startEmpty() {
 func (s *soleServer) setUp() {
 	passwordFile := filepath.Join(s.t.TempDir(), "agent.password")
 	must(s.t, os.WriteFile(passwordFile, []byte(agentPassword), 0o600))
-	administer(s.t, s.adminDSN(), "database", "setup", "--allow-unsafe-ddl", "--app-user", appUser, "--agent-password-file", passwordFile)
+	administer(s.t, s.adminDSN(), "database", "setup", "--allow-experimental-mariadb", "--app-user", appUser, "--agent-password-file", passwordFile)
 	execute(s.t, s.pool, s.allowSubmitted())
 }
 

@@ -72,7 +72,7 @@ func onlineDDLWhileClosed(s *system) {
 	_ = ddl.Wait() // reports the signal
 
 	reopen := admin.block("information_schema.processlist", "mariadb ", client,
-		"--app-user bank_app --agent-password-file agent.password", "--allow-partitioned-tables --agent-user "+g.database)
+		"--app-user bank_app --agent-password-file agent.password", "--agent-user "+g.database)
 	admin.Run(reopen, func() {
 		admin.awaitOutput("still running")
 		s.wantRefusedBecause("closed")

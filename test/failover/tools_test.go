@@ -18,7 +18,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/concordat-tx/concordat/participant/schema/myschema"
 	concordat "github.com/concordat-tx/concordat/sdk/go"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/eventually"
@@ -47,6 +46,7 @@ func TestVendorTools(t *testing.T) {
 					}
 				}
 			}
+			s.catchUp() // no tool may hang the replica
 			s.blockAnAdmission()
 
 			s.wantNothingLost()
@@ -72,18 +72,15 @@ func (s *system) vendorTools() (password string, tools [][]string) {
 		return mysqlClient(&g.current.Server, mariaDB, mySQL, append(args, "--databases", "concordat_"+g.database, g.database)...)
 	}
 
-	optimize := client("mariadb-check", "mysqlcheck", "--optimize")
-	if !g.hasSafeOnlineDDL() { // the tool would lose writes, so the page advises these statements instead
-		script := "--execute="
-		for _, table := range query(s.t, g.admin(), "SELECT concat(table_schema, '.', table_name) AS name FROM information_schema.tables WHERE table_schema LIKE '%"+g.database+"'") {
-			script += g.rebuild(table["name"]) + ";"
-		}
-		optimize = mysqlClient(&g.current.Server, "mariadb", "mysql", script)
+	// The manual advises these statements instead of mysqlcheck --optimize.
+	script := "--execute="
+	for _, table := range query(s.t, g.admin(), "SELECT concat(table_schema, '.', table_name) AS name FROM information_schema.tables WHERE table_schema LIKE '%"+g.database+"'") {
+		script += g.rebuild(table["name"]) + "; ANALYZE TABLE " + table["name"] + ";"
 	}
 
 	toFile := "--result-file=" + filepath.Join(s.Dir, "dump")
 	return g.current.Password(), [][]string{
-		optimize,
+		mysqlClient(&g.current.Server, "mariadb", "mysql", script),
 		client("mariadb-dump", "mysqldump", toFile),
 		client("mariadb-dump", "mysqldump", toFile, "--single-transaction", "--master-data"),
 	}
@@ -91,22 +88,16 @@ func (s *system) vendorTools() (password string, tools [][]string) {
 
 // rebuild returns the statement that docs/operate/maintenance.md allows for rebuilding a table on this server.
 func (g *mysqlGroup) rebuild(table string) string {
-	if g.hasSafeOnlineDDL() {
+	if g.current.IsMySQL() {
 		return "ALTER TABLE " + table + " FORCE"
 	}
 	return "ALTER TABLE " + table + " FORCE, LOCK=SHARED"
 }
 
-func (g *mysqlGroup) hasSafeOnlineDDL() bool {
-	server, err := myschema.ParseVersion(value(g.t, g.admin(), "VERSION()"))
-	must(g.t, err)
-	return server.HasSafeOnlineDDL()
-}
-
 var (
 	prepareOfBranch = regexp.MustCompile(`(?i)PREPARE TRANSACTION|XA PREPARE`)
-	// failedTable is how mysqlcheck reports a failure. It exits with 0 all the same.
-	failedTable = regexp.MustCompile(`(?mi)^error +:`)
+	// failedTable is how ANALYZE TABLE reports a failure. The client exits with 0 all the same.
+	failedTable = regexp.MustCompile(`(?i)\terror\t`)
 )
 
 // runToolWithKills reports false if the tool has met a documented exception, and was cancelled as the alert advises.

@@ -60,7 +60,7 @@ func (db *innoDB) tables() []table {
 		{"repartition", alter + "PARTITION BY HASH (id) PARTITIONS 2", false},
 		{"analyze", "ANALYZE TABLE t", false},
 
-		// The forms that docs/operate/maintenance.md advises for partitioned tables.
+		// The forms that docs/operate/maintenance.md advises on MariaDB.
 		{"rebuild-shared", alter + "FORCE, LOCK=SHARED", true},
 		{"index-shared", "CREATE INDEX by_s ON t (s) LOCK=SHARED", true},
 		{"not-null-shared", alter + "MODIFY s VARCHAR(40) NOT NULL, LOCK=SHARED", true},

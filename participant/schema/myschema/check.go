@@ -2,7 +2,7 @@
 //
 // Concordat's tables and procedures for the database bank are in a second database, concordat_bank. An application
 // usually has all privileges on its own database, so it could replace what the agent uses there. And migration tools
-// refuse a database with tables that they do not know, or drop those.
+// refuse a database with unknown tables, or drop those tables.
 package myschema
 
 import (
@@ -26,7 +26,7 @@ var files embed.FS
 var Current = schema.MustLoad(files)
 
 // readInstalled returns the schema's version. It first looks for views and triggers, through which another user's code
-// would run in our session. These servers record no owner of a table, and a plain table has no code.
+// would run in our session. These servers do not record who owns a table, but a plain table contains no code.
 func (s Server) readInstalled(ctx context.Context, db Querier) (installed schema.Installed, err error) {
 	foreign, err := column(ctx, db, "SELECT CONCAT(COALESCE(CONCAT(engine, ' table '), 'view '), table_name) FROM information_schema.tables"+
 		" WHERE table_schema = ? AND (table_type = 'VIEW' OR engine <> 'InnoDB')", s.Journal()) // MariaDB shows no engine for a table that is being altered
@@ -83,7 +83,7 @@ func (s Server) Diagnose(ctx context.Context, db *sql.DB, f *sqlbranch.Findings)
 	holder.Diagnose(f)
 
 	if s.MariaDB {
-		// No setting changes this, so it is no advice that an operator could follow.
+		// No setting changes this, so it is reported as a fact rather than as advice.
 		trusted, err := trustedUsers(ctx, db)
 		f.Check(err == nil, pb.Finding_ADVICE, "trusted users", trusted, fmt.Sprint("cannot be listed: ", err), "run "+schema.SetupCommand)
 
@@ -100,9 +100,9 @@ func (s Server) Diagnose(ctx context.Context, db *sql.DB, f *sqlbranch.Findings)
 }
 
 // checkKnownBugs adds the findings about the server's two-phase commit that setup and doctor share. None of them keeps an
-// agent from starting. allowed has the rows of concordat_allowed.
+// agent from starting. allowed holds the rows of concordat_allowed.
 func (s Server) checkKnownBugs(ctx context.Context, db Querier, allowed []string, f *sqlbranch.Findings) error {
-	return errors.Join(s.checkSupport(ctx, db, allowed, f), s.checkTables(ctx, db, allowed, f), s.checkBinlogReaders(ctx, db, f))
+	return errors.Join(s.checkSupport(ctx, db, allowed, f), s.checkTables(ctx, db, f), s.checkBinlogReaders(ctx, db, f))
 }
 
 // trustedUsers says who can split a transaction on MariaDB.

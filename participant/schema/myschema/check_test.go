@@ -6,7 +6,6 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -39,26 +38,6 @@ func TestSupportOfMariaDB(t *testing.T) {
 	} {
 		if got := support.Problem(); !strings.Contains(got, want) || (got == "") != (want == "") {
 			t.Errorf("%v: got %q, want %q", support, got, want)
-		}
-	}
-}
-
-func TestUnsafeOnlineDDLNeedsConsent(t *testing.T) {
-	for _, c := range []struct {
-		version   string
-		isAllowed bool
-		want      pb.Finding_Level
-	}{
-		{"10.11.19", false, pb.Finding_FINE},
-		{"11.8.9", false, pb.Finding_FINE},
-		{"10.11.20", false, pb.Finding_ADVICE},
-		{"11.8.10", false, pb.Finding_BROKEN},
-		{"11.8.10", true, pb.Finding_ADVICE},
-	} {
-		s, err := ParseVersion(c.version + "-MariaDB")
-		var f sqlbranch.Findings
-		if s.checkOnlineDDL(c.isAllowed, &f); err != nil || f[0].GetLevel() != c.want {
-			t.Errorf("%v: %v, %v", c, f, err)
 		}
 	}
 }

@@ -62,8 +62,8 @@ func ParseDSN(dsn string, password func(context.Context) (string, error)) (*mysq
 	}))
 }
 
-// parseWithCA is the driver's ParseDSN, but allows slashes in the value of caOption. The driver takes the last slash
-// for the start of the database's name.
+// parseWithCA is the driver's ParseDSN, but allows slashes in the value of caOption. The driver treats the last slash
+// as the start of the database's name.
 func parseWithCA(dsn string) (*mysql.Config, error) {
 	return mysql.ParseDSN(caPath.ReplaceAllStringFunc(dsn, func(option string) string { return strings.ReplaceAll(option, "/", url.QueryEscape("/")) }))
 }
@@ -121,7 +121,7 @@ func readCA(file string) (*x509.CertPool, error) {
 	return pool, nil
 }
 
-// WithAdvice adds to the error of the first connection what an administrator can do about it. It shows no password.
+// WithAdvice adds advice for an administrator to the error of the first connection. It never reveals a password.
 func WithAdvice(err error, cfg *mysql.Config) error {
 	if _, unknownNetwork := errors.AsType[net.UnknownNetworkError](err); unknownNetwork {
 		return ErrDSN // its name may be a part of the password

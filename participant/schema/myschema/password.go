@@ -18,7 +18,7 @@ const (
 	cachingSHA2    = "caching_sha2_password"
 )
 
-// identified returns the clause of CREATE USER that sets the agent's password. It has a hash if the server takes one,
+// identified returns the clause of CREATE USER that sets the agent's password. It uses a hash if the server accepts one,
 // because MariaDB writes the statement to its binary log and general log as it was sent.
 func (p *planner) identified(ctx context.Context) (string, error) {
 	password := p.options.AgentPassword

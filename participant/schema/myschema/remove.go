@@ -104,7 +104,7 @@ func (a *admin) obstacles(ctx context.Context) ([]string, error) {
 }
 
 func (a *admin) Drop(ctx context.Context) ([]string, error) {
-	// The locks of dropBranchTables would keep the agent from settling branches, so look without them first.
+	// The locks of dropBranchTables would keep the agent from settling branches, so check without them first.
 	obstacles, err := a.obstacles(ctx)
 	if err == nil && len(obstacles) == 0 {
 		obstacles, err = a.dropBranchTables(ctx)
@@ -122,7 +122,7 @@ func (a *admin) Drop(ctx context.Context) ([]string, error) {
 	return nil, nil
 }
 
-// dropBranchTables drops the tables that branches write, unless one has. A branch that began before CloseInstance can
+// dropBranchTables drops the tables that branches write, unless a branch has written to them. A branch that began before CloseInstance can
 // still prepare, but not while these are locked. Without them it fails, and its transaction rolls back.
 func (a *admin) dropBranchTables(ctx context.Context) ([]string, error) {
 	var tables []string

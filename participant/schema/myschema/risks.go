@@ -6,20 +6,16 @@ import (
 
 	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
 	"github.com/concordat-tx/concordat/participant/schema"
-	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
 // The queries for risky tables take the database's name. The agent's user sees that database's tables and indexes, but
-// not their columns, nor other databases. Where that is too little, they read InnoDB's dictionary, which needs only PROCESS.
+// not their columns, nor other databases. Where that is not enough, they read InnoDB's dictionary, which needs only PROCESS.
 const (
 	// innodbTables decodes MariaDB's names of InnoDB tables, which are file names: DATABASE/TABLE#P#PARTITION.
-	innodbTables = `(SELECT table_id, UPPER(name) LIKE '%#P#%' AS is_partition,
+	innodbTables = `(SELECT table_id,
 		CONVERT(CONVERT(BINARY SUBSTRING_INDEX(name, '/', 1) USING filename) USING utf8mb4) AS db,
 		CONVERT(CONVERT(BINARY SUBSTRING_INDEX(SUBSTRING_INDEX(name, '/', -1), '#', 1) USING filename) USING utf8mb4) AS name
 		FROM information_schema.innodb_sys_tables WHERE name NOT LIKE '%/#%') AS innodb_tables`
-
-	selectPartitioned          = "SELECT DISTINCT name FROM " + innodbTables + " WHERE is_partition AND BINARY db = ?"
-	selectPartitionedElsewhere = "SELECT DISTINCT CONCAT(db, '.', name) FROM " + innodbTables + " WHERE is_partition AND BINARY db <> ?"
 
 	// The two bits of prtype mark the column ROW START, and mtype 6 is an integer.
 	selectTransactionHistories = "SELECT name FROM " + innodbTables + ` WHERE BINARY db = ?
@@ -33,8 +29,8 @@ const (
 		GROUP BY table_name, index_name HAVING MAX(nullable) = ''`
 )
 
-// checkTables names the tables whose risks apply to this server. allowed has the rows of concordat_allowed.
-func (s Server) checkTables(ctx context.Context, db Querier, allowed []string, f *sqlbranch.Findings) error {
+// checkTables names the tables whose risks apply to this server.
+func (s Server) checkTables(ctx context.Context, db Querier, f *sqlbranch.Findings) error {
 	var hasBinaryLog bool
 	err := db.QueryRowContext(ctx, "SELECT @@log_bin").Scan(&hasBinaryLog)
 	find := func(query string) (tables []string) {
@@ -45,28 +41,15 @@ func (s Server) checkTables(ctx context.Context, db Querier, allowed []string, f
 	}
 
 	if s.MariaDB {
-		here := schema.PartitionedTables
-		level := pb.Finding_ADVICE
-		if !slices.Contains(allowed, allowedPartitions) {
-			level = pb.Finding_BROKEN
-			here.Precaution += ". To accept this restriction, run " + schema.SetupCommand + " with --allow-partitioned-tables"
-		}
-		here.Report(f, level, find(selectPartitioned))
-
-		// A branch can write to any database of its server.
-		elsewhere := schema.PartitionedTables
-		elsewhere.Subject += " in other databases"
-		elsewhere.Report(f, pb.Finding_ADVICE, find(selectPartitionedElsewhere))
-
-		schema.TransactionHistories.Report(f, pb.Finding_ADVICE, find(selectTransactionHistories))
+		schema.TransactionHistories.Report(f, find(selectTransactionHistories))
 	}
 
-	schema.FulltextIndexes.Report(f, pb.Finding_ADVICE, find(selectFulltext))
+	schema.FulltextIndexes.Report(f, find(selectFulltext))
 
 	if hasBinaryLog { // without one, the server can have no replica
 		tables := find(selectTables)
 		keyed := find(selectKeyed)
-		schema.MissingPrimaryKeys.Report(f, pb.Finding_ADVICE, slices.DeleteFunc(tables, func(table string) bool { return slices.Contains(keyed, table) }))
+		schema.MissingPrimaryKeys.Report(f, slices.DeleteFunc(tables, func(table string) bool { return slices.Contains(keyed, table) }))
 	}
 	return err
 }

@@ -77,7 +77,7 @@ func (s Server) SQLIdentify() string {
 		" LEFT(SHA2(CONCAT_WS(' ', @@hostname, @@port, @@datadir%s), 256), 12)) FROM %s WHERE variable_name = 'Uptime' LIMIT 1", s.Database, id, status)
 }
 
-// SQLBinaryLogStatus returns MySQL's statement that shows the position of the binary log. Release 8.2 has renamed it.
+// SQLBinaryLogStatus returns MySQL's statement that shows the position of the binary log. Release 8.2 renamed it.
 func (s Server) SQLBinaryLogStatus() string {
 	if s.atLeast(8, 2) {
 		return "SHOW BINARY LOG STATUS"

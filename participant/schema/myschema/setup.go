@@ -108,7 +108,7 @@ func (a *admin) Inspect(ctx context.Context) (state schema.State, err error) {
 	return state, err
 }
 
-// lock keeps other setups and removals out until the session ends.
+// lock blocks other setups and removals until the session ends.
 func (a *admin) lock(ctx context.Context) error {
 	var locked bool
 	err := a.conn.QueryRowContext(ctx, "SELECT GET_LOCK(?, 30) IS TRUE", a.server.Role()+":setup").Scan(&locked)
@@ -121,7 +121,7 @@ func (a *admin) lock(ctx context.Context) error {
 // grantableEverywhere matches a line of SHOW GRANTS, and its privileges.
 var grantableEverywhere = regexp.MustCompile("^GRANT (.*?) ON (?:\\*|`%`)\\.\\* TO .* WITH GRANT OPTION")
 
-// lacking returns those of the privileges that the session cannot grant for all databases.
+// lacking returns the given privileges that the session cannot grant on all databases.
 func (a *admin) lacking(ctx context.Context, privileges ...string) ([]string, error) {
 	grants, err := column(ctx, a.conn, "SHOW GRANTS")
 	for _, grant := range grants {
@@ -189,7 +189,7 @@ func (p *planner) checkServer(ctx context.Context) error {
 	return nil
 }
 
-// checkKnownBugs refuses a server or a table that is known to lose writes, unless the administrator has allowed it.
+// checkKnownBugs refuses a server that may lose writes, unless the administrator has accepted that risk.
 func (p *planner) checkKnownBugs(ctx context.Context) error {
 	allowed, err := p.planAllowed(ctx)
 	if err != nil {
@@ -281,7 +281,7 @@ func (p *planner) findApplications(ctx context.Context) error {
 	return err
 }
 
-// checkOwners refuses users who could replace a table of the agent by a view that calls their function. Users with such
+// checkOwners refuses users who could replace one of the agent's tables with a view that calls their function. Users with such
 // privileges on *.* can change the grant tables too, and so are administrators.
 func (p *planner) checkOwners(ctx context.Context) error {
 	journal := p.server.Journal()
@@ -349,7 +349,7 @@ func (p *planner) planRole(ctx context.Context) error {
 	s := p.server
 	role := p.server.Role()
 
-	// In MySQL, a role is a locked account, so a user can have taken its name.
+	// In MySQL, a role is a locked account, so a user may already have its name.
 	var namesakes []Account
 	if !s.MariaDB {
 		var err error
@@ -376,7 +376,7 @@ func (p *planner) planRole(ctx context.Context) error {
 		p.Add("GRANT SELECT ON performance_schema.data_lock_waits TO %s", role)
 	}
 
-	// The agent ends the sessions of expired branches. For those of its own user it needs no privilege.
+	// The agent ends the sessions of expired branches. It needs no privilege to end its own user's sessions.
 	if !slices.ContainsFunc(p.apps, func(app Account) bool { return app.Name != p.agents[0].Name }) {
 		return nil
 	}
@@ -413,7 +413,7 @@ func (p *planner) planGrants(ctx context.Context) error {
 			p.Add("GRANT %s TO %s", s.Role(), agent)
 		}
 		if agent != s.User && !slices.Contains(p.apps, agent) {
-			// A session needs some privilege on the database in its DSN. This one shows no data.
+			// A session needs some privilege on the database in its DSN. This one exposes no data.
 			p.Add("GRANT SHOW VIEW ON %s.* TO %s", Quote(s.Database), agent)
 		}
 	}

@@ -78,11 +78,8 @@ func (s Support) check(f *sqlbranch.Findings) {
 	}
 }
 
-// The rows of concordat_allowed.
-const (
-	allowedPartitions = "partitioned tables"
-	allowedUnsafeDDL  = "unsafe DDL"
-)
+// allowedExperimental is the row of concordat_allowed that records the consent to MariaDB's risks. Only setup reads it.
+const allowedExperimental = "experimental"
 
 func allowedSeries(series string) string { return "MariaDB " + series }
 
@@ -108,40 +105,20 @@ func (s Server) checkSupport(ctx context.Context, db Querier, allowed []string, 
 	current, err := ParseVersion(support.version)
 	support.isListed = slices.Contains(allowed, allowedSeries(current.Series()))
 	support.check(f)
-	current.checkOnlineDDL(slices.Contains(allowed, allowedUnsafeDDL), f)
+	f.Check(false, pb.Finding_ADVICE, OnlineDDLSubject, "", onlineDDLRisk, onlineDDLPrecaution)
 	return err
 }
 
-// OnlineDDLSubject is the subject of the finding about HasSafeOnlineDDL.
+// OnlineDDLSubject is the subject of the warning that every version of MariaDB gets. A patch release has made online DDL
+// unsafe before, so a version number cannot show that a server is safe.
 const OnlineDDLSubject = "online DDL"
 
-// HasSafeOnlineDDL reports whether an online rebuild or index build of an unpartitioned table is known to wait for prepared
-// branches before it reads the table. MariaDB removed that wait in 11.8.10 (MDEV-41207), and no setting restores it.
-//
-// Trying it would need a table and DDL, and neither doctor nor a plan may change anything. So this goes by the last
-// releases on which test/servers has found the wait.
-func (s Server) HasSafeOnlineDDL() bool {
-	lastSafePatch, isKnown := map[string]int{"10.11": 19, "11.8": 9}[s.Series()]
-	return !s.MariaDB || isKnown && s.numbers[2] <= lastSafePatch
-}
-
-// checkOnlineDDL asks for the administrator's consent where the loss is known, and otherwise warns. Like a partitioned
-// table, this never stops branches: an unattended patch upgrade must not cause an outage.
-func (s Server) checkOnlineDDL(isAllowed bool, f *sqlbranch.Findings) {
-	const effect = "OPTIMIZE TABLE, CREATE INDEX and ALTER TABLE can silently lose the committed writes of distributed transactions, on any table"
-	level := pb.Finding_ADVICE
-	problem := "since MariaDB 11.8.10, " + effect
-	hint := "never run OPTIMIZE or mysqlcheck --optimize, and give ALTER TABLE and CREATE INDEX either ALGORITHM=INSTANT or LOCK=SHARED, " +
-		"which blocks writes (see " + schema.BugsPage + ")"
-
-	if isKnownToLose := s.atLeast(11, 8, 10); !isKnownToLose {
-		problem = "this release may share a bug of MariaDB 11.8.10, where " + effect
-	} else if !isAllowed {
-		level = pb.Finding_BROKEN
-		hint += ". To accept this restriction, run " + schema.SetupCommand + " with --allow-unsafe-ddl"
-	}
-	f.Check(s.HasSafeOnlineDDL(), level, OnlineDDLSubject, "waits for prepared branches", problem, hint)
-}
+const (
+	onlineDDLRisk = "support for MariaDB is experimental, because ALTER TABLE, CREATE INDEX and OPTIMIZE TABLE " +
+		"can silently lose the committed writes of distributed transactions"
+	onlineDDLPrecaution = "run every migration with 'concordat database drain --migration -- COMMAND', " +
+		"and turn off automatic migrations and scheduled OPTIMIZE jobs (see " + schema.BugsPage + ")"
+)
 
 var seriesPattern = regexp.MustCompile(`^[1-9]\d?\.(0|[1-9]\d?)$`)
 
@@ -172,11 +149,11 @@ func (p *planner) planAllowed(ctx context.Context) ([]string, error) {
 			allow(allowedSeries(series))
 		}
 	}
-	if p.options.AllowPartitionedTables {
-		allow(allowedPartitions)
+
+	if p.options.AllowExperimentalMariaDB {
+		allow(allowedExperimental)
 	}
-	if p.options.AllowUnsafeDDL {
-		allow(allowedUnsafeDDL)
-	}
+	p.Require(slices.Contains(allowed, allowedExperimental), "%s. As a precaution, %s. To accept this, add --allow-experimental-mariadb",
+		onlineDDLRisk, onlineDDLPrecaution)
 	return allowed, nil
 }

@@ -211,7 +211,7 @@ func checkKnownRisks(ctx context.Context, conn *pgx.Conn, f *sqlbranch.Findings)
 
 	var unlogged []string
 	err := conn.QueryRow(ctx, `SELECT ARRAY(SELECT oid::regclass::text FROM pg_class WHERE relpersistence = 'u' AND relkind = 'r')`).Scan(&unlogged)
-	schema.UnloggedTables.Report(f, pb.Finding_ADVICE, unlogged)
+	schema.UnloggedTables.Report(f, unlogged)
 	return err
 }
 

@@ -142,7 +142,7 @@ func (d *deployment) openDatabase(server *sdk.Server, name, participant string) 
 }
 
 func (d *deployment) setUp(db *database) {
-	d.run("CONCORDAT_ADMIN_DSN=%q concordat database setup --allow-unsafe-ddl --app-user %s --agent-user %s --agent-password-file %s.password",
+	d.run("CONCORDAT_ADMIN_DSN=%q concordat database setup --allow-experimental-mariadb --app-user %s --agent-user %s --agent-password-file %s.password",
 		db.adminDSN, db.Name, db.agent, db.participant)
 }
 

@@ -172,7 +172,7 @@ func (m *MariaDB) NewDatabase(ctx context.Context) (string, error) {
 	return name, m.Setup(ctx, name, schema.Options{AgentUser: name, AppUsers: []string{name}})
 }
 
-// Setup does what 'concordat database setup --allow-unsafe-ddl' does.
+// Setup does what 'concordat database setup --allow-experimental-mariadb' does.
 func (m *MariaDB) Setup(ctx context.Context, database string, options schema.Options) error {
 	admin, err := myschema.Connect(ctx, m.AdminDSN(database), myschema.Current)
 	if err != nil {
@@ -180,7 +180,7 @@ func (m *MariaDB) Setup(ctx context.Context, database string, options schema.Opt
 	}
 	defer admin.Close()
 
-	options.AllowUnsafeDDL = true
+	options.AllowExperimentalMariaDB = true
 	return schema.Setup(ctx, admin, options)
 }
 

@@ -76,18 +76,16 @@ func (d *dev) prepareDatabase(ctx context.Context, spec agentspec.Spec) error {
 	}
 	defer admin.Close()
 
-	options := schema.Options{Participants: []string{spec.Name}}
+	// A developer risks no production data, so a warning replaces the consent.
+	options := schema.Options{Participants: []string{spec.Name}, AllowExperimentalMariaDB: true}
 	plan, err := admin.Plan(ctx, options)
-
-	// A developer cannot correct this bug of the server, and risks no production data. So a warning replaces the consent.
-	needsConsent := func(problem error) bool { return strings.HasPrefix(problem.Error(), myschema.OnlineDDLSubject) }
-	if err == nil && slices.ContainsFunc(plan.Problems, needsConsent) {
-		spec.Log.Warn("setting the database up with --allow-unsafe-ddl: on this release of MariaDB, a migration can lose the writes of concurrent transactions; see " + schema.BugsPage)
-		options.AllowUnsafeDDL = true
-		plan, err = admin.Plan(ctx, options)
-	}
 	if err != nil {
 		return err
+	}
+	for _, warning := range plan.Warnings {
+		if isFirstSetup := plan.From == 0; isFirstSetup && strings.HasPrefix(warning, myschema.OnlineDDLSubject) {
+			spec.Log.Warn(warning)
+		}
 	}
 
 	state, err := admin.Inspect(ctx)

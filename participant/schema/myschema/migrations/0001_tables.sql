@@ -68,7 +68,7 @@ CREATE TABLE IF NOT EXISTS concordat_marker (
 ) ENGINE=InnoDB;
 
 -- What setup has allowed on MariaDB: each release series on which branches may run, such as 'MariaDB 11.8', and
--- 'partitioned tables' or 'unsafe DDL' if the administrator has accepted those restrictions. Only administrators can write it.
+-- 'experimental' once the administrator has accepted MariaDB's risks. Only administrators can write it.
 CREATE TABLE IF NOT EXISTS concordat_allowed (
   name VARBINARY(64) NOT NULL PRIMARY KEY
 ) ENGINE=InnoDB;
