@@ -16,7 +16,7 @@
 //	go mod edit -replace github.com/concordat-tx/concordat=CLONE
 //	go mod edit -require github.com/concordat-tx/concordat@v0.1.0
 //
-// Choose the kind that holds your data: package postgres, mysql (also for MariaDB), kv (an embedded key-value store)
+// Choose the kind that holds your data: package postgres, mysql (also, experimentally, for MariaDB), kv (an embedded key-value store)
 // or tcc (an HTTP service with try, confirm and cancel). Then write the work of one branch:
 //
 //	import (

@@ -19,11 +19,12 @@ import (
 
 const maxDrainTimeout = time.Hour
 
-// databaseDrain is one run of the command database drain.
+// databaseDrain is one run of 'concordat database drain'.
 type databaseDrain struct {
 	*app
 	timeout    time.Duration
 	keepClosed bool
+	migration  bool
 	command    []string // the operator's program and its arguments; may be empty
 }
 
@@ -49,25 +50,36 @@ terminal.
 If COMMAND replaces or restarts this server, or terminates the drain's session, add
 --keep-closed. Once COMMAND has started, this server then stays closed even if COMMAND
 fails or this program is killed. It reopens when it restarts, or when you rerun
-'concordat database setup' with the original flags.`,
+'concordat database setup' with the original flags.
+
+If COMMAND changes a schema in MariaDB, add --migration. COMMAND then has no time limit,
+and can read a file or pipe on standard input. However COMMAND ends, the database reopens
+only when the server has finished its DDL. If the server restarts or fails over, this
+program terminates COMMAND and fails. If this program is killed, the database stays
+closed until you run it again with --migration, with or without a command.`,
 		Example: `  concordat database drain --admin-dsn 'root@unix(/run/mysqld/mysqld.sock)/shop'
+  concordat database drain --admin-dsn 'root@unix(/run/mysqld/mysqld.sock)/shop' --migration -- ./migrate
   concordat database drain --admin-dsn postgres://blue/bank --keep-closed -- ./switch-to-green`,
 	}
 	d := &databaseDrain{app: a}
-	cmd.Flags().DurationVar(&d.timeout, "timeout", 30*time.Second, "total time limit for draining and the command; at most 1h")
+	cmd.Flags().DurationVar(&d.timeout, "timeout", 30*time.Second, "total time limit for draining and, without --migration, the command; at most 1h")
 	cmd.Flags().BoolVar(&d.keepClosed, "keep-closed", false, "leave this server closed afterwards, until it restarts or is set up again")
+	cmd.Flags().BoolVar(&d.migration, "migration", false, "the command changes a schema in MariaDB: keep the database closed until the server has finished the DDL")
 
 	cmd.Args = func(cmd *cobra.Command, args []string) error {
 		d.command = args
 		if d.timeout <= 0 || d.timeout > maxDrainTimeout {
 			return fmt.Errorf("--timeout must be greater than 0 and at most 1h, got %s", d.timeout)
 		}
+		if d.migration && d.keepClosed {
+			return errors.New("--migration reopens the database, so it cannot be combined with --keep-closed")
+		}
 		return commandAfterDash(cmd, args)
 	}
 	return asAdministrator(cmd, d.run)
 }
 
-// checkPrograms keeps a typo in the command from costing a drain, or closing the server.
+// checkPrograms catches a mistyped command before the database is drained or closed.
 func (d *databaseDrain) checkPrograms() error {
 	if len(d.command) == 0 {
 		return nil
@@ -93,15 +105,11 @@ func (d *databaseDrain) run(ctx context.Context, admin schema.Admin) error {
 	start := time.Now()
 	elapsed := func() time.Duration { return time.Since(start).Round(time.Millisecond) }
 	drain := schema.Drain{
-		Timeout:    d.timeout,
-		KeepClosed: d.keepClosed,
-		OnWait: func(branches []string) {
-			list := line("New branches get a conflict now. Waiting for those that began earlier:")
-			for _, branch := range branches {
-				list.line("- %s", branch)
-			}
-			fmt.Fprint(d.stderr, list)
-		},
+		Timeout:      d.timeout,
+		KeepClosed:   d.keepClosed,
+		Migration:    d.migration,
+		OnWait:       d.listUnder("New branches get a conflict now. Waiting for those that began earlier:"),
+		OnWaitForDDL: d.listUnder("The database stays closed while these sessions may be running DDL. SHOW FULL PROCESSLIST shows their statements:"),
 		Task: func(ctx context.Context, drained schema.Drained) error {
 			fmt.Fprint(d.stderr, line("Database %s (participant %s) is drained, after %s.", drained.Database, strings.Join(drained.Participants, ", "), elapsed()))
 			return d.runCommand(ctx, drained.Participants)
@@ -119,6 +127,17 @@ func (d *databaseDrain) run(ctx context.Context, admin schema.Admin) error {
 	return err
 }
 
+// listUnder returns a function that prints a list under the heading.
+func (d *databaseDrain) listUnder(heading string) func(items []string) {
+	return func(items []string) {
+		list := line("%s", heading)
+		for _, item := range items {
+			list.line("- %s", item)
+		}
+		fmt.Fprint(d.stderr, list)
+	}
+}
+
 // runCommand runs the operator's command, if there is one. When ctx ends, it ends that command and its child processes.
 func (d *databaseDrain) runCommand(ctx context.Context, participants []string) error {
 	if len(d.command) == 0 {
@@ -126,6 +145,11 @@ func (d *databaseDrain) runCommand(ctx context.Context, participants []string) e
 	}
 
 	command := subprocess.Command{Args: d.command, Stdout: d.stdout, Stderr: d.stderr}
+	if d.migration {
+		fmt.Fprint(d.stderr, line("If this program is killed, the database stays closed, and 'concordat doctor' says how to reopen it."))
+		command.Stdin = d.stdin
+		command.KillChildren = true // they could send DDL after the database has reopened
+	}
 	if !d.keepClosed {
 		reopened := slices.Concat(strings.Fields(d.env(config.ReopensVariable)), participants) // drains can be nested
 		command.Env = []string{config.ReopensVariable + "=" + strings.Join(reopened, " ")}
@@ -133,8 +157,8 @@ func (d *databaseDrain) runCommand(ctx context.Context, participants []string) e
 	return command.RunInGroup(ctx, schema.StopTime/2)
 }
 
-// checkNoDrainReopens fails within a drain that will reopen the participant's present server. If the cluster turned to
-// another server meanwhile, applications could go on committing in one phase on the former, and those commits would be lost.
+// checkNoDrainReopens fails within a drain that will reopen the participant's current server. If the cluster switched to
+// another server meanwhile, applications could still make one-phase commits on the old one, and those commits would be lost.
 func (a *app) checkNoDrainReopens(participant string) error {
 	if slices.Contains(strings.Fields(a.env(config.ReopensVariable)), participant) {
 		return errors.New("this command is running inside a drain that will reopen the current server of " + participant +

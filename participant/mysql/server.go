@@ -65,16 +65,22 @@ func (m *manager) checkServer(ctx context.Context) error {
 
 // Diagnose checks the server's version, settings and table engines, and the user's privileges.
 func (m *manager) Diagnose(ctx context.Context) ([]*pb.Finding, error) {
+	var closed, migrating bool
+	errClosed := m.control.QueryRowContext(ctx, "SELECT closed <=> instance, migrating <=> instance FROM concordat_owner WHERE participant = ?", m.options.Name).
+		Scan(&closed, &migrating)
+	if migrating { // the other checks could wait for the migration's locks
+		var findings sqlbranch.Findings
+		findings.Check(false, pb.Finding_BROKEN, "closed server", "", schema.ClosedForMigration, schema.ReopenAfterMigration)
+		return findings, nil
+	}
+
 	findings, err := m.diagnose(ctx)
 	if err != nil {
 		return nil, wrap("diagnose", err)
 	}
-
-	var closed bool
-	err = m.control.QueryRowContext(ctx, "SELECT closed <=> instance FROM concordat_owner WHERE participant = ?", m.options.Name).Scan(&closed)
 	findings.CheckOpen(closed)
 	m.diagnoseFormats(&findings)
-	err = errors.Join(err, m.server.Diagnose(ctx, m.control, &findings), m.diagnoseKill(ctx, &findings))
+	err = errors.Join(errClosed, m.server.Diagnose(ctx, m.control, &findings), m.diagnoseKill(ctx, &findings))
 	return findings, wrap("diagnose", err)
 }
 

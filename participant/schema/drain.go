@@ -3,6 +3,7 @@ package schema
 // This file drains a database: it creates a window in which the server has no branches (M1 to M5 of docs/design/drain.md).
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -21,8 +22,8 @@ type Instance struct {
 	Database string
 	// Admitted means that the cluster has let branches prepare here. A former primary does not know that it has a successor.
 	Admitted bool
-	// Closed means that Admin.CloseInstance has run.
-	Closed bool
+	// Closed means that Admin.CloseInstance or Migrator.CloseForMigration has run. Migrating means the latter.
+	Closed, Migrating bool
 }
 
 // DrainLock is the lock that makes later branches fail with a conflict. It belongs to a session on one server, so it is
@@ -37,6 +38,9 @@ type DrainLock interface {
 
 // ErrLockLost is an error of DrainLock.EarlierBranches.
 var ErrLockLost = errors.New("the session that held the drain's lock has ended")
+
+// ErrClosed refuses a drain that would have to reopen a server which may have been replaced (M4).
+var ErrClosed = errors.New("an earlier command has closed this server. If another has replaced it, use the DSN of that one. Otherwise repeat " + SetupCommand + " to reopen it")
 
 // DrainHolder identifies the holder of the drain's lock, or a waiter for it. Any user can take that lock. The zero value means that it is free.
 type DrainHolder struct {
@@ -74,9 +78,14 @@ type Drain struct {
 	Timeout time.Duration
 	// KeepClosed declares that the task replaces the server. The server is then closed before the task starts, and stays so.
 	KeepClosed bool
+	// Migration declares that the task runs DDL, which can outlive it (M6). Timeout then limits only the wait for branches.
+	// It cannot be combined with KeepClosed.
+	Migration bool
 
 	// OnWait is called once if there are earlier branches, with their descriptions.
 	OnWait func(branches []string)
+	// OnWaitForDDL is called once if sessions delay the end of a migration, with their descriptions.
+	OnWaitForDDL func(sessions []string)
 	// Task runs while the server has no branch.
 	Task func(ctx context.Context, drained Drained) error
 }
@@ -88,11 +97,11 @@ type Drained struct {
 }
 
 // Run drains the database of admin. Its error says whether the database takes branches again.
-func (d Drain) Run(ctx context.Context, admin Admin) error {
-	ctx, cancel := context.WithTimeoutCause(ctx, d.Timeout, fmt.Errorf("the time limit of %s has expired", d.Timeout))
+func (d Drain) Run(parent context.Context, admin Admin) error {
+	ctx, cancel := context.WithTimeoutCause(parent, d.Timeout, fmt.Errorf("the time limit of %s has expired", d.Timeout))
 	defer cancel()
 
-	drained, err := d.check(ctx, admin)
+	drained, wasClosed, err := d.check(ctx, admin)
 	if err != nil {
 		return err
 	}
@@ -107,7 +116,10 @@ func (d Drain) Run(ctx context.Context, admin Admin) error {
 
 	err = d.awaitBranches(ctx, lock)
 	staysClosed := err == nil && d.KeepClosed
+	migrates := err == nil && d.Migration
 	switch {
+	case migrates:
+		err = d.migrate(parent, admin.(Migrator), drained)
 	case staysClosed:
 		err = d.replaceServer(ctx, admin, lock, drained)
 	case err == nil:
@@ -123,6 +135,10 @@ func (d Drain) Run(ctx context.Context, admin Admin) error {
 		return fmt.Errorf("%w\nThis server is not reopened. If no other has replaced it, repeat %s to reopen it", err, SetupCommand)
 	case staysClosed: // the task may have ended our sessions, or the server
 		return nil
+	case migrates: // the error says whether the database is closed, and the lock ends with the session at the latest
+		return err
+	case wasClosed:
+		return fmt.Errorf("%w\nThe database is still closed", err)
 	case releaseErr != nil:
 		return errors.Join(err, fmt.Errorf("the server has not confirmed the end of the drain (%w). It reopens the database by itself, at %s at the latest",
 			releaseErr, expiry.Format(time.TimeOnly)))
@@ -133,29 +149,35 @@ func (d Drain) Run(ctx context.Context, admin Admin) error {
 }
 
 // check refuses a drain that would succeed without stopping the branches, or that could not reopen the database.
-func (d Drain) check(ctx context.Context, admin Admin) (drained Drained, _ error) {
+func (d Drain) check(ctx context.Context, admin Admin) (drained Drained, isClosed bool, _ error) {
+	if _, ok := admin.(Migrator); d.Migration && !ok {
+		return drained, false, errors.New("PostgreSQL needs no drain for a migration: run the migration tool directly")
+	}
+
 	state, err := admin.Inspect(ctx)
 	switch {
 	case err != nil:
-		return drained, err
+		return drained, false, err
 	case state.Version == 0:
-		return drained, errors.New("the database is not set up, so it has no branches to drain: check the DSN")
+		return drained, false, errors.New("the database is not set up, so it has no branches to drain: check the DSN")
 	case !state.UpToDate:
-		return drained, errors.New("the routines in this database do not match this program, and may ignore a drain: " +
+		return drained, false, errors.New("the routines in this database do not match this program, and may ignore a drain: " +
 			"use the release that has set it up, or upgrade them with " + SetupCommand)
 	}
 
 	instance, err := admin.ReadInstance(ctx)
 	switch {
 	case err != nil:
-		return drained, err
+		return drained, false, err
 	case !instance.Admitted:
-		return drained, errors.New("the cluster has not admitted this server, so the branches may run on another one: use the DSN of the primary. " +
+		return drained, false, errors.New("the cluster has not admitted this server, so the branches may run on another one: use the DSN of the primary. " +
 			"If it has just restarted or failed over, repeat this command in a few seconds")
-	case instance.Closed && !d.KeepClosed:
-		return drained, errors.New("an earlier command has closed this server. If another has replaced it, use the DSN of that one. Otherwise repeat " + SetupCommand + " to reopen it")
+	case instance.Migrating && !d.Migration:
+		return drained, false, errors.New(ClosedForMigration + ": " + ReopenAfterMigration)
+	case instance.Closed && !instance.Migrating && !d.KeepClosed:
+		return drained, false, ErrClosed
 	}
-	return Drained{instance.Database, slices.Sorted(maps.Keys(state.Clusters))}, nil
+	return Drained{instance.Database, slices.Sorted(maps.Keys(state.Clusters))}, instance.Closed, nil
 }
 
 // awaitBranches returns nil when the earlier branches have ended.
@@ -193,31 +215,37 @@ func (d Drain) runTask(ctx context.Context, lock DrainLock, drained Drained) err
 	checking, cancel := context.WithDeadline(context.WithoutCancel(ctx), deadline.Add(StopTime))
 	defer cancel()
 
+	taskErr, checkErr := d.superviseTask(ctx, drained, func() error {
+		if _, err := lock.EarlierBranches(checking); err != nil {
+			return fmt.Errorf("the drain could not confirm its lock while the command ran, so branches may have been prepared meanwhile: %w", err)
+		}
+		return nil
+	})
+	return cmp.Or(checkErr, taskErr)
+}
+
+// superviseTask runs the task, and calls check periodically and after a success. If a check fails, it stops the task.
+func (d Drain) superviseTask(ctx context.Context, drained Drained, check func() error) (taskErr, checkErr error) {
 	running, endTask := context.WithCancelCause(ctx)
 	defer endTask(nil)
 	result := make(chan error, 1)
 	go func() { result <- d.Task(running, drained) }()
 
-	for ended := false; !ended; {
+	for {
 		select {
 		case err := <-result:
 			if err != nil {
-				return err
+				return err, nil
 			}
-			ended = true // one more check covers the time since the last
-		case <-time.After(lockCheckInterval):
-		}
+			return nil, check()
 
-		if _, err := lock.EarlierBranches(checking); err != nil {
-			err = fmt.Errorf("the drain could not confirm its lock while the command ran, so branches may have been prepared meanwhile: %w", err)
-			if !ended {
+		case <-time.After(lockCheckInterval):
+			if err := check(); err != nil {
 				endTask(err)
-				<-result
+				return <-result, err
 			}
-			return err
 		}
 	}
-	return nil
 }
 
 // replaceServer closes the server, and then runs the task. The lock would not do: the task may end its session.

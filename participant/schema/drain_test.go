@@ -47,6 +47,9 @@ func (d *database) drain(ctx context.Context, drain schema.Drain) error {
 	if drain.OnWait == nil {
 		drain.OnWait = func([]string) {}
 	}
+	if drain.OnWaitForDDL == nil {
+		drain.OnWaitForDDL = func([]string) {}
+	}
 	if drain.Task == nil {
 		drain.Task = func(context.Context, schema.Drained) error { return nil }
 	}

@@ -80,7 +80,7 @@ func RefusePayload[C any](context.Context, C, participant.Work) ([]byte, error) 
 // The abort messages for a server that accepts no new branches. A drain lasts for seconds, so its vote is a conflict,
 // which is retried.
 const (
-	Closed   = "the server takes no new branches, because 'concordat database remove' or 'concordat database drain --keep-closed' has closed it"
+	Closed   = "the server takes no new branches, because 'concordat database remove', 'drain --keep-closed' or 'drain --migration' has closed it"
 	Draining = "the database is being drained for maintenance, and takes no new branches for a few seconds"
 )
 

@@ -13,8 +13,8 @@ import (
 	"github.com/concordat-tx/concordat/participant/schema"
 )
 
-// User-level locks cannot be shared, so a drain needs two kinds. A branch takes the lock of its session, and then looks
-// whether the drain lock is taken. A drain takes the drain lock, and then looks which sessions hold theirs. So at least
+// User-level locks cannot be shared, so a drain needs two kinds. A branch takes the lock of its session, and then checks
+// whether the drain lock is taken. A drain takes the drain lock, and then checks which sessions hold theirs. So at least
 // one of the two sees the other. concordat_begin_branch builds the same names.
 
 // SQLSessionLock returns an expression for the name of the lock that a session holds while it runs a branch. session is
@@ -23,8 +23,8 @@ func (s Server) SQLSessionLock(session string) string {
 	return fmt.Sprintf("CONCAT_WS(':', 'concordat', CRC32(X'%x'), %s)", s.Database, session)
 }
 
-// SQLRunningSessions returns a table and a condition that select the sessions with a running branch. It costs one try
-// of a lock for each session.
+// SQLRunningSessions returns a table and a condition that select the sessions with a running branch. It costs one lock
+// lookup per session.
 func (s Server) SQLRunningSessions() string {
 	return "information_schema.processlist WHERE IS_USED_LOCK(" + s.SQLSessionLock("id") + ") = id"
 }
@@ -32,26 +32,26 @@ func (s Server) SQLRunningSessions() string {
 // SQLDrainLock returns an expression for the name of the lock that a drain holds.
 func (s Server) SQLDrainLock() string { return s.SQLSessionLock("'drain'") }
 
-// instance returns the name of this instance of the database.
-func (a *admin) instance(ctx context.Context) (name string, err error) {
-	err = a.conn.QueryRowContext(ctx, "SELECT SUBSTRING_INDEX(("+a.server.SQLIdentify()+"), ' ', -1)").Scan(&name)
+// instance returns the name of the database instance that db is connected to.
+func (s Server) instance(ctx context.Context, db Querier) (name string, err error) {
+	err = db.QueryRowContext(ctx, "SELECT SUBSTRING_INDEX(("+s.SQLIdentify()+"), ' ', -1)").Scan(&name)
 	return name, err
 }
 
 func (a *admin) ReadInstance(ctx context.Context) (schema.Instance, error) {
 	i := schema.Instance{Database: a.server.Database}
-	name, err := a.instance(ctx)
+	name, err := a.server.instance(ctx, a.conn)
 	if err != nil {
 		return i, err
 	}
-	err = a.conn.QueryRowContext(ctx, "SELECT MAX(instance = ?) IS TRUE AND NOT ("+ReadOnly+"), MAX(closed = ?) IS TRUE FROM "+a.server.Table("concordat_owner"), name, name).
-		Scan(&i.Admitted, &i.Closed)
+	err = a.conn.QueryRowContext(ctx, "SELECT MAX(instance = ?) IS TRUE AND NOT ("+ReadOnly+"), MAX(closed = ?) IS TRUE, MAX(migrating = ?) IS TRUE FROM "+
+		a.server.Table("concordat_owner"), name, name, name).Scan(&i.Admitted, &i.Closed, &i.Migrating)
 	return i, err
 }
 
-// CloseInstance writes the name as a value. A replica that computed it again would close itself.
+// CloseInstance writes the name as a literal. A replica that recomputed it would close itself.
 func (a *admin) CloseInstance(ctx context.Context) error {
-	instance, err := a.instance(ctx)
+	instance, err := a.server.instance(ctx, a.conn)
 	if err != nil {
 		return err
 	}
@@ -64,15 +64,18 @@ type drainLock struct {
 	*admin
 	session uint64
 	expiry  time.Time
-	// running describes the sessions in which every look so far has found a branch. It is nil before the first look.
+	// running describes the sessions in which every poll so far has found a branch. It is nil before the first poll.
 	// A later branch holds the lock of its session for a moment too, until it is refused, and must not prolong the wait.
 	running map[uint64]string
 }
 
 func (a *admin) LockForDrain(ctx context.Context, expiry time.Time) (schema.DrainLock, error) {
-	// Without PROCESS, the sessions of other users would be invisible.
 	if err := a.checkPrivileges(ctx); err != nil {
 		return nil, err
+	}
+	// Without PROCESS, the process list silently omits other users' sessions. This table reports an error instead.
+	if err := a.exec(ctx, "SELECT COUNT(*) FROM information_schema.innodb_metrics"); err != nil {
+		return nil, fmt.Errorf("a drain must see all sessions, so %s needs the PROCESS privilege: %w", a.server.User, err)
 	}
 
 	l := &drainLock{admin: a, expiry: expiry}
@@ -126,13 +129,8 @@ func (l *drainLock) EarlierBranches(ctx context.Context) (branches []string, err
 		return nil, err
 	}
 
-	// The lock ends with its session, so this can fail only through a proxy that has switched to another session.
-	var held bool
-	if err := l.conn.QueryRowContext(ctx, "SELECT IS_USED_LOCK("+l.server.SQLDrainLock()+") <=> CONNECTION_ID()").Scan(&held); err != nil {
+	if err := l.checkDrainLock(ctx); err != nil {
 		return nil, err
-	}
-	if !held {
-		return nil, schema.ErrLockLost
 	}
 
 	for _, branch := range prepared {
@@ -142,6 +140,16 @@ func (l *drainLock) EarlierBranches(ctx context.Context) (branches []string, err
 		branches = append(branches, l.running[session])
 	}
 	return branches, nil
+}
+
+// checkDrainLock fails unless this session holds the drain lock. A proxy may have switched to another session.
+func (a *admin) checkDrainLock(ctx context.Context) error {
+	var held bool
+	err := a.conn.QueryRowContext(ctx, "SELECT IS_USED_LOCK("+a.server.SQLDrainLock()+") <=> CONNECTION_ID()").Scan(&held)
+	if err == nil && !held {
+		return schema.ErrLockLost
+	}
+	return err
 }
 
 func (l *drainLock) findRunning(ctx context.Context) error {

@@ -331,7 +331,14 @@ func (p *planner) planSchema(ctx context.Context) error {
 		return err
 	}
 
-	p.Add("UPDATE concordat_owner SET closed = NULL WHERE closed IS NOT NULL")
+	// Setup reopens a closed database, unless a migration's DDL may still be running (M6).
+	p.Add("UPDATE concordat_owner SET closed = migrating WHERE closed IS NOT NULL")
+	if state.Version > 0 {
+		if instance, err := p.ReadInstance(ctx); err == nil && instance.Migrating {
+			p.Warn("%s, and setup does not reopen it: %s", schema.ClosedForMigration, schema.ReopenAfterMigration)
+		}
+	}
+
 	for _, name := range p.NewParticipants(p.options.Participants, state) {
 		p.Add("INSERT IGNORE INTO concordat_participant (name, incarnation) VALUES ('%s', '%s')", name, rand.Text())
 	}

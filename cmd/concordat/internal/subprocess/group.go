@@ -10,8 +10,8 @@ import (
 	"time"
 )
 
-// RunInGroup runs the command in its own process group, without standard input. When ctx ends, the group gets SIGTERM,
-// and SIGKILL after grace. It is also killed if the command fails, or if this process dies.
+// RunInGroup runs the command in its own process group, which gets no input if Stdin is a terminal. When ctx ends, the
+// group gets SIGTERM, and SIGKILL after grace. It is also killed if the command fails, or if this process dies.
 func (c Command) RunInGroup(ctx context.Context, grace time.Duration) error {
 	group, err := newProcessGroup()
 	if err != nil {
@@ -20,6 +20,9 @@ func (c Command) RunInGroup(ctx context.Context, grace time.Duration) error {
 	defer group.disband()
 
 	cmd := exec.CommandContext(ctx, c.Args[0], c.Args[1:]...)
+	if !isTerminal(c.Stdin) {
+		cmd.Stdin = c.Stdin
+	}
 	cmd.Stdout = c.Stdout
 	cmd.Stderr = c.Stderr
 	cmd.Env = append(os.Environ(), c.Env...)
@@ -32,6 +35,9 @@ func (c Command) RunInGroup(ctx context.Context, grace time.Duration) error {
 	}
 	group.follow(cmd)
 	if err = cmd.Wait(); err == nil {
+		if c.KillChildren {
+			group.signal(cmd, syscall.SIGKILL)
+		}
 		return nil
 	}
 

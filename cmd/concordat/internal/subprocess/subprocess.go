@@ -18,6 +18,7 @@ type Command struct {
 	Env            []string // NAME=VALUE, in addition to the variables of this process
 	Stdin          io.Reader
 	Stdout, Stderr io.Writer
+	KillChildren   bool // RunInGroup kills the group even after a success
 }
 
 // Run waits for the command and returns its exit status, which is 128+N if signal N has killed it. An error means that

@@ -49,12 +49,14 @@ CREATE TABLE IF NOT EXISTS concordat_overlay (
 ) ENGINE=InnoDB;
 
 -- What applications may read about a participant. closed is an instance that takes no new branches,
--- because the schema is being removed or the server has been replaced.
+-- because the schema is being removed, the server has been replaced, or the application's schema is being changed.
+-- In the last case, migrating names that instance too.
 CREATE TABLE IF NOT EXISTS concordat_owner (
   participant VARBINARY(64) NOT NULL PRIMARY KEY,
   owner VARBINARY(64) NOT NULL,
   instance VARBINARY(128) NOT NULL,
-  closed VARBINARY(128)
+  closed VARBINARY(128),
+  migrating VARBINARY(128)
 ) ENGINE=InnoDB;
 
 -- One row per branch of an application. deadline is the end of its timeout. watched_until is NULL unless the

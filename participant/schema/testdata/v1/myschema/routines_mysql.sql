@@ -1,10 +1,10 @@
--- The code that is MySQL's own. Read routines.sql first: its procedures call the two here, and include the blocks.
+-- MySQL-specific code. Read routines.sql first: its procedures call the two here, and include the blocks.
 
 DELIMITER //
 
--- Replaces name by that of the session's next user variable, or by NULL after the last. It skips Concordat's own.
+-- Sets name to the name of the session's next user variable, or to NULL after the last. It skips Concordat's own.
 -- MySQL lists variables only in a table that shows those of all sessions, so applications get no access to it,
--- and this procedure runs with the privileges of the administrator who has created it.
+-- and this procedure runs with the privileges of the administrator who created it.
 CREATE PROCEDURE concordat_next_variable(INOUT name VARBINARY(256))
 SQL SECURITY DEFINER
 BEGIN
@@ -17,8 +17,8 @@ BEGIN
     WHERE CAST(variable_name AS BINARY) > name AND LEFT(variable_name, 10) <> 'concordat_' AND thread_id = thread LIMIT 1;
 END//
 
--- Sets @concordat_instance to the name of this instance of the database: DATABASE/START.SERVER. The start has only
--- seconds, so a hash of settings that cannot change while the server runs tells apart those that started together.
+-- Sets @concordat_instance to the name of this instance of the database: DATABASE/START.SERVER. START is in whole
+-- seconds, so a hash of settings that cannot change while the server runs distinguishes servers that started together.
 -- Reading the status is slow, and no session outlives its server, so later calls reuse the value.
 CREATE PROCEDURE concordat_find_instance(application VARBINARY(256))
 SQL SECURITY INVOKER
@@ -93,7 +93,7 @@ check_level: BEGIN
   SET prevents_lost_updates = chosen = 'serializable';
 END//
 
--- Cuts @concordat_problem to a length that SIGNAL accepts.
+-- Truncates @concordat_problem to a length that SIGNAL accepts.
 shorten_problem: BEGIN
   SET @concordat_problem = LEFT(@concordat_problem, 128);
 END//

@@ -1,0 +1,105 @@
+package schema
+
+// This file keeps a database closed while the application's schema changes (M6 of docs/design/drain.md).
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"time"
+)
+
+// The problem and the advice for a database that a migration has closed.
+const (
+	ClosedForMigration   = "the database is closed for a migration"
+	ReopenAfterMigration = "if the migration was interrupted, make sure that its tool has exited, and run 'concordat database drain --migration' " +
+		"without a command. That waits for any remaining DDL, and reopens the database"
+)
+
+// Migrator is implemented by the Admin of MariaDB and MySQL.
+type Migrator interface {
+	// CloseForMigration is like Admin.CloseInstance, but setup does not undo it. The session must hold the drain's lock,
+	// which from now on expires only if the Migration goes unused. It returns ErrClosed after Admin.CloseInstance.
+	CloseForMigration(ctx context.Context) (Migration, error)
+}
+
+// Migration is a database that Migrator.CloseForMigration has closed.
+type Migration interface {
+	// Check fails if the drain's lock is gone, or if the server is no longer the primary.
+	Check(ctx context.Context) error
+	// BusySessions describes the sessions that may still be executing the migration. Call it only after the tool has exited.
+	BusySessions(ctx context.Context) ([]string, error)
+	// Reopen lets branches begin again once the drain's lock is released.
+	Reopen(ctx context.Context) error
+}
+
+const (
+	// responseTime is how long the server may take to respond during a migration. It is generous, because DDL loads the server.
+	responseTime = 10 * time.Second
+	// deliveryTime lets the last statement of a killed tool reach the server, and appear in its process list.
+	deliveryTime = time.Second
+)
+
+// migrate closes the database, runs the task, and reopens the database when the server has finished the task's DDL.
+// The end of ctx stops only the task.
+func (d Drain) migrate(ctx context.Context, admin Migrator, drained Drained) error {
+	var migration Migration
+	err := uninterrupted(ctx, func(ctx context.Context) (err error) {
+		migration, err = admin.CloseForMigration(ctx)
+		return err
+	})
+	switch {
+	case errors.Is(err, ErrClosed):
+		return err
+	case err != nil:
+		return fmt.Errorf("the command was not started: %w\nThe database may be closed: repeat this command", err)
+	}
+
+	taskErr, err := d.superviseTask(ctx, drained, func() error { return uninterrupted(ctx, migration.Check) })
+	if err == nil {
+		if taskErr != nil {
+			time.Sleep(deliveryTime)
+		}
+		err = d.awaitDDL(ctx, migration)
+	}
+	if err == nil {
+		err = uninterrupted(ctx, migration.Reopen)
+	}
+
+	switch {
+	case err != nil:
+		return errors.Join(taskErr, fmt.Errorf("the drain could not protect the migration to its end: %w\n"+
+			"A restart or failover reopens the database, so any DDL that ran after one may have lost writes. Otherwise the database stays closed. "+
+			"In both cases, run 'concordat database drain --migration' without a command on the current primary, and then check how far the migration got", err))
+	case taskErr != nil:
+		return fmt.Errorf("%w\nNo DDL is running any more, and the database takes branches again", taskErr)
+	}
+	return nil
+}
+
+// awaitDDL returns nil when no session can still be executing the migration.
+func (d Drain) awaitDDL(ctx context.Context, migration Migration) error {
+	for poll := 1; ; poll++ {
+		var sessions []string
+		err := uninterrupted(ctx, func(ctx context.Context) (err error) {
+			sessions, err = migration.BusySessions(ctx)
+			return cmp.Or(err, migration.Check(ctx))
+		})
+		if err != nil || len(sessions) == 0 {
+			return err
+		}
+
+		if poll == 2 { // the first poll also finds the applications' short statements
+			d.OnWaitForDDL(sessions)
+		}
+		time.Sleep(lockCheckInterval)
+	}
+}
+
+// uninterrupted runs a step for at most responseTime, even if ctx has ended. Cancelling a query would end the lock's session.
+func uninterrupted(ctx context.Context, step func(context.Context) error) error {
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), responseTime)
+	defer cancel()
+	return step(ctx)
+}
