@@ -6,7 +6,6 @@ import (
 	"flag"
 	"fmt"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"regexp"
 	"strings"
@@ -48,38 +47,6 @@ func (s *system) wantRefusedBecause(text string) {
 	for _, kind := range transferKinds {
 		s.wantFailure(kind, s.bank, func(err error) bool { return strings.Contains(err.Error(), text) })
 	}
-}
-
-// onlineDDLWhileClosed rebuilds a partitioned table online, and kills the client of that statement, which keeps running.
-func onlineDDLWhileClosed(s *system) {
-	g := s.group.(*mysqlGroup)
-	owner := open(s.t, s.kind(), s.dsn(s.primary()))
-	execute(s.t, owner, "ALTER TABLE ledger PARTITION BY RANGE (transfer) (PARTITION p0 VALUES LESS THAN (-9), PARTITION p1 VALUES LESS THAN MAXVALUE)")
-	admin := s.newAdministrator(g.current.AdminDSN(g.database))
-	client := fmt.Sprintf("mariadb --no-defaults -h127.0.0.1 -P%d -uroot -p%s %s ", g.current.Port(), g.current.Password(), g.database)
-
-	transfers := s.keepPrepared()
-	admin.Run(admin.block("--keep-closed --timeout 2m"), func() { admin.releaseWhenNamed(transfers) })
-
-	// A prepared transaction of the test keeps the statement from ending, as a large table would.
-	execute(s.t, open(s.t, s.kind(), s.dsn(s.primary())),
-		"BEGIN NOT ATOMIC SET pseudo_slave_mode = 1; XA START 'slow'; INSERT INTO ledger VALUES (-10); XA END 'slow'; XA PREPARE 'slow'; END")
-	const isRunning = "SELECT 1 FROM information_schema.processlist WHERE info LIKE 'ALTER TABLE ledger%' AND time >= 1"
-	ddl := exec.Command("sh", "-c", "exec "+client+"-e 'ALTER TABLE ledger ADD note int, FORCE, LOCK=NONE'")
-	must(s.t, ddl.Start())
-	awaitRow(s.t, s.admin(), isRunning)
-	must(s.t, ddl.Process.Kill())
-	_ = ddl.Wait() // reports the signal
-
-	reopen := admin.block("information_schema.processlist", "mariadb ", client,
-		"--app-user bank_app --agent-password-file agent.password", "--agent-user "+g.database)
-	admin.Run(reopen, func() {
-		admin.awaitOutput("still running")
-		s.wantRefusedBecause("closed")
-		awaitRow(s.t, s.admin(), isRunning)
-		execute(s.t, s.admin(), "XA ROLLBACK 'slow'")
-	})
-	s.wantChangedLedger()
 }
 
 // An administrator upgrades the server in place, without a drain and without reading about old_mode. All of Concordat

@@ -42,7 +42,8 @@ func TestMaintenance(t *testing.T) {
 		{"schema-change/control", startMariaDB, schemaChangeWithoutDrain},
 		{"schema-change/second-try", startMariaDB, schemaChangeAfterFailure},
 		{"schema-change/copying-alters", startMariaDB, copyingAlters},
-		{"schema-change/online-while-closed", startMariaDB, onlineDDLWhileClosed},
+		{"schema-change/nested-migration", startMariaDB, nestedMigration},
+		{"schema-change/stopped-migration", startMariaDB, migrationStopsItsTool},
 
 		{"switchover/postgres", startPostgres, switchoverWithPreparedBranches},
 		{"switchover/mariadb", startMariaDB, switchoverWithPreparedBranches},
