@@ -238,7 +238,7 @@ Connect to PostgreSQL directly, or through a pooler in session mode.
 func newAgentMySQLCommand(a *app) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "mysql --name NAME --dsn DSN --listen host:port",
-		Short: "Run an agent for a MariaDB or MySQL database",
+		Short: "Run an agent for a MySQL or MariaDB (experimental) database",
 		Long: `Run an agent for a database on a supported version of MariaDB (without Galera) or MySQL.
 It commits or rolls back prepared branches according to the cluster's decisions.
 Use this command only to run an agent as a separate process; nodes can host agents with

@@ -1,6 +1,6 @@
 # The configuration of Zensical. stage.py adds the navigation, and paths are relative to its output, bin/.
 site_name: Concordat
-site_description: A highly available coordinator for distributed transactions (2PC/XA) on PostgreSQL, MySQL and MariaDB
+site_description: A highly available coordinator for distributed transactions (2PC/XA) on PostgreSQL, MySQL and MariaDB (experimental)
 site_url: https://concordat-tx.github.io/concordat/
 repo_url: https://github.com/concordat-tx/concordat
 docs_dir: site-source
