@@ -17,7 +17,11 @@ import (
 	"github.com/concordat-tx/concordat/participant/schema"
 )
 
-const maxDrainTimeout = time.Hour
+const (
+	maxDrainTimeout = time.Hour
+	// migrationStopTime lets an interrupted migration tool clean up, and a nested drain reopen its database.
+	migrationStopTime = 10 * time.Second
+)
 
 // databaseDrain is one run of 'concordat database drain'.
 type databaseDrain struct {
@@ -53,7 +57,7 @@ fails or this program is killed. It reopens when it restarts, or when you rerun
 'concordat database setup' with the original flags.
 
 If COMMAND changes a schema in MariaDB, add --migration. COMMAND then has no time limit,
-and can read a file or pipe on standard input. However COMMAND ends, the database reopens
+and can read a file or pipe on standard input. Even if COMMAND fails, the database reopens
 only when the server has finished its DDL. If the server restarts or fails over, this
 program terminates COMMAND and fails. If this program is killed, the database stays
 closed until you run it again with --migration, with or without a command.`,
@@ -109,10 +113,10 @@ func (d *databaseDrain) run(ctx context.Context, admin schema.Admin) error {
 		KeepClosed:   d.keepClosed,
 		Migration:    d.migration,
 		OnWait:       d.listUnder("New branches get a conflict now. Waiting for those that began earlier:"),
-		OnWaitForDDL: d.listUnder("The database stays closed while these sessions may be running DDL. SHOW FULL PROCESSLIST shows their statements:"),
-		Task: func(ctx context.Context, drained schema.Drained) error {
+		OnWaitForDDL: d.listUnder("The database stays closed while these sessions may be running DDL. See SHOW FULL PROCESSLIST, and KILL any that you do not want to wait for:"),
+		Task: func(running context.Context, drained schema.Drained) error {
 			fmt.Fprint(d.stderr, line("Database %s (participant %s) is drained, after %s.", drained.Database, strings.Join(drained.Participants, ", "), elapsed()))
-			return d.runCommand(ctx, drained.Participants)
+			return d.runCommand(running, drained.Participants, func() bool { return ctx.Err() != nil })
 		},
 	}
 	if err := drain.Run(ctx, admin); err != nil {
@@ -139,22 +143,29 @@ func (d *databaseDrain) listUnder(heading string) func(items []string) {
 }
 
 // runCommand runs the operator's command, if there is one. When ctx ends, it ends that command and its child processes.
-func (d *databaseDrain) runCommand(ctx context.Context, participants []string) error {
+func (d *databaseDrain) runCommand(ctx context.Context, participants []string, isInterrupted func() bool) error {
 	if len(d.command) == 0 {
 		return nil
 	}
 
 	command := subprocess.Command{Args: d.command, Stdout: d.stdout, Stderr: d.stderr}
-	if d.migration {
-		fmt.Fprint(d.stderr, line("If this program is killed, the database stays closed, and 'concordat doctor' says how to reopen it."))
-		command.Stdin = d.stdin
-		command.KillChildren = true // they could send DDL after the database has reopened
-	}
 	if !d.keepClosed {
 		reopened := slices.Concat(strings.Fields(d.env(config.ReopensVariable)), participants) // drains can be nested
 		command.Env = []string{config.ReopensVariable + "=" + strings.Join(reopened, " ")}
 	}
-	return command.RunInGroup(ctx, schema.StopTime/2)
+	if !d.migration {
+		return command.RunInGroup(ctx, schema.StopTime/2)
+	}
+
+	fmt.Fprint(d.stderr, line("If this program is killed, the database stays closed, and 'concordat doctor' says how to reopen it."))
+	command.Stdin = d.stdin
+	command.Contain = true
+	command.IsUrgent = func() bool { return !isInterrupted() } // after a restart or failover, the database is already open
+	err := command.RunInGroup(ctx, migrationStopTime)
+	if errors.Is(err, subprocess.ErrEscaped) {
+		return errors.Join(err, schema.ErrToolRunning)
+	}
+	return err
 }
 
 // checkNoDrainReopens fails within a drain that will reopen the participant's current server. If the cluster switched to

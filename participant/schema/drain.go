@@ -84,7 +84,7 @@ type Drain struct {
 
 	// OnWait is called once if there are earlier branches, with their descriptions.
 	OnWait func(branches []string)
-	// OnWaitForDDL is called once if sessions delay the end of a migration, with their descriptions.
+	// OnWaitForDDL is called with the sessions that delay the end of a migration, and again if others join them.
 	OnWaitForDDL func(sessions []string)
 	// Task runs while the server has no branch.
 	Task func(ctx context.Context, drained Drained) error
@@ -159,7 +159,7 @@ func (d Drain) check(ctx context.Context, admin Admin) (drained Drained, isClose
 	case err != nil:
 		return drained, false, err
 	case state.Version == 0:
-		return drained, false, errors.New("the database is not set up, so it has no branches to drain: check the DSN")
+		return drained, false, errors.New("the database is not set up, so it has no branches to drain: check the DSN. Before the first setup, no drain is needed")
 	case !state.UpToDate:
 		return drained, false, errors.New("the routines in this database do not match this program, and may ignore a drain: " +
 			"use the release that has set it up, or upgrade them with " + SetupCommand)

@@ -7,6 +7,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 )
 
@@ -16,6 +17,9 @@ const (
 	ReopenAfterMigration = "if the migration was interrupted, make sure that its tool has exited, and run 'concordat database drain --migration' " +
 		"without a command. That waits for any remaining DDL, and reopens the database"
 )
+
+// ErrToolRunning is the error of a migration's task that could not stop its tool.
+var ErrToolRunning = errors.New("the migration tool may still send DDL, so the database stays closed: " + ReopenAfterMigration)
 
 // Migrator is implemented by the Admin of MariaDB and MySQL.
 type Migrator interface {
@@ -57,10 +61,11 @@ func (d Drain) migrate(ctx context.Context, admin Migrator, drained Drained) err
 	}
 
 	taskErr, err := d.superviseTask(ctx, drained, func() error { return uninterrupted(ctx, migration.Check) })
+	if err == nil && errors.Is(taskErr, ErrToolRunning) {
+		return taskErr
+	}
 	if err == nil {
-		if taskErr != nil {
-			time.Sleep(deliveryTime)
-		}
+		time.Sleep(deliveryTime) // even after a success, because a script may ignore that its tool was killed
 		err = d.awaitDDL(ctx, migration)
 	}
 	if err == nil {
@@ -69,18 +74,19 @@ func (d Drain) migrate(ctx context.Context, admin Migrator, drained Drained) err
 
 	switch {
 	case err != nil:
-		return errors.Join(taskErr, fmt.Errorf("the drain could not protect the migration to its end: %w\n"+
+		return errors.Join(taskErr, fmt.Errorf("the drain failed before it could confirm that the migration had finished: %w\n"+
 			"A restart or failover reopens the database, so any DDL that ran after one may have lost writes. Otherwise the database stays closed. "+
 			"In both cases, run 'concordat database drain --migration' without a command on the current primary, and then check how far the migration got", err))
 	case taskErr != nil:
-		return fmt.Errorf("%w\nNo DDL is running any more, and the database takes branches again", taskErr)
+		return fmt.Errorf("%w\nNo DDL is running, and database %s takes branches again", taskErr, drained.Database)
 	}
 	return nil
 }
 
 // awaitDDL returns nil when no session can still be executing the migration.
 func (d Drain) awaitDDL(ctx context.Context, migration Migration) error {
-	for poll := 1; ; poll++ {
+	var previous, reported []string
+	for {
 		var sessions []string
 		err := uninterrupted(ctx, func(ctx context.Context) (err error) {
 			sessions, err = migration.BusySessions(ctx)
@@ -90,9 +96,15 @@ func (d Drain) awaitDDL(ctx context.Context, migration Migration) error {
 			return err
 		}
 
-		if poll == 2 { // the first poll also finds the applications' short statements
-			d.OnWaitForDDL(sessions)
+		// A single poll also finds the applications' short statements, which are not worth reporting.
+		isNews := func(session string) bool {
+			return slices.Contains(previous, session) && !slices.Contains(reported, session)
 		}
+		if slices.ContainsFunc(sessions, isNews) {
+			d.OnWaitForDDL(sessions)
+			reported = sessions
+		}
+		previous = sessions
 		time.Sleep(lockCheckInterval)
 	}
 }

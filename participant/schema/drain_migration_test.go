@@ -24,7 +24,7 @@ import (
 func (d *database) blockItem() (unblock func()) {
 	session := d.connect(d.name)
 	d.do(session, "LOCK TABLES item WRITE")
-	return func() { d.do(session, "UNLOCK TABLES") }
+	return func() { _ = d.try(session, "UNLOCK TABLES") } // fails only after the test has ended
 }
 
 // startBlocked returns once a statement waits for blockItem in a new session.
@@ -58,7 +58,7 @@ func TestMigrationDrainOutlastsTheDDL(t *testing.T) {
 
 			ctx, interrupt := context.WithCancel(d.Context())
 			defer interrupt()
-			waited := false
+			var waited atomic.Bool
 			err := d.drain(ctx, schema.Drain{
 				Migration: true,
 				Task: func(ctx context.Context, _ schema.Drained) error {
@@ -71,15 +71,14 @@ func TestMigrationDrainOutlastsTheDDL(t *testing.T) {
 					return ctx.Err()
 				},
 				OnWaitForDDL: func(sessions []string) {
-					waited = true
 					d.mentions(sessions, "$DB")
 					d.prepareFails(drained)
 					d.mentions(d.drain(d.Context(), schema.Drain{Migration: true}), "another drain")
-					unblock()
+					time.AfterFunc(time.Second, func() { waited.Store(true); unblock() }) // several polls later
 				},
 			})
-			if !waited || !errors.Is(err, ctx.Err()) {
-				t.Fatalf("waited for the DDL: %t, error: %v", waited, err)
+			if !waited.Load() || !errors.Is(err, ctx.Err()) {
+				t.Fatalf("waited for the DDL: %t, error: %v", waited.Load(), err)
 			}
 			d.want(d.app, "SELECT count(note) FROM item", "0")
 			d.commit(a, d.prepare())
@@ -151,7 +150,7 @@ func TestMigrationDrainNoticesAFailover(t *testing.T) {
 	password := myServer.Password()
 	useOwnMariaDB(t)
 	d.do(d.connectTo(myServer.AdminDSN("mysql")), "CREATE DATABASE $DB", "SET PASSWORD = PASSWORD('"+password+"')")
-	d.mentions(migrateUntilStopped(func() { address.Store(myServer.Address()) }).Run(d.Context(), admin), "leads to another server")
+	d.mentions(migrateUntilStopped(func() { address.Store(myServer.Address()) }).Run(d.Context(), admin), "points to another server")
 }
 
 func TestMigrationDrainDoesNotReopenAReplacedServer(t *testing.T) {

@@ -24,7 +24,7 @@ var (
 	FulltextIndexes = TableRisk{
 		Subject:    "FULLTEXT indexes",
 		Effect:     "if the server restarts while a branch is prepared, the branch's rows can be missing from a FULLTEXT index",
-		Precaution: "drain the database before a planned restart, and run ALTER TABLE … FORCE on these tables after a crash",
+		Precaution: "drain the database before a planned restart, and run ALTER TABLE … FORCE, LOCK=SHARED on these tables after a crash",
 	}
 	MissingPrimaryKeys = TableRisk{
 		Subject:    "tables without a primary key",

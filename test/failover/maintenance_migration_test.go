@@ -189,6 +189,10 @@ func nestedMigration(s *system) {
 	})
 	admin.awaitOutput("status 1")
 
+	// Interrupting the outer drain reopens both databases.
+	admin.writeProgram("my-script", "kill -s INT $(ps -o ppid= -p $PPID); sleep 3600")
+	admin.Run(migrate("'' || echo interrupted"), nil)
+	admin.awaitOutput("interrupted\n")
 	admin.Run(document.Commands("CONCORDAT_ADMIN_DSN=$SECOND concordat database drain"), nil) // fails on a closed database
 	s.wantNothingLost()
 	s.catchUp()
@@ -204,8 +208,19 @@ func migrationStopsItsTool(s *system) {
 
 	admin.Run(migrate("sleep 10; echo no time limit"), nil)
 	admin.awaitOutput("no time limit\n")
+	admin.awaitOutput("exited before its background processes")
 	admin.Run(migrate("kill -s INT $PPID; wait"), nil)
-	admin.awaitOutput("No DDL is running any more, and the database takes branches again\nstatus 1")
+	admin.awaitOutput("interrupt signal received\nNo DDL is running")
+	s.awaitCommits()
+
+	// timeout(1) leaves the process group.
+	admin.writeProgram("escape", "timeout 600 sh -c 'touch escaped; while [ -e escaped ]; do sleep 0.1; done' & until [ -e escaped ]; do sleep 0.1; done")
+	admin.Run(migrate("./escape"), func() {
+		admin.awaitOutput("may still send DDL")
+		s.wantRefusedBecause("drain --migration")
+		must(s.t, os.Remove(filepath.Join(admin.dir, "escaped")))
+	})
+	admin.Run(admin.block("--migration\n"), nil)
 	s.awaitCommits()
 
 	admin.Run(migrate("echo before the restart; wait"), func() {

@@ -16,8 +16,8 @@ var _ schema.Migrator = (*admin)(nil)
 type migration struct {
 	*admin
 	instance string
-	// The tool's sessions have ids above toolAbove. It is 0 after an interrupted migration, whose sessions are older than ours.
-	toolAbove uint64
+	// The tool's sessions have ids above sessionThreshold. It is 0 after an interrupted migration, whose sessions are older than ours.
+	sessionThreshold uint64
 	// busy holds the sessions that the last poll reported: true for a suspect, and false for one whose statement was
 	// unknown. It is nil before the first poll.
 	busy map[uint64]bool
@@ -38,7 +38,7 @@ func (a *admin) CloseForMigration(ctx context.Context) (schema.Migration, error)
 		return nil, err
 	}
 	if !state.Migrating {
-		if err := a.conn.QueryRowContext(ctx, "SELECT CONNECTION_ID()").Scan(&m.toolAbove); err != nil {
+		if err := a.conn.QueryRowContext(ctx, "SELECT CONNECTION_ID()").Scan(&m.sessionThreshold); err != nil {
 			return nil, err
 		}
 	}
@@ -74,7 +74,7 @@ func (m *migration) Check(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, 2*time.Second)
 	defer cancel()
 	if current, err := m.server.instance(ctx, m.pool); err == nil && current != m.instance {
-		return errors.New("the DSN now leads to another server")
+		return errors.New("the DSN now points to another server")
 	}
 	return nil
 }
@@ -85,6 +85,7 @@ const selectBusySessions = `SELECT id, user, host, COALESCE(info, '') FROM infor
 	ORDER BY id`
 
 // ddlKeyword matches anywhere in a statement, because a comment or SET STATEMENT may come first.
+// RENAME and TRUNCATE are absent because they copy no rows.
 var ddlKeyword = regexp.MustCompile(`(?i)\b(ALTER|CREATE|DROP|OPTIMIZE|REPAIR)\b`)
 
 // BusySessions reports a suspect session until it is idle, because any statement of a procedure or a batch may be followed by DDL.
@@ -97,7 +98,7 @@ func (m *migration) BusySessions(ctx context.Context) (sessions []string, err er
 	var user, client, statement string
 	err = each(ctx, m.conn, selectBusySessions, []any{&id, &user, &client, &statement}, func() {
 		wasSuspect, wasBusy := m.busy[id]
-		isSuspect := wasSuspect || isFirstPoll && id > m.toolAbove || ddlKeyword.MatchString(statement)
+		isSuspect := wasSuspect || isFirstPoll && id > m.sessionThreshold || ddlKeyword.MatchString(statement)
 		isStillUnknown := statement == "" && (isFirstPoll || wasBusy)
 		if isSuspect || isStillUnknown {
 			busy[id] = isSuspect

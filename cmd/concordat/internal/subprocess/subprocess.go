@@ -18,7 +18,13 @@ type Command struct {
 	Env            []string // NAME=VALUE, in addition to the variables of this process
 	Stdin          io.Reader
 	Stdout, Stderr io.Writer
-	KillChildren   bool // RunInGroup kills the group even after a success
+
+	// The remaining fields apply only to RunInGroup.
+
+	// Contain forbids the command to leave processes running, even after a success.
+	Contain bool
+	// IsUrgent, if set, is called when the context ends, and reports whether to skip the grace period.
+	IsUrgent func() bool
 }
 
 // Run waits for the command and returns its exit status, which is 128+N if signal N has killed it. An error means that
