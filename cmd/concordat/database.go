@@ -86,7 +86,7 @@ agents and libraries. It never downgrades a schema, and never changes a password
 	flags.StringArrayVar(&s.options.Participants, "participant", nil, "`name` of a participant to add to the database; repeatable (default: the name of the first agent that connects)")
 	flags.StringArrayVar(&s.settings, "setting", nil, "`NAME=SCOPE` of a PostgreSQL setting that functions or triggers change: transaction (as by SET LOCAL) or session (as by SET); repeatable")
 	flags.BoolVar(&s.printSQL, "print-sql", false, "check the database, and print the SQL for psql, mariadb or mysql instead of running it")
-	flags.BoolVar(&s.options.AllowPublished, "allow-published", false, "proceed even if a PostgreSQL publication will include Concordat's tables; set up its subscribers first")
+	flags.BoolVar(&s.options.AllowPublished, "allow-published", false, "proceed even if a PostgreSQL publication will include Concordat's tables; first set up each subscribing database, and exclude the schema concordat in tools such as Debezium")
 	flags.StringArrayVar(&s.options.AllowUntestedMariaDB, "allow-untested-mariadb", nil, "release `series` of MariaDB, such as 12.3, to allow although it is untested and may lose writes; stored in the database; repeatable")
 	flags.BoolVar(&s.options.AllowExperimentalMariaDB, "allow-experimental-mariadb", false, "accept that MariaDB is experimental, and that schema changes without precautions can lose committed writes; stored in the database")
 	return asAdministrator(cmd, s.run)

@@ -186,7 +186,7 @@ func TestPublicationOfAllTables(t *testing.T) {
 	must(d, d.plan().Err())
 
 	d.do(d.root, "CREATE PUBLICATION everything FOR ALL TABLES")
-	d.mentions(d.setup(), "publication everything", "each subscriber", "--allow-published")
+	d.mentions(d.setup(), "publication everything", "each subscribing database", "Debezium with schema.exclude.list=concordat", "--allow-published")
 
 	d.options.AllowPublished = true
 	a := d.setUpAndServe()
@@ -306,7 +306,7 @@ func TestReadersOfTheBinaryLogAreNamed(t *testing.T) {
 	_, err = socket.Read(make([]byte, 1))
 	must(d, err)
 
-	d.mentions(d.finding(a, "readers of the binary log"), "ADVICE $DB@", "gh-ost")
+	d.mentions(d.finding(a, "readers of the binary log"), "ADVICE $DB@", "gh-ost and Debezium apply or publish", "two-table outbox")
 	d.mentions(d.plan().Warnings, "readers of the binary log: $DB@")
 }
 

@@ -200,8 +200,9 @@ func checkPublications(ctx context.Context, conn *pgx.Conn, f *sqlbranch.Finding
 	}
 
 	f.Check(len(names) == 0, level, "logical replication", "no publication includes Concordat's tables",
-		"the publication "+strings.Join(names, ", ")+" includes Concordat's tables, and a subscriber that lacks them stops replicating all tables",
-		"publish only your own tables or schemas, or run "+schema.SetupCommand+" on each subscriber"+then)
+		"the publication "+strings.Join(names, ", ")+" includes Concordat's tables: a subscribing database that lacks them stops replicating all tables, and Debezium publishes their rows unless it excludes them",
+		"publish only your own tables or schemas. Alternatively, run "+schema.SetupCommand+" on each subscribing database, and configure Debezium with "+
+			"schema.exclude.list=concordat unless it already lists what to include"+then)
 	return nil
 }
 

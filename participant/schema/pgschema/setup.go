@@ -358,7 +358,7 @@ func (p *planner) checkServer(ctx context.Context) error {
 
 	// Only a change of the tables can stop a subscriber that works now.
 	level := pb.Finding_BROKEN
-	then := ", and then here with --allow-published"
+	then := "; then run setup here with --allow-published"
 	if p.options.AllowPublished || p.From == p.To {
 		level = pb.Finding_ADVICE
 		then = ""
