@@ -13,7 +13,8 @@ import (
 const (
 	ordersQueue     = "orders"
 	eventsQueue     = "orders.placed"
-	deadLetterQueue = "orders.dead"
+	deadLetterQueue = "orders.dead"      // had no effect, and can be replayed
+	heuristicQueue  = "orders.heuristic" // may have had a partial effect, and must not be replayed
 
 	// prefetch is more than 1, so that other messages get past one that is requeued again and again.
 	prefetch = 10
@@ -44,7 +45,7 @@ func withBroker(work func(*broker) error) error {
 		return err
 	}
 
-	for _, queue := range []string{ordersQueue, eventsQueue, deadLetterQueue} {
+	for _, queue := range []string{ordersQueue, eventsQueue, deadLetterQueue, heuristicQueue} {
 		const durable = true
 		if _, err := channel.QueueDeclare(queue, durable, false, false, false, amqp.Table{"x-queue-type": "classic"}); err != nil {
 			return err
@@ -63,12 +64,12 @@ func (b *broker) subscribe(queue string) (<-chan amqp.Delivery, error) {
 }
 
 // publish returns nil only if RabbitMQ has stored the message in the queue.
-func (b *broker) publish(queue, id string, body []byte) error {
+func (b *broker) publish(queue string, message amqp.Publishing) error {
 	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()
 
 	const mandatory = true
-	message := amqp.Publishing{MessageId: id, Body: body, DeliveryMode: amqp.Persistent}
+	message.DeliveryMode = amqp.Persistent
 	confirmation, err := b.channel.PublishWithDeferredConfirmWithContext(ctx, "", queue, mandatory, false, message)
 	if err != nil {
 		return err
@@ -76,7 +77,7 @@ func (b *broker) publish(queue, id string, body []byte) error {
 
 	confirmed, err := confirmation.WaitContext(ctx)
 	if err != nil || !confirmed {
-		return fmt.Errorf("the broker did not confirm message %q", id)
+		return fmt.Errorf("the broker did not confirm message %q", message.MessageId)
 	}
 
 	// RabbitMQ also confirms a message that it could not route, but returns it first.

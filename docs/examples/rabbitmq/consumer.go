@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"log"
+	"maps"
 	"os"
 	"strings"
 	"time"
@@ -76,12 +77,11 @@ func (c *consumer) handle(message amqp.Delivery) error {
 	case err == nil, errors.Is(err, errDuplicate):
 		return message.Ack(false)
 
-	case isPoison(err), isHeuristic(err):
-		log.Printf("dead-lettering message %q: %v", message.MessageId, err)
-		if err := c.broker.publish(deadLetterQueue, message.MessageId, message.Body); err != nil {
-			return err
-		}
-		return message.Ack(false)
+	case isHeuristic(err):
+		return c.moveTo(heuristicQueue, message, err)
+
+	case isPoison(err):
+		return c.moveTo(deadLetterQueue, message, err)
 
 	default:
 		// An outage, an overload or an unknown outcome. If the transaction has committed after all, the next delivery
@@ -91,6 +91,22 @@ func (c *consumer) handle(message amqp.Delivery) error {
 		const requeue = true
 		return message.Reject(requeue)
 	}
+}
+
+// moveTo publishes a copy of a failed message, and then acknowledges the original.
+func (c *consumer) moveTo(queue string, message amqp.Delivery, cause error) error {
+	log.Printf("%s gets message %q: %v", queue, message.MessageId, cause)
+
+	headers := amqp.Table{}
+	maps.Copy(headers, message.Headers)
+	headers["error"] = fmt.Sprintf("%.500s", cause) // it can quote the body, and all headers must fit in one frame
+
+	// Also copy any other properties that your producers set.
+	failed := amqp.Publishing{MessageId: message.MessageId, ContentType: message.ContentType, Headers: headers, Body: message.Body}
+	if err := c.broker.publish(queue, failed); err != nil {
+		return err
+	}
+	return message.Ack(false)
 }
 
 // placeOrder writes the inbox row, the order and its event to PostgreSQL, and reduces the stock in MySQL.

@@ -10,6 +10,7 @@ import (
 
 	_ "github.com/go-sql-driver/mysql"
 	_ "github.com/jackc/pgx/v5/stdlib"
+	amqp "github.com/rabbitmq/amqp091-go"
 )
 
 const (
@@ -25,7 +26,8 @@ func main() {
 	case len(args) == 1 && args[0] == "relay":
 		keepRunning(relay)
 	case len(args) == 3 && args[0] == "send":
-		err = withBroker(func(b *broker) error { return b.publish(ordersQueue, args[1], []byte(args[2])) })
+		order := amqp.Publishing{MessageId: args[1], Body: []byte(args[2])}
+		err = withBroker(func(b *broker) error { return b.publish(ordersQueue, order) })
 	case len(args) == 2 && args[0] == "receive":
 		err = withBroker(func(b *broker) error { return printNext(b, args[1]) })
 	default:

@@ -13,6 +13,7 @@ CREATE TABLE inbox (
 
 -- The events that the broker has not confirmed yet.
 CREATE TABLE outbox (
-    id   bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
-    body jsonb NOT NULL
+    id         bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+    message_id uuid NOT NULL DEFAULT gen_random_uuid(),
+    body       jsonb NOT NULL
 );

@@ -5,6 +5,8 @@ import (
 	"errors"
 	"os"
 	"time"
+
+	amqp "github.com/rabbitmq/amqp091-go"
 )
 
 const pollInterval = 100 * time.Millisecond
@@ -36,13 +38,14 @@ func publishNext(b *broker, db *sql.DB) error {
 	defer tx.Rollback()
 
 	// Rows do not commit in the order of their ids, so always search from the start.
-	var id string
-	var body []byte
-	if err := tx.QueryRow("SELECT id, body FROM outbox ORDER BY id LIMIT 1 FOR UPDATE SKIP LOCKED").Scan(&id, &body); err != nil {
+	const next = "SELECT id, message_id, body FROM outbox ORDER BY id LIMIT 1 FOR UPDATE SKIP LOCKED"
+	var id int64
+	var event amqp.Publishing
+	if err := tx.QueryRow(next).Scan(&id, &event.MessageId, &event.Body); err != nil {
 		return err
 	}
 
-	if err := b.publish(eventsQueue, id, body); err != nil {
+	if err := b.publish(eventsQueue, event); err != nil {
 		return err
 	}
 

@@ -47,27 +47,30 @@ func TestDebezium(t *testing.T) {
 		}
 	}
 
-	t.Run("postgres", func(t *testing.T) {
-		db := sys.postgres
-		db.execute(t, readFile(t, root, example, "orders.sql"))
-		w := newWriter(t, sys, open(t, "pgx", db.dsn), "outbox")
+	// The guide has settings for a publication of the outbox, and for one of all tables.
+	for i, settings := range guideBlocks(t, "PostgreSQL") {
+		t.Run("postgres", func(t *testing.T) {
+			db := sys.postgres
+			db.execute(t, "DROP TABLE IF EXISTS orders, inbox, outbox;\n"+readFile(t, root, example, "orders.sql"))
+			w := newWriter(t, sys, open(t, "pgx", db.dsn), "outbox")
 
-		var d debezium
-		w.write(duringSnapshot, func() {
-			d = startDebezium(t, db, guideBlocks(t, "PostgreSQL")[0],
-				"connector.class=io.debezium.connector.postgresql.PostgresConnector",
-				"database.user=admin", "database.dbname="+db.name, "plugin.name=pgoutput")
-			d.await("the snapshot waits for the branch", func() bool {
-				return db.hasRows(t, "SELECT 1 FROM pg_stat_activity WHERE backend_type = 'walsender' AND wait_event = 'transactionid'")
+			var d debezium
+			w.write(duringSnapshot, func() {
+				d = startDebezium(t, db, settings, fmt.Sprint("slot.name=slot", i), fmt.Sprint("publication.name=publication", i),
+					"connector.class=io.debezium.connector.postgresql.PostgresConnector",
+					"database.user=admin", "database.dbname="+db.name, "plugin.name=pgoutput")
+				d.await("the snapshot waits for the branch", func() bool {
+					return db.hasRows(t, "SELECT 1 FROM pg_stat_activity WHERE backend_type = 'walsender' AND wait_event = 'transactionid'")
+				})
 			})
-		})
-		d.awaitStreaming()
+			d.awaitStreaming()
 
-		for _, event := range afterSnapshot {
-			w.write(event, func() {})
-		}
-		d.expect(map[string][]int{"outbox": commits})
-	})
+			for _, event := range afterSnapshot {
+				w.write(event, func() {})
+			}
+			d.expect(map[string][]int{"outbox": commits})
+		})
+	}
 
 	// The table "direct" is the control: the same transactions write to it, and Debezium captures it against our advice.
 	t.Run("mysql", func(t *testing.T) {
@@ -161,7 +164,8 @@ func (w *writer) write(event int, whilePrepared func()) {
 
 	insert := func(ctx context.Context) error {
 		for _, table := range w.tables {
-			if _, err := w.db.ExecContext(ctx, fmt.Sprintf("INSERT INTO %s (body) VALUES ('%d')", table, event)); err != nil {
+			statement := fmt.Sprintf("INSERT INTO %s (message_id, body) VALUES ('%032d', '%d')", table, event, event)
+			if _, err := w.db.ExecContext(ctx, statement); err != nil {
 				return err
 			}
 		}

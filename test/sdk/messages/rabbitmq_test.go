@@ -65,16 +65,18 @@ func TestRabbitMQSeededBugs(t *testing.T) {
 		{"acknowledges before the commit", unknownRollback, lost,
 			overlay.Replace("broker.go", "autoAck = false", "autoAck = true")},
 		{"dead-letters after any error", overload, misrouted,
-			overlay.Replace("consumer.go", "case isPoison(err),", "case true,")},
+			overlay.Replace("consumer.go", "case isPoison(err):", "case true:")},
 		{"publishes inside the transaction", unknownRollback, rollbackPublished,
-			overlay.Before("consumer.go", "const reduceStock", "c.broker.publish(eventsQueue, messageID, []byte(event))")},
+			overlay.Before("consumer.go", "const reduceStock", "c.broker.publish(eventsQueue, amqp.Publishing{MessageId: event, Body: []byte(event)})")},
 		{"does not wait for the confirm", unconfirmedEvent, unpublished,
 			overlay.Replace("broker.go", "confirmation.WaitContext(ctx)", "confirmation != nil, error(nil)")},
 		{"publishes without the mandatory flag", missingQueue, unpublished,
 			overlay.Replace("broker.go", "mandatory = true", "mandatory = false")},
+		{"reuses a message id", lateCommit, misidentified,
+			overlay.Replace("relay.go", "id, message_id,", "id, 'constant',")},
 		{"resumes from the last id", lateCommit, unpublished,
-			overlay.Replace("relay.go", "SELECT id, body FROM outbox",
-				"SELECT set_config('relay.last', id::text, false) AS last, body FROM outbox WHERE id > coalesce(current_setting('relay.last', true), '0')::int")},
+			overlay.Replace("relay.go", "SELECT id, message_id, body FROM outbox",
+				"SELECT set_config('relay.last', id::text, false) AS last, message_id, body FROM outbox WHERE id > coalesce(current_setting('relay.last', true), '0')::int")},
 	} {
 		t.Run(bug.name, func(t *testing.T) {
 			s := openShop(t, sys, broker, bug.edit)
@@ -103,7 +105,7 @@ func overload(s *shop) {
 
 func heuristicOutcome(s *shop) {
 	m := order("heuristic")
-	m.poison = true
+	m.failsTo = heuristicQueue
 	s.sendWith(reportHeuristicAbort, m)
 	s.awaitFailure(m.id, "HEURISTIC")
 }
@@ -162,12 +164,12 @@ func kills(s *shop) {
 		`{"item": "%s\u0000", "quantity": 1}`,
 		`{"item": "%s", "quantity": 101}`, // fails in MySQL, after its event is in the outbox
 	}
-	s.send(message{id: "", body: order("").body, poison: true})
+	s.send(message{id: "", body: order("").body, failsTo: deadLetterQueue})
 
 	const batches, batchSize = 25, 40
 	for i := range batches {
 		id := fmt.Sprint("poison-", i)
-		batch := []message{{id: id, body: fmt.Sprintf(poisons[i%len(poisons)], id), poison: true}}
+		batch := []message{{id: id, body: fmt.Sprintf(poisons[i%len(poisons)], id), failsTo: deadLetterQueue}}
 		for j := range batchSize {
 			m := order(fmt.Sprintf("batch-%d-%d", i, j))
 			batch = append(batch, m)

@@ -3,6 +3,7 @@
 package messages
 
 import (
+	"cmp"
 	"fmt"
 	"path/filepath"
 	"regexp"
@@ -25,6 +26,7 @@ const (
 	ordersQueue     = "orders"
 	eventsQueue     = "orders.placed"
 	deadLetterQueue = "orders.dead"
+	heuristicQueue  = "orders.heuristic"
 )
 
 // A shop runs the example on empty tables and queues, and remembers what it has sent.
@@ -41,7 +43,7 @@ type shop struct {
 
 type message struct {
 	id, body string
-	poison   bool // it must have no effect, and end in the dead-letter queue
+	failsTo  string // if set, the message must have no effect, and end in this queue
 }
 
 // order returns an order for an item named like the message, so that both databases show the effect of each message.
@@ -63,7 +65,7 @@ func openShop(t *testing.T, sys *system, b *broker, edits ...overlay.Edit) *shop
 	s := &shop{system: sys, t: t, broker: b, proxy: startProxy(t, sys.cluster), sent: map[string]message{}}
 	s.postgres.execute(t, "DROP TABLE IF EXISTS orders, inbox, outbox;\n"+readFile(t, root, example, "orders.sql"))
 	s.mysql.execute(t, "DROP TABLE IF EXISTS stock;\n"+readFile(t, root, example, "stock.sql"))
-	for _, queue := range []string{ordersQueue, eventsQueue, deadLetterQueue} {
+	for _, queue := range []string{ordersQueue, eventsQueue, deadLetterQueue, heuristicQueue} {
 		b.deleteQueue(t, queue)
 	}
 
@@ -148,7 +150,8 @@ func (s *shop) awaitRelayed(id string) {
 const (
 	lost              = "had no effect"
 	repeated          = "took effect too often"
-	misrouted         = "is wrongly in or missing from the dead-letter queue"
+	misrouted         = "ended in the wrong queue"
+	misidentified     = "was published without a unique and stable id"
 	unpublished       = "committed, but was not published"
 	rollbackPublished = "was published, but did not commit"
 )
@@ -168,35 +171,42 @@ func (s *shop) check() map[string][]string {
 		}
 	}
 
-	dead := map[string]bool{}
-	for _, m := range s.broker.takeAll(s.t, deadLetterQueue) {
-		dead[m.MessageId] = true
+	failedTo := map[string]string{}
+	for _, queue := range []string{deadLetterQueue, heuristicQueue} {
+		for _, m := range s.broker.takeAll(s.t, queue) {
+			failedTo[m.MessageId] = queue
+			reportIf(s.sent[m.MessageId].failsTo != queue, misrouted, m.MessageId)
+		}
 	}
+
 	ordered := s.postgres.counts(s.t, "SELECT item, count(*) FROM orders GROUP BY item")
 	taken := s.mysql.counts(s.t, "SELECT item, 100 - quantity FROM stock")
 	for id, m := range s.sent {
 		want := 1
-		if m.poison {
+		if m.failsTo != "" {
 			want = 0
 		}
 		reportIf(min(ordered[id], taken[id]) < want, lost, id)
 		reportIf(max(ordered[id], taken[id]) > want, repeated, id)
-		reportIf(dead[id] != m.poison, misrouted, id)
+		reportIf(failedTo[id] != m.failsTo, misrouted, id)
 	}
 
 	// Each run draws a new order id, so the event of a rolled-back run differs from that of its successful retry.
 	committed := s.postgres.counts(s.t, "SELECT to_jsonb(orders), 1 FROM orders")
 	events := s.broker.takeAll(s.t, eventsQueue)
-	published := map[string]bool{}
+	idOf, eventOf := map[string]string{}, map[string]string{}
 	for _, m := range events {
 		event := string(m.Body)
-		published[event] = true
+		idOf[event] = cmp.Or(idOf[event], m.MessageId)
+		eventOf[m.MessageId] = cmp.Or(eventOf[m.MessageId], event)
+		reportIf(m.MessageId == "" || idOf[event] != m.MessageId || eventOf[m.MessageId] != event, misidentified, event)
 		reportIf(committed[event] == 0, rollbackPublished, event)
 	}
 	for event := range committed {
-		reportIf(!published[event], unpublished, event)
+		_, published := idOf[event]
+		reportIf(!published, unpublished, event)
 	}
 
-	s.t.Logf("%d messages: %d commits, %d dead letters, %d events", len(s.sent), len(committed), len(dead), len(events))
+	s.t.Logf("%d messages: %d commits, %d failures, %d events", len(s.sent), len(committed), len(failedTo), len(events))
 	return violations
 }
