@@ -27,8 +27,8 @@ const (
 
 	// tries is the maximum number of pauses to try. A pause can fail because of an election or a brief slowdown.
 	tries = 3
-	// restFactor is the leader's cooldown after a pause, as a multiple of the pause's duration (S5 of docs/design/pause.md).
-	restFactor = 9
+	// cooldownFactor is the leader's cooldown after a pause, as a multiple of the pause's duration (S5 of docs/design/pause.md).
+	cooldownFactor = 9
 	// progressEvery is the interval between two reports of the progress.
 	progressEvery = 5 * time.Second
 )
@@ -100,7 +100,7 @@ func Write(ctx context.Context, dir string, o Options) (*Manifest, error) {
 	defer os.RemoveAll(partial) // it finds nothing after the rename
 
 	manifest, err := o.try(ctx, partial)
-	o.Deadline += restFactor * o.Limit // the next pause must wait for the failed one's cooldown
+	o.Deadline += cooldownFactor * o.Limit // the next pause must wait for the failed one's cooldown
 	for try := 1; try < tries && errors.As(err, new(pauseError)) && ctx.Err() == nil; try++ {
 		o.Progress("Trying again after this error: %v", err)
 		manifest, err = o.try(ctx, partial)

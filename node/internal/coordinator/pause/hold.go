@@ -146,7 +146,7 @@ func (s *Pauses) lateParticipant(p *pause, id string) string {
 	return ""
 }
 
-// releasePause proposes the decisions that a pause has held back, and starts the cooldown (see restFactor). It returns
+// releasePause proposes the decisions that a pause has held back, and starts the cooldown (see cooldownFactor). It returns
 // nil if the pause has already ended.
 func (s *Pauses) releasePause(token string) (p *pause, held time.Duration) {
 	s.mu.Lock()
@@ -161,7 +161,7 @@ func (s *Pauses) releasePause(token string) (p *pause, held time.Duration) {
 		p.expiry.Stop()
 		held = s.State.Now() - p.since
 	}
-	time.AfterFunc(restFactor*held, func() { s.turn.Release(1) })
+	time.AfterFunc(cooldownFactor*held, func() { s.turn.Release(1) })
 
 	// If this node leads again, a decision of the old leadership must not slip past a pause of the new one.
 	s.Transactions.UnlessClosed(func() {

@@ -26,9 +26,9 @@ const (
 	catchUpLimit = 3 * time.Second
 	// pausePoll is the interval at which it looks at those commits.
 	pausePoll = time.Millisecond
-	// Each pause is followed by a cooldown, during which no other pause may start. It lasts restFactor times as long as
+	// Each pause is followed by a cooldown, during which no other pause may start. It lasts cooldownFactor times as long as
 	// the pause, so pauses take at most a tenth of the time (S5).
-	restFactor = 9
+	cooldownFactor = 9
 )
 
 // Deps is what Pauses needs.
@@ -156,7 +156,7 @@ func (s *Pauses) awaitTurn(ctx context.Context, caller string) error {
 	if s.State.Ctx.Err() != nil {
 		return replicated.NotLeader(s.State.Replica)
 	}
-	e := rpc.Errorf(rpc.ReasonOverloaded, "other pauses come first, and each is followed by a rest %d times as long; try again", restFactor)
+	e := rpc.Errorf(rpc.ReasonOverloaded, "other pauses come first, and each is followed by a cooldown %d times as long; try again", cooldownFactor)
 	e.RetryAfter = 250 * time.Millisecond
 	return e
 }
