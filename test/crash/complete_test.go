@@ -22,15 +22,17 @@ import (
 func TestPointsAreComplete(t *testing.T) {
 	tr := newTracer(t)
 	log := filepath.Join(t.TempDir(), "passed")
-	// Disable multiplexing: messages in one frame would be covered by each other's points.
+	// Disable multiplexing: messages in one frame would be covered by each other's points, and a frame that only cancels
+	// a call has none. The client needs this too, because it probes the node while its Submit is slow.
 	// Disable TLS: the checker parses the bytes of each system call.
-	h := startHarness(t, failpoint.LogVariable+"="+log, "CONCORDAT_CARRY=never", withoutTLS)
+	env := []string{failpoint.LogVariable + "=" + log, "CONCORDAT_CARRY=never", withoutTLS}
+	h := startHarness(t, env...)
 	for _, p := range h.Processes() {
 		tr.attach(p.Name, p.PID())
 	}
 	h.round++
-	args := append(submitArgs(h.transaction("commit", "", "")), "--nodes", strings.Join(h.Addresses(), ","), "--wait", "completed", "--insecure")
-	if out, err := tr.run("client", []string{failpoint.LogVariable + "=" + log}, args...); err != nil {
+	args := append(submitArgs(h.transaction("commit", "", "")), "--nodes", strings.Join(h.Addresses(), ","), "--wait", "completed")
+	if out, err := tr.run("client", env, args...); err != nil {
 		t.Fatalf("%v\n%s", err, out)
 	}
 	before := h.newestSnapshot("n1")
