@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"os"
 	"os/signal"
 	"slices"
 	"strings"
@@ -60,7 +61,7 @@ If COMMAND changes a schema in MariaDB, add --migration. COMMAND then has no tim
 and can read a file or pipe on standard input. Even if COMMAND fails, the database reopens
 only when the server has finished its DDL. If the server restarts or fails over, this
 program terminates COMMAND and fails. If this program is killed, the database stays
-closed until you run it again with --migration, with or without a command.`,
+closed until you run it again with --migration and without a command.`,
 		Example: `  concordat database drain --admin-dsn 'root@unix(/run/mysqld/mysqld.sock)/shop'
   concordat database drain --admin-dsn 'root@unix(/run/mysqld/mysqld.sock)/shop' --migration -- ./migrate
   concordat database drain --admin-dsn postgres://blue/bank --keep-closed -- ./switch-to-green`,
@@ -103,7 +104,11 @@ func (d *databaseDrain) run(ctx context.Context, admin schema.Admin) error {
 
 	// A terminal that dies sends SIGHUP. Without a terminal, as under ssh, the next output causes SIGPIPE.
 	// Ctrl-Z would stop only this process, and the command would outlast the drain.
-	ctx, stop := signal.NotifyContext(ctx, syscall.SIGHUP, syscall.SIGPIPE, syscall.SIGTSTP)
+	interrupts := []os.Signal{syscall.SIGPIPE, syscall.SIGTSTP}
+	if isUnderNohup := signal.Ignored(syscall.SIGHUP); !isUnderNohup {
+		interrupts = append(interrupts, syscall.SIGHUP)
+	}
+	ctx, stop := signal.NotifyContext(ctx, interrupts...)
 	defer stop()
 
 	start := time.Now()
@@ -116,7 +121,7 @@ func (d *databaseDrain) run(ctx context.Context, admin schema.Admin) error {
 		OnWaitForDDL: d.listUnder("The database stays closed while these sessions may be running DDL. See SHOW FULL PROCESSLIST, and KILL any that you do not want to wait for:"),
 		Task: func(running context.Context, drained schema.Drained) error {
 			fmt.Fprint(d.stderr, line("Database %s (participant %s) is drained, after %s.", drained.Database, strings.Join(drained.Participants, ", "), elapsed()))
-			return d.runCommand(running, drained.Participants, func() bool { return ctx.Err() != nil })
+			return d.runCommand(ctx, running, drained.Participants)
 		},
 	}
 	if err := drain.Run(ctx, admin); err != nil {
@@ -142,8 +147,9 @@ func (d *databaseDrain) listUnder(heading string) func(items []string) {
 	}
 }
 
-// runCommand runs the operator's command, if there is one. When ctx ends, it ends that command and its child processes.
-func (d *databaseDrain) runCommand(ctx context.Context, participants []string, isInterrupted func() bool) error {
+// runCommand runs the operator's command, if there is one. It terminates that command and its child processes when the
+// operator interrupts ctx, or when the drain ends the task's context.
+func (d *databaseDrain) runCommand(ctx, task context.Context, participants []string) error {
 	if len(d.command) == 0 {
 		return nil
 	}
@@ -154,13 +160,13 @@ func (d *databaseDrain) runCommand(ctx context.Context, participants []string, i
 		command.Env = []string{config.ReopensVariable + "=" + strings.Join(reopened, " ")}
 	}
 	if !d.migration {
-		return command.RunInGroup(ctx, schema.StopTime/2)
+		return command.RunInGroup(task, schema.StopTime/2)
 	}
 
 	fmt.Fprint(d.stderr, line("If this program is killed, the database stays closed, and 'concordat doctor' says how to reopen it."))
 	command.Stdin = d.stdin
 	command.Contain = true
-	command.IsUrgent = func() bool { return !isInterrupted() } // after a restart or failover, the database is already open
+	command.Kill = task // after a restart or failover, the database is already open
 	err := command.RunInGroup(ctx, migrationStopTime)
 	if errors.Is(err, subprocess.ErrEscaped) {
 		return errors.Join(err, schema.ErrToolRunning)

@@ -86,7 +86,8 @@ type Drain struct {
 	OnWait func(branches []string)
 	// OnWaitForDDL is called with the sessions that delay the end of a migration, and again if others join them.
 	OnWaitForDDL func(sessions []string)
-	// Task runs while the server has no branch.
+	// Task runs while the server has no branch. With Migration, its context ends only if the database may have reopened,
+	// so that it can tell that emergency from an interrupt, which it must handle itself.
 	Task func(ctx context.Context, drained Drained) error
 }
 
@@ -97,8 +98,8 @@ type Drained struct {
 }
 
 // Run drains the database of admin. Its error says whether the database takes branches again.
-func (d Drain) Run(parent context.Context, admin Admin) error {
-	ctx, cancel := context.WithTimeoutCause(parent, d.Timeout, fmt.Errorf("the time limit of %s has expired", d.Timeout))
+func (d Drain) Run(ctx context.Context, admin Admin) error {
+	ctx, cancel := context.WithTimeoutCause(ctx, d.Timeout, fmt.Errorf("the time limit of %s has expired", d.Timeout))
 	defer cancel()
 
 	drained, wasClosed, err := d.check(ctx, admin)
@@ -119,7 +120,7 @@ func (d Drain) Run(parent context.Context, admin Admin) error {
 	migrates := err == nil && d.Migration
 	switch {
 	case migrates:
-		err = d.migrate(parent, admin.(Migrator), drained)
+		err = d.migrate(context.WithoutCancel(ctx), admin.(Migrator), drained)
 	case staysClosed:
 		err = d.replaceServer(ctx, admin, lock, drained)
 	case err == nil:

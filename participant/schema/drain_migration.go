@@ -46,10 +46,10 @@ const (
 )
 
 // migrate closes the database, runs the task, and reopens the database when the server has finished the task's DDL.
-// The end of ctx stops only the task.
+// ctx must not be cancelled, because cancelling a query would end the lock's session.
 func (d Drain) migrate(ctx context.Context, admin Migrator, drained Drained) error {
 	var migration Migration
-	err := uninterrupted(ctx, func(ctx context.Context) (err error) {
+	err := withinResponseTime(ctx, func(ctx context.Context) (err error) {
 		migration, err = admin.CloseForMigration(ctx)
 		return err
 	})
@@ -60,7 +60,7 @@ func (d Drain) migrate(ctx context.Context, admin Migrator, drained Drained) err
 		return fmt.Errorf("the command was not started: %w\nThe database may be closed: repeat this command", err)
 	}
 
-	taskErr, err := d.superviseTask(ctx, drained, func() error { return uninterrupted(ctx, migration.Check) })
+	taskErr, err := d.superviseTask(ctx, drained, func() error { return withinResponseTime(ctx, migration.Check) })
 	if err == nil && errors.Is(taskErr, ErrToolRunning) {
 		return taskErr
 	}
@@ -69,7 +69,7 @@ func (d Drain) migrate(ctx context.Context, admin Migrator, drained Drained) err
 		err = d.awaitDDL(ctx, migration)
 	}
 	if err == nil {
-		err = uninterrupted(ctx, migration.Reopen)
+		err = withinResponseTime(ctx, migration.Reopen)
 	}
 
 	switch {
@@ -88,7 +88,7 @@ func (d Drain) awaitDDL(ctx context.Context, migration Migration) error {
 	var previous, reported []string
 	for {
 		var sessions []string
-		err := uninterrupted(ctx, func(ctx context.Context) (err error) {
+		err := withinResponseTime(ctx, func(ctx context.Context) (err error) {
 			sessions, err = migration.BusySessions(ctx)
 			return cmp.Or(err, migration.Check(ctx))
 		})
@@ -109,9 +109,9 @@ func (d Drain) awaitDDL(ctx context.Context, migration Migration) error {
 	}
 }
 
-// uninterrupted runs a step for at most responseTime, even if ctx has ended. Cancelling a query would end the lock's session.
-func uninterrupted(ctx context.Context, step func(context.Context) error) error {
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), responseTime)
+// withinResponseTime runs a step for at most responseTime.
+func withinResponseTime(ctx context.Context, step func(context.Context) error) error {
+	ctx, cancel := context.WithTimeout(ctx, responseTime)
 	defer cancel()
 	return step(ctx)
 }

@@ -61,7 +61,7 @@ func TestMigrationDrainOutlastsTheDDL(t *testing.T) {
 			var waited atomic.Bool
 			err := d.drain(ctx, schema.Drain{
 				Migration: true,
-				Task: func(ctx context.Context, _ schema.Drained) error {
+				Task: func(context.Context, schema.Drained) error {
 					if !c.isOlderSession {
 						d.startBlocked(c.statement)
 					}

@@ -223,12 +223,26 @@ func migrationStopsItsTool(s *system) {
 	admin.Run(admin.block("--migration\n"), nil)
 	s.awaitCommits()
 
+	// A tool that is cleaning up after an interrupt loses its grace period when the server restarts.
+	admin.writeProgram("stubborn", `trap 'echo cleaning up; sleep 9; echo not killed' TERM; kill -s INT "$1"; sleep 3600 & wait`)
+	admin.Run(migrate("exec ./stubborn $PPID"), func() {
+		admin.awaitOutput("cleaning up")
+		must(s.t, g.current.Stop())
+		g.restart()
+	})
+	if strings.Contains(admin.Output(), "not killed") {
+		s.t.Error("the tool was still running long after the restart")
+	}
+	s.awaitCommits()
+
 	admin.Run(migrate("echo before the restart; wait"), func() {
 		admin.awaitOutput("before the restart")
 		must(s.t, g.current.Stop())
 		g.restart()
 	})
-	admin.awaitOutput("check how far the migration got\nstatus 1")
+	eventually.True(s.t, "both drains have failed", func() bool {
+		return strings.Count(admin.Output(), "check how far the migration got\nstatus 1") == 2
+	})
 	s.awaitCommits()
 	admin.Run(admin.block("--migration\n"), nil)
 	s.wantNothingLost()

@@ -1,6 +1,7 @@
 package subprocess
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -42,11 +43,7 @@ func (c Command) RunInGroup(ctx context.Context, grace time.Duration) error {
 	cmd.Env = append(os.Environ(), c.Env...)
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true, Pgid: group.id()}
 	cmd.Cancel = func() error {
-		if c.IsUrgent != nil && c.IsUrgent() {
-			group.signal(cmd, syscall.SIGKILL)
-		} else {
-			group.signal(cmd, syscall.SIGTERM)
-		}
+		group.signal(cmd, syscall.SIGTERM)
 		return nil
 	}
 	cmd.WaitDelay = grace
@@ -58,7 +55,12 @@ func (c Command) RunInGroup(ctx context.Context, grace time.Duration) error {
 	defer descendants.Close()
 	group.follow(cmd)
 
+	kill := cmp.Or(c.Kill, context.Background())
+	defer context.AfterFunc(kill, func() { group.signal(cmd, syscall.SIGKILL) })()
+
 	switch err = cmd.Wait(); {
+	case err != nil && kill.Err() != nil:
+		err = fmt.Errorf("the command was killed: %w", context.Cause(kill))
 	case err != nil && ctx.Err() != nil:
 		err = fmt.Errorf("the command was terminated: %w", context.Cause(ctx))
 	case err != nil:

@@ -23,8 +23,8 @@ type Command struct {
 
 	// Contain forbids the command to leave processes running, even after a success.
 	Contain bool
-	// IsUrgent, if set, is called when the context ends, and reports whether to skip the grace period.
-	IsUrgent func() bool
+	// Kill, if set, is a second context. When it ends, the group gets SIGKILL at once, even during the grace period.
+	Kill context.Context
 }
 
 // Run waits for the command and returns its exit status, which is 128+N if signal N has killed it. An error means that
