@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math"
 	"os"
 	"time"
 
@@ -45,9 +46,12 @@ func withBroker(work func(*broker) error) error {
 		return err
 	}
 
+	// A quorum queue syncs a message to disk before it confirms it. Its default delivery limit would discard good messages
+	// during an outage, and only since RabbitMQ 4.0 does -1 mean no limit.
+	arguments := amqp.Table{"x-queue-type": "quorum", "x-delivery-limit": math.MaxInt32}
 	for _, queue := range []string{ordersQueue, eventsQueue, deadLetterQueue, heuristicQueue} {
 		const durable = true
-		if _, err := channel.QueueDeclare(queue, durable, false, false, false, amqp.Table{"x-queue-type": "classic"}); err != nil {
+		if _, err := channel.QueueDeclare(queue, durable, false, false, false, arguments); err != nil {
 			return err
 		}
 	}

@@ -99,6 +99,7 @@ func (c *consumer) moveTo(queue string, message amqp.Delivery, cause error) erro
 
 	headers := amqp.Table{}
 	maps.Copy(headers, message.Headers)
+	delete(headers, "CC")                           // RabbitMQ routes by this header, and could send the copy back to us
 	headers["error"] = fmt.Sprintf("%.500s", cause) // it can quote the body, and all headers must fit in one frame
 
 	// Also copy any other properties that your producers set.

@@ -58,7 +58,7 @@ func TestDebezium(t *testing.T) {
 			w.write(duringSnapshot, func() {
 				d = startDebezium(t, db, settings, fmt.Sprint("slot.name=slot", i), fmt.Sprint("publication.name=publication", i),
 					"connector.class=io.debezium.connector.postgresql.PostgresConnector",
-					"database.user=admin", "database.dbname="+db.name, "plugin.name=pgoutput")
+					"database.user=admin", "database.dbname="+db.name)
 				d.await("the snapshot waits for the branch", func() bool {
 					return db.hasRows(t, "SELECT 1 FROM pg_stat_activity WHERE backend_type = 'walsender' AND wait_event = 'transactionid'")
 				})

@@ -9,6 +9,8 @@ import (
 	"strings"
 	"testing"
 
+	amqp "github.com/rabbitmq/amqp091-go"
+
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/dbserver"
 	"github.com/concordat-tx/concordat/test/support/document"
@@ -165,6 +167,7 @@ func kills(s *shop) {
 		`{"item": "%s", "quantity": 101}`, // fails in MySQL, after its event is in the outbox
 	}
 	s.send(message{id: "", body: order("").body, failsTo: deadLetterQueue})
+	s.send(message{id: "carbon-copy", headers: amqp.Table{"CC": []any{ordersQueue}}, body: "not JSON", failsTo: deadLetterQueue})
 
 	const batches, batchSize = 25, 40
 	for i := range batches {

@@ -43,6 +43,7 @@ type shop struct {
 
 type message struct {
 	id, body string
+	headers  amqp.Table
 	failsTo  string // if set, the message must have no effect, and end in this queue
 }
 
@@ -113,7 +114,7 @@ func (s *shop) send(messages ...message) {
 		must(s.t, channel.Confirm(false))
 		confirms := channel.NotifyPublish(make(chan amqp.Confirmation, len(messages)))
 		for _, m := range messages {
-			publishing := amqp.Publishing{MessageId: m.id, Body: []byte(m.body), DeliveryMode: amqp.Persistent}
+			publishing := amqp.Publishing{MessageId: m.id, Headers: m.headers, Body: []byte(m.body), DeliveryMode: amqp.Persistent}
 			must(s.t, channel.PublishWithContext(s.t.Context(), "", ordersQueue, false, false, publishing))
 		}
 		for range messages {
