@@ -32,7 +32,7 @@ databases: {}
 #    postgres: postgres://concordat_agent@postgres:5432/seats
 #    password-file: seats.password
 #  payments:
-#    mysql: concordat_agent@tcp(mariadb:3306)/payments
+#    mysql: concordat_agent@tcp(mysql:3306)/payments
 #    password-file: payments.password
 
 # An existing Secret with operator-admin.pem. If it is set, 'helm install' creates the cluster. An upgrade only finishes

@@ -42,7 +42,9 @@ func WithParticipant(name string) DBOption { return func(p *branch.Pool) { p.Par
 
 // WrapDB returns a pool whose statements join the run carried by their context. Outside a run, it behaves like db.
 //
-// The database must be PostgreSQL (pgx, lib/pq or bun's pgdriver), MariaDB or MySQL (go-sql-driver/mysql 1.7 or later).
+// The database must be PostgreSQL (pgx, lib/pq or bun's pgdriver), MySQL or MariaDB (go-sql-driver/mysql 1.7 or later).
+// Support for MariaDB is experimental.
+//
 // WrapDB panics if it recognizes the driver of another database, such as SQLite, unless a test has called
 // [NewTestClient]. Other unsupported drivers, including those whose error codes the library cannot read, are rejected
 // on their first use in a run.

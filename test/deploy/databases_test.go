@@ -32,7 +32,7 @@ func startDatabases(t *testing.T) databases {
 	return databases{
 		strings.NewReplacer(
 			"postgres:5432", postgres.Address(), "10.0.0.4:5432", postgres.Address(),
-			"mariadb:3306", mariaDB.Address(), "10.0.0.5:3306", mariaDB.Address(),
+			"mariadb:3306", mariaDB.Address(), "mysql:3306", mariaDB.Address(), "10.0.0.5:3306", mariaDB.Address(),
 			"postgres://postgres:ADMIN_PASSWORD", administrator, "postgres://postgres:${ADMIN_PASSWORD:?}", administrator,
 			"root:ADMIN_PASSWORD", "root:"+mariaDB.Password(), "root:${ADMIN_PASSWORD:?}", "root:"+mariaDB.Password(),
 			"APP_PASSWORD", password,

@@ -16,6 +16,7 @@ import { markWrapped } from "./wrapped.js";
 /**
  * Makes a `postgres`, `mysql` or `mariadb` DataSource participate in transactions, and returns the same DataSource. You
  * can initialize it before or after wrapping it. With the `strict` option, initialize it inside `outside()`.
+ * Support for MariaDB is experimental.
  *
  * In a transaction, subscribers receive `afterTransactionCommit` only after the global commit, or
  * `afterTransactionRollback` if the run rolls back. Both events carry the query runner that made the local commit. By

@@ -72,7 +72,8 @@ def wrap(
     """Make an engine participate in transactions, and return it. Outside a transaction, it works as before.
 
     Args:
-        engine: An Engine or AsyncEngine for PostgreSQL, MariaDB or MySQL. Test mode accepts other databases too.
+        engine: An Engine or AsyncEngine for PostgreSQL, MySQL or MariaDB (experimental). Test mode accepts other
+            databases too.
         participant: The participant's name. Required only if the database has several participants.
         strict: Reject work that is neither in a transaction nor inside ``concordat.outside()``, so that code which has
             lost its context cannot commit separately.

@@ -17,7 +17,7 @@ import javax.sql.DataSource;
 /**
  * Wraps a PostgreSQL, MariaDB or MySQL connection pool so that it takes part in transactions. Inside a run, all
  * connections that a request obtains share one branch, and their transactions become savepoints. Outside a run, the
- * wrapper behaves like the pool. Create one wrapper per pool.
+ * wrapper behaves like the pool. Create one wrapper per pool. Support for MariaDB is experimental.
  *
  * <p>Wrap the pool itself, underneath any data source that routes statements or selects a tenant. If the library does
  * not recognize the wrapped class as a pool, the wrapper's first use in a run fails unless you enable
