@@ -77,6 +77,12 @@ func (b *broker) pid(t *testing.T) int {
 	return pid
 }
 
+// syncQueueNames writes the names of new quorum queues to disk. RabbitMQ 3.10 does that only after 500 ms, and cannot
+// recover a queue if it is killed before then (rabbitmq/ra#443). Messages are not affected.
+func (b *broker) syncQueueNames() {
+	b.output(`HOME="$PWD" /usr/lib/rabbitmq/bin/rabbitmqctl eval 'lists:map(fun dets:sync/1, dets:all()).'`)
+}
+
 func (b *broker) pause(t *testing.T) {
 	must(t, syscall.Kill(b.pid(t), syscall.SIGSTOP))
 	eventually.True(t, "the broker has stopped", func() bool { return localcluster.Stopped(b.pid(t)) })

@@ -141,6 +141,8 @@ func lateCommit(s *shop) {
 
 // unconfirmedEvent kills the broker after the relay has sent it an event, and before it has read that event.
 func unconfirmedEvent(s *shop) {
+	s.broker.syncQueueNames()
+
 	proceed := make(chan struct{})
 	s.sendWith(delayCommit(proceed), order("unconfirmed"))
 	s.broker.pause(s.t)
