@@ -97,9 +97,10 @@ func (c *consumer) handle(message amqp.Delivery) error {
 func (c *consumer) moveTo(queue string, message amqp.Delivery, cause error) error {
 	log.Printf("%s gets message %q: %v", queue, message.MessageId, cause)
 
+	// RabbitMQ also routes by the CC header, and could send the copy back to the queue that it came from.
 	headers := amqp.Table{}
 	maps.Copy(headers, message.Headers)
-	delete(headers, "CC")                           // RabbitMQ routes by this header, and could send the copy back to us
+	delete(headers, "CC")
 	headers["error"] = fmt.Sprintf("%.500s", cause) // it can quote the body, and all headers must fit in one frame
 
 	// Also copy any other properties that your producers set.
