@@ -40,8 +40,19 @@ var javaReplayCases = []Case{
 	}},
 	{Name: "replay/a read-only connection cannot write in auto-commit mode", Layer: DatabaseRule, Only: "jdbc+*", On: []Engine{MariaDB, MySQL}, Run: func(c *C) {
 		write := onConnection("a", onJDBC("set_read_only"), c.Row("a").Exec(1))
-		c.Script(write).Fails("other", "only")
+		if driverIgnoresFlag := *oldestSpring && c.Engine == MariaDB; !driverIgnoresFlag { // MariaDB Connector/J 3.4 does
+			c.Script(write).Fails("other", "only")
+		}
 		c.Transaction(write).Fails("rollback-only", "read-only")
+	}},
+	{Name: "replay/closing a connection after a rollback to a savepoint discards the earlier writes", Layer: DatabaseRule, Only: "jdbc+*", BothRoles: true, Run: func(c *C) {
+		x, y := c.Row("a"), c.Row("a")
+		failedSavepoint := Try(Begin("a", Fail(500)))
+		program := []Step{Try(Begin("a", x.Exec(1), failedSavepoint, Fail(500))), y.Exec(1)}
+
+		c.Request(program...).OK(c.Script(program...).OK().Results...)
+		x.Is(100)
+		y.Is(102)
 	}},
 	{Name: "replay/a named savepoint of JDBC hides an older one with its name", Layer: DatabaseRule, Only: "jdbc+*", On: []Engine{Postgres, MariaDB}, Run: func(c *C) {
 		for _, innerEnd := range []string{"commit", "rollback"} {

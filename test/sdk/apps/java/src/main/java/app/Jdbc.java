@@ -2,6 +2,7 @@ package app;
 
 import com.fasterxml.jackson.databind.JsonNode;
 import io.github.concordattx.Action;
+import io.github.concordattx.Concordat;
 import java.sql.Connection;
 import java.sql.PreparedStatement;
 import java.sql.SQLException;
@@ -12,11 +13,19 @@ import java.util.HashMap;
 import java.util.Map;
 import java.util.function.Function;
 import javax.sql.DataSource;
+import org.springframework.boot.SpringBootVersion;
 
 /** Plain JDBC. Every variant uses it for the steps that hold a connection of their own. */
 record Jdbc(Function<String, DataSource> pools) implements Access {
     /** The connections that this thread holds in each pool, the innermost first. */
     private static final ThreadLocal<Map<String, Deque<Connection>>> HELD = ThreadLocal.withInitial(HashMap::new);
+
+    /**
+     * HikariCP 5, which comes with Spring Boot 3.4, mistakes a rollback to a savepoint for the end of the transaction.
+     * If the connection is closed next, the pool commits the earlier writes instead of rolling them back.
+     */
+    private static final boolean POOL_MAY_COMMIT_ON_CLOSE =
+            SpringBootVersion.getVersion().startsWith("3.4.");
 
     static Deque<Connection> held(String db) {
         return HELD.get().computeIfAbsent(db, name -> new ArrayDeque<>());
@@ -75,7 +84,15 @@ record Jdbc(Function<String, DataSource> pools) implements Access {
                 connection.setReadOnly(true);
             }
             connection.setAutoCommit(false);
-            steps.run();
+            try {
+                steps.run();
+            } catch (Exception failure) {
+                // In a global transaction, closing the connection must be enough, whatever the pool does.
+                if (POOL_MAY_COMMIT_ON_CLOSE && !Concordat.inTransaction()) {
+                    connection.rollback();
+                }
+                throw failure;
+            }
             if (end.equals("commit")) {
                 connection.commit();
             } else if (end.equals("rollback")) {
