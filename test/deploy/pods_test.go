@@ -103,7 +103,7 @@ const fivePodsFit = `echo 'resources: {requests: {cpu: 100m}}' >>values.yaml`
 func prepareRelease(t *testing.T, machine terminal) *installation {
 	r := &installation{terminal: terminal{t, t.TempDir(), machine.env}, servers: startDatabases(t)}
 	forwardPort(t, machineIP+":5432", r.servers.Replace("postgres:5432"))
-	forwardPort(t, machineIP+":3306", r.servers.Replace("mariadb:3306"))
+	forwardPort(t, machineIP+":3306", r.servers.Replace("mysql:3306"))
 	r.shell(r.page("files") + oneMachine)
 	r.shell(fivePodsFit)
 	r.setImage("0.1.0") // the page names the latest release, which the test's registry does not have
