@@ -53,6 +53,7 @@ func TestIsolation(t *testing.T) {
 				target.Run(t, warmUp, false)
 				testHermitage(t, target, setup.name)
 				t.Run("long race", func(t *testing.T) { testLongRace(t, target, setup.name) })
+				t.Run("following a table", func(t *testing.T) { testFollowers(t, target) })
 				t.Run("two databases", func(t *testing.T) { target.Run(t, Case{Run: serializableRoutes}, false) })
 				if *all && setup.engine != Postgres {
 					t.Run("read replica", func(t *testing.T) { target.Run(t, Case{Run: refusesInnoDBReplica}, false) })
