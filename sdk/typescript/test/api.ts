@@ -117,7 +117,10 @@ export type Outputs = [
     Required<concordat.Outcome>,
     Result & { outcome: string; reason: { code?: string; participant?: string; message?: string } }
   >,
-  Fits<Required<concordat.ConcordatError>, Error & { kind: string; id: string; reason: string; participant: string }>,
+  Fits<
+    Required<concordat.ConcordatError>,
+    Error & { kind: string; id: string; reason: string; participant: string; statusCode: number }
+  >,
   Fits<testing.TestMode, { payloads: concordat.Payload[]; disable: () => void }>,
   Fits<express.Middleware, import("express").RequestHandler>,
   Fits<Required<adapter.Reply>, { status: number; headers: Headers; body: string; holder: string }>,

@@ -37,6 +37,7 @@ app.post("/trips", express.json(), async (req, res) => {
   } catch (error) {
     if (error.kind === "already-committed") return res.sendStatus(201);
     if (error.kind === "unknown-outcome") return res.sendStatus(504); // it is safe to repeat the request
+    if (error.kind === "overloaded") return res.sendStatus(503); // nothing has run
     res.status(error.refused ? 422 : 500).json({ error: error.message });
   }
 });

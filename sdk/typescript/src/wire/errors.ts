@@ -7,8 +7,8 @@
  *   connection pool, or a run that the cluster refused, for example after a database failover. The library cannot retry
  *   any more.
  * - `overloaded`: the function was never called, because too many transactions with its name are waiting for an
- *   exhausted resource. A server should respond with status 503. This does not say whether an earlier call has
- *   committed the `id`.
+ *   exhausted resource. A server should respond with status 503, as Express does by default. This does not say whether
+ *   an earlier call has committed the `id`.
  * - `second-call`: the run tried to open a second branch in a database that it had already used. The fix depends on the
  *   cause:
  *   - If the run called one service twice, set the transaction's `hold` option.
@@ -63,6 +63,8 @@ export class ConcordatError<Kind extends ErrorKind = ErrorKind> extends Error {
   readonly reason?: string;
   /** The participant involved in an abort, a refusal by the cluster, or a `second-call` error. */
   readonly participant?: string;
+  /** 503 if the kind is `overloaded`. The default error handlers of web frameworks respond with this status. */
+  declare readonly statusCode?: number;
 
   /** Makes `instanceof` recognize errors created by another copy of this library. */
   static override [Symbol.hasInstance](value: unknown): boolean {
@@ -75,6 +77,7 @@ export class ConcordatError<Kind extends ErrorKind = ErrorKind> extends Error {
     this.id = details.id;
     this.reason = details.reason;
     this.participant = details.participant;
+    if (kind === "overloaded") this.statusCode = 503;
   }
 }
 

@@ -1,6 +1,7 @@
 package io.github.concordattx.spring.internal.server;
 
 import io.github.concordattx.Concordat;
+import io.github.concordattx.ConcordatException;
 import io.github.concordattx.Route;
 import io.github.concordattx.Service;
 import io.github.concordattx.servlet.ConcordatFilter;
@@ -12,6 +13,7 @@ import jakarta.servlet.ServletException;
 import jakarta.servlet.http.HttpServletRequest;
 import jakarta.servlet.http.HttpServletResponse;
 import java.io.IOException;
+import java.io.UncheckedIOException;
 import java.util.List;
 import java.util.function.Function;
 import java.util.stream.Stream;
@@ -29,6 +31,7 @@ import org.springframework.util.StringUtils;
 import org.springframework.web.servlet.HandlerExceptionResolver;
 import org.springframework.web.servlet.HandlerInterceptor;
 import org.springframework.web.servlet.HandlerMapping;
+import org.springframework.web.servlet.ModelAndView;
 import org.springframework.web.servlet.handler.MappedInterceptor;
 import org.springframework.web.util.pattern.PathPattern;
 import org.springframework.web.util.pattern.PathPatternParser;
@@ -144,6 +147,26 @@ public final class ServletConfiguration {
         @Bean(defaultCandidate = false)
         MvcObserver concordatMvcObserver() {
             return new MvcObserver();
+        }
+
+        /**
+         * Responds with status 503 if the concurrency limit has rejected a transaction. This resolver has no order, so
+         * it runs after the application's own resolvers and {@code @ExceptionHandler} methods.
+         */
+        @Bean(defaultCandidate = false)
+        HandlerExceptionResolver concordatOverloadResolver() {
+            return (request, response, handler, error) -> {
+                if (!(error instanceof ConcordatException.Overloaded) || response.isCommitted()) {
+                    return null;
+                }
+
+                try {
+                    response.sendError(HttpServletResponse.SC_SERVICE_UNAVAILABLE);
+                    return new ModelAndView();
+                } catch (IOException e) {
+                    throw new UncheckedIOException(e);
+                }
+            };
         }
 
         /**
