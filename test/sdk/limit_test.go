@@ -12,7 +12,7 @@ const exhausted = "failed conflict exhausted"
 
 const (
 	minLimit = 4
-	// A run waits for half of its timeout, so with this one it gives up before a stall of 1 s doubles the limit.
+	// A first run waits for half of its timeout, so with this one it gives up before the limit grows, which takes 2 s.
 	impatient = 1800 * time.Millisecond
 )
 
@@ -63,8 +63,9 @@ var concurrencyLimitCases = []Case{
 		k.fail(exhausted + ";participant=shop;reason=no free widget")
 
 		id := Unique(IDPrefix)
-		c.Script(k.impatient()).Fails("overloaded", "no free widget", "shop").Ran(0)
+		rejected := c.Go(func() { c.Script(k.impatient()).Fails("overloaded", "no free widget", "shop").Ran(0) })
 		c.Script(k.named().With("deadline", impatient).With("id", id)).Fails("overloaded").Ran(0)
+		rejected()
 		c.Script(k.impatient().With("name", "another")).OK()
 		k.leave()
 		c.Script(k.named().With("id", id)).OK()
@@ -73,7 +74,7 @@ var concurrencyLimitCases = []Case{
 		c.Eventually("the warning is logged", func() bool {
 			log, err := os.ReadFile(c.App.Log)
 			c.Must(err)
-			warnings = strings.Split(string(log), "limiting the concurrency of the transaction "+k.name+",")[1:]
+			warnings = strings.Split(string(log), "limiting the concurrency of the transaction "+k.name+" to 4 ")[1:]
 			return len(warnings) > 0
 		})
 		line, _, _ := strings.Cut(warnings[0], "\n")
@@ -82,7 +83,19 @@ var concurrencyLimitCases = []Case{
 	{Name: "L18/a retry that is not admitted reports its last failure", Once: true, Run: func(c *C) {
 		k := newCrowd(c, nil)
 		defer k.leave()
-		c.Script(k.impatient(c.Replies(409, exhausted+";reason=no free widget"))).Fails("conflict", "no free widget", "concurrency limit").Ran(1)
+		fails := k.named(c.Replies(409, exhausted+";reason=no free widget"))
+		c.Script(fails.With("deadline", 2*impatient)).Fails("conflict", "no free widget", "concurrency limit").Ran(1)
+	}},
+	{Name: "L18/a retry waits for longer than a first run", Once: true, Run: func(c *C) {
+		k := newCrowd(c, nil)
+		defer k.leave()
+		c.Script(k.impatient(c.InRun(1, c.Replies(409, exhausted)))).OK().Ran(2)
+	}},
+	{Name: "L18/a deadline beyond the default lengthens a first run's wait", Once: true, Run: func(c *C) {
+		k := newCrowd(c, nil)
+		defer k.leave()
+		k.fail(exhausted)
+		c.Script(k.impatient().With("deadline", time.Minute)).OK().Ran(1)
 	}},
 	{Name: "L18/a transaction inside another one does not wait", Once: true, BothRoles: true, Run: func(c *C) {
 		for _, inside := range []func(...Step) Step{Outside, AfterCommit} {

@@ -1,9 +1,9 @@
 package caller
 
 import (
-	"cmp"
 	"container/list"
 	"context"
+	"fmt"
 	"log"
 	"math"
 	"sync"
@@ -19,46 +19,47 @@ import (
 
 const (
 	minLimit        = 4
-	probeIncrement  = 0.05                   // the increase for each commit while the resource is congested
 	window          = 8                      // the number of commits in the moving average of their durations
 	minTolerance    = 250 * time.Millisecond // how far that average may exceed its baseline without counting as slow
 	maxTolerance    = 500 * time.Millisecond // the same, for transactions that take long
 	assumedBaseline = 500 * time.Millisecond // used if a resource is exhausted before the baseline is known
 	fastFor         = 2 * time.Second        // how long fast commits count as evidence against congestion
-	congestedFor    = 5 * time.Second        // how long the limit grows slowly after a decrease
-	stallTimeout    = time.Second            // the limit grows if no run ends for this long
-	warningGap      = time.Minute            // the time without waiting runs after which the warning is repeated
-	longWait        = 2 * time.Second        // a longer wait for a leader, or a later failure, suggests overload
+	growthStep      = 2 * time.Second        // n of these after a decrease, the limit has grown by 2ⁿ - 1
+	longLeaderWait  = 2 * time.Second        // a longer wait for a leader leaves a backlog
+	warningInterval = time.Minute
 )
 
 // Submitted transactions share one limit. They use no pool that could report exhaustion, but each needs a connection to
-// the cluster, and thousands of TLS handshakes would overwhelm it. Their limit is therefore finite from the start.
+// the cluster, and thousands of TLS handshakes would overwhelm it. Their limit is therefore finite from the start, and
+// grows back slowly.
 const (
-	submittedName  = "(submitted)"
-	submittedLimit = 256
+	submittedName       = "(submitted)"
+	submittedLimit      = 256
+	submittedGrowthStep = 7 * time.Second // the slowest that restores the limit within a minute
 )
 
 // limiter holds the concurrency limits of a client's transaction names. The zero value is ready to use.
 type limiter struct {
 	mu       sync.Mutex
 	limits   map[string]*limit // only for the names that have a run in progress
-	lastWait time.Time
+	rejected int               // the runs that were not admitted, of all names
+	warnedAt time.Time
 }
 
 // limit is the state of one transaction name.
 type limit struct {
-	value    float64
-	initial  float64 // infinite, except for submitted transactions
-	running  int
-	waiting  list.List // the *permit of each waiting run, oldest first
-	resource string    // describes the exhaustion behind the last decrease
+	initial     float64 // infinite, except for submitted transactions
+	base        float64 // the limit, without its growth since decreasedAt
+	decreasedAt time.Time
+	resource    string // describes the exhaustion behind the last decrease
 
-	commits        int           // counted up to window
-	average        time.Duration // of the runs that committed
-	baseline       time.Duration // the lowest average so far, or 0 while it is unknown
-	fastUntil      time.Time
-	congestedUntil time.Time
-	stallsAt       time.Time
+	running int
+	waiting list.List // the *permit of each waiting run, oldest first
+
+	commits   int           // counted up to window
+	average   time.Duration // of the runs that committed
+	baseline  time.Duration // the lowest average so far, or 0 while it is unknown
+	fastUntil time.Time
 }
 
 // A permit allows one run to execute. The run records its result in the permit before releasing it.
@@ -76,38 +77,42 @@ type permit struct {
 // before ctx ends, it returns nil and a description of the exhausted resource.
 func (ls *limiter) acquire(ctx context.Context, name string, leaderWait, maxWait time.Duration) (_ *permit, resource string) {
 	ls.mu.Lock()
+	now := time.Now()
 	l := ls.limitOf(name)
-	if leaderWait > longWait { // the runs that arrived during the outage must not all begin at once
-		l.decrease(minLimit, "the cluster had no responsive leader", time.Now())
+	if leaderWait > longLeaderWait { // the runs that arrived during the outage must not all begin at once
+		l.decrease(minLimit, "the cluster had no responsive leader", now)
 	}
+	l.grantWaiting(now) // the limit may have grown
 
 	// A transaction inside another one must not wait, because the outer one holds locks, and perhaps the last permit.
 	p := &permit{name: name, limit: l}
-	if l.hasRoom() || request.IsEnclosed(ctx) {
-		l.grant(p)
+	if l.hasRoom(now) || request.IsEnclosed(ctx) {
+		l.grant(p, now)
 		ls.mu.Unlock()
 		return p, ""
 	}
 
 	p.granted = make(chan struct{})
 	place := l.waiting.PushBack(p)
-	resource = l.resource
-	startsToLimit := time.Since(ls.lastWait) > warningGap
-	ls.lastWait = time.Now()
+	warning := ls.dueWarning(p, now)
 	ls.mu.Unlock()
 
-	if startsToLimit {
-		log.Printf("concordat: limiting the concurrency of the transaction %s, because a resource was exhausted: %s; see docs/operate/runbook.md#overload", name, resource)
+	if warning != "" {
+		log.Print(warning)
 	}
 	ls.await(ctx, p, maxWait)
 
 	ls.mu.Lock()
 	defer ls.mu.Unlock()
-	if p.grantedAt.IsZero() {
-		l.waiting.Remove(place)
-		return nil, l.resource
+	if !p.grantedAt.IsZero() {
+		return p, ""
 	}
-	return p, ""
+
+	l.waiting.Remove(place)
+	if !canceled(ctx) {
+		ls.rejected++
+	}
+	return nil, l.resource
 }
 
 func (ls *limiter) limitOf(name string) *limit {
@@ -119,9 +124,20 @@ func (ls *limiter) limitOf(name string) *limit {
 		if name == submittedName {
 			initial = submittedLimit
 		}
-		ls.limits[name] = &limit{value: initial, initial: initial, resource: "the connections to the cluster"}
+		ls.limits[name] = &limit{initial: initial, base: initial, resource: "too many submitted transactions were in progress"}
 	}
 	return ls.limits[name]
+}
+
+// dueWarning returns the warning that p has to wait, or "" if the client has logged one recently.
+func (ls *limiter) dueWarning(p *permit, now time.Time) string {
+	if now.Sub(ls.warnedAt) < warningInterval {
+		return ""
+	}
+
+	ls.warnedAt = now
+	return fmt.Sprintf("concordat: limiting the concurrency of the transaction %s to %d (this client has rejected %d runs so far). The cause: %s; see docs/operate/runbook.md#overload",
+		p.name, int(p.limit.value(now)), ls.rejected, p.limit.resource)
 }
 
 // await returns when p is granted, maxWait has passed or ctx has ended.
@@ -135,12 +151,12 @@ func (ls *limiter) await(ctx context.Context, p *permit, maxWait time.Duration) 
 			return
 		case <-ctx.Done():
 			return
-		case <-time.After(stallTimeout):
+		case <-time.After(growthStep): // the limit grows even if no run arrives or ends
 			if over(ctx) { // after a pause of the process, both timers may be due
 				return
 			}
 			ls.mu.Lock()
-			p.limit.growIfStalled(time.Now())
+			p.limit.grantWaiting(time.Now())
 			ls.mu.Unlock()
 		}
 	}
@@ -151,64 +167,67 @@ func (ls *limiter) release(p *permit) {
 	ls.mu.Lock()
 	defer ls.mu.Unlock()
 
-	l := p.limit
-	l.adjust(p, time.Now())
+	l, now := p.limit, time.Now()
+	l.adjust(p, now)
 	l.running--
-	l.grantWaiting()
+	l.grantWaiting(now)
 	if l.running == 0 {
 		delete(ls.limits, p.name)
 	}
 }
 
-func (l *limit) hasRoom() bool { return float64(l.running+1) <= l.value }
+// value returns the limit. After a decrease, it grows back exponentially. That growth depends only on the time, so
+// nothing but a new exhaustion can keep the limit low.
+func (l *limit) value(now time.Time) float64 {
+	if l.base >= l.initial {
+		return l.base
+	}
 
-func (l *limit) grant(p *permit) {
-	l.running++
-	p.grantedAt = time.Now()
+	step := growthStep
+	if isSubmitted := l.initial == submittedLimit; isSubmitted {
+		step = submittedGrowthStep
+	}
+	steps := float64(now.Sub(l.decreasedAt)) / float64(step)
+	return min(l.base+math.Exp2(steps)-1, l.initial)
 }
 
-func (l *limit) grantWaiting() {
-	for l.waiting.Len() > 0 && l.hasRoom() {
+func (l *limit) hasRoom(now time.Time) bool { return float64(l.running+1) <= l.value(now) }
+
+func (l *limit) grant(p *permit, now time.Time) {
+	l.running++
+	p.grantedAt = now
+}
+
+func (l *limit) grantWaiting(now time.Time) {
+	for l.waiting.Len() > 0 && l.hasRoom(now) {
 		p := l.waiting.Remove(l.waiting.Front()).(*permit)
-		l.grant(p)
+		l.grant(p, now)
 		close(p.granted)
 	}
 }
 
 // adjust changes the limit at the end of p's run, which still counts as running.
 func (l *limit) adjust(p *permit, now time.Time) {
-	l.stallsAt = now.Add(stallTimeout)
 	if p.exhausted != "" && l.baseline == 0 { // a baseline measured from now on would include the queuing
 		l.baseline = assumedBaseline
 	}
-	if took := now.Sub(p.grantedAt); p.committed {
-		l.recordCommit(took, now)
-	} else if isLimited := !math.IsInf(l.value, 1); isLimited && took > longWait {
-		p.exhausted = cmp.Or(p.exhausted, l.resource) // the overload continues, but now causes timeouts
+	if p.committed {
+		l.recordCommit(now.Sub(p.grantedAt), now)
 	}
 
-	// A full pool would have been reported again by now, but an overloaded cluster only gets slower.
-	congestionIsOver := now.After(l.congestedUntil) && p.name != submittedName
-
+	// Fast commits show that the other runs are not queuing for an exhausted resource. It may be the pool of a single
+	// tenant.
 	switch commitsAreFast := now.Before(l.fastUntil); {
-	case p.exhausted != "" && commitsAreFast:
-		// The other runs are not queuing for this resource. It may be the pool of a single tenant.
-	case p.exhausted != "":
-		l.decrease(min(l.value, float64(l.running))-1, p.exhausted, now)
-	case l.value >= l.initial:
-		if commitsAreFast && l.waiting.Len() > 0 {
-			l.value++
-		}
-	case commitsAreFast || congestionIsOver:
-		l.value++
-	case p.committed:
-		l.value += probeIncrement
+	case p.exhausted != "" && !commitsAreFast:
+		l.decrease(min(l.value(now), float64(l.running))-1, p.exhausted, now)
+	case p.exhausted == "" && commitsAreFast && l.waiting.Len() > 0:
+		l.base++
 	}
 }
 
 func (l *limit) decrease(to float64, resource string, now time.Time) {
-	l.value = max(minLimit, to)
-	l.congestedUntil = now.Add(congestedFor)
+	l.base = max(minLimit, to)
+	l.decreasedAt = now
 	l.resource = resource
 }
 
@@ -224,20 +243,4 @@ func (l *limit) recordCommit(took time.Duration, now time.Time) {
 	if tolerance := min(max(l.baseline, minTolerance), maxTolerance); l.baseline == 0 || l.average < l.baseline+tolerance {
 		l.fastUntil = now.Add(fastFor)
 	}
-}
-
-// growIfStalled admits more runs if those in progress are stuck. They may be waiting for a hung service, or for
-// something that a waiting caller holds.
-func (l *limit) growIfStalled(now time.Time) {
-	if now.Before(l.stallsAt) {
-		return
-	}
-
-	l.stallsAt = now.Add(stallTimeout)
-	if isSubmitted := l.initial == submittedLimit; isSubmitted {
-		l.value += minLimit // they may be stalled by the handshakes of their own new connections
-	} else {
-		l.value *= 2
-	}
-	l.grantWaiting()
 }

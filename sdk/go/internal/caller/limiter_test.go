@@ -31,7 +31,8 @@ func TestCancelledWaitLeavesNoState(t *testing.T) {
 
 func TestLimitAdapts(t *testing.T) {
 	unlimited := math.Inf(1)
-	l := &limit{value: unlimited, initial: unlimited, running: 100}
+	l := &limit{initial: unlimited, base: unlimited, running: 100}
+	l.waiting.PushBack(&permit{})
 	now := time.Now()
 
 	for _, step := range []struct {
@@ -46,15 +47,17 @@ func TestLimitAdapts(t *testing.T) {
 		{"exhaustion without them", fastFor, 0, permit{exhausted: "pool"}, 99},
 		{"another exhaustion", 0, 0, permit{exhausted: "pool"}, 98},
 		{"another kind of failure", 0, 0, permit{}, 98},
+		{"a timeout under a limit", 0, 10 * time.Second, permit{}, 98},
 		{"a fast commit", 0, time.Millisecond, permit{committed: true}, 99},
-		{"a slow commit", 0, 5 * time.Second, permit{committed: true}, 99.05},
-		{"a slow commit after the congestion", time.Minute, 5 * time.Second, permit{committed: true}, 100.05},
-		{"a timeout under a limit", 0, 10 * time.Second, permit{}, 99},
+		{"a slow commit", 0, 5 * time.Second, permit{committed: true}, 99},
+		{"two seconds", 2 * time.Second, 0, permit{}, 100},
+		{"a minute", 58 * time.Second, 0, permit{}, 98 + 1<<30},
+		{"a new exhaustion", 0, 0, permit{exhausted: "pool"}, 99},
 	} {
 		now = now.Add(step.after)
 		step.result.grantedAt = now.Add(-step.took)
-		if l.adjust(&step.result, now); l.value != step.want {
-			t.Fatalf("after %s, the limit is %v, want %v", step.what, l.value, step.want)
+		if l.adjust(&step.result, now); l.value(now) != step.want {
+			t.Fatalf("after %s, the limit is %v, want %v", step.what, l.value(now), step.want)
 		}
 	}
 }
@@ -68,17 +71,12 @@ func TestSubmittedTransactionsAreLimitedFromTheStart(t *testing.T) {
 	}
 }
 
-func TestSlowClusterDoesNotRestoreTheLimitOfSubmittedTransactions(t *testing.T) {
-	l := &limit{value: minLimit, initial: submittedLimit, baseline: time.Millisecond}
+func TestLimitOfSubmittedTransactionsReturnsToItsInitialValue(t *testing.T) {
+	l := &limit{initial: submittedLimit}
 	now := time.Now()
-	for range 100 {
-		l.adjust(&permit{name: submittedName, committed: true, grantedAt: now.Add(-time.Second)}, now)
-	}
-	for second := range time.Duration(5) {
-		l.growIfStalled(now.Add((second + 1) * stallTimeout))
-	}
-	if l.value > 30 {
-		t.Errorf("the limit has grown to %v", l.value)
+	l.decrease(minLimit, "an outage", now)
+	if value := l.value(now.Add(time.Minute)); value != submittedLimit {
+		t.Errorf("after a minute, the limit is %v", value)
 	}
 }
 
@@ -92,16 +90,16 @@ func TestSlownessIsRelativeToTheBaseline(t *testing.T) {
 		"slower than before":        {2 * time.Second, 3 * time.Second, true},
 		"overloaded from the start": {0, 2 * time.Second, true},
 	} {
-		l := &limit{value: 1000, initial: math.Inf(1), running: 100}
 		now := time.Now()
+		l := &limit{initial: math.Inf(1), base: 1000, decreasedAt: now, running: 100}
 		for _, took := range []time.Duration{c.before, c.after} {
 			for i := 0; took > 0 && i < 2*window; i++ {
 				l.adjust(&permit{committed: true, grantedAt: now.Add(-took)}, now)
 			}
 			l.adjust(&permit{exhausted: "pool"}, now)
 		}
-		if l.hasRoom() == c.limited {
-			t.Errorf("%s: the limit is %v", name, l.value)
+		if l.hasRoom(now) == c.limited {
+			t.Errorf("%s: the limit is %v", name, l.value(now))
 		}
 	}
 }

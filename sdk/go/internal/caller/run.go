@@ -115,7 +115,7 @@ func (t *transaction) admit(ctx context.Context) (*permit, error) {
 	if t.submitted {
 		name = submittedName
 	}
-	permit, resource := t.limiter.acquire(ctx, name, time.Since(arrived), t.runTimeout(ctx)/2)
+	permit, resource := t.limiter.acquire(ctx, name, time.Since(arrived), t.maxWait(ctx))
 	switch {
 	case permit != nil:
 		return permit, nil
@@ -124,7 +124,19 @@ func (t *transaction) admit(ctx context.Context) (*permit, error) {
 	case canceled(ctx):
 		return nil, (&wire.Error{ID: t.ID}).Because(ctx.Err())
 	}
-	return nil, &wire.Error{ID: t.ID, Kind: wire.ErrOverloaded, Message: "the transaction was not started, because its concurrency limit was reached; try again later. The exhausted resource: " + resource}
+	return nil, &wire.Error{ID: t.ID, Kind: wire.ErrOverloaded, Message: "the transaction was not started, because its concurrency limit was reached; try again later. The cause: " + resource}
+}
+
+// maxWait returns how long a run may wait for its permit. A first run gives up early, which bounds the backlog after a
+// spike, unless the application has allowed more time than usual. A retry has already been accepted, so it waits until
+// only half of its timeout is left.
+func (t *transaction) maxWait(ctx context.Context) time.Duration {
+	deadline, _ := ctx.Deadline()
+	remaining, halfOfRun := time.Until(deadline), t.runTimeout(ctx)/2
+	if isRetry := t.lastError != nil; isRetry {
+		return remaining - halfOfRun
+	}
+	return halfOfRun + max(remaining-t.deadlineByDefault(), 0)
 }
 
 func (t *transaction) releasePermit(p *permit) {

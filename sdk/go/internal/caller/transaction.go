@@ -85,8 +85,7 @@ func (t *transaction) execute(ctx context.Context, f func(context.Context) error
 		return cluster.Result{}, &wire.Error{Reason: "INVALID_ARGUMENT", Message: fmt.Sprintf("WithMaxRetries must not be negative, got %d", t.MaxRetries)}
 	}
 
-	// Leave enough time for at least one full run and its commit request.
-	limit := max(defaultDeadline, t.Timeout+cluster.TryTimeout)
+	limit := t.deadlineByDefault()
 	if t.test != nil {
 		limit = testTimeout
 	}
@@ -100,6 +99,11 @@ func (t *transaction) execute(ctx context.Context, f func(context.Context) error
 		endSpan(t.attributes(), !t.committed)
 	}()
 	return t.repeat(ctx, f)
+}
+
+// deadlineByDefault leaves enough time for at least one full run and its commit request.
+func (t *transaction) deadlineByDefault() time.Duration {
+	return max(defaultDeadline, t.Timeout+cluster.TryTimeout)
 }
 
 // attributes returns the attributes for the transaction's span.

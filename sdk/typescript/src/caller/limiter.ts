@@ -12,10 +12,10 @@ import { ConcordatError } from "../wire/errors.js";
 export const SUBMITTED = "(submitted)";
 /** Submitted transactions use no pool that could report exhaustion, so their limit is finite from the start. */
 const SUBMITTED_LIMIT = 256;
+/** Each costs the cluster a TLS handshake, so their limit grows back as slowly as it can within a minute. */
+const SUBMITTED_GROWTH_STEP = 7000;
 
 const MIN_LIMIT = 4;
-/** The increase for each commit while the resource is congested. */
-const PROBE_INCREMENT = 0.05;
 /** The number of commits in the moving average of their durations. */
 const WINDOW = 8;
 /** How far that average may exceed its baseline without counting as slow. */
@@ -26,14 +26,11 @@ const MAX_TOLERANCE = 500;
 const ASSUMED_BASELINE = 500;
 /** How long fast commits count as evidence against congestion. */
 const FAST_FOR = 2000;
-/** How long the limit grows slowly after a decrease. */
-const CONGESTED_FOR = 5000;
-/** The limit grows if no run ends for this long. */
-const STALL_TIMEOUT = 1000;
-/** The time without waiting runs after which the warning is repeated. */
-const WARNING_GAP = 60_000;
-/** A longer wait for a leader, or a later failure, suggests overload. */
-const LONG_WAIT = 2000;
+/** n of these after a decrease, the limit has grown by 2ⁿ - 1. */
+const GROWTH_STEP = 2000;
+/** A longer wait for a leader leaves a backlog. */
+const LONG_LEADER_WAIT = 2000;
+const WARNING_INTERVAL = 60_000;
 
 /** Allows one run to execute. The run records its result in the permit before releasing it. */
 export interface Permit {
@@ -55,6 +52,8 @@ interface AcquireOptions {
 export class Limiter {
   /** Contains only the names that have a run in progress. */
   readonly #limits = new Map<string, Limit>();
+  /** The runs that were not admitted, of all names. */
+  #rejected = 0;
   #quietUntil = 0;
 
   /** Resolves to a permit. Rejects with `overloaded` after `maxWait`, or with the signal's reason. */
@@ -63,42 +62,49 @@ export class Limiter {
     this.#limits.set(name, limit);
 
     // The runs that arrived during an outage must not all begin at once.
-    if (leaderWait > LONG_WAIT) limit.decrease(MIN_LIMIT, "the cluster had no responsive leader");
+    const now = performance.now();
+    if (leaderWait > LONG_LEADER_WAIT) limit.decrease(MIN_LIMIT, "the cluster had no responsive leader", now);
+    limit.grantWaiting(now); // the limit may have grown
 
     // A transaction inside another one must not wait, because the outer one holds locks, and perhaps the last permit.
     const permit = { limit, grantedAt: 0 };
-    if (limit.hasRoom || isEnclosed()) {
-      limit.grant(permit);
+    if (limit.hasRoom(now) || isEnclosed()) {
+      limit.grant(permit, now);
       return permit;
     }
 
-    this.#warnIfStarting(limit);
+    this.#warnIfDue(limit, now);
     const granted = new Promise<void>((resolve) => limit.waiting.set(permit, resolve));
-    const stallCheck = setInterval(() => limit.growIfStalled(), STALL_TIMEOUT);
+
+    // The limit grows even if no run arrives or ends.
+    const growthCheck = setInterval(() => limit.grantWaiting(performance.now()), GROWTH_STEP);
     try {
       await within(maxWait, signal, (signal) => race(granted, signal));
       return permit;
     } catch {
       this.release(permit);
       signal?.throwIfAborted();
+
+      this.#rejected++;
       const message =
         "the transaction was not started, because its concurrency limit was reached; try again later. " +
-        `The exhausted resource: ${limit.resource}`;
+        `The cause: ${limit.resource}`;
       throw new ConcordatError("overloaded", message, { id });
     } finally {
-      clearInterval(stallCheck);
+      clearInterval(growthCheck);
     }
   }
 
-  #warnIfStarting({ name, resource }: Limit): void {
-    if (performance.now() > this.#quietUntil) {
-      process.emitWarning(
-        `limiting the concurrency of the transaction ${name}, because a resource was exhausted: ${resource}; see ` +
-          "docs/operate/runbook.md#overload",
-        "ConcordatWarning",
-      );
-    }
-    this.#quietUntil = performance.now() + WARNING_GAP;
+  #warnIfDue(limit: Limit, now: number): void {
+    if (now < this.#quietUntil) return;
+
+    this.#quietUntil = now + WARNING_INTERVAL;
+    process.emitWarning(
+      `limiting the concurrency of the transaction ${limit.name} to ${Math.floor(limit.value(now))} ` +
+        `(this client has rejected ${this.#rejected} runs so far). The cause: ${limit.resource}; see ` +
+        "docs/operate/runbook.md#overload",
+      "ConcordatWarning",
+    );
   }
 
   /** Adjusts the limit to the result of the permit's run, and lets waiting runs begin. */
@@ -106,9 +112,10 @@ export class Limiter {
     const { limit } = permit;
     if (limit.waiting.delete(permit)) return;
 
-    limit.adjust(permit, performance.now());
+    const now = performance.now();
+    limit.adjust(permit, now);
     limit.running--;
-    limit.grantWaiting();
+    limit.grantWaiting(now);
     if (limit.running === 0) this.#limits.delete(limit.name);
   }
 }
@@ -119,10 +126,12 @@ class Limit {
   /** The function that resumes each waiting run, oldest first. */
   readonly waiting = new Map<Permit, () => void>();
   /** Describes the exhaustion behind the last decrease. */
-  resource = "the connections to the cluster";
+  resource = "too many submitted transactions were in progress";
 
   readonly #initial: number;
-  #value: number;
+  /** The limit, without its growth since the last decrease. */
+  #base: number;
+  #decreasedAt = 0;
   /** Counted up to WINDOW. */
   #commits = 0;
   /** The average duration of the runs that committed. */
@@ -130,64 +139,60 @@ class Limit {
   /** The lowest average so far. */
   #baseline = Number.POSITIVE_INFINITY;
   #fastUntil = 0;
-  #congestedUntil = 0;
-  #stallsAt = 0;
 
   constructor(readonly name: string) {
     this.#initial = name === SUBMITTED ? SUBMITTED_LIMIT : Number.POSITIVE_INFINITY;
-    this.#value = this.#initial;
+    this.#base = this.#initial;
   }
 
-  get hasRoom(): boolean {
-    return this.running + 1 <= this.#value;
+  /**
+   * Returns the limit. After a decrease, it grows back exponentially. That growth depends only on the time, so nothing
+   * but a new exhaustion can keep the limit low.
+   */
+  value(now: number): number {
+    if (this.#base >= this.#initial) return this.#base;
+
+    const steps = (now - this.#decreasedAt) / (this.name === SUBMITTED ? SUBMITTED_GROWTH_STEP : GROWTH_STEP);
+    return Math.min(this.#base + 2 ** steps - 1, this.#initial);
   }
 
-  grant(permit: Permit): void {
+  hasRoom(now: number): boolean {
+    return this.running + 1 <= this.value(now);
+  }
+
+  grant(permit: Permit, now: number): void {
     this.running++;
-    permit.grantedAt = performance.now();
+    permit.grantedAt = now;
   }
 
-  grantWaiting(): void {
+  grantWaiting(now: number): void {
     for (const [permit, resume] of this.waiting) {
-      if (!this.hasRoom) return;
+      if (!this.hasRoom(now)) return;
       this.waiting.delete(permit);
-      this.grant(permit);
+      this.grant(permit, now);
       resume();
     }
   }
 
   /** Changes the limit at the end of the permit's run, which still counts as running. */
   adjust(permit: Permit, now: number): void {
-    this.#stallsAt = now + STALL_TIMEOUT;
-
     // A baseline that is measured from now on would include the queuing.
     if (permit.exhausted && !Number.isFinite(this.#baseline)) this.#baseline = ASSUMED_BASELINE;
+    if (permit.committed) this.#recordCommit(now - permit.grantedAt, now);
 
-    const took = now - permit.grantedAt;
-    if (permit.committed) {
-      this.#recordCommit(took, now);
-    } else if (Number.isFinite(this.#value) && took > LONG_WAIT) {
-      permit.exhausted ??= this.resource; // the overload continues, but now causes timeouts
-    }
-
-    // A full pool would have been reported again by now, but an overloaded cluster only gets slower.
-    const congestionIsOver = now > this.#congestedUntil && this.name !== SUBMITTED;
+    // Fast commits show that the other runs are not queuing for an exhausted resource. It may be the pool of a single
+    // tenant.
     const commitsAreFast = now < this.#fastUntil;
-    if (permit.exhausted) {
-      // Fast commits show that the other runs are not queuing for this resource. It may be the pool of a single tenant.
-      if (!commitsAreFast) this.decrease(Math.min(this.#value, this.running) - 1, permit.exhausted);
-    } else if (this.#value >= this.#initial) {
-      if (commitsAreFast && this.waiting.size > 0) this.#value++;
-    } else if (commitsAreFast || congestionIsOver) {
-      this.#value++;
-    } else if (permit.committed) {
-      this.#value += PROBE_INCREMENT;
+    if (permit.exhausted && !commitsAreFast) {
+      this.decrease(Math.min(this.value(now), this.running) - 1, permit.exhausted, now);
+    } else if (!permit.exhausted && commitsAreFast && this.waiting.size > 0) {
+      this.#base++;
     }
   }
 
-  decrease(to: number, resource: string): void {
-    this.#value = Math.max(MIN_LIMIT, to);
-    this.#congestedUntil = performance.now() + CONGESTED_FOR;
+  decrease(to: number, resource: string, now: number): void {
+    this.#base = Math.max(MIN_LIMIT, to);
+    this.#decreasedAt = now;
     this.resource = resource;
   }
 
@@ -199,17 +204,5 @@ class Limit {
 
     const isFast = this.#average < this.#baseline + Math.min(Math.max(this.#baseline, MIN_TOLERANCE), MAX_TOLERANCE);
     this.#fastUntil = isFast ? now + FAST_FOR : now;
-  }
-
-  /**
-   * Admits more runs if those in progress are stuck. They may be waiting for a hung service, or for something that a
-   * waiting caller holds.
-   */
-  growIfStalled(): void {
-    if (performance.now() < this.#stallsAt) return;
-    this.#stallsAt = performance.now() + STALL_TIMEOUT;
-    // Submitted transactions may be stalled by the handshakes of their own new connections.
-    this.#value += this.name === SUBMITTED ? MIN_LIMIT : this.#value;
-    this.grantWaiting();
   }
 }

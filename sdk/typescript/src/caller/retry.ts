@@ -19,6 +19,10 @@ export const MAX_DEADLINE = 2 ** 31 - 1;
 const COMMIT_ALLOWANCE = 5000;
 const MAX_NAME = 100;
 
+function defaultDeadline(timeout: number): number {
+  return Math.max(DEFAULT_DEADLINE, timeout + COMMIT_ALLOWANCE);
+}
+
 /** One invocation of `Client.transaction` or `Client.submit`, including all its retries. */
 export class Transaction<T> {
   readonly #begun = performance.now();
@@ -36,7 +40,7 @@ export class Transaction<T> {
     private readonly options: RunPlan,
   ) {
     const { id, timeout = DEFAULT_TIMEOUT, maxRetries = Number.POSITIVE_INFINITY } = options;
-    const { deadline = Math.max(DEFAULT_DEADLINE, timeout + COMMIT_ALLOWANCE) } = options;
+    const { deadline = defaultDeadline(timeout) } = options;
     if (id !== undefined) checkId(id);
     if (!(maxRetries >= 0)) throw new RangeError(`maxRetries must be at least 0, got ${maxRetries}`);
 
@@ -151,6 +155,17 @@ export class Transaction<T> {
     return Math.max(Math.min(this.#timeout, this.#remaining), 1);
   }
 
+  /**
+   * How long a run may wait for its permit. A first run gives up early, which bounds the backlog after a spike, unless
+   * the application has allowed more time than usual. A retry has already been accepted, so it waits until only half of
+   * its timeout is left.
+   */
+  get #maxWait(): number {
+    const halfOfRun = this.#runTimeout / 2;
+    if (this.#retries > 0) return this.#remaining - halfOfRun;
+    return halfOfRun + Math.max(this.#remaining - defaultDeadline(this.#timeout), 0);
+  }
+
   /** Waits until the cluster has a leader and the concurrency limit allows another run. */
   async #admit(signal: AbortSignal, lastError?: ConcordatError): Promise<Permit> {
     const { client, options } = this;
@@ -161,7 +176,7 @@ export class Transaction<T> {
       return await client.limiter.acquire(options.onlyPayloads ? SUBMITTED : options.label, {
         id: options.id,
         leaderWait: performance.now() - arrived,
-        maxWait: this.#runTimeout / 2,
+        maxWait: this.#maxWait,
         signal: options.signal,
       });
     } catch (error) {

@@ -8,6 +8,7 @@ before it takes any locks. See docs/design/libraries/caller.md for the reasons b
 from __future__ import annotations
 
 import math
+import sys
 import threading
 import time
 from collections import OrderedDict
@@ -20,21 +21,20 @@ from ..runtime import Runtime
 from ..wire.errors import OverloadedError
 
 # Submitted transactions share one name. They use no pool that could report exhaustion, so their limit is finite from
-# the start.
+# the start. Each costs the cluster a TLS handshake, so the limit grows back as slowly as it can within a minute.
 SUBMITTED = "(submitted)"
 _SUBMITTED_LIMIT = 256
+_SUBMITTED_GROWTH_STEP = 7
 
 _MIN_LIMIT = 4
-_PROBE_INCREMENT = 0.05  # the increase for each commit while the resource is congested
 _WINDOW = 8  # the number of commits in the moving average of their durations
 _MIN_TOLERANCE = 0.25  # how far that average may exceed its baseline without counting as slow
 _MAX_TOLERANCE = 0.5  # the same, for transactions that take long
 _ASSUMED_BASELINE = 0.5  # used if a resource is exhausted before the baseline is known
 _FAST_FOR = 2  # how long fast commits count as evidence against congestion
-_CONGESTED_FOR = 5  # how long the limit grows slowly after a decrease
-_STALL_TIMEOUT = 1  # the limit grows if no run ends for this long
-_WARNING_GAP = 60  # the time without waiting runs after which the warning is repeated
-_LONG_WAIT = 2  # a longer wait for a leader, or a later failure, suggests overload
+_GROWTH_STEP = 2  # n of these after a decrease, the limit has grown by 2ⁿ - 1
+_LONG_LEADER_WAIT = 2  # a longer wait for a leader leaves a backlog
+_WARNING_INTERVAL = 60
 
 
 @dataclass(eq=False)
@@ -53,6 +53,7 @@ class Limiter:
     def __init__(self) -> None:
         self._mutex = threading.Lock()
         self._limits: dict[str, _Limit] = {}  # only for the names that have a run in progress
+        self._rejected = 0  # the runs that were not admitted, of all names
         self._quiet_until = -math.inf
 
     async def acquire(self, runtime: Runtime, name: str, leader_wait: float, max_wait: float) -> Permit:
@@ -61,29 +62,34 @@ class Limiter:
         Raise OverloadedError if none is free within ``max_wait``.
         """
         with self._mutex:
+            now = time.monotonic()
             limit = self._limits.get(name) or self._limits.setdefault(name, _Limit(name))
-            if leader_wait > _LONG_WAIT:  # the runs that arrived during the outage must not all begin at once
-                limit.decrease(_MIN_LIMIT, "the cluster had no responsive leader")
+            if leader_wait > _LONG_LEADER_WAIT:  # the runs that arrived during the outage must not all begin at once
+                limit.decrease(_MIN_LIMIT, "the cluster had no responsive leader", now)
+            limit.grant_waiting(now)  # the limit may have grown
 
             # A transaction inside another one must not wait: the outer one holds locks, and perhaps the last permit.
             permit = Permit(limit)
-            if limit.has_room or context.get() is ENCLOSED:
-                limit.grant(permit)
+            if limit.has_room(now) or context.get() is ENCLOSED:
+                limit.grant(permit, now)
                 return permit
 
             granted = limit.waiting[permit] = Future[None]()
-            starts_to_limit = time.monotonic() > self._quiet_until
-            self._quiet_until = time.monotonic() + _WARNING_GAP
+            value = limit.value(now)
+            if warning_is_due := now >= self._quiet_until:
+                self._quiet_until = now + _WARNING_INTERVAL
 
         try:
-            if starts_to_limit:
+            if warning_is_due:
                 logger.warning(
-                    "limiting the concurrency of the transaction %s, because a resource was exhausted: %s; see "
-                    "docs/operate/runbook.md#overload",
+                    "limiting the concurrency of the transaction %s to %d (this client has rejected %d runs so far). "
+                    "The cause: %s; see docs/operate/runbook.md#overload",
                     name,
+                    value,
+                    self._rejected,
                     limit.resource,
                 )
-            await self._wait(runtime, limit, granted, time.monotonic() + max_wait)
+            await self._wait(runtime, limit, granted, now + max_wait)
         except BaseException:
             self.release(permit)
             raise
@@ -91,16 +97,19 @@ class Limiter:
 
     async def _wait(self, runtime: Runtime, limit: _Limit, granted: Future[None], deadline: float) -> None:
         while True:
-            await runtime.until(granted, min(_STALL_TIMEOUT, deadline - time.monotonic()))
+            await runtime.until(granted, min(_GROWTH_STEP, deadline - time.monotonic()))
             if granted.done():
                 return
-            if time.monotonic() >= deadline:
-                raise OverloadedError(
-                    "the transaction was not started, because its concurrency limit was reached; try again later. "
-                    f"The exhausted resource: {limit.resource}"
-                )
+
             with self._mutex:
-                limit.grow_if_stalled()
+                now = time.monotonic()
+                if now >= deadline:
+                    self._rejected += 1
+                    raise OverloadedError(
+                        "the transaction was not started, because its concurrency limit was reached; try again later. "
+                        f"The cause: {limit.resource}"
+                    )
+                limit.grant_waiting(now)  # the limit grows even if no run arrives or ends
 
     def release(self, permit: Permit) -> None:
         """Adjust the limit to the result of the permit's run, and let waiting runs begin."""
@@ -109,9 +118,10 @@ class Limiter:
             if limit.waiting.pop(permit, None):
                 return
 
-            limit.adjust(permit, time.monotonic())
+            now = time.monotonic()
+            limit.adjust(permit, now)
             limit.running -= 1
-            limit.grant_waiting()
+            limit.grant_waiting(now)
             if not limit.running:
                 del self._limits[limit.name]
 
@@ -123,59 +133,59 @@ class _Limit:
         self.name = name
         self.running = 0
         self.waiting: OrderedDict[Permit, Future[None]] = OrderedDict()  # oldest first
-        self.resource = "the connections to the cluster"  # describes the exhaustion behind the last decrease
+        self.resource = "too many submitted transactions were in progress"  # or the cause of the last decrease
 
-        self._value = self._initial = _SUBMITTED_LIMIT if name == SUBMITTED else math.inf
+        self._initial = _SUBMITTED_LIMIT if name == SUBMITTED else math.inf
+        self._base = self._initial  # the limit, without its growth since the last decrease
         self._commits = 0  # counted up to _WINDOW
         self._average = 0.0  # the average duration of the runs that committed
         self._baseline = math.inf  # the lowest average so far
-        self._fast_until = self._congested_until = self._stalls_at = -math.inf
+        self._fast_until = self._decreased_at = -math.inf
 
-    @property
-    def has_room(self) -> bool:
-        return self.running + 1 <= self._value
+    def value(self, now: float) -> float:
+        """Return the limit.
 
-    def grant(self, permit: Permit) -> None:
+        After a decrease, it grows back exponentially. That growth depends only on the time, so nothing but a new
+        exhaustion can keep the limit low.
+        """
+        if self._base >= self._initial:
+            return self._base
+
+        steps = (now - self._decreased_at) / (_SUBMITTED_GROWTH_STEP if self.name == SUBMITTED else _GROWTH_STEP)
+        growth = math.pow(2, steps) - 1 if steps < sys.float_info.max_exp else math.inf
+        return min(self._base + growth, self._initial)
+
+    def has_room(self, now: float) -> bool:
+        return self.running + 1 <= self.value(now)
+
+    def grant(self, permit: Permit, now: float) -> None:
         self.running += 1
-        permit.granted_at = time.monotonic()
+        permit.granted_at = now
 
-    def grant_waiting(self) -> None:
-        while self.waiting and self.has_room:
+    def grant_waiting(self, now: float) -> None:
+        while self.waiting and self.has_room(now):
             permit, granted = self.waiting.popitem(last=False)
-            self.grant(permit)
+            self.grant(permit, now)
             granted.set_result(None)
 
     def adjust(self, permit: Permit, now: float) -> None:
         """Change the limit at the end of the permit's run, which still counts as running."""
-        self._stalls_at = now + _STALL_TIMEOUT
         if permit.exhausted and math.isinf(self._baseline):
             self._baseline = _ASSUMED_BASELINE  # one that is measured from now on would include the queuing
-
-        took = now - permit.granted_at
         if permit.committed:
-            self._record_commit(took, now)
-        elif math.isfinite(self._value) and took > _LONG_WAIT:
-            permit.exhausted = permit.exhausted or self.resource  # the overload continues, but now causes timeouts
+            self._record_commit(now - permit.granted_at, now)
 
-        # A full pool would have been reported again by now, but an overloaded cluster only gets slower.
-        congestion_is_over = now > self._congested_until and self.name != SUBMITTED
+        # Fast commits show that the other runs are not queuing for an exhausted resource. It may be the pool of a
+        # single tenant.
         commits_are_fast = now < self._fast_until
-        if permit.exhausted:
-            # Fast commits show that the other runs are not queuing for this resource. It may be the pool of a single
-            # tenant.
-            if not commits_are_fast:
-                self.decrease(min(self._value, self.running) - 1, permit.exhausted)
-        elif self._value >= self._initial:
-            if commits_are_fast and self.waiting:
-                self._value += 1
-        elif commits_are_fast or congestion_is_over:
-            self._value += 1
-        elif permit.committed:
-            self._value += _PROBE_INCREMENT
+        if permit.exhausted and not commits_are_fast:
+            self.decrease(min(self.value(now), self.running) - 1, permit.exhausted, now)
+        elif not permit.exhausted and commits_are_fast and self.waiting:
+            self._base += 1
 
-    def decrease(self, to: float, resource: str) -> None:
-        self._value = max(_MIN_LIMIT, to)
-        self._congested_until = time.monotonic() + _CONGESTED_FOR
+    def decrease(self, to: float, resource: str, now: float) -> None:
+        self._base = max(_MIN_LIMIT, to)
+        self._decreased_at = now
         self.resource = resource
 
     def _record_commit(self, took: float, now: float) -> None:
@@ -187,14 +197,3 @@ class _Limit:
 
         is_fast = self._average < self._baseline + min(max(self._baseline, _MIN_TOLERANCE), _MAX_TOLERANCE)
         self._fast_until = now + _FAST_FOR if is_fast else now
-
-    def grow_if_stalled(self) -> None:
-        """Admit more runs if those in progress are stuck.
-
-        They may be waiting for a hung service, or for something that a waiting caller holds.
-        """
-        if time.monotonic() >= self._stalls_at:
-            self._stalls_at = time.monotonic() + _STALL_TIMEOUT
-            # Submitted transactions may be stalled by the handshakes of their own new connections.
-            self._value += _MIN_LIMIT if self.name == SUBMITTED else self._value
-            self.grant_waiting()

@@ -13,6 +13,8 @@ from ..wire.names import ID, MAX_TIMEOUT
 
 T = TypeVar("T")
 
+DEFAULT_DEADLINE = 30
+
 
 class Outcome(enum.Enum):
     """The cluster's decision about a transaction, as returned by ``Client.get``."""
@@ -48,7 +50,7 @@ class Options:
     one_phase_commit: bool = False
     isolation: Isolation | None = None
     timeout: float = MAX_TIMEOUT
-    deadline: float = 30
+    deadline: float = DEFAULT_DEADLINE
 
     def __post_init__(self) -> None:
         if self.id is not None and not re.fullmatch(ID, self.id):

@@ -38,7 +38,7 @@ from ..wire.trace import Span
 from .commit import Committer
 from .limiter import SUBMITTED, Limiter, Permit
 from .lock_timeout import Deadlocks
-from .options import Outcome, Result
+from .options import DEFAULT_DEADLINE, Outcome, Result
 from .run import Attempts, RetryError, Run, payload_branch
 
 T = TypeVar("T")
@@ -242,9 +242,8 @@ class Transaction:
             await self._committer.admit()
 
         now = time.monotonic()
-        max_wait = min(self._attempts.options.timeout, self._attempts.deadline - now) / 2
         try:
-            return await self._limiter.acquire(self._attempts.runtime, name, now - arrived, max_wait)
+            return await self._limiter.acquire(self._attempts.runtime, name, now - arrived, self._max_wait(now))
         except OverloadedError as error:
             if not self._last_error:
                 error.id = self._chosen_id
@@ -253,6 +252,19 @@ class Transaction:
         # The function has already run, so this is not a rejection.
         _extend_message(self._last_error, "it was not retried, because its concurrency limit was reached")
         raise self._last_error
+
+    def _max_wait(self, now: float) -> float:
+        """Return how long a run may wait for its permit.
+
+        A first run gives up early, which bounds the backlog after a spike, unless the application has allowed more time
+        than usual. A retry has already been accepted, so it waits until only half of its timeout is left.
+        """
+        remaining = self._attempts.deadline - now
+        half_of_run = min(self._attempts.options.timeout, remaining) / 2
+        longest = remaining - half_of_run
+        if self._attempts.retries:
+            return longest
+        return min(half_of_run + max(remaining - DEFAULT_DEADLINE, 0), longest)
 
     @contextmanager
     def _starting_run(self) -> Iterator[None]:

@@ -56,7 +56,7 @@ public final class ClusterCoordinator implements Coordinator {
     @Override
     public Result<Map<String, String>> submit(Options options, Map<String, String> payloads) {
         long deadline = Timers.now() + options.deadline();
-        Limiter.Permit permit = retry.acquirePermit(Limiter.SUBMITTED, options, deadline);
+        Limiter.Permit permit = retry.acquirePermit(Limiter.SUBMITTED, options, deadline, false);
         try {
             Result<Map<String, String>> result = submitOnce(options, payloads, deadline);
             permit.committed = true;

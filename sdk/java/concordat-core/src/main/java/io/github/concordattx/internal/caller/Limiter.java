@@ -2,16 +2,16 @@ package io.github.concordattx.internal.caller;
 
 import io.github.concordattx.ConcordatException;
 import io.github.concordattx.internal.request.Context;
-import io.github.concordattx.internal.support.Timers;
 import java.lang.System.Logger.Level;
 import java.util.HashMap;
 import java.util.LinkedHashSet;
 import java.util.Map;
+import java.util.Optional;
 import java.util.Set;
 import java.util.concurrent.CancellationException;
 import java.util.concurrent.CountDownLatch;
 import java.util.concurrent.TimeUnit;
-import java.util.concurrent.atomic.AtomicLong;
+import java.util.function.LongSupplier;
 
 /**
  * The concurrency limits of a client's transaction names. All times are in milliseconds.
@@ -29,10 +29,10 @@ final class Limiter {
 
     /** Submitted transactions use no pool that could report exhaustion, so their limit is finite from the start. */
     private static final int SUBMITTED_LIMIT = 256;
+    /** Each costs the cluster a TLS handshake, so their limit grows back as slowly as it can within a minute. */
+    private static final long SUBMITTED_GROWTH_STEP = 7000;
 
     private static final int MIN_LIMIT = 4;
-    /** The increase for each commit while the resource is congested. */
-    private static final double PROBE_INCREMENT = 0.05;
     /** The number of commits in the moving average of their durations. */
     private static final int WINDOW = 8;
     /** How far that average may exceed its baseline without counting as slow. */
@@ -43,19 +43,25 @@ final class Limiter {
     private static final double ASSUMED_BASELINE = 500;
     /** How long fast commits count as evidence against congestion. */
     private static final long FAST_FOR = 2000;
-    /** How long the limit grows slowly after a decrease. */
-    private static final long CONGESTED_FOR = 5000;
-    /** The limit grows if no run ends for this long. */
-    private static final long STALL_TIMEOUT = 1000;
-    /** The time without waiting runs after which the warning is repeated. */
-    private static final long WARNING_GAP = 60_000;
-    /** A longer wait for a leader, or a later failure, suggests overload. */
-    private static final long LONG_WAIT = 2000;
+    /** n of these after a decrease, the limit has grown by 2ⁿ - 1. */
+    private static final long GROWTH_STEP = 2000;
+    /** A longer wait for a leader leaves a backlog. */
+    private static final long LONG_LEADER_WAIT = 2000;
+
+    private static final long WARNING_INTERVAL = 60_000;
 
     /** Contains only the names that have a run in progress. */
     private final Map<String, Limit> limits = new HashMap<>();
 
-    private final AtomicLong quietUntil = new AtomicLong(Long.MIN_VALUE);
+    private final LongSupplier clock;
+    /** The runs that were not admitted, of all names. */
+    private long rejected;
+
+    private long quietUntil = Long.MIN_VALUE;
+
+    Limiter(LongSupplier clock) {
+        this.clock = clock;
+    }
 
     /** Allows one run to execute. The run records its result in the permit before closing it. */
     final class Permit {
@@ -71,6 +77,10 @@ final class Limiter {
             this.limit = limit;
         }
 
+        boolean isGranted() {
+            return granted.getCount() == 0;
+        }
+
         void close() {
             release(this);
         }
@@ -83,25 +93,14 @@ final class Limiter {
      * @throws CancellationException if the thread is interrupted
      */
     Permit acquire(String name, String id, long leaderWait, long maxWait) {
-        Permit permit;
-        synchronized (this) {
-            Limit limit = limits.computeIfAbsent(name, Limit::new);
-            if (leaderWait > LONG_WAIT) { // The runs that arrived during the outage must not all begin at once.
-                limit.decrease(MIN_LIMIT, "the cluster had no responsive leader");
-            }
-
-            // A transaction inside another one must not wait: the outer one holds locks, and perhaps the last permit.
-            permit = new Permit(limit);
-            if (limit.hasRoom() || Context.isEnclosed()) {
-                limit.grant(permit);
-                return permit;
-            }
-            limit.waiting.add(permit);
+        Permit permit = request(name, leaderWait);
+        if (permit.isGranted()) {
+            return permit;
         }
 
-        warnIfStarting(permit.limit);
         try {
-            await(permit, Timers.now() + maxWait);
+            dueWarning(permit.limit).ifPresent(warning -> LOG.log(Level.WARNING, warning));
+            await(permit, clock.getAsLong() + maxWait);
         } catch (InterruptedException e) {
             release(permit);
             Thread.currentThread().interrupt();
@@ -110,32 +109,55 @@ final class Limiter {
 
         synchronized (this) {
             if (permit.limit.waiting.remove(permit)) {
+                rejected++;
                 throw new ConcordatException.Overloaded(
                         id,
                         "the transaction was not started, because its concurrency limit was reached; try again later."
-                                + " The exhausted resource: " + permit.limit.resource);
+                                + " The cause: " + permit.limit.resource);
             }
             return permit;
         }
     }
 
-    private void warnIfStarting(Limit limit) {
-        long now = Timers.now();
-        if (now > quietUntil.getAndSet(now + WARNING_GAP)) {
-            LOG.log(
-                    Level.WARNING,
-                    "limiting the concurrency of the transaction " + limit.name + ", because a resource was exhausted: "
-                            + limit.resource + "; see docs/operate/runbook.md#overload");
+    /** Returns a permit that is either granted, or last in its name's queue. */
+    synchronized Permit request(String name, long leaderWait) {
+        long now = clock.getAsLong();
+        Limit limit = limits.computeIfAbsent(name, Limit::new);
+        if (leaderWait > LONG_LEADER_WAIT) { // The runs that arrived during the outage must not all begin at once.
+            limit.decrease(MIN_LIMIT, "the cluster had no responsive leader", now);
         }
+        limit.grantWaiting(now); // The limit may have grown.
+
+        // A transaction inside another one must not wait: the outer one holds locks, and perhaps the last permit.
+        Permit permit = new Permit(limit);
+        if (limit.hasRoom(now) || Context.isEnclosed()) {
+            limit.grant(permit, now);
+        } else {
+            limit.waiting.add(permit);
+        }
+        return permit;
+    }
+
+    /** Returns the warning that a run has to wait, unless the client has logged one recently. */
+    private synchronized Optional<String> dueWarning(Limit limit) {
+        long now = clock.getAsLong();
+        if (now < quietUntil) {
+            return Optional.empty();
+        }
+
+        quietUntil = now + WARNING_INTERVAL;
+        return Optional.of("limiting the concurrency of the transaction " + limit.name + " to "
+                + (long) limit.value(now) + " (this client has rejected " + rejected + " runs so far). The cause: "
+                + limit.resource + "; see docs/operate/runbook.md#overload");
     }
 
     private void await(Permit permit, long deadline) throws InterruptedException {
-        while (!permit.granted.await(Math.min(STALL_TIMEOUT, deadline - Timers.now()), TimeUnit.MILLISECONDS)) {
-            if (Timers.now() >= deadline) {
+        while (!permit.granted.await(Math.min(GROWTH_STEP, deadline - clock.getAsLong()), TimeUnit.MILLISECONDS)) {
+            if (clock.getAsLong() >= deadline) {
                 return;
             }
-            synchronized (this) {
-                permit.limit.growIfStalled();
+            synchronized (this) { // The limit grows even if no run arrives or ends.
+                permit.limit.grantWaiting(clock.getAsLong());
             }
         }
     }
@@ -147,25 +169,29 @@ final class Limiter {
             return;
         }
 
-        limit.adjust(permit, Timers.now());
+        long now = clock.getAsLong();
+        limit.adjust(permit, now);
         limit.running--;
-        limit.grantWaiting();
+        limit.grantWaiting(now);
         if (limit.running == 0) {
             limits.remove(limit.name);
         }
     }
 
     /** The state of one transaction name. The limiter's monitor guards it. */
-    static final class Limit {
+    private static final class Limit {
         final String name;
         final double initial;
         /** Oldest first. */
         final Set<Permit> waiting = new LinkedHashSet<>();
 
-        double value;
+        /** The limit, without its growth since the last decrease. */
+        double base;
+
+        long decreasedAt;
         int running;
         /** Describes the exhaustion behind the last decrease. */
-        volatile String resource = "the connections to the cluster";
+        String resource = "too many submitted transactions were in progress";
 
         /** Counted up to WINDOW. */
         int commits;
@@ -175,70 +201,67 @@ final class Limiter {
         double baseline = Double.POSITIVE_INFINITY;
 
         long fastUntil = Long.MIN_VALUE;
-        long congestedUntil = Long.MIN_VALUE;
-        long stallsAt = Long.MIN_VALUE;
 
         Limit(String name) {
             this.name = name;
             initial = name.equals(SUBMITTED) ? SUBMITTED_LIMIT : Double.POSITIVE_INFINITY;
-            value = initial;
+            base = initial;
         }
 
-        boolean hasRoom() {
-            return running + 1 <= value;
+        /**
+         * Returns the limit. After a decrease, it grows back exponentially. That growth depends only on the time, so
+         * nothing but a new exhaustion can keep the limit low.
+         */
+        double value(long now) {
+            if (base >= initial) {
+                return base;
+            }
+
+            double step = name.equals(SUBMITTED) ? SUBMITTED_GROWTH_STEP : GROWTH_STEP;
+            return Math.min(base + Math.pow(2, (now - decreasedAt) / step) - 1, initial);
         }
 
-        void grant(Permit permit) {
+        boolean hasRoom(long now) {
+            return running + 1 <= value(now);
+        }
+
+        void grant(Permit permit, long now) {
             running++;
-            permit.grantedAt = Timers.now();
+            permit.grantedAt = now;
             permit.granted.countDown();
         }
 
-        void grantWaiting() {
-            while (!waiting.isEmpty() && hasRoom()) {
+        void grantWaiting(long now) {
+            while (!waiting.isEmpty() && hasRoom(now)) {
                 Permit oldest = waiting.iterator().next();
                 waiting.remove(oldest);
-                grant(oldest);
+                grant(oldest, now);
             }
         }
 
         /** Changes the limit at the end of the permit's run, which still counts as running. */
         void adjust(Permit permit, long now) {
-            stallsAt = now + STALL_TIMEOUT;
-            if (permit.exhausted != null && Double.isInfinite(baseline)) {
+            boolean wasExhausted = permit.exhausted != null;
+            if (wasExhausted && Double.isInfinite(baseline)) {
                 baseline = ASSUMED_BASELINE; // One that is measured from now on would include the queuing.
             }
-
-            long took = now - permit.grantedAt;
             if (permit.committed) {
-                recordCommit(took, now);
-            } else if (permit.exhausted == null && Double.isFinite(value) && took > LONG_WAIT) {
-                permit.exhausted = resource; // The overload continues, but now causes timeouts.
+                recordCommit(now - permit.grantedAt, now);
             }
 
-            // A full pool would have been reported again by now, but an overloaded cluster only gets slower.
-            boolean congestionIsOver = now > congestedUntil && !name.equals(SUBMITTED);
+            // Fast commits show that the other runs are not queuing for an exhausted resource. It may be the pool of a
+            // single tenant.
             boolean commitsAreFast = now < fastUntil;
-            if (permit.exhausted != null) {
-                // Fast commits show that the other runs are not queuing for this resource. It may be the pool of a
-                // single tenant.
-                if (!commitsAreFast) {
-                    decrease(Math.min(value, running) - 1, permit.exhausted);
-                }
-            } else if (value >= initial) {
-                if (commitsAreFast && !waiting.isEmpty()) {
-                    value++;
-                }
-            } else if (commitsAreFast || congestionIsOver) {
-                value++;
-            } else if (permit.committed) {
-                value += PROBE_INCREMENT;
+            if (wasExhausted && !commitsAreFast) {
+                decrease(Math.min(value(now), running) - 1, permit.exhausted, now);
+            } else if (!wasExhausted && commitsAreFast && !waiting.isEmpty()) {
+                base++;
             }
         }
 
-        void decrease(double to, String exhausted) {
-            value = Math.max(MIN_LIMIT, to);
-            congestedUntil = Timers.now() + CONGESTED_FOR;
+        void decrease(double to, String exhausted, long now) {
+            base = Math.max(MIN_LIMIT, to);
+            decreasedAt = now;
             resource = exhausted;
         }
 
@@ -252,19 +275,6 @@ final class Limiter {
 
             boolean isFast = average < baseline + Math.min(Math.max(baseline, MIN_TOLERANCE), MAX_TOLERANCE);
             fastUntil = isFast ? now + FAST_FOR : now;
-        }
-
-        /**
-         * Admits more runs if those in progress are stuck. They may be waiting for a hung service, or for something
-         * that a waiting caller holds.
-         */
-        void growIfStalled() {
-            if (Timers.now() >= stallsAt) {
-                stallsAt = Timers.now() + STALL_TIMEOUT;
-                // Submitted transactions may be stalled by the handshakes of their own new connections.
-                value += name.equals(SUBMITTED) ? MIN_LIMIT : value;
-                grantWaiting();
-            }
         }
     }
 }

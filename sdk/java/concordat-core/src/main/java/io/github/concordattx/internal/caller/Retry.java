@@ -36,7 +36,7 @@ final class Retry {
     private final ClusterClient cluster;
     private final Keys keys;
     private final LockTimeouts lockTimeouts = new LockTimeouts();
-    private final Limiter limiter = new Limiter();
+    private final Limiter limiter = new Limiter(Timers::now);
     /** The warnings already logged, keyed by transaction name and message. */
     private final Set<String> warned = ConcurrentHashMap.newKeySet();
 
@@ -59,7 +59,7 @@ final class Retry {
         for (int retries = 0; ; retries++) {
             Admitted admitted;
             try {
-                admitted = admit(options, deadline);
+                admitted = admit(options, deadline, retries > 0);
             } catch (ConcordatException.Overloaded e) {
                 if (last == null) {
                     throw e;
@@ -151,8 +151,8 @@ final class Retry {
     private record Admitted(Limiter.Permit permit, ClusterClient.Status status, String id) {}
 
     /** Waits for a leader and a permit, so that the run takes no locks while it has little chance to commit. */
-    private Admitted admit(Options options, long deadline) {
-        Limiter.Permit permit = acquirePermit(options.name(), options, deadline);
+    private Admitted admit(Options options, long deadline, boolean isRetry) {
+        Limiter.Permit permit = acquirePermit(options.name(), options, deadline, isRetry);
         try {
             // The leader may have failed during the wait for the permit.
             ClusterClient.Status status = cluster.status(options.id(), deadline, true);
@@ -166,12 +166,26 @@ final class Retry {
     }
 
     /** Waits until the cluster has a leader and the name's concurrency limit allows another run. */
-    Limiter.Permit acquirePermit(String name, Options options, long deadline) {
+    Limiter.Permit acquirePermit(String name, Options options, long deadline, boolean isRetry) {
         long arrived = Timers.now();
         cluster.status(options.id(), deadline, !name.equals(Limiter.SUBMITTED));
 
         long now = Timers.now();
-        return limiter.acquire(name, options.id(), now - arrived, Math.min(options.timeout(), deadline - now) / 2);
+        return limiter.acquire(name, options.id(), now - arrived, maxWait(options, deadline - now, isRetry));
+    }
+
+    /**
+     * Returns how long a run may wait for its permit. A first run gives up early, which bounds the backlog after a
+     * spike, unless the application has allowed more time than usual. A retry has already been accepted, so it waits
+     * until only half of its timeout is left.
+     */
+    private static long maxWait(Options options, long remaining, boolean isRetry) {
+        long halfOfRun = Math.min(options.timeout(), remaining) / 2;
+        long longest = remaining - halfOfRun;
+        if (isRetry) {
+            return longest;
+        }
+        return Math.min(halfOfRun + Math.max(remaining - Options.DEFAULT.deadline(), 0), longest);
     }
 
     private void warnOnce(String id, String name, String remark) {
