@@ -262,7 +262,7 @@ func TestPools(t *testing.T) {
 		})
 	}
 	for name, test := range map[string]func(*testing.T, *sdk.Database, runner){
-		"pgxpool": testPgx, "Raw": testRaw, "tenant from the context": testTenantFromContext, "Echo": testEcho, "gin": testGin, "connect-go": testConnect,
+		"pgxpool": testPgx, "pgx tracer": testPgxTracer, "Raw": testRaw, "tenant from the context": testTenantFromContext, "Echo": testEcho, "gin": testGin, "connect-go": testConnect,
 		"request id in the context": testRequestIDInContext, "Fiber": testFiber,
 	} {
 		t.Run(name, func(t *testing.T) { empty(t, postgres); test(t, postgres, run) })
@@ -272,6 +272,7 @@ func TestPools(t *testing.T) {
 		t.Run("read-only "+name, func(t *testing.T) { empty(t, d); testReadOnly(t, d, name, run) })
 	}
 	for name, d := range map[string]*sdk.Database{"pgx": postgres, "postgres": postgres, "mysql": innoDB} {
+		t.Run("scans "+name, func(t *testing.T) { testScans(t, d, name, run) })
 		t.Run("error in a result "+name, func(t *testing.T) { testErrorInResult(t, d, sqlQuerier(t, d, name), run) })
 	}
 	for name, oneRow := range map[string]bool{"Query": false, "QueryRow": true} {
@@ -450,6 +451,38 @@ func testPgx(t *testing.T, d *sdk.Database, run runner) {
 	defer tx.Rollback(ctx)
 	err = run(t, func(ctx context.Context) { _, _ = tx.Exec(ctx, "DELETE FROM item") })
 	same(t, "a transaction without the run's context", fmt.Sprint(errors.Is(err, concordat.ErrRollbackOnly)), "true")
+}
+
+// spanTracer records the span in the context of one statement.
+type spanTracer struct{ notes }
+
+type spanKey struct{}
+
+func (s *spanTracer) TraceQueryStart(ctx context.Context, _ *pgx.Conn, data pgx.TraceQueryStartData) context.Context {
+	if data.SQL == "SELECT 'traced'" {
+		s.add(ctx.Value(spanKey{}))
+	}
+	return ctx
+}
+
+func (*spanTracer) TraceQueryEnd(context.Context, *pgx.Conn, pgx.TraceQueryEndData) {}
+
+func testPgxTracer(t *testing.T, d *sdk.Database, run runner) {
+	config, err := pgxpool.ParseConfig(d.DSN)
+	must(t, err)
+	tracer := &spanTracer{}
+	config.ConnConfig.Tracer = tracer
+	inner, err := pgxpool.NewWithConfig(t.Context(), config)
+	must(t, err)
+	defer inner.Close()
+
+	wrapped := concordatpgx.Wrap(inner)
+	query := func(ctx context.Context, span string) {
+		must(t, wrapped.QueryRow(context.WithValue(ctx, spanKey{}, span), "SELECT 'traced'").Scan(new(string)))
+	}
+	query(concordat.Outside(t.Context()), "outside")
+	must(t, run(t, func(ctx context.Context) { query(ctx, "inside") }))
+	same(t, "spans", fmt.Sprint(strings.Fields(tracer.String())), `["outside" "inside"]`)
 }
 
 // BenchmarkOutsideARun reports the time of a query through the wrapper, relative to the pool itself. They take turns,

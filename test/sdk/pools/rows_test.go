@@ -48,7 +48,10 @@ func sqlQuerier(t *testing.T, d *sdk.Database, driver string) querier {
 }
 
 func pgxQuerier(t *testing.T, d *sdk.Database, oneRow bool) querier {
-	inner, err := pgxpool.New(t.Context(), d.DSN)
+	config, err := pgxpool.ParseConfig(d.DSN)
+	must(t, err)
+	config.MaxConns = 1
+	inner, err := pgxpool.NewWithConfig(t.Context(), config)
 	must(t, err)
 	t.Cleanup(inner.Close)
 
@@ -96,5 +99,10 @@ func testErrorInResult(t *testing.T, d *sdk.Database, db querier, run runner) {
 			is(t, what, err, concordat.ErrRollbackOnly)
 			same(t, what, ids(t, d), "[]")
 		}
+
+		// The pool's only connection must not answer its next user with a response that was left unread.
+		outside := concordat.Outside(t.Context())
+		mentions(t, db.exec(outside, "SELECT * FROM absent"), "absent")
+		must(t, db.exec(outside, "SELECT 1"))
 	}
 }
