@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"net"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -139,6 +140,30 @@ func TestOutsideARun(t *testing.T) {
 	} {
 		if _, err := service.Check(ctx, nil); !strings.Contains(fmt.Sprint(err), want) {
 			t.Errorf("got %v, want %s", err, want)
+		}
+	}
+}
+
+func TestLaterInterceptorGetsTheApplicationsContextAndOptions(t *testing.T) {
+	type spanKey struct{}
+	var seen string
+	trace := func(ctx context.Context, _ string, _, _ any, _ *grpc.ClientConn, _ grpc.UnaryInvoker, options ...grpc.CallOption) error {
+		md, _ := metadata.FromOutgoingContext(ctx)
+		seen = fmt.Sprint(ctx.Value(spanKey{}), md["tenant"], slices.Contains(options, grpc.UseCompressor("gzip")))
+		return status.Error(codes.NotFound, "traced")
+	}
+	conn, err := grpc.NewClient("passthrough:///unused", append(DialOptions(),
+		grpc.WithChainUnaryInterceptor(trace), grpc.WithTransportCredentials(insecure.NewCredentials()))...)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer conn.Close()
+
+	for span, ctx := range map[string]context.Context{"outside": context.Background(), "inside": run(t).Context()} {
+		ctx = metadata.AppendToOutgoingContext(context.WithValue(ctx, spanKey{}, span), "tenant", "ann")
+		_, err := grpc_health_v1.NewHealthClient(conn).Check(ctx, nil, grpc.UseCompressor("gzip"))
+		if want := span + "[ann] true"; seen != want || status.Code(err) != codes.NotFound {
+			t.Errorf("the interceptor saw %q, want %q; the call returned %v", seen, want, err)
 		}
 	}
 }
