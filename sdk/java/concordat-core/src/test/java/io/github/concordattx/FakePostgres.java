@@ -44,7 +44,8 @@ public final class FakePostgres {
         AtomicBoolean autoCommit = new AtomicBoolean(true);
         AtomicReference<Connection> self = new AtomicReference<>();
         self.set(fake(Connection.class, (method, args) -> switch (method) {
-            case "getMetaData" -> fake(DatabaseMetaData.class, (m, a) -> "PostgreSQL");
+            case "getMetaData" ->
+                fake(DatabaseMetaData.class, (m, a) -> m.equals("getConnection") ? self.get() : "PostgreSQL");
             case "isWrapperFor", "isClosed" -> false;
             case "isValid" -> true;
             case "getTransactionIsolation" -> Connection.TRANSACTION_REPEATABLE_READ;
@@ -65,7 +66,11 @@ public final class FakePostgres {
     /** Creates a fake statement. Pass the SQL for a prepared statement, and otherwise null. */
     private Statement statement(String prepared) {
         List<Object> parameters = new ArrayList<>();
+        AtomicInteger fetchSize = new AtomicInteger();
         return fake(PreparedStatement.class, (method, args) -> switch (method) {
+            case "setFetchSize" -> fetchSize.getAndSet((Integer) args[0]);
+            case "getFetchSize" -> fetchSize.get();
+            case "getConnection" -> null;
             case "setString", "setInt", "setBoolean" -> parameters.add(args[1]);
             case "execute" -> {
                 String sql = prepared != null ? prepared : (String) args[0];

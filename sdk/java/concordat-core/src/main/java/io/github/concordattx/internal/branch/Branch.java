@@ -225,12 +225,32 @@ public final class Branch {
     public <T> T use(Work<T, SQLException> work) throws SQLException {
         run.beginStatement();
         try {
-            return locked(() -> {
+            return callDriver(() -> {
                 run.check();
                 return work.call();
             });
         } finally {
             run.endStatement();
+        }
+    }
+
+    /** Runs work that may use the connection, under the branch's lock. Unlike {@link #use}, it allows a failed run. */
+    public <T> T callDriver(Work<T, SQLException> work) throws SQLException {
+        lock.lock();
+        try {
+            return work.call();
+        } catch (SQLException e) {
+            afterError(e);
+            throw e;
+        } finally {
+            lock.unlock();
+        }
+    }
+
+    /** Lets the dialect check the connection after an error in the driver. Requires the branch's lock. */
+    public void afterError(SQLException error) {
+        if (dialect != null) {
+            dialect.afterError(error);
         }
     }
 
@@ -298,6 +318,8 @@ public final class Branch {
             ownLockTimeout |= text.has(SqlText.Trait.OWN_WAIT) && text.changesSettings();
             return result;
         } catch (SQLException e) {
+            afterError(e);
+
             // The statement may have shared a round trip with the SQL that begins the branch, and that SQL may be what
             // failed. Concordat's stored routines use SQLSTATE class YC to refuse a branch.
             if (dialect.isErrorOfBegin(e)) {

@@ -300,6 +300,12 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
         return false;
     }
 
+    /** Called just before the driver executes an application statement, with no library SQL in between. */
+    public void beforeExecution(Statement statement) throws SQLException {}
+
+    /** Called after the driver has thrown an exception, and before anything else is sent on the connection. */
+    void afterError(SQLException error) {}
+
     /** Called after an application statement has succeeded. */
     void afterSuccess(SqlText text) {}
 
@@ -529,7 +535,7 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
         }
     }
 
-    public final List<String> run(String sql) throws SQLException {
+    public List<String> run(String sql) throws SQLException {
         sentOwnSql = true;
         return run(connection, sql);
     }

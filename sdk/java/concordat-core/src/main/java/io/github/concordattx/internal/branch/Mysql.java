@@ -3,11 +3,13 @@ package io.github.concordattx.internal.branch;
 import io.github.concordattx.Isolation;
 import io.github.concordattx.Work;
 import io.github.concordattx.internal.support.Log;
+import io.github.concordattx.internal.wire.Failure;
 import io.github.concordattx.internal.wire.ResponseHeader;
 import io.github.concordattx.internal.wire.RunState;
 import java.lang.System.Logger.Level;
 import java.sql.Connection;
 import java.sql.SQLException;
+import java.sql.Statement;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.Set;
@@ -61,6 +63,9 @@ final class Mysql extends Dialect {
     private List<String> initialCounters;
     /** The cached write counters, or null if a statement may have changed them. */
     private List<String> counters;
+
+    /** Whether the driver may have left part of a result unread on the connection; see {@link #afterError}. */
+    private boolean mayBeStreaming;
 
     Mysql(Connection connection, Pool pool, RunState state) {
         super(Product.MYSQL, connection, pool, state);
@@ -276,6 +281,65 @@ final class Mysql extends Dialect {
             initialCounters = counters();
         }
         counters = null;
+    }
+
+    @Override
+    public void beforeExecution(Statement statement) throws SQLException {
+        mayBeStreaming = mayBeStreaming || statement.getFetchSize() > 0;
+    }
+
+    @Override
+    public List<String> run(String sql) throws SQLException {
+        try {
+            List<String> cells = super.run(sql);
+            mayBeStreaming = false; // The driver had to read any earlier result to reach this one.
+            return cells;
+        } catch (SQLException e) {
+            afterError(e);
+            throw e;
+        }
+    }
+
+    /**
+     * Closes the connection and fails the run if an error has left the driver out of step with the server.
+     *
+     * <p>If a result is still streaming, the MariaDB driver first sends the next command, and then reads the rest of
+     * that result. If the result ends in an error, the driver throws it as the new command's error, and never reads the
+     * new command's response. From then on, every command receives the response to the one before it. A failed prepare
+     * could appear to succeed, and the pool's next user would receive the rows of another query.
+     *
+     * <p>The exception does not say which command it belongs to, so this method sends a query whose result it knows.
+     */
+    @Override
+    void afterError(SQLException error) {
+        boolean isConnectionError = String.valueOf(error.getSQLState()).startsWith("08");
+        if (!mayBeStreaming || isConnectionError) {
+            return;
+        }
+        mayBeStreaming = false;
+        if (isInStep()) {
+            return;
+        }
+
+        Failure conflict = classify(error);
+        if (conflict != null) {
+            state.fail(conflict);
+        }
+        state.failUnlessFailed("reading a result failed: " + error.getMessage(), error);
+        try {
+            connection.abort(Runnable::run);
+        } catch (SQLException e) {
+            Log.LOG.log(Level.DEBUG, "cannot abort a connection", e);
+        }
+    }
+
+    private boolean isInStep() {
+        try {
+            return super.run("SELECT 'in step' LIMIT 1").equals(List.of("in step"));
+        } catch (SQLException | RuntimeException e) { // The driver may be unable to decode another command's response.
+            Log.LOG.log(Level.DEBUG, "the connection is out of step", e);
+            return false;
+        }
     }
 
     @Override

@@ -151,13 +151,21 @@ final class Overlap {
         // auto-commit must do the same.
         boolean ignoresFetchSize = transaction.kind == SavepointTransaction.Kind.STATEMENT
                 && branch.dialect().streamsOnlyInTransactions();
-        if (statement != null && (!becameCurrent || ignoresFetchSize)) {
+        boolean fetchesAll = statement != null && (!becameCurrent || ignoresFetchSize);
+        int suspendedFetchSize = fetchesAll ? statement.getFetchSize() : 0;
+        if (suspendedFetchSize != 0) {
             statement.setFetchSize(0);
         }
 
-        return becameCurrent
-                ? executeAsCurrent(session, transaction, text, statement, method)
-                : readBeside(session, transaction, text, statement, method);
+        try {
+            return becameCurrent
+                    ? executeAsCurrent(session, transaction, text, statement, method)
+                    : readBeside(session, transaction, text, statement, method);
+        } finally {
+            if (suspendedFetchSize != 0 && !statement.isClosed()) {
+                statement.setFetchSize(suspendedFetchSize);
+            }
+        }
     }
 
     /** Executes a statement inside its own transaction's savepoint, and records what it changed. */
@@ -178,6 +186,9 @@ final class Overlap {
         }
 
         try {
+            if (statement != null) {
+                branch.dialect().beforeExecution(statement);
+            }
             T result = watch(text, statement, method);
             transaction.statementSucceeded(text);
             branch.dialect().keepSettings(text);

@@ -113,6 +113,21 @@ public final class Session {
         return branch.use(method);
     }
 
+    /** Like {@link #use}, for a method that must also work after the run has failed or ended. */
+    public <T> T callDriver(Work<T, SQLException> method) throws SQLException {
+        return branch.callDriver(method);
+    }
+
+    public boolean isValid(int seconds) throws SQLException {
+        return use(() -> {
+            boolean valid = connection.isValid(seconds);
+            if (!valid) { // The driver has swallowed an exception.
+                branch.afterError(new SQLException("the connection is not valid"));
+            }
+            return valid;
+        });
+    }
+
     /**
      * Sets a driver property, such as the network timeout. The library cannot revert such a change, so a held branch
      * cannot serve another call afterwards.
