@@ -148,6 +148,27 @@ var javaCases = []Case{
 		c.Request(Op("connection", x.Exec(1), Op("socket_timeout").With("db", "a"), endless).With("db", "a")).Fails(Any)
 		x.Unlocked()
 	}},
+	{Name: "JDBC/an error in the unread part of a streamed result leaves the pool clean", Layer: DatabaseRule, BothRoles: true, Run: func(c *C) {
+		c.UseStrict()
+		x := c.Row("strict")
+		on := func(op string, steps ...Step) Step { return Op(op, steps...).With("db", "strict") }
+		stream := func(last int, steps ...Step) Step { // the fourth row overflows if last is large
+			rows := fmt.Sprintf("SELECT 1 AS n UNION ALL SELECT 2 UNION ALL SELECT 3 UNION ALL SELECT %d", last)
+			return on("stream", steps...).With("sql", "SELECT exp(n) FROM ("+rows+") numbers")
+		}
+		read := Query("strict", x.Select())
+
+		// Each of these sends a command, which makes MariaDB's driver read the rest of the result. With the other
+		// drivers, the error is raised at once.
+		for _, command := range []Step{read, x.Exec(2), on("connection", read), on("catalogs"), on("is_valid")} {
+			c.Request(on("connection", x.Exec(1), stream(1000, Try(command)))).Fails(Any)
+			c.Script(Outside(read, Query("strict", "SELECT 7"))).OK("100", "7")
+		}
+
+		// A command's own error does not harm the stream or the run.
+		c.Request(on("connection", stream(4, Try(Query("strict", "SELECT * FROM absent")), x.Exec(1)))).OK()
+		x.Is(101)
+	}},
 	{Name: "JDBC/Druid's firewall lets a branch pass", BothRoles: true, Run: func(c *C) {
 		x := c.Row("a")
 		c.Request(Add("druid", x.ID, 1), Begin("druid", Add("druid", x.ID, 2)).With("end", "rollback")).OK()

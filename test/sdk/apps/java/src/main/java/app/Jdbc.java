@@ -144,6 +144,16 @@ record Jdbc(Function<String, DataSource> pools) implements Access {
         }
     }
 
+    /** Reads the first row of a result that the driver may stream, and runs the steps while the rest is unread. */
+    static void stream(String db, JsonNode step, Action<Exception> steps) throws Exception {
+        try (PreparedStatement statement =
+                held(db).peek().prepareStatement(step.get("sql").asText())) {
+            statement.setFetchSize(2);
+            statement.executeQuery().next();
+            steps.run();
+        }
+    }
+
     void connection(String db, String schema, Action<Exception> steps) throws Exception {
         try (Connection connection = pool(db).getConnection()) {
             held(db).push(connection);

@@ -227,6 +227,9 @@ final class Script {
             case "socket_timeout" -> Jdbc.held(db).peek().setNetworkTimeout(Runnable::run, 200);
             case "client_info" -> Jdbc.held(db).peek().setClientInfo("ApplicationName", "ann");
             case "auto_commit", "set_read_only", "rollback", "savepoint", "prepare_early" -> Jdbc.onHeld(db, s, steps);
+            case "stream" -> Jdbc.stream(db, s, steps);
+            case "catalogs" -> Jdbc.held(db).peek().getMetaData().getCatalogs().close();
+            case "is_valid" -> Jdbc.held(db).peek().isValid(60);
             case "bind" -> bind(db, s);
             case "prepared" -> give(access(db).withConnection(db, connection -> Prepared.run(connection, s)));
             case "cancel_prepared" -> Prepared.cancelLatest();

@@ -8,8 +8,10 @@ import io.github.concordattx.internal.request.Context;
 import io.github.concordattx.internal.wire.Receipt;
 import java.io.PrintWriter;
 import java.sql.Connection;
+import java.sql.ConnectionBuilder;
 import java.sql.SQLException;
 import java.sql.SQLFeatureNotSupportedException;
+import java.sql.ShardingKeyBuilder;
 import java.util.Objects;
 import java.util.logging.Logger;
 import javax.sql.DataSource;
@@ -110,12 +112,28 @@ public final class ConcordatDataSource implements DataSource {
      */
     @Override
     public Connection getConnection(String username, String password) throws SQLException {
+        checkOwnCredentials();
+        return pool.dataSource.getConnection(username, password);
+    }
+
+    /** Returns the pool's builder, with the same restrictions as {@link #getConnection(String, String)}. */
+    @Override
+    public ConnectionBuilder createConnectionBuilder() throws SQLException {
+        checkOwnCredentials();
+        return pool.dataSource.createConnectionBuilder();
+    }
+
+    private void checkOwnCredentials() throws SQLException {
         if (!Context.isOutside() && (strict || Context.current() != null)) {
             throw new SQLFeatureNotSupportedException("a connection with its own credentials would commit outside the"
                     + " transaction; give that user a pool, or use Concordat.outside if its work may commit"
                     + " independently");
         }
-        return pool.dataSource.getConnection(username, password);
+    }
+
+    @Override
+    public ShardingKeyBuilder createShardingKeyBuilder() throws SQLException {
+        return pool.dataSource.createShardingKeyBuilder();
     }
 
     @Override

@@ -14,6 +14,7 @@ import io.github.concordattx.internal.wire.RunState;
 import java.lang.reflect.InvocationHandler;
 import java.lang.reflect.Method;
 import java.sql.Connection;
+import java.sql.DatabaseMetaData;
 import java.sql.SQLException;
 import java.sql.Savepoint;
 import java.sql.Statement;
@@ -40,6 +41,8 @@ public final class ConnectionHandle implements InvocationHandler {
     private Session session;
 
     private Request owner;
+    /** The pooled connection that was closed with this one, or null. */
+    private Connection released;
 
     private ConnectionHandle(Handle handle, boolean strict) {
         this.handle = handle;
@@ -132,9 +135,17 @@ public final class ConnectionHandle implements InvocationHandler {
 
     @Override
     public Object invoke(Object self, Method method, Object[] args) throws SQLException {
+        if (method.getDeclaringClass() == Wrapper.class && args[0] == Pool.Wrapped.class) {
+            return method.getName().equals("unwrap") ? proxy : true;
+        }
+        if (isClosedOutsideRun()) { // The pool decides which methods fail, and how.
+            return Proxies.call(released, method, args);
+        }
+
         Connection own = handle.ownIfAny();
         return switch (method.getName()) {
-            case "toString" -> "Concordat handle " + Integer.toHexString(System.identityHashCode(self));
+            case "toString" ->
+                own != null ? own.toString() : "Concordat handle " + Integer.toHexString(System.identityHashCode(self));
             case "isClosed" -> handle.isClosed() || (own != null && own.isClosed());
             case "close" -> close();
             case "getWarnings", "clearWarnings" -> own == null ? null : Proxies.call(own, method, args);
@@ -150,16 +161,20 @@ public final class ConnectionHandle implements InvocationHandler {
             }
             throw new SQLException("the connection is closed", "08003");
         }
-        if (method.getDeclaringClass() == Wrapper.class && ((Class<?>) args[0]).isInstance(proxy)) {
+
+        Session current = route();
+        if (current != null && method.getDeclaringClass() == Wrapper.class && ((Class<?>) args[0]).isInstance(proxy)) {
             return method.getName().equals("unwrap") ? proxy : true;
         }
 
-        Session current = route();
         Object result = current == null ? outside(method, args) : inside(current, method, args);
         switch (method.getName()) {
             case "setAutoCommit" -> handle.setAutoCommit((Boolean) args[0]);
             case "setReadOnly" -> handle.setReadOnly((Boolean) args[0]);
             default -> {}
+        }
+        if (result instanceof DatabaseMetaData metadata) {
+            return wrap(metadata, current);
         }
         if (!(result instanceof Statement statement)) {
             return result;
@@ -176,6 +191,18 @@ public final class ConnectionHandle implements InvocationHandler {
         FirstStatement first = mayBeFirst ? new FirstStatement(current, statement, sql) : null;
         return Proxies.create(
                 method.getReturnType(), new StatementHandle(this, current, handle.ownIfAny(), statement, sql, first));
+    }
+
+    /**
+     * Proxies the metadata, which would otherwise hand out the pooled connection. A commit on that connection would
+     * bypass the run. {@code origin} is null outside a run.
+     */
+    private DatabaseMetaData wrap(DatabaseMetaData metadata, Session origin) {
+        return Proxies.create(DatabaseMetaData.class, (self, method, args) -> {
+            Work<Object, SQLException> driver = () -> Proxies.call(metadata, method, args);
+            Object result = origin == null ? driver.call() : origin.callDriver(driver);
+            return method.getName().equals("getConnection") ? proxy : result;
+        });
     }
 
     /**
@@ -245,6 +272,7 @@ public final class ConnectionHandle implements InvocationHandler {
             case "isReadOnly" -> handle.readOnly();
             case "getTransactionIsolation" -> IsolationLevels.toJdbc(current.getIsolation());
             case "getSchema" -> current.getSchema();
+            case "isValid" -> current.isValid((Integer) args[0]);
             case "setSavepoint" -> current.setSavepoint(args == null ? null : (String) args[0]);
             // The application may write through the driver's own interface, so the branch must begin first.
             case "unwrap" -> current.execute(SqlText.of(SqlText.Trait.WRITE), null, driver);
@@ -252,7 +280,16 @@ public final class ConnectionHandle implements InvocationHandler {
         };
     }
 
+    /** Returns whether the application has closed a pooled connection, and is not in a run now. */
+    boolean isClosedOutsideRun() {
+        return released != null
+                && (Context.current() == null || Context.current().request() == null);
+    }
+
     private Object close() throws SQLException {
+        if (session == null && !handle.isClosed()) {
+            released = handle.ownIfAny();
+        }
         handle.close(session);
         return null;
     }

@@ -5,7 +5,9 @@ import java.lang.reflect.InvocationHandler;
 import java.lang.reflect.InvocationTargetException;
 import java.lang.reflect.Method;
 import java.lang.reflect.Proxy;
+import java.sql.SQLClientInfoException;
 import java.sql.SQLException;
+import java.util.Map;
 
 /** Reflection helpers for the JDBC wrappers. Dynamic proxies also cover methods added by future JDBC versions. */
 final class Proxies {
@@ -22,10 +24,19 @@ final class Proxies {
                     default -> handler.invoke(self, method, args);
                 };
             } catch (ConcordatException e) {
-                throw toSql(e);
+                throw declaredBy(method, toSql(e));
+            } catch (SQLException e) {
+                throw declaredBy(method, e);
             }
         };
         return type.cast(Proxy.newProxyInstance(Proxies.class.getClassLoader(), new Class<?>[] {type}, outer));
+    }
+
+    /** Converts an exception for setClientInfo, which declares only a subclass of {@link SQLException}. */
+    private static SQLException declaredBy(Method method, SQLException e) {
+        return method.getName().equals("setClientInfo") && !(e instanceof SQLClientInfoException)
+                ? new SQLClientInfoException(e.getMessage(), e.getSQLState(), e.getErrorCode(), Map.of(), e)
+                : e;
     }
 
     /** Converts an exception, preserving the SQLSTATE and vendor code that frameworks use to translate it. */

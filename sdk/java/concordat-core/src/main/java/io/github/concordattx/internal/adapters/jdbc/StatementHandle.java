@@ -24,8 +24,9 @@ import java.util.Set;
  * cannot work in a branch.
  */
 final class StatementHandle implements InvocationHandler {
-    /** The ResultSet methods that move the cursor, and may therefore fetch rows from the database. */
-    private static final Set<String> MOVES = Set.of("next", "previous", "first", "last", "absolute", "relative");
+    /** The ResultSet methods that may fetch rows from the database. */
+    private static final Set<String> FETCHES =
+            Set.of("next", "previous", "first", "last", "absolute", "relative", "afterLast", "isLast", "setFetchSize");
 
     private final ConnectionHandle handle;
     /** The session that created the statement, or null if it was created on {@code connection} outside a run. */
@@ -66,11 +67,12 @@ final class StatementHandle implements InvocationHandler {
     public Object invoke(Object self, Method method, Object[] args) throws SQLException {
         String name = method.getName();
         if (name.equals("getConnection")) {
+            Proxies.call(statement, method, args); // This fails if the statement is closed.
             return handle.proxy;
         }
 
         String sql = args != null && args[0] instanceof String given ? given : prepared;
-        if (name.startsWith("execute")) {
+        if (name.startsWith("execute") && !(origin == null && handle.isClosedOutsideRun())) {
             // A statement is tied to the physical connection that created it. If the application's connection has since
             // entered or left a run, the statement would execute in the wrong transaction.
             boolean moved = !Objects.equals(handle.route(), origin) || (origin == null && !handle.owns(connection));
@@ -109,6 +111,9 @@ final class StatementHandle implements InvocationHandler {
             }
             case "getMoreResults" -> {
                 return fetch(driver);
+            }
+            case "getMetaData", "getParameterMetaData", "getWarnings" -> {
+                return origin.callDriver(driver); // These may send a command.
             }
             case "close" -> {
                 origin.closed(statement);
@@ -160,10 +165,12 @@ final class StatementHandle implements InvocationHandler {
             Work<Object, SQLException> driver = () -> Proxies.call(rows, method, args);
             return switch (method.getName()) {
                 case "getStatement" -> owner;
-                case "close" -> close(driver);
+                // MariaDB's driver skips the unread rows without its own lock, and could take another thread's
+                // response.
+                case "close" -> origin.callDriver(() -> close(driver));
                 case "insertRow", "updateRow", "deleteRow" ->
                     origin.execute(SqlText.of(SqlText.Trait.WRITE), statement, driver);
-                default -> MOVES.contains(method.getName()) ? fetch(driver) : driver.call();
+                default -> FETCHES.contains(method.getName()) ? fetch(driver) : driver.call();
             };
         });
     }
