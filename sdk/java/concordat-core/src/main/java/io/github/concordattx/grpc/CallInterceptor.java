@@ -115,6 +115,11 @@ final class CallInterceptor implements ClientInterceptor {
         }
 
         @Override
+        public void setMessageCompression(boolean enabled) {
+            transport.compressesMessage = enabled;
+        }
+
+        @Override
         public void sendMessage(Q message) {
             request = message;
         }

@@ -46,6 +46,8 @@ final class GrpcTransport<Q, R> implements Transport<GrpcTransport.Outcome<R>> {
     private final Metadata binaryHeaders = new Metadata();
 
     private Q request;
+    /** False if the application has exempted its message from the call's compression. */
+    boolean compressesMessage = true;
 
     GrpcTransport(Channel channel, MethodDescriptor<Q, R> method, CallOptions options) {
         this.channel = channel;
@@ -135,6 +137,9 @@ final class GrpcTransport<Q, R> implements Transport<GrpcTransport.Outcome<R>> {
             call = channel.newCall(target, options.withDeadline(deadline).withExecutor(callbacks::add));
             call.start(collector, headers);
             call.request(2); // Allow an unexpected second message, which would block onClose if left unread.
+            if (!compressesMessage) {
+                call.setMessageCompression(false);
+            }
             call.sendMessage(message);
             call.halfClose();
         } finally {

@@ -4,6 +4,7 @@ import io.github.concordattx.ConcordatException;
 import io.github.concordattx.OutgoingCall;
 import java.io.IOException;
 import java.io.InterruptedIOException;
+import java.lang.invoke.MethodHandles;
 import java.net.Authenticator;
 import java.net.CookieHandler;
 import java.net.ProxySelector;
@@ -14,6 +15,8 @@ import java.net.http.HttpResponse.BodyHandler;
 import java.net.http.HttpResponse.PushPromiseHandler;
 import java.net.http.WebSocket;
 import java.time.Duration;
+import java.util.Arrays;
+import java.util.List;
 import java.util.Objects;
 import java.util.Optional;
 import java.util.concurrent.CompletableFuture;
@@ -24,16 +27,21 @@ import javax.net.ssl.SSLParameters;
 /**
  * Wraps an {@link HttpClient} so that its calls take part in the calling thread's run. These calls are bounded by the
  * run's timeout, and throw a {@link ConcordatException} if the response means that the run cannot commit. Closing the
- * wrapper does not close the underlying client.
+ * wrapper closes the underlying client. In a run with holds, keep it open until the transaction has ended.
  *
  * <p>Inside a run, the library follows redirects itself, because a redirect response may carry receipts. If the client
- * is configured to follow redirects, calls go through a copy of the client that has redirects disabled.
+ * is configured to follow redirects, calls go through a copy of the client that has redirects disabled. A
+ * client does not reveal its {@code localAddress} or {@code priority}, so a copy has the defaults.
  */
 public final class ConcordatHttpClient extends HttpClient {
+    private static final boolean HAS_LIFECYCLE = AutoCloseable.class.isAssignableFrom(HttpClient.class);
+
     private final HttpClient client;
     private final SpareClients<HttpClient> spares = new SpareClients<>(this::copy);
     /** A copy of the client with redirects disabled, or null until one is needed. */
     private HttpClient twin;
+    /** Whether the application has shut down the client. No further copy may then be used in its place. */
+    private boolean isShutDown;
 
     public ConcordatHttpClient(HttpClient client) {
         this.client = Objects.requireNonNull(client, "client");
@@ -119,6 +127,10 @@ public final class ConcordatHttpClient extends HttpClient {
      *     replica. The JDK's client has no such option, so a separate client is returned
      */
     synchronized HttpClient withoutRedirects(boolean newConnection) {
+        if (isShutDown) {
+            return client; // It rejects the request.
+        }
+
         // Only the JDK's own client can be copied. Copying a wrapper would lose what it adds, such as credentials.
         boolean canCopy = client.getClass().getModule().equals(HttpClient.class.getModule());
         if (newConnection && canCopy) {
@@ -200,5 +212,80 @@ public final class ConcordatHttpClient extends HttpClient {
     @Override
     public WebSocket.Builder newWebSocketBuilder() {
         return client.newWebSocketBuilder();
+    }
+
+    // Java 21 added the following methods to HttpClient. This class is compiled for Java 17, so it overrides them
+    // without the annotation, and forwards them by reflection.
+
+    /** Shuts down the underlying client. This does nothing before Java 21. */
+    public void shutdown() {
+        stop("shutdown");
+    }
+
+    /** Shuts down the underlying client, and interrupts its requests. This does nothing before Java 21. */
+    public void shutdownNow() {
+        stop("shutdownNow");
+    }
+
+    /** Shuts down the underlying client, and waits for its requests. This does nothing before Java 21. */
+    public void close() {
+        stop("close");
+    }
+
+    /** Returns whether the underlying client has terminated, which is never the case before Java 21. */
+    public boolean isTerminated() {
+        return HAS_LIFECYCLE && clients().stream().allMatch(each -> (Boolean) invoke(each, "isTerminated"));
+    }
+
+    /** Waits for the underlying client to terminate. Before Java 21, this returns true at once. */
+    public boolean awaitTermination(Duration duration) throws InterruptedException {
+        if (!HAS_LIFECYCLE) {
+            return true;
+        }
+
+        long start = System.nanoTime();
+        for (HttpClient each : clients()) {
+            Duration left = duration.minusNanos(System.nanoTime() - start);
+            if (!(Boolean) invokeInterruptibly(each, "awaitTermination", left)) {
+                return false;
+            }
+        }
+        return true;
+    }
+
+    private void stop(String method) {
+        if (HAS_LIFECYCLE) {
+            synchronized (this) {
+                isShutDown = true;
+            }
+            clients().forEach(each -> invoke(each, method));
+        }
+    }
+
+    private synchronized List<HttpClient> clients() {
+        return twin == null ? List.of(client) : List.of(client, twin);
+    }
+
+    private static Object invoke(HttpClient target, String method) {
+        try {
+            return invokeInterruptibly(target, method);
+        } catch (InterruptedException e) {
+            throw new AssertionError(e);
+        }
+    }
+
+    private static Object invokeInterruptibly(HttpClient target, String method, Object... args)
+            throws InterruptedException {
+        try {
+            Class<?>[] types = Arrays.stream(args).map(Object::getClass).toArray(Class<?>[]::new);
+            return MethodHandles.publicLookup()
+                    .unreflect(HttpClient.class.getMethod(method, types))
+                    .bindTo(target)
+                    .invokeWithArguments(args);
+        } catch (InterruptedException | RuntimeException | Error e) {
+            throw e;
+        } catch (Throwable e) {
+            throw new AssertionError(e);
+        }
     }
 }

@@ -133,11 +133,12 @@ public final class ConcordatExchangeFilter implements ExchangeFilterFunction {
     @SuppressWarnings("unchecked")
     static Object switchInRun(Transports<?> built) {
         Transports<ClientHttpConnector> connectors = (Transports<ClientHttpConnector>) built;
-        return (ClientHttpConnector) (method, uri, callback) ->
+        ClientHttpConnector choice = (method, uri, callback) ->
                 Mono.deferContextual(context -> context.<WebClientTransport>getOrEmpty(WebClientTransport.class)
                         .map(transport -> transport.choose(connectors))
                         .orElse(connectors.configured)
                         .connect(method, uri, callback));
+        return connectors.withClassOfConfigured(ClientHttpConnector.class, choice);
     }
 
     @Override

@@ -174,9 +174,10 @@ public final class ConcordatInterceptor implements ClientHttpRequestInterceptor 
                 : execution.execute(request, body);
         ClientHttpRequestFactory inRun = new InterceptingClientHttpRequestFactory(factories.configured, List.of(join));
 
-        return (ClientHttpRequestFactory) (uri, method) -> Concordat.inTransaction()
+        ClientHttpRequestFactory choice = (uri, method) -> Concordat.inTransaction()
                 ? inRun.createRequest(uri, method)
                 : new OutsideHttpRequest(factories.configured.createRequest(uri, method));
+        return factories.withClassOfConfigured(ClientHttpRequestFactory.class, choice);
     }
 
     /** Sends a signed request through a copy of Spring Boot's request factory that does not follow redirects. */

@@ -4,6 +4,7 @@ import static org.assertj.core.api.Assertions.assertThat;
 import static org.assertj.core.api.Assertions.assertThatThrownBy;
 
 import com.zaxxer.hikari.HikariDataSource;
+import com.zaxxer.hikari.metrics.IMetricsTracker;
 import io.github.concordattx.Callers;
 import io.github.concordattx.Concordat;
 import io.github.concordattx.ConcordatException;
@@ -66,6 +67,28 @@ class ConcordatAutoConfigurationTest {
                     assertThat(isWrapped(context.getBean("reports", Pool.class)))
                             .isFalse();
                 });
+    }
+
+    @Test
+    void metricsThatAreInstalledOnAWrappedPoolSeeEveryCheckout() {
+        AtomicInteger checkouts = new AtomicInteger();
+        IMetricsTracker tracker = new IMetricsTracker() {
+            @Override
+            public void recordConnectionAcquiredNanos(long nanos) {
+                checkouts.incrementAndGet();
+            }
+        };
+
+        runner.withBean(HikariDataSource.class, HikariDataSource::new).run(context -> {
+            HikariDataSource pool = context.getBean(HikariDataSource.class);
+            pool.setDataSource(new H2());
+            pool.setMetricsTrackerFactory((name, stats) -> tracker);
+
+            H2.insert(pool, "outside");
+            assertThat(checkouts).hasValue(1);
+            new TestMode().client().transaction().run(() -> H2.insert(pool, "inside"));
+            assertThat(checkouts).hasValue(2);
+        });
     }
 
     static final class FinalPool extends Pool {}

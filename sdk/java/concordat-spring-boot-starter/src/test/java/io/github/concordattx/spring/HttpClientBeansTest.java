@@ -1,12 +1,14 @@
 package io.github.concordattx.spring;
 
 import static org.assertj.core.api.Assertions.assertThat;
+import static org.assertj.core.api.Assertions.assertThatThrownBy;
 
 import com.sun.net.httpserver.HttpExchange;
 import com.sun.net.httpserver.HttpServer;
 import feign.Feign;
 import feign.RequestLine;
 import io.github.concordattx.Callers;
+import io.github.concordattx.Concordat;
 import io.github.concordattx.ConcordatException;
 import io.github.concordattx.IncomingRequest;
 import io.github.concordattx.OutgoingCall;
@@ -14,6 +16,7 @@ import io.github.concordattx.Route;
 import io.github.concordattx.Service;
 import java.io.ByteArrayInputStream;
 import java.io.IOException;
+import java.net.HttpURLConnection;
 import java.net.InetSocketAddress;
 import java.net.URI;
 import java.util.List;
@@ -22,6 +25,8 @@ import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.BeforeEach;
 import org.junit.jupiter.api.Test;
 import org.springframework.boot.autoconfigure.EnableAutoConfiguration;
+import org.springframework.boot.http.client.ClientHttpRequestFactoryBuilder;
+import org.springframework.boot.http.client.reactive.ClientHttpConnectorBuilder;
 import org.springframework.boot.restclient.RestTemplateBuilder;
 import org.springframework.boot.test.context.runner.ApplicationContextRunner;
 import org.springframework.context.ApplicationContext;
@@ -215,6 +220,78 @@ class HttpClientBeansTest {
             assertThat(context.getBean("template", RestTemplate.class).getRequestFactory())
                     .isInstanceOf(SimpleClientHttpRequestFactory.class);
         });
+    }
+
+    @Test
+    void instrumentationThatIsInstalledLaterSeesEveryCall() {
+        runner.run(context -> {
+            for (String name : List.of("template", "buffering", "declared", "fromBoot")) {
+                RestTemplate template = context.getBean(name, RestTemplate.class);
+                List<Boolean> seen = new CopyOnWriteArrayList<>();
+                template.getInterceptors().add(0, (request, body, execution) -> {
+                    seen.add(Concordat.inTransaction());
+                    return execution.execute(request, body);
+                });
+
+                post(template, "/");
+                assertThat(takesPart(template)).isTrue();
+                assertThat(seen).as(name).containsExactly(false, true);
+            }
+        });
+    }
+
+    /** A factory that records the timeout of each request. */
+    static class RecordingFactory extends SimpleClientHttpRequestFactory {
+        private final List<Integer> timeouts;
+
+        RecordingFactory(List<Integer> timeouts) {
+            this.timeouts = timeouts;
+        }
+
+        @Override
+        protected void prepareConnection(HttpURLConnection connection, String method) throws IOException {
+            super.prepareConnection(connection, method);
+            timeouts.add(connection.getReadTimeout());
+        }
+    }
+
+    @Test
+    void aFactoryFromBootKeepsItsClassAndItsLaterTimeouts() {
+        List<Integer> timeouts = new CopyOnWriteArrayList<>();
+        ClientHttpRequestFactoryBuilder<?> factories = settings -> new RecordingFactory(timeouts);
+        runner.withBean(ClientHttpRequestFactoryBuilder.class, () -> factories).run(context -> {
+            RestTemplate template = context.getBean("fromBoot", RestTemplate.class);
+            RecordingFactory factory = (RecordingFactory) template.getRequestFactory();
+            for (int timeout : List.of(50_000, 60_000)) { // before and after the first call in a run
+                factory.setReadTimeout(timeout);
+                post(template, "/");
+                assertThat(takesPart(template)).isTrue();
+            }
+            assertThat(timeouts).containsExactly(50_000, 50_000, 60_000, 60_000);
+
+            factory.setChunkSize(10);
+            post(template, "/");
+            assertThatThrownBy(() -> takesPart(template)).hasMessageContaining("setChunkSize was called");
+        });
+    }
+
+    @Test
+    void whatBootBuildsKeepsItsClass() {
+        for (ClientHttpRequestFactoryBuilder<?> builder :
+                List.of(ClientHttpRequestFactoryBuilder.simple(), ClientHttpRequestFactoryBuilder.jdk())) {
+            runner.withBean(ClientHttpRequestFactoryBuilder.class, () -> builder)
+                    .run(context -> {
+                        RestTemplate template = context.getBean("fromBoot", RestTemplate.class);
+                        assertThat(template.getRequestFactory())
+                                .isInstanceOf(builder.build().getClass());
+                        assertThat(takesPart(template)).isTrue();
+                        assertThat(context.getBean(ClientHttpConnectorBuilder.class)
+                                        .build())
+                                .isInstanceOf(ClientHttpConnectorBuilder.detect()
+                                        .build()
+                                        .getClass());
+                    });
+        }
     }
 
     @Test
