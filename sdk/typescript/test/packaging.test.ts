@@ -1,5 +1,5 @@
 import assert from "node:assert/strict";
-import { cpSync, mkdirSync, mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
+import { cpSync, mkdirSync, mkdtempSync, readFileSync, rmSync, symlinkSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { type TestContext, test } from "node:test";
@@ -36,6 +36,22 @@ test("a copy with another version is refused at the start", (t) => {
   const file = join(install(t), "dist/support/globals.js");
   writeFileSync(file, readFileSync(file, "utf8").replace(VERSION, "99.0.0"));
   assert.throws(() => require(file), /install the same version/);
+});
+
+test("every entry point refuses Bun and Deno", (t) => {
+  for (const runtime of ["bun", "deno"]) {
+    const directory = install(t);
+    symlinkSync(join(__dirname, "../node_modules"), join(directory, "node_modules"));
+
+    Reflect.set(process.versions, runtime, "1.0.0");
+    try {
+      for (const file of Object.values<string>(ENTRY_POINTS)) {
+        assert.throws(() => require(join(directory, file)), /run the application with Node/, `${file} on ${runtime}`);
+      }
+    } finally {
+      Reflect.deleteProperty(process.versions, runtime);
+    }
+  }
 });
 
 test("a bundler needs no driver that the application does not import", async (t) => {

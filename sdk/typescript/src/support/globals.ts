@@ -20,3 +20,13 @@ if (firstVersion !== VERSION) {
       "find them with 'npm ls concordat', and install the same version everywhere",
   );
 }
+
+// Bun and Deno imitate Node's API, but do not report a response body that was cut off. If the application then repeated
+// the call, both calls would commit. The check is here because every entry point loads this file.
+const otherRuntime = ["Bun", "Deno"].find((name) => name.toLowerCase() in process.versions);
+if (otherRuntime) {
+  throw new Error(
+    `concordat cannot run on ${otherRuntime}, where a call that appears to fail could commit; ` +
+      "run the application with Node.js 20.3 or newer",
+  );
+}

@@ -5,9 +5,19 @@
 
 from __future__ import annotations
 
+import sys
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from typing import Final
+
+# If threads inherited their context, a pool's worker would belong forever to the request that happened to start it, and
+# the writes of other requests would roll back with that one. Avoid ImportError, which applications often catch.
+if getattr(sys.flags, "thread_inherit_context", False):
+    raise RuntimeError(
+        "concordat cannot run while threads inherit their creator's context, because requests that share a thread pool "
+        "could lose writes: set the environment variable PYTHON_THREAD_INHERIT_CONTEXT=0, or start Python with "
+        "-X thread_inherit_context=0"
+    )
 
 OUTSIDE: Final = "outside"
 # Like OUTSIDE, but for outside work that a request has started, and for a request's callbacks.
