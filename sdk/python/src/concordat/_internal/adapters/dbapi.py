@@ -28,7 +28,18 @@ from ..wire.errors import Error
 
 CursorCall = tuple[str, tuple[Any, ...], dict[str, Any]]  # the name of a method, and its arguments
 
-_UNBUFFERED = ("SSCursor", "CursorUseResultMixIn")  # the unbuffered cursor classes of PyMySQL and mysqlclient
+# The drivers' methods that would end the branch, or change it for every checkout.
+_REFUSED_METHODS = {
+    *("change_user", "connect", "executescript", "lobject", "pipeline", "reset", "transaction"),
+    *("set_autocommit", "set_isolation_level", "set_read_only", "set_session"),
+    *("tpc_begin", "tpc_commit", "tpc_prepare", "tpc_recover", "tpc_rollback"),
+}
+_RAW_METHODS = {"query", "run_async"}  # these send SQL that the library cannot inspect
+_SESSION_METHODS = {"select_db", "set_character_set", "set_charset", "set_client_encoding"}
+_COPY_METHODS = {"copy_expert", "copy_from", "copy_to"}
+
+_UNBUFFERED = ("SSCursor", "SSDictCursor")  # the unbuffered cursor classes of PyMySQL and mysqlclient
+_SERVER_SIDE_OPTIONS = ("name", "scrollable", "server_side", "withhold")  # those of psycopg and SQLAlchemy
 _SET_TRANSACTION = re.compile(
     r"set transaction (isolation level (?P<level>serializable|\w+ \w+) |read (?P<access>only|write) |, )+"
 )
@@ -56,13 +67,45 @@ _REFUSALS: dict[Trait, str] = {
 }
 
 
-def _is_buffered(kind: object) -> bool:
-    """Return whether a positional argument to ``cursor`` is a buffered cursor class, rather than a cursor name."""
-    return isinstance(kind, type) and not any(base.__name__ in _UNBUFFERED for base in kind.__mro__)
+def sql_text(query: Any, driver: Any) -> str:
+    """Return the SQL of a query. ``driver`` is the connection or cursor that will send it."""
+    if hasattr(query, "as_string"):  # built with psycopg's sql module
+        return str(query.as_string(driver))
+    if hasattr(query, "interpolations") and "psycopg.sql" in sys.modules:  # a template string
+        return str(sys.modules["psycopg.sql"].as_string(query, driver))
+    return query.decode(errors="replace") if isinstance(query, bytes) else str(query)
+
+
+def _buffered_cursor(driver: Any, args: tuple[Any, ...], options: dict[str, Any]) -> Any:
+    """Open the cursor that the arguments ask for, but make it read each result completely.
+
+    An unbuffered or server-side cursor would block the request's other statements, or the prepare.
+    """
+    if default := getattr(driver, "cursorclass", None):  # PyMySQL and mysqlclient take only the cursor's class
+        kind = next(filter(None, (*args, *options.values())), default)
+        for base in getattr(kind, "__mro__", ()):
+            if base.__name__ in _UNBUFFERED:
+                return driver.cursor(getattr(sys.modules[base.__module__], base.__name__.removeprefix("SS")))
+        return driver.cursor(kind)
+
+    # Drop the cursor's name. In psycopg2, it may be followed by the cursor's class.
+    if args and not isinstance(args[0], type):
+        args = (None, args[1]) if len(args) > 1 else ()
+    return driver.cursor(*args, **{key: value for key, value in options.items() if key not in _SERVER_SIDE_OPTIONS})
+
+
+def _driver_setting(name: str) -> Any:
+    return property(lambda self: getattr(self._driver, name), lambda self, value: setattr(self._driver, name, value))
 
 
 class Connection:
     """One checkout of the branch's connection, which looks like a private connection to the application."""
+
+    cursor_factory = _driver_setting("cursor_factory")
+    cursorclass = _driver_setting("cursorclass")
+    prepare_threshold = _driver_setting("prepare_threshold")
+    prepared_max = _driver_setting("prepared_max")
+    row_factory = _driver_setting("row_factory")
 
     def __init__(self, request: Request, scheduler: Scheduler, autocommit: bool) -> None:
         self.request = request
@@ -86,14 +129,23 @@ class Connection:
     def __getattr__(self, name: str) -> Any:
         """Forward other attributes to the driver's connection, but keep their SQL from escaping the branch."""
         attribute = getattr(self._driver, name)
-        if name.startswith("tpc_") or name in ("transaction", "pipeline", "executescript"):
+        if name in _REFUSED_METHODS:
             raise Error(f"the driver's {name} cannot be part of a run: use an ordinary ORM transaction")
 
-        if name in ("run_async", "query"):
+        if name in _RAW_METHODS:
             self.lend_driver()
-        elif name in ("select_db", "set_character_set"):
+        elif name in _SESSION_METHODS:
             self.lend(Statement({"session"}))
         return attribute
+
+    @property
+    def readonly(self) -> bool:
+        """psycopg2's name for ``read_only``."""
+        return self.read_only
+
+    @readonly.setter
+    def readonly(self, value: bool) -> None:
+        self.read_only = value
 
     def lend(self, statement: Statement = _UNSEEN) -> None:
         """Get ready for a driver operation that bypasses this proxy.
@@ -141,11 +193,8 @@ class Connection:
         if not self.branch.connected:  # another request may be using the driver's connection by now
             self.request.state.check()
 
-        # An unbuffered or server-side cursor would block the request's other statements, or the prepare. Remove the
-        # arguments that ask for one, so that the application gets an ordinary cursor.
-        args = tuple(arg for arg in args if self.branch.database.blocks and _is_buffered(arg))
-        options = {key: value for key, value in options.items() if key not in ("name", "server_side")}
-        cursor = self._driver.cursor(*args, **options)
+        # With an asyncio driver, a positional argument can only ask SQLAlchemy for a server-side cursor.
+        cursor = _buffered_cursor(self._driver, args if self.branch.database.blocks else (), options)
 
         psycopg2 = sys.modules.get("psycopg2.extensions")
         if psycopg2 and isinstance(cursor, psycopg2.cursor):
@@ -289,10 +338,10 @@ class Cursor:
         attribute = getattr(self._cursor, name)
         if name == "connection":
             return self._connection.for_cursor(attribute, is_used=self._last is not None)
-        if name in ("copy_expert", "copy_from", "copy_to"):
+        if name in _COPY_METHODS:
             return lambda *args, **options: self._run(_UNSEEN, attribute, *args, **options)
         if name == "callproc":
-            return lambda procedure, *args: self._run(self._analyze(f"CALL {procedure}()"), attribute, procedure, *args)
+            return self._call_procedure
         return attribute
 
     def __setattr__(self, name: str, value: object) -> None:
@@ -319,6 +368,9 @@ class Cursor:
 
     def executemany(self, query: Any, *args: Any, **options: Any) -> Any:
         return self._run(self._analyze(query), self._cursor.executemany, query, *args, **options)
+
+    def _call_procedure(self, procname: str, *args: Any, **options: Any) -> Any:
+        return self._run(self._analyze(f"CALL {procname}()"), self._cursor.callproc, procname, *args, **options)
 
     def stream(self, query: Any, *args: Any, **options: Any) -> Iterator[Any]:
         # Fetch all rows now, because an unfinished stream would block the request's other statements.
@@ -351,10 +403,7 @@ class Cursor:
                 raise branch.state.forbid(f"a statement failed after its first result: {error}", error) from error
 
     def _analyze(self, query: Any, parameters: object = None) -> Statement:
-        if hasattr(query, "as_string"):  # built with psycopg's sql module
-            query = query.as_string(self._cursor)
-        sql = query.decode(errors="replace") if isinstance(query, bytes) else str(query)
-        return analyze(sql, self._connection.branch.dialect, parameters)
+        return analyze(sql_text(query, self._cursor), self._connection.branch.dialect, parameters)
 
     def _run(self, statement: Statement, method: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
         vars(self)["_last"] = statement

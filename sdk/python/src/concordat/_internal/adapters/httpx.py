@@ -19,6 +19,7 @@ from ..request.call import OutgoingCall, register_client
 from ..request.context import in_transaction
 from ..wire.errors import Error
 from ..wire.signing import RECEIPTS_HEADER, TRANSACTION_HEADER
+from .overrides import overridden
 
 ClientT = TypeVar("ClientT")
 
@@ -40,7 +41,7 @@ def wrap(client: ClientT) -> ClientT:
 
     register_client()
     if not isinstance(select, _Selector):
-        vars(client).update(_transport_for_url=_Selector(client, select), send=_as_one_call(client))
+        vars(client).update(_transport_for_url=_Selector(client), send=_as_one_call(client))
     return client
 
 
@@ -50,8 +51,7 @@ def _as_one_call(client: Any) -> Any:
     def call() -> AbstractContextManager[object]:
         return OutgoingCall() if in_transaction() else nullcontext()
 
-    # Look up ``send`` on the client's class for each call, because instrumentation may replace it later.
-    send = vars(client).get("send") or (lambda *args, **options: type(client).send(client, *args, **options))
+    send = overridden(client, "send")
 
     def blocking(*args: Any, **options: Any) -> Any:
         with call():
@@ -67,9 +67,9 @@ def _as_one_call(client: Any) -> Any:
 class _Selector:
     """Replaces the client's method for choosing a transport, and wraps whichever transport that method returns."""
 
-    def __init__(self, client: Any, select: Any) -> None:
+    def __init__(self, client: Any) -> None:
         self._client = client
-        self._select = select
+        self._select = overridden(client, "_transport_for_url")
 
     def __call__(self, url: object) -> _Transport:
         return _Transport(self._client, self._select(url))

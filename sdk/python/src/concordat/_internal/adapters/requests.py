@@ -8,7 +8,7 @@ To end a hold, the library sends an OPTIONS request through the transport adapte
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import nullcontext
 from typing import Any, TypeVar
 
@@ -21,6 +21,7 @@ from ..hold.exchange import Answer, Transmission
 from ..request.call import OutgoingCall, register_client
 from ..request.context import in_transaction
 from ..wire.signing import RECEIPTS_HEADER, TRANSACTION_HEADER
+from .overrides import overridden
 
 SessionT = TypeVar("SessionT", bound=requests.Session)
 
@@ -33,7 +34,8 @@ def wrap(session: SessionT) -> SessionT:
     MissingReceiptError.
     """
     register_client()
-    get_adapter, send = session.get_adapter, session.send
+    get_adapter = overridden(session, "get_adapter")
+    send: Callable[..., requests.Response] = overridden(session, "send")
 
     def get_joining_adapter(url: str) -> Any:
         adapter = get_adapter(url)
@@ -58,18 +60,25 @@ def wrap(session: SessionT) -> SessionT:
 class _Adapter:
     """Wraps a transport adapter, and routes its requests through OutgoingCall."""
 
+    _adapter: BaseAdapter
+
     def __init__(self, adapter: BaseAdapter) -> None:
-        self._adapter = adapter
+        vars(self)["_adapter"] = adapter
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._adapter, name)
 
-    def send(self, request: requests.PreparedRequest, timeout: Any = None, **options: Any) -> requests.Response:
+    def __setattr__(self, name: str, value: object) -> None:
+        setattr(self._adapter, name, value)
+
+    def send(self, request: requests.PreparedRequest, *args: Any, **options: Any) -> requests.Response:
         call = OutgoingCall.current()
         if not call:  # the application uses the adapter directly
             with OutgoingCall():
-                return self.send(request, timeout, **options)
+                return self.send(request, *args, **options)
 
+        options.update(zip(("stream", "timeout", "verify", "cert", "proxies"), args, strict=False))
+        timeout = options.pop("timeout", None)
         template = _with_body_in_memory(request) if call.holding else request
 
         def transmit(transmission: Transmission) -> Answer[requests.Response]:

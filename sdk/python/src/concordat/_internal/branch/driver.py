@@ -19,9 +19,15 @@ class PoolTimeoutError(Exception):
 
 
 def query(connection: Any, sql: str) -> list[tuple[Any, ...]]:
+    return _read_rows(_execute(connection, sql))
+
+
+def _execute(connection: Any, sql: str) -> Any:
     cursor = connection.cursor()
+    if hasattr(cursor, "pgresult"):  # psycopg 3, whose connection may be set to return rows of any type
+        cursor.row_factory = lambda cursor: tuple
     cursor.execute(sql)
-    return _read_rows(cursor)
+    return cursor
 
 
 def _read_rows(cursor: Any) -> list[tuple[Any, ...]]:
@@ -62,8 +68,7 @@ class Lease:
             self.connection.run_async(lambda driver: driver.execute(sql))
             return []
 
-        cursor = self.connection.cursor()
-        cursor.execute(sql)
+        cursor = _execute(self.connection, sql)
         starts_at_first_result = hasattr(cursor, "pgresult")  # psycopg 3; psycopg2 keeps only the last result
         while starts_at_first_result and cursor.nextset():
             pass

@@ -49,6 +49,7 @@ from ...request.request import Request, callback_decorators, has_wrapped
 from ...runtime import Callback, thread_cleanups
 from .. import versions
 from ..dbapi import Connection
+from ..overrides import overridden
 from .callbacks import with_request_settings
 from .rollback import RollbackHooks
 from .session import FirstSession, SessionChanges
@@ -61,7 +62,7 @@ _ROLLBACK_IS_WANTED = "rollback_is_wanted"
 def install() -> None:
     """Patch Django's existing and future database wrappers, and register this adapter's hooks with the library."""
     has_wrapped.set()
-    create = connections.create_connection
+    create = overridden(connections, "create_connection")
     vars(connections)["create_connection"] = lambda alias: _extend(create(alias))
     for wrapper in connections.all(initialized_only=True) if settings.configured else ():
         _extend(wrapper)

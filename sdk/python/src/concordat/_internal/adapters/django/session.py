@@ -23,7 +23,7 @@ from ...context import OUTSIDE, Bound
 from ...localtx.sqltext.sqltext import analyze
 from ...wire.errors import ConflictError
 from ...wire.failure import EXHAUSTED, Failure
-from ..dbapi import Connection
+from ..dbapi import Connection, sql_text
 
 # A cheap pre-filter, because every statement outside a run is checked.
 _COMMAND = re.compile(r"\s*(/\*|(set|reset|use)\b)", re.IGNORECASE)
@@ -50,7 +50,7 @@ class SessionChanges:
 
     def note(self, text: Any, parameters: object, wrapper: Any) -> None:
         """Record a statement if it changes the session."""
-        sql = text.as_string(wrapper.connection) if hasattr(text, "as_string") else str(text)  # psycopg's composed SQL
+        sql = sql_text(text, wrapper.connection)
         may_change_session = _COMMAND.match(sql) or "set_config" in sql or "SET_CONFIG" in sql
         if not may_change_session or sql.startswith(_SENT_BY_DJANGO):
             return

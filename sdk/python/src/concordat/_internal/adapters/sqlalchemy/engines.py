@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import asyncio
 import copy
-import functools
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, contextmanager, nullcontext
@@ -43,6 +42,7 @@ from ...runtime import Asyncio, Runtime
 from ...wire.errors import Error
 from .. import versions
 from ..dbapi import Connection, CursorCall
+from ..overrides import overridden
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine
@@ -97,10 +97,10 @@ def wrap(
     database = (_AsyncEngine if dialect.is_async else _Engine)(sync, participant, delay_commit_listeners)
     sync.pool.__class__ = _joining(type(sync.pool), database, strict)  # Engine.dispose reuses this class
 
-    dialect.do_begin = _intercept(dialect.do_begin, _begin)
-    dialect.set_isolation_level = _intercept(dialect.set_isolation_level, _set_isolation_level)
+    _intercept(dialect, "do_begin", _begin)
+    _intercept(dialect, "set_isolation_level", _set_isolation_level)
     if database.dialect.read_only:
-        dialect.set_readonly = _intercept(dialect.set_readonly, _set_readonly)
+        _intercept(dialect, "set_readonly", _set_readonly)
     return engine
 
 
@@ -488,14 +488,15 @@ class PooledConnection(Connection):
         )
 
 
-def _intercept(original: Callable[..., None], in_run: Callable[..., None]) -> Callable[..., None]:
-    """Wrap a method of SQLAlchemy's dialect, so that ``in_run`` handles it for the library's connection proxies."""
+def _intercept(dialect: object, name: str, in_run: Callable[..., None]) -> None:
+    """Override a method of SQLAlchemy's dialect, so that ``in_run`` handles it for the library's connection proxies."""
+    original = overridden(dialect, name)
 
-    @functools.wraps(original)
-    def method(connection: Any, *args: Any) -> None:
-        (in_run if isinstance(connection, Connection) else original)(connection, *args)
+    def method(*args: Any, **options: Any) -> None:
+        is_proxy = any(isinstance(arg, Connection) for arg in (*args, *options.values()))
+        (in_run if is_proxy else original)(*args, **options)
 
-    return method
+    vars(dialect)[name] = method
 
 
 def _begin(connection: Connection) -> None:
