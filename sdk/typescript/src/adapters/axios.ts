@@ -17,6 +17,7 @@ import {
   registerClient,
   TRANSACTION_HEADER,
 } from "../adapter.js";
+import { currentId } from "../index.js";
 import { watchBody } from "./nodehttp/body.js";
 import { checkVersion } from "./versions.js";
 
@@ -40,16 +41,17 @@ export function wrap<Axios extends { interceptors: object; create: unknown }>(ax
   for (const key of Object.keys(bare.defaults)) Reflect.deleteProperty(bare.defaults, key);
 
   const intercept = (config: InternalAxiosRequestConfig) => {
-    if (isOutside()) {
-      config.headers.delete(TRANSACTION_HEADER); // a handler may have copied it from its own request
-      return config;
-    }
+    if (isOutside()) config.headers.delete(TRANSACTION_HEADER); // a handler may have copied it from its own request
+
+    // Unlike `inTransaction`, this also covers work that outlives its request, whose calls must fail.
+    const belongsToTransaction = currentId() !== undefined;
+    if (!belongsToTransaction) return config;
 
     const { adapter } = config;
     config.adapter = (final) => {
       final.adapter = adapter; // restore the original, because a retry would reuse this config
 
-      // Outside a transaction, `makeCall` returns undefined, and the request is sent unchanged.
+      // In test mode, `makeCall` returns undefined, and the request is sent unchanged.
       return makeCall(() => callOf(bare, final))?.then(settle) ?? send(bare, final);
     };
     return config;

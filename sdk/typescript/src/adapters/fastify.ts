@@ -42,7 +42,7 @@ export const plugin: FastifyPluginAsync<ServiceOptions> = async (fastify, option
 
 /** Intercepts the OPTIONS request that ends a hold, which Fastify's CORS or auth hooks would otherwise answer. */
 function interceptFirst({ server, prefix }: FastifyInstance, service: Service): void {
-  const listeners = server.listeners("request");
+  const listeners = server.rawListeners("request");
   const base = prefix.replace(/\/?$/, "/");
 
   server.removeAllListeners("request").on("request", (req, res) => {

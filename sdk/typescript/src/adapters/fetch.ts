@@ -33,8 +33,7 @@ const REQUEST = Symbol("request");
 export async function fetch(input: Input, init?: RequestInit): Promise<Response> {
   registerClient();
 
-  const inRun = makeCall(() => callOf(new Request(input, init), init));
-  return inRun ?? send(input, isOutside() ? withoutTransaction(input, init) : init);
+  return makeCall(() => callOf(input, init)) ?? (isOutside() ? sendOutside(input, init) : send(input, init));
 }
 
 const originalFetch = globalThis.fetch;
@@ -52,17 +51,27 @@ function send(input: Input, init?: RequestInit): Promise<Response> {
   return insideGlobalFetch.run(true, () => globalThis.fetch(input, init));
 }
 
-/** Removes the transaction header, which a handler may have copied from its own incoming request. */
-function withoutTransaction(input: Input, init?: RequestInit): RequestInit | undefined {
-  const headers = new Headers(init?.headers ?? (input instanceof Request ? input.headers : undefined));
-  if (!headers.has(TRANSACTION_HEADER)) return init;
+/** Sends a request without the transaction header, which a handler may have copied from its own incoming request. */
+function sendOutside(input: Input, init?: RequestInit): Promise<Response> {
+  const given = init?.headers ?? (input instanceof Request ? input.headers : undefined);
+  const headers = new Headers(given);
+  const isUsedUp = typeof Object(given).next === "function"; // an iterator can be read only once
+  if (!headers.has(TRANSACTION_HEADER) && !isUsedUp) return send(input, init);
 
-  headers.delete(TRANSACTION_HEADER);
-  return { ...init, headers };
+  const request = new Request(input, isUsedUp ? { ...init, headers } : init);
+  request.headers.delete(TRANSACTION_HEADER);
+  return send(request, { ...optionsOf(request, init), headers: undefined, body: undefined });
+}
+
+/** Returns the application's options, whether it gave them to `fetch` or to a Request. */
+function optionsOf(request: Request, init?: RequestInit): RequestInit {
+  const { cache, credentials, integrity, keepalive, mode, referrer, referrerPolicy } = request;
+  return { ...init, cache, credentials, integrity, keepalive, mode, referrer, referrerPolicy } as RequestInit;
 }
 
 /** Describes a fetch request in the form that `makeCall` needs. hold/call.ts documents the members. */
-function callOf(request: Request, init?: RequestInit): OutgoingCall<Response> {
+function callOf(input: Input, init?: RequestInit): OutgoingCall<Response> {
+  const request = new Request(input, init);
   let content: Promise<Blob> | undefined;
   let redirected = false;
 
@@ -77,17 +86,24 @@ function callOf(request: Request, init?: RequestInit): OutgoingCall<Response> {
 
     async send({ method, url, headers, withBody, signal, closeConnection, endsHold }) {
       // The body may be sent several times: by the library, and by fetch itself, which resends once after status 421.
-      // Store it in a Blob, because a stream can be read only once.
-      if (request.body) content ??= request.blob();
+      // Store it in a Blob, because a stream can be read only once. If the Request itself will be sent, leave its body
+      // unread for any mock or tracer.
+      if (request.body) content ??= (input instanceof Request ? request.clone() : request).blob();
 
-      const response = await send(url, {
-        ...init,
+      // A Request hides its dispatcher, so the only way to use that is to send the Request itself. Its URL cannot be
+      // changed, and its body can be replaced but not removed.
+      const losesBody = request.body && !withBody;
+      const sendsRequest = input instanceof Request && url.href === request.url && !(losesBody && method === "GET");
+      const noBody = sendsRequest && losesBody ? new Blob([]) : undefined;
+
+      const response = await send(sendsRequest ? request : url, {
+        ...optionsOf(request, init),
         // The application's `integrity` hash describes the response to its own call, so do not apply it to the OPTIONS
-        // request that ends a hold.
-        ...(endsHold && { integrity: "" }),
+        // request that ends a hold. The mode "no-cors" would forbid that method.
+        ...(endsHold && { integrity: "", mode: "same-origin" }),
         method,
         headers: closeConnection ? { ...headers, connection: "close" } : headers,
-        body: withBody ? await content : undefined,
+        body: withBody ? await content : noBody,
         signal,
         redirect: "manual",
       });

@@ -9,7 +9,7 @@ import { withoutContext } from "../support/storage.js";
 import { joinPool } from "./drivers/custom.js";
 import { checkNotReplaced, drainBefore, type PoolOptions } from "./drivers/pool.js";
 import { checkVersion } from "./versions.js";
-import { markWrapped, pooledConnections, wrapped } from "./wrapped.js";
+import { markWrapped, overridden, pooledConnections, wrapped } from "./wrapped.js";
 
 interface Connection {
   /** The flag with which Knex marks a connection that its pool must not reuse. */
@@ -32,7 +32,7 @@ export function wrap<K extends Pick<Knex, "client">>(knex: K, options: PoolOptio
   checkNotReplaced(client, "acquireConnection");
 
   const postgres = client.driverName === "pg";
-  const acquireConnection = client.acquireConnection.bind(client);
+  const acquireConnection = overridden(client, "acquireConnection");
   const acquire = async () => {
     const connection = await acquireConnection();
 
@@ -41,7 +41,7 @@ export function wrap<K extends Pick<Knex, "client">>(knex: K, options: PoolOptio
     pooledConnections.set(connection, { statements: 0 });
     return connection;
   };
-  const release = client.releaseConnection.bind(client);
+  const release = overridden(client, "releaseConnection");
 
   const joined = joinPool<Connection>(
     {
@@ -79,10 +79,10 @@ export function wrap<K extends Pick<Knex, "client">>(knex: K, options: PoolOptio
  * active.
  */
 function followTransactions(client: Knex.Client, { areSavepoints = false } = {}): void {
-  const begin = client.transaction;
+  const begin = overridden(client, "transaction");
 
-  client.transaction = function (work: (trx: Knex.Transaction) => unknown, config, outer) {
-    if (current()) return begin.call(this, work, config, outer);
+  client.transaction = (work: (trx: Knex.Transaction) => unknown, config, outer) => {
+    if (current()) return begin(work, config, outer);
 
     const transaction = new OrdinaryTransaction(areSavepoints);
     const followed = (trx: Knex.Transaction) => {
@@ -106,6 +106,6 @@ function followTransactions(client: Knex.Client, { areSavepoints = false } = {})
       );
       return transaction.run(() => work(trx));
     };
-    return begin.call(this, followed, config, outer);
+    return begin(followed, config, outer);
   };
 }

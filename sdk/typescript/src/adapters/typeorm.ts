@@ -11,7 +11,7 @@ import { instrumentMysql2, wrapMysql2Pool } from "./drivers/mysql2.js";
 import { instrumentPg, wrapPgPool } from "./drivers/pg.js";
 import { drainBefore, type PoolOptions } from "./drivers/pool.js";
 import { checkVersion } from "./versions.js";
-import { markWrapped } from "./wrapped.js";
+import { markWrapped, overridden } from "./wrapped.js";
 
 /**
  * Makes a `postgres`, `mysql` or `mariadb` DataSource participate in transactions, and returns the same DataSource. You
@@ -38,21 +38,21 @@ export function wrap(dataSource: DataSource, options: PoolOptions = {}): DataSou
   if (!markWrapped(dataSource)) return dataSource;
 
   // Wrap the pool lazily, because each initialize() creates a new one.
-  const obtain = driver.obtainMasterConnection.bind(driver);
+  const obtain = overridden(driver, "obtainMasterConnection");
   driver.obtainMasterConnection = () => {
     if ("postgres" in driver && driver.master) wrapPgPool(driver.master, options);
     if ("mysql" in driver && driver.pool) wrapMysql2Pool(driver.pool, options);
     return obtain();
   };
 
-  const createQueryRunner = dataSource.createQueryRunner.bind(dataSource);
+  const createQueryRunner = overridden(dataSource, "createQueryRunner");
   dataSource.createQueryRunner = (mode) => {
     const runner = createQueryRunner(mode);
     postponeCommitEvent(dataSource, runner);
     return runner;
   };
 
-  const createEntityManager = dataSource.createEntityManager.bind(dataSource);
+  const createEntityManager = overridden(dataSource, "createEntityManager");
   dataSource.createEntityManager = (runner) => followTransactions(createEntityManager(runner));
   followTransactions(dataSource.manager);
 
@@ -66,7 +66,7 @@ export function wrap(dataSource: DataSource, options: PoolOptions = {}): DataSou
  * is active.
  */
 function followTransactions(manager: EntityManager): EntityManager {
-  const begin = manager.transaction.bind(manager) as (...args: unknown[]) => Promise<never>;
+  const begin = overridden(manager, "transaction") as (...args: unknown[]) => Promise<never>;
   manager.transaction = (...args: unknown[]) =>
     followTransaction(begin, args, Boolean(manager.queryRunner?.isTransactionActive));
   return manager;
@@ -77,8 +77,8 @@ function followTransactions(manager: EntityManager): EntityManager {
  */
 function bypassCache({ queryResultCache: cache }: DataSource): void {
   if (!cache) return;
-  const get = cache.getFromCache.bind(cache);
-  const store = cache.storeInCache.bind(cache);
+  const get = overridden(cache, "getFromCache");
+  const store = overridden(cache, "storeInCache");
 
   cache.getFromCache = async (...args) => (current() ? undefined : get(...args));
   cache.storeInCache = async (...args) => (current() ? undefined : store(...args));
@@ -89,7 +89,7 @@ type EndEvent = "AfterTransactionCommit" | "AfterTransactionRollback";
 /** In a distributed transaction, turns a query runner's commit event into callbacks that wait for the real outcome. */
 function postponeCommitEvent(dataSource: DataSource, runner: QueryRunner): void {
   const { broadcaster } = runner;
-  const broadcastNow = broadcaster.broadcastAfterTransactionCommitEvent.bind(broadcaster);
+  const broadcastNow = overridden(broadcaster, "broadcastAfterTransactionCommitEvent");
 
   broadcaster.broadcastAfterTransactionCommitEvent = (result) => {
     const request = current();

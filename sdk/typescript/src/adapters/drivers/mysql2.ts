@@ -10,7 +10,7 @@ import type * as mysql from "mysql2";
 import { MYSQL } from "../../branch/mysql.js";
 import { bind } from "../../support/storage.js";
 import { checkVersion, unsupportedVersion } from "../versions.js";
-import { markWrapped, wrapped } from "../wrapped.js";
+import { markWrapped, overridden, wrapped } from "../wrapped.js";
 import { keepContext, refuseEscapes } from "./instrument.js";
 import { type Callback, callBack, checkNotReplaced, type Driver, drainBefore, join, type PoolOptions } from "./pool.js";
 import { Values } from "./values.js";
@@ -92,7 +92,7 @@ export const mysql2Driver: Driver<mysql.Connection> = {
       (...args: unknown[]) => {
         const command = commandOf(connection.constructor as unknown as ConnectionClass, args, connection.config);
         const values = new Values(command._queryOptions.values);
-        const options = { ...command._queryOptions, values: values.copy };
+        const options = { ...command._queryOptions, sql: command.sql, values: values.copy };
         const result = session.execute({
           text: command.sql,
           values,
@@ -122,6 +122,9 @@ export const mysql2Driver: Driver<mysql.Connection> = {
             "commit independently",
         );
       },
+      // The rows are already in memory, and pausing the shared socket would block the request's other statements.
+      pause() {},
+      resume() {},
       release: () => session.release(resets),
       end,
       close: end,
@@ -172,11 +175,12 @@ export function wrapMysql2Pool(pool: mysql.Pool, options: PoolOptions): void {
   const { _connectionQueue: waiters } = pool as { _connectionQueue?: { length: number } };
   if (!waiters) throw unsupportedVersion("mysql2");
 
-  const getConnection = pool.getConnection.bind(pool) as (callback: Callback) => void;
+  const getConnection = overridden(pool, "getConnection") as (callback: Callback) => void;
   // If request A releases a dead connection while request B is waiting for one, releaseConnection calls getConnection
   // on B's behalf, but in A's async context. Make it call the original getConnection, so that B does not join A's
   // transaction.
-  const releaseConnection = pool.releaseConnection.bind(Object.assign(Object.create(pool), { getConnection }));
+  const unjoined = Object.assign(Object.create(pool), { getConnection });
+  const releaseConnection = overridden(pool, "releaseConnection", unjoined);
 
   const joined = join<mysql.PoolConnection>(
     mysql2Driver,

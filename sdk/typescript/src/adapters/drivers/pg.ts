@@ -7,7 +7,7 @@
 import type { Client, Pool, PoolClient, QueryConfig, QueryResult } from "pg";
 import { POSTGRES } from "../../branch/postgres.js";
 import { checkVersion } from "../versions.js";
-import { markWrapped, wrapped } from "../wrapped.js";
+import { markWrapped, overridden, wrapped } from "../wrapped.js";
 import { keepContext, refuseEscapes, textOf } from "./instrument.js";
 import { type Callback, callBack, checkNotReplaced, type Driver, drainBefore, join, type PoolOptions } from "./pool.js";
 import { Values } from "./values.js";
@@ -111,7 +111,7 @@ export function wrapPgPool(pool: Pool, options: PoolOptions): void {
   if (wrapped.has(pool)) return;
   checkNotReplaced(pool, "connect");
 
-  const connect = pool.connect.bind(pool) as (callback?: Callback) => Promise<Client & PoolClient>;
+  const connect = overridden(pool, "connect") as (callback?: Callback) => Promise<Client & PoolClient>;
   const joined = join<Client & PoolClient>(
     pgDriver,
     {

@@ -17,7 +17,7 @@ import type { Request } from "../../request/request.js";
 import { withoutContext } from "../../support/storage.js";
 import { ConcordatError, JOB_ADVICE } from "../../wire/errors.js";
 import { isParticipant } from "../../wire/names.js";
-import { pooledConnections } from "../wrapped.js";
+import { overridden, pooledConnections } from "../wrapped.js";
 
 export interface PoolOptions {
   /** The participant's name. Required only if the database is registered under several names. */
@@ -132,7 +132,7 @@ export function join<Connection extends EventEmitter>(
 /** Tracks the connections that a pool hands out, and detects `acquire` or `release` listeners that send statements. */
 function watchCheckouts(pool: EventEmitter): { sendStatements: boolean } {
   const listeners = { sendStatements: false };
-  const emit = pool.emit.bind(pool);
+  const emit = overridden(pool, "emit");
 
   pool.emit = (event, ...args) => {
     if (event !== "acquire" && event !== "release") return emit(event, ...args);
@@ -160,10 +160,8 @@ export function checkNotReplaced(pool: object, method: string): void {
 
 /** Makes the method that closes a pool wait for `drain` first. */
 export function drainBefore(pool: object, method: string, drain: () => Promise<void> | undefined): void {
-  const close = Reflect.get(pool, method);
-  Reflect.set(pool, method, function (this: unknown, ...args: unknown[]) {
-    return drain()?.then(() => close.apply(this, args)) ?? close.apply(this, args);
-  });
+  const close = overridden(Object(pool), method);
+  Reflect.set(pool, method, (...args: unknown[]) => drain()?.then(() => close(...args)) ?? close(...args));
 }
 
 /**

@@ -7,6 +7,9 @@
 import { errorMonitor } from "node:events";
 import { isErrored, Readable } from "node:stream";
 
+/** The methods of a Response that read its body. Not every version of Node has all of them. */
+const READERS = ["arrayBuffer", "blob", "bytes", "formData", "json", "text", "textStream"];
+
 /** Returns a function that reports whether reading the body has failed. Closing the body early does not count. */
 export function watchBody(body: unknown): () => boolean {
   if (body instanceof Response) return watchResponse(body);
@@ -22,7 +25,7 @@ function watchResponse(response: Response): () => boolean {
   let wasRead = false;
 
   // After a timeout, these methods may reject without marking the stream as disturbed, so record their use here.
-  for (const name of ["arrayBuffer", "blob", "bytes", "formData", "json", "text"].filter((name) => name in response)) {
+  for (const name of READERS.filter((name) => name in response)) {
     const read = Reflect.get(response, name);
     const value = () => {
       wasRead = true;
