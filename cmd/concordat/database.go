@@ -27,7 +27,7 @@ func newDatabaseCommand(a *app) *cobra.Command {
 
 // asAdministrator adds --admin-dsn to cmd, makes it call run with a session, and returns it.
 func asAdministrator(cmd *cobra.Command, run func(context.Context, schema.Admin) error) *cobra.Command {
-	dsn := cmd.Flags().String("admin-dsn", "", "an administrator's connection string for the application's database, "+dbadmin.DSNForms+"; with a password, set it in $CONCORDAT_ADMIN_DSN")
+	dsn := cmd.Flags().String("admin-dsn", "", "an administrator's connection string for the application's database, not through a pooler: "+dbadmin.DSNForms+"; with a password, set it in $CONCORDAT_ADMIN_DSN")
 	config.Setting(cmd.Flags(), "admin-dsn")
 	config.Secret(cmd.Flags(), "admin-dsn", config.WithPassword)
 

@@ -42,6 +42,7 @@ You can change the participants between starts: dev accepts a database that was 
 restored or renamed, and removes a participant that is no longer listed once no
 transaction is waiting for it. If the DSN's user has sufficient privileges, dev runs
 'concordat database setup' itself. It refuses a database that another cluster uses.
+Give it the server's direct address, even if your application connects through a pooler.
 
 Do not use dev in production: one node is not highly available. Every user of this machine
 can read a command line, so put passwords in $PGPASSWORD or ~/.pgpass, and in $MYSQL_PWD.`,

@@ -10,6 +10,7 @@ import (
 	"github.com/concordat-tx/concordat/internal/retry"
 	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
 	"github.com/concordat-tx/concordat/participant/internal/sqldb"
+	"github.com/concordat-tx/concordat/participant/schema/pgschema"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -99,6 +100,9 @@ func (s *store) limitAttempts(config *pgxpool.Config) {
 	config.AfterConnect = func(ctx context.Context, conn *pgx.Conn) error {
 		ctx, cancel := context.WithTimeout(ctx, retry.MaxTimeout)
 		defer cancel()
+		if err := pgschema.ClaimSession(ctx, conn); err != nil {
+			return err
+		}
 		return setUp(ctx, conn)
 	}
 }

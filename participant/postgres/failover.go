@@ -202,6 +202,9 @@ func (s *store) lookAt(ctx context.Context, config *pgx.ConnConfig, testWrite st
 		_ = conn.Close(closing)
 	}()
 
+	if err := pgschema.ClaimSession(ctx, conn); err != nil {
+		return nil, err
+	}
 	if err := pgschema.Verify(ctx, conn); err != nil {
 		return nil, err
 	}

@@ -67,7 +67,7 @@ func limitHungLogins(dial sqlbranch.DialFunc, database string) sqlbranch.DialFun
 	}
 }
 
-// notingLogin tells a loginConn that its login has succeeded, and then calls next.
+// notingLogin tells a loginConn that its login has succeeded, and then calls next, which may be nil.
 func notingLogin(next pgconn.ValidateConnectFunc) pgconn.ValidateConnectFunc {
 	return func(ctx context.Context, session *pgconn.PgConn) error {
 		for conn := session.Conn(); ; {
@@ -77,6 +77,9 @@ func notingLogin(next pgconn.ValidateConnectFunc) pgconn.ValidateConnectFunc {
 				continue
 			case *loginConn:
 				layer.loggedIn.Store(true)
+			}
+			if next == nil {
+				return nil
 			}
 			return next(ctx, session)
 		}

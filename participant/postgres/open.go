@@ -113,7 +113,7 @@ func (s *store) check(ctx context.Context, config *pgx.ConnConfig) (err error) {
 		return pgschema.WithAdvice(err, config)
 	}
 	defer func() { err = errors.Join(err, conn.Close(context.WithoutCancel(ctx))) }()
-	if err := checkPooler(ctx, conn); err != nil {
+	if err := pgschema.ClaimSession(ctx, conn); err != nil {
 		return err
 	}
 	var role string
@@ -186,31 +186,4 @@ func (s *store) checkName(ctx context.Context, conn *pgx.Conn) error {
 		return wrap("list the participants", err)
 	}
 	return sqlbranch.CheckName(s.options.Name, names)
-}
-
-var errPooler = errors.New("a pooler switches server sessions between transactions (pgbouncer: pool_mode = transaction), " +
-	"but the agent needs stable sessions: set pool_mode = session for this database, or connect to the server directly")
-
-// checkPooler detects transaction pooling: one connection sees two backends, or two connections see the same.
-func checkPooler(ctx context.Context, conn *pgx.Conn) (err error) {
-	other, err := pgx.ConnectConfig(ctx, conn.Config())
-	if err != nil {
-		return pgschema.ConnectError(err)
-	}
-	defer func() { err = errors.Join(err, other.Close(context.WithoutCancel(ctx))) }()
-	for range 5 { // other clients of the pooler may take a session in between
-		var pids [3]string
-		for i, c := range []*pgx.Conn{conn, conn, other} {
-			// Avoid a prepared statement, which would not exist if the pooler switched sessions.
-			results, err := c.PgConn().Exec(ctx, "SELECT pg_backend_pid()").ReadAll()
-			if err != nil {
-				return fmt.Errorf("check for a pooler: %w", err)
-			}
-			pids[i] = string(results[0].Rows[0][0])
-		}
-		if pids[0] != pids[1] || pids[0] == pids[2] {
-			return errPooler
-		}
-	}
-	return nil
 }

@@ -1,65 +1,28 @@
 package postgres
 
 import (
+	"context"
+	"errors"
 	"fmt"
 	"net"
-	"net/url"
-	"os"
-	"os/exec"
-	"path/filepath"
 	"strings"
-	"syscall"
+	"sync/atomic"
 	"testing"
 
-	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/participant"
+	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/branchtest"
-	"github.com/concordat-tx/concordat/test/support/dbserver"
-	"github.com/concordat-tx/concordat/test/support/eventually"
-	"github.com/concordat-tx/concordat/test/support/skip"
 )
 
-// pgbouncer starts pgbouncer, configured as in docs/operate/databases.md, for a new database and returns its DSN.
-func pgbouncer(t *testing.T, mode string, settings ...string) string {
-	t.Helper()
-	name, _ := newDatabase(t, server)
-	return pgbouncerFor(t, name, mode, settings...)
-}
-
-// pgbouncerFor is like pgbouncer, for a database that exists.
-func pgbouncerFor(t *testing.T, name, mode string, settings ...string) string {
-	t.Helper()
-	skip.IfMissing(t, skip.NeedsProgram("pgbouncer", "pgbouncer"))
-	port, reservation, err := localcluster.ReservePort()
-	must(t, err)
-	t.Cleanup(func() { _ = reservation.Close() })
-	u, err := url.Parse(server.DSN(name, name))
-	must(t, err)
-	file := filepath.Join(dbserver.OpenTemp(t), "pgbouncer.ini")
-	text := fmt.Sprintf("[databases]\n%s = host=%s port=%s user=%s password=%s pool_mode=%s pool_size=40\n"+
-		"[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = %d\nauth_type = any\nunix_socket_dir =\n%s\n",
-		name, u.Hostname(), u.Port(), name, server.Password(), mode, port, strings.Join(settings, "\n"))
-	must(t, os.WriteFile(file, []byte(text), 0o644))
-	cmd := exec.Command("pgbouncer", file)
-	if os.Geteuid() == 0 { // pgbouncer refuses to run as root
-		cmd.SysProcAttr = &syscall.SysProcAttr{Credential: &syscall.Credential{Uid: 65534, Gid: 65534}}
-	}
-	must(t, cmd.Start())
-	t.Cleanup(func() { _ = cmd.Process.Kill(); _ = cmd.Wait() })
-	address := fmt.Sprintf("127.0.0.1:%d", port)
-	eventually.NoError(t, func() error {
-		c, err := net.Dial("tcp", address)
-		if err == nil {
-			_ = c.Close()
-		}
-		return err
-	})
-	return fmt.Sprintf("postgres://%s@%s/%s?sslmode=disable", name, address, name)
-}
+const (
+	sessionMode     = "pool_mode = session"
+	transactionMode = "pool_mode = transaction"
+)
 
 // Session mode needs no further pgbouncer settings.
 func TestPgbouncerInSessionMode(t *testing.T) {
-	dsn := pgbouncer(t, "session")
+	name, _ := newDatabase(t, server)
+	dsn := server.StartPgbouncer(t, name, name, sessionMode, "default_pool_size = 40").DSN()
 	s := mustOpen(t, Options{Name: "a", DSN: dsn})
 	if err := tryOpen(t, Options{Name: "a", DSN: strings.Replace(dsn, "?", "none?", 1)}); err == nil || participant.IsTransient(err) {
 		t.Errorf("a database that pgbouncer does not know: %v", err)
@@ -72,20 +35,53 @@ func TestPgbouncerInSessionMode(t *testing.T) {
 	}
 }
 
-// Open rejects transaction mode and names the setting, in whichever order the pooler reuses sessions.
+// Open rejects transaction mode before it changes a session, in whichever order the pooler reuses them.
 func TestPgbouncerInTransactionMode(t *testing.T) {
+	name, _ := newDatabase(t, server)
 	for _, order := range []string{"server_round_robin = 0", "server_round_robin = 1"} {
-		err := tryOpen(t, Options{Name: "a", DSN: pgbouncer(t, "transaction", order)})
-		if err == nil || !strings.Contains(err.Error(), "pool_mode = session") || participant.IsTransient(err) {
-			t.Errorf("%s: %v", order, err)
+		pooler := server.StartPgbouncer(t, name, name, transactionMode, order)
+		for _, sessions := range []string{"one session", "several sessions"} { // ExpectClean fills the pool
+			err := tryOpen(t, Options{Name: "a", DSN: pooler.DSN() + "&target_session_attrs=primary"})
+			if err == nil || !strings.Contains(err.Error(), "direct address") || participant.IsTransient(err) {
+				t.Errorf("%s, %s: %v", order, sessions, err)
+			}
+			pooler.ExpectClean(t)
 		}
 	}
+}
+
+// Open checks only the host that it reaches. The agent's later connections may lead to another.
+func TestPgbouncerAsALaterHost(t *testing.T) {
+	name, dsn := newDatabase(t, server)
+	pooler := server.StartPgbouncer(t, name, name, transactionMode)
+	direct := fmt.Sprint("127.0.0.1:", server.Port())
+
+	var directIsDown atomic.Bool
+	dial := func(ctx context.Context, network, address string) (net.Conn, error) {
+		if address == direct && directIsDown.Load() {
+			return nil, errors.New("the host is down")
+		}
+		return new(net.Dialer).DialContext(ctx, network, address)
+	}
+	s := mustOpen(t, Options{Name: "a", DSN: strings.Replace(dsn, direct, direct+","+pooler.Address, 1), dial: dial})
+
+	_, err := s.ListInstances(within(t), &pb.ListInstancesRequest{Reconnect: true}) // it connects to every host
+	must(t, err)
+	pooler.ExpectClean(t)
+
+	directIsDown.Store(true)
+	s.hosts.Store(nil)
+	s.control.Reset()
+	if _, err := s.Identity(within(t)); err == nil || !strings.Contains(err.Error(), "direct address") {
+		t.Errorf("a new connection of a pool: %v", err)
+	}
+	pooler.ExpectClean(t)
 }
 
 // Applications work in transaction mode. Two clients share one session, and each finds nothing of the other's branch.
 func TestFunctionsThroughPgbouncer(t *testing.T) {
 	b, s := openStore(t, Options{})
-	dsn := pgbouncerFor(t, b.name, "transaction", "max_db_connections = 1")
+	dsn := server.StartPgbouncer(t, b.name, b.name, transactionMode, "max_db_connections = 1").DSN()
 	x := app{t, connect(t, dsn)}
 	y := app{t, connect(t, dsn)}
 	const session = `SELECT concat_ws(' ', pg_backend_pid(), current_setting('lock_timeout'), current_setting('idle_in_transaction_session_timeout'),

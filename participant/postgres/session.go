@@ -128,7 +128,7 @@ const (
 
 // release returns a branch's session to the pool. Unless isClean, it first resets it in the background.
 func (s *store) release(conn pooledConn, isClean bool) {
-	if isClean || s.refusesPayloads { // without a Work nothing has changed, and a reset would undo pgschema.SafePath
+	if isClean || s.refusesPayloads { // without a Work nothing has changed, and a reset would undo pgschema.ClaimSession
 		conn.Release()
 		return
 	}

@@ -16,7 +16,7 @@ const (
 	codeUncounted    = "YC106" // a write to the journal would go unnoticed
 )
 
-// Most sessions of the agent have a fixed search path (pgschema.SafePath). Those that run a Work have the application's,
+// Most sessions of the agent have a fixed search path (pgschema.ClaimSession). Those that run a Work have the application's,
 // where another role could replace a function, an operator or a type. So the statements for those sessions qualify
 // every name. TestAgentIgnoresTheSearchPath checks that.
 const (

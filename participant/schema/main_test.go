@@ -1,6 +1,7 @@
 package schema_test
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"database/sql"
@@ -70,6 +71,7 @@ type database struct {
 
 	// What setup uses.
 	adminUser string
+	adminDSN  string // replaces the direct address, unless it is empty
 	source    schema.Source
 	options   schema.Options
 }
@@ -178,7 +180,7 @@ func (d *database) mentions(got any, texts ...string) {
 
 func (d *database) admin() schema.Admin {
 	d.Helper()
-	admin, err := either(d, pgschema.Connect, myschema.Connect)(d.Context(), d.dsn(d.adminUser), d.source)
+	admin, err := either(d, pgschema.Connect, myschema.Connect)(d.Context(), cmp.Or(d.adminDSN, d.dsn(d.adminUser)), d.source)
 	must(d, err)
 	return admin
 }

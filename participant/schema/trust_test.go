@@ -8,13 +8,10 @@ import (
 	"testing"
 	"time"
 
-	"github.com/jackc/pgx/v5"
-
 	"github.com/concordat-tx/concordat/participant/schema"
 	"github.com/concordat-tx/concordat/participant/schema/pgschema"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/branchtest"
-	"github.com/concordat-tx/concordat/test/support/dbserver"
 	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
@@ -44,10 +41,7 @@ func TestOwnerOfTheDatabaseRunsNoCodeAsOthers(t *testing.T) {
 
 // Every name of the catalog has a shadow here, so a command fails if it looks up any on the database's search path.
 func TestCommandsIgnoreTheSearchPath(t *testing.T) {
-	d := newPostgres(t)
-	must(d, pgServer.ShadowCatalog(d.Context(), d.name))
-	d.do(d.app, "ALTER DATABASE $DB SET search_path = "+dbserver.ShadowPath)
-
+	d := newShadowed(t)
 	d.runClient(d.plan().Script)
 	d.setUpAndServe()
 	must(d, d.drain(d.Context(), schema.Drain{KeepClosed: true}))
@@ -65,7 +59,7 @@ func TestCommandsIgnoreTheSearchPath(t *testing.T) {
 func (d *database) identifyAs(user string) error {
 	config, err := pgschema.ParseDSN(d.dsn(user))
 	must(d, err)
-	conn, err := pgx.ConnectConfig(d.Context(), config.ConnConfig)
+	conn, err := pgschema.Dial(d.Context(), config.ConnConfig)
 	must(d, err)
 	defer conn.Close(d.Context())
 

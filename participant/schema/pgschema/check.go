@@ -1,6 +1,6 @@
 // Package pgschema implements package schema for PostgreSQL. It is not public: its API may change in any release.
 //
-// Its functions expect a session that has run SafePath.
+// Its functions expect a safe search path: see ClaimSession and LocalSafePath.
 package pgschema
 
 import (
@@ -25,10 +25,6 @@ var files embed.FS
 
 // Current is the schema of this release.
 var Current = schema.MustLoad(files)
-
-// SafePath must be the first statement of a session. The owner of a database chooses the search path of all its sessions, and
-// could use it to replace any function or operator with one that runs with our privileges. SET calls neither.
-const SafePath = "SET search_path = pg_catalog, pg_temp"
 
 // ownerRole owns the schema. It cannot log in and owns nothing else, so routines with SECURITY DEFINER can reach only
 // Concordat's tables.
@@ -117,19 +113,21 @@ func Verify(ctx context.Context, conn *pgx.Conn) error {
 }
 
 // Identify returns the name of the instance, for a role that only reads. In a database that is not set up, its owner
-// could create a schema concordat, so Identify checks whose function it is about to call.
-func Identify(ctx context.Context, conn *pgx.Conn) (instance string, _ error) {
-	var trusted bool
-	err := conn.QueryRow(ctx, `SELECT EXISTS (SELECT FROM pg_namespace JOIN pg_roles r ON r.oid = nspowner
+// could create a schema concordat, so Identify checks whose function it is about to call. It sets its own search path.
+func Identify(ctx context.Context, conn *pgx.Conn) (instance string, err error) {
+	err = read(ctx, conn, func() error {
+		var trusted bool
+		err := conn.QueryRow(ctx, `SELECT EXISTS (SELECT FROM pg_namespace JOIN pg_roles r ON r.oid = nspowner
 WHERE nspname = 'concordat' AND (r.rolname = '`+ownerRole+`' OR `+sqlCanBecome("session_user")+`))`).Scan(&trusted)
-	if err != nil {
-		return "", err
-	}
-	if !trusted {
-		return "", errors.New("the schema concordat is missing, or belongs to neither " + ownerRole + " nor this role: check the DSN, or connect as the schema's owner")
-	}
+		if err != nil {
+			return err
+		}
+		if !trusted {
+			return errors.New("the schema concordat is missing, or belongs to neither " + ownerRole + " nor this role: check the DSN, or connect as the schema's owner")
+		}
 
-	err = conn.QueryRow(ctx, "SELECT concordat.instance()").Scan(&instance)
+		return conn.QueryRow(ctx, "SELECT concordat.instance()").Scan(&instance)
+	})
 	return instance, err
 }
 
@@ -247,7 +245,10 @@ func CheckServer(ctx context.Context, conn *pgx.Conn, roles ...string) (problems
 	}
 
 	// A managed service may also grant access to a function but make it fail when called.
-	_, err = conn.Exec(ctx, "SELECT pg_control_system(), pg_postmaster_start_time()")
+	err = read(ctx, conn, func() error {
+		_, err := conn.Exec(ctx, "SELECT pg_control_system(), pg_postmaster_start_time()")
+		return err
+	})
 	if err != nil && !conn.IsClosed() {
 		return append(problems, fmt.Errorf(needed+": %v", strings.Join(instanceFunctions, ", "), err)), nil
 	}

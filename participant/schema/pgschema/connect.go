@@ -16,6 +16,7 @@ import (
 	"github.com/jackc/pgx/v5/pgxpool"
 
 	"github.com/concordat-tx/concordat/participant"
+	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
 	"github.com/concordat-tx/concordat/participant/schema"
 )
 
@@ -27,7 +28,7 @@ var (
 		"with %40 for @ and %2F for /")
 )
 
-// ParseDSN returns a configuration whose sessions begin with SafePath.
+// ParseDSN returns a configuration for Dial, or for connections that are passed to ClaimSession.
 func ParseDSN(dsn string) (*pgxpool.Config, error) {
 	if _, rest, _ := strings.Cut(dsn, "://"); strings.HasPrefix(dsn, "postgres") {
 		// As in libpq, the first @ ends the password unless a / precedes it.
@@ -40,14 +41,23 @@ func ParseDSN(dsn string) (*pgxpool.Config, error) {
 		return nil, errDSN
 	}
 
-	targetSessionAttrs := config.ConnConfig.ValidateConnect // it calls a function too
-	config.ConnConfig.ValidateConnect = func(ctx context.Context, conn *pgconn.PgConn) error {
-		if err := conn.Exec(ctx, SafePath).Close(); err != nil || targetSessionAttrs == nil {
-			return err
-		}
-		return targetSessionAttrs(ctx, conn)
+	// Most checks of target_session_attrs call a function by its unqualified name. The usual one only runs SHOW.
+	check := config.ConnConfig.ValidateConnect
+	if check != nil && !sqlbranch.SameFunc(check, pgconn.ValidateConnectTargetSessionAttrsReadWrite) {
+		config.ConnConfig.ValidateConnect = withSafePath(check)
 	}
 	return config, nil
+}
+
+// withSafePath runs check in a transaction, because the session may still turn out to belong to a pooler.
+func withSafePath(check pgconn.ValidateConnectFunc) pgconn.ValidateConnectFunc {
+	return func(ctx context.Context, conn *pgconn.PgConn) error {
+		if err := conn.Exec(ctx, sqlBegin+"; "+LocalSafePath).Close(); err != nil {
+			return err
+		}
+		verdict := check(ctx, conn)
+		return cmp.Or(conn.Exec(ctx, "ROLLBACK").Close(), verdict)
+	}
 }
 
 // ConnectError explains a failed connect. It is transient if the server is unreachable, starting or full.

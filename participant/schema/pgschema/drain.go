@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgconn"
 
 	"github.com/concordat-tx/concordat/internal/retry"
 	"github.com/concordat-tx/concordat/participant/schema"
@@ -26,14 +27,15 @@ const (
 )
 
 func (a *admin) ReadInstance(ctx context.Context) (i schema.Instance, err error) {
-	err = a.conn.QueryRow(ctx, `SELECT current_database(), EXISTS (SELECT FROM concordat.participant WHERE instance = concordat.instance()),
+	err = read(ctx, a.conn, func() error {
+		return a.conn.QueryRow(ctx, `SELECT current_database(), EXISTS (SELECT FROM concordat.participant WHERE instance = concordat.instance()),
 	concordat.is_closed()`).Scan(&i.Database, &i.Admitted, &i.Closed)
+	})
 	return i, err
 }
 
 func (a *admin) CloseInstance(ctx context.Context) error {
-	_, err := a.conn.Exec(ctx, "SELECT setval('concordat.closed_instance', concordat.instance_key())")
-	return err
+	return exec(ctx, a.conn, "SELECT setval('concordat.closed_instance', concordat.instance_key())")
 }
 
 // drainLock implements schema.DrainLock. A second session requests the lock, because that request blocks. It does so in a
@@ -59,7 +61,8 @@ WHERE mode = 'ExclusiveLock' ORDER BY granted DESC LIMIT 1`
 func findDrainHolder(ctx context.Context, conn *pgx.Conn) (holder schema.DrainHolder, _ error) {
 	var pid int
 	var role, gid, quotedGID string
-	switch err := conn.QueryRow(ctx, sqlDrainHolder).Scan(&pid, &role, &gid, &quotedGID); {
+	err := read(ctx, conn, func() error { return conn.QueryRow(ctx, sqlDrainHolder).Scan(&pid, &role, &gid, &quotedGID) })
+	switch {
 	case errors.Is(err, pgx.ErrNoRows):
 		return holder, nil
 	case err != nil:
@@ -114,7 +117,7 @@ SELECT set_config('idle_in_transaction_session_timeout',
 
 // begin starts the transaction that will request the lock.
 func (l *drainLock) begin(ctx context.Context) error {
-	if _, err := l.request.Exec(ctx, "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL statement_timeout = 0"); err != nil {
+	if _, err := l.request.Exec(ctx, sqlBegin+"; "+sqlLocalSettings+"; SET LOCAL statement_timeout = 0"); err != nil {
 		return err
 	}
 	if err := l.request.QueryRow(ctx, "SELECT pg_backend_pid()").Scan(&l.pid); err != nil {
@@ -141,8 +144,10 @@ func (l *drainLock) EarlierBranches(ctx context.Context) ([]string, error) {
 		}
 
 		var requested, granted bool
-		err := l.admin.conn.QueryRow(ctx, "SELECT count(*) > 0, bool_or(granted) IS TRUE FROM ("+sqlDrainLocks+") l WHERE pid = $1 AND mode = 'ExclusiveLock'", l.pid).
-			Scan(&requested, &granted)
+		err := read(ctx, l.admin.conn, func() error {
+			return l.admin.conn.QueryRow(ctx, "SELECT count(*) > 0, bool_or(granted) IS TRUE FROM ("+sqlDrainLocks+") l WHERE pid = $1 AND mode = 'ExclusiveLock'", l.pid).
+				Scan(&requested, &granted)
+		})
 		switch {
 		case err != nil, granted:
 			return nil, err
@@ -173,11 +178,14 @@ func (l *drainLock) holders(ctx context.Context) (branches []string, err error) 
 
 	var pid uint64
 	var user, client string
-	rows, _ := l.admin.conn.Query(ctx, `SELECT pid, coalesce(usename, '?'), coalesce(host(client_addr), 'a local socket or a hidden address')
+	err = read(ctx, l.admin.conn, func() error {
+		rows, _ := l.admin.conn.Query(ctx, `SELECT pid, coalesce(usename, '?'), coalesce(host(client_addr), 'a local socket or a hidden address')
 FROM (`+sqlDrainLocks+`) l JOIN pg_stat_activity USING (pid) WHERE granted AND pid <> $1 ORDER BY pid`, l.pid) // ForEachRow returns the error
-	_, err = pgx.ForEachRow(rows, []any{&pid, &user, &client}, func() error {
-		branches = append(branches, schema.DescribeRunning(pid, user, client))
-		return nil
+		_, err := pgx.ForEachRow(rows, []any{&pid, &user, &client}, func() error {
+			branches = append(branches, schema.DescribeRunning(pid, user, client))
+			return nil
+		})
+		return err
 	})
 	return branches, err
 }
@@ -199,7 +207,11 @@ func (l *drainLock) Release(ctx context.Context) error {
 	}
 
 	for {
-		tag, err := conn.Exec(ctx, "SELECT pg_terminate_backend(pid) FROM ("+sqlDrainLocks+") l WHERE pid = $1 AND mode = 'ExclusiveLock'", l.pid)
+		var tag pgconn.CommandTag
+		err := read(ctx, conn, func() (err error) {
+			tag, err = conn.Exec(ctx, "SELECT pg_terminate_backend(pid) FROM ("+sqlDrainLocks+") l WHERE pid = $1 AND mode = 'ExclusiveLock'", l.pid)
+			return err
+		})
 		if err != nil || tag.RowsAffected() == 0 {
 			return err
 		}

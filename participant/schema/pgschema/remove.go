@@ -8,7 +8,6 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
 
 	"github.com/concordat-tx/concordat/internal/receipt"
@@ -20,6 +19,10 @@ func (a *admin) CheckRemoval(ctx context.Context) error {
 	if err := a.lock(ctx); err != nil {
 		return err
 	}
+	return read(ctx, a.conn, func() error { return a.checkRemoval(ctx) })
+}
+
+func (a *admin) checkRemoval(ctx context.Context) error {
 	installed, err := readInstalled(ctx, a.conn)
 	if err != nil {
 		return err
@@ -44,8 +47,10 @@ func (a *admin) CheckRemoval(ctx context.Context) error {
 
 // prepared maps Concordat's prepared branches in this database to their roles. Their names need no escaping.
 func (a *admin) prepared(ctx context.Context) (roles map[string]string, err error) {
-	err = a.conn.QueryRow(ctx, `SELECT coalesce(jsonb_object_agg(gid, coalesce(owner, current_user)), '{}') FROM pg_prepared_xacts
+	err = read(ctx, a.conn, func() error {
+		return a.conn.QueryRow(ctx, `SELECT coalesce(jsonb_object_agg(gid, coalesce(owner, current_user)), '{}') FROM pg_prepared_xacts
 WHERE database = current_database() AND gid ~ '^[A-Za-z0-9._:-]+$'`).Scan(&roles)
+	})
 
 	maps.DeleteFunc(roles, func(gid, _ string) bool { return !isBranch(gid) })
 	return roles, err
@@ -78,23 +83,27 @@ func (a *admin) Abandon(ctx context.Context) error {
 		return err
 	}
 
-	// A recovered server may name synchronous standbys that do not exist yet, and a rollback would wait for them forever.
-	if _, err := a.conn.Exec(ctx, "SET synchronous_commit = local"); err != nil {
-		return err
-	}
+	// A recovered server may name synchronous standbys that do not exist yet, and a commit or rollback would wait for them forever.
 	for gid, role := range roles {
-		for _, statement := range []string{"SET ROLE " + quoteName(role), "ROLLBACK PREPARED '" + gid + "'", "RESET ROLE"} {
-			if _, err := a.conn.Exec(ctx, statement); err != nil {
-				return fmt.Errorf("roll back %s as the role %s: %w", gid, role, err)
-			}
+		if err := a.rollBackPrepared(ctx, gid, role); err != nil {
+			return fmt.Errorf("roll back %s as the role %s: %w", gid, role, err)
 		}
 	}
+	return exec(ctx, a.conn, "SET LOCAL synchronous_commit = local; DELETE FROM concordat.marker")
+}
 
-	if _, err := a.conn.Exec(ctx, "DELETE FROM concordat.marker"); err != nil {
-		return err
+// rollBackPrepared must change the session, because ROLLBACK PREPARED cannot run in a transaction. It changes and restores
+// it in one batch, during which a pooler does not lend the session to another client.
+func (a *admin) rollBackPrepared(ctx context.Context, gid, role string) error {
+	batch := &pgconn.Batch{}
+	for _, statement := range []string{
+		"BEGIN", "SET LOCAL client_encoding = 'UTF8'", "SET synchronous_commit = local", "SET ROLE " + quoteName(role), "COMMIT",
+		"ROLLBACK PREPARED '" + gid + "'",
+		"RESET ROLE", "RESET synchronous_commit",
+	} {
+		batch.ExecParams(statement, nil, nil, nil, nil)
 	}
-	_, err = a.conn.Exec(ctx, "RESET synchronous_commit")
-	return err
+	return a.conn.PgConn().ExecBatch(ctx, batch).Close()
 }
 
 func (a *admin) obstacles(ctx context.Context) ([]string, error) {
@@ -103,7 +112,9 @@ func (a *admin) obstacles(ctx context.Context) ([]string, error) {
 		return nil, err
 	}
 	var markers int
-	err = a.conn.QueryRow(ctx, "SELECT count(*) FROM concordat.marker").Scan(&markers)
+	err = read(ctx, a.conn, func() error {
+		return a.conn.QueryRow(ctx, "SELECT count(*) FROM concordat.marker").Scan(&markers)
+	})
 	return schema.Obstacles(ids, markers), err
 }
 
@@ -121,9 +132,9 @@ func (a *admin) Drop(ctx context.Context) (obstacles []string, err error) {
 		return obstacles, err
 	}
 
-	err = pgx.BeginFunc(ctx, a.conn, func(tx pgx.Tx) (err error) {
+	err = write(ctx, a.conn, func() (err error) {
 		// A branch that was checked before CloseInstance can still prepare. But it must write to one of these tables.
-		if _, err := tx.Exec(ctx, "SET LOCAL lock_timeout = '500ms'; LOCK concordat.migration, concordat.marker, concordat.entry, concordat.setting"); err != nil {
+		if _, err := a.conn.Exec(ctx, "SET LOCAL lock_timeout = '500ms'; LOCK concordat.migration, concordat.marker, concordat.entry, concordat.setting"); err != nil {
 			return err
 		}
 		if obstacles, err = a.obstacles(ctx); err != nil || len(obstacles) > 0 {
@@ -131,10 +142,10 @@ func (a *admin) Drop(ctx context.Context) (obstacles []string, err error) {
 		}
 
 		// The database's owner could create another schema of this name. Agents check the owner when they connect.
-		if _, err := tx.Exec(ctx, "SELECT pg_terminate_backend(pid)"+sqlAgentSessions); err != nil {
+		if _, err := a.conn.Exec(ctx, "SELECT pg_terminate_backend(pid)"+sqlAgentSessions); err != nil {
 			return fmt.Errorf("no branch is left, but the agents' sessions cannot be ended; stop the agents and repeat this command: %w", err)
 		}
-		_, err = tx.Exec(ctx, sqlDrop)
+		_, err = a.conn.Exec(ctx, sqlDrop)
 		return err
 	})
 
@@ -160,7 +171,7 @@ func (a *admin) dropRoles(ctx context.Context) error {
 		"DROP ROLE IF EXISTS " + schema.DefaultAgentUser,
 		"DROP ROLE IF EXISTS " + ownerRole,
 	} {
-		_, err := a.conn.Exec(ctx, statement)
+		err := exec(ctx, a.conn, statement)
 		if code := codeOf(err); err != nil && code != dependentObjects && code != insufficientPrivilege {
 			return fmt.Errorf("the schema is removed, but not its roles: %w", err)
 		}

@@ -108,11 +108,11 @@ func (u settingUse) advice() string {
 // findSettings searches the source code. It adds a finding for code that computes a name. If a table is locked, it
 // returns no uses and a finding.
 func findSettings(ctx context.Context, conn *pgx.Conn, f *sqlbranch.Findings) (uses []settingUse, err error) {
-	err = pgx.BeginFunc(ctx, conn, func(tx pgx.Tx) error {
-		if _, err := tx.Exec(ctx, "SET LOCAL lock_timeout = '1s'; SET LOCAL jit = off; SET LOCAL standard_conforming_strings = on"); err != nil {
+	err = read(ctx, conn, func() error {
+		if _, err := conn.Exec(ctx, "SET LOCAL lock_timeout = '1s'"); err != nil {
 			return err
 		}
-		rows, _ := tx.Query(ctx, sqlSettingUses, pgx.QueryExecModeExec) // CollectRows returns the error
+		rows, _ := conn.Query(ctx, sqlSettingUses, pgx.QueryExecModeExec) // CollectRows returns the error
 		uses, err = pgx.CollectRows(rows, pgx.RowToStructByPos[settingUse])
 		return err
 	})

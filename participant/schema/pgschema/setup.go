@@ -12,7 +12,6 @@ import (
 	"fmt"
 	"slices"
 	"strings"
-	"time"
 
 	"github.com/jackc/pgx/v5"
 
@@ -21,9 +20,11 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// admin implements schema.Admin.
+// admin implements schema.Admin. Between two calls, conn has no transaction and the database's own search path, so each
+// method must use read, write or exec.
 type admin struct {
 	conn   *pgx.Conn
+	locker *pgx.Conn // see lock; nil before that
 	source schema.Source
 }
 
@@ -40,46 +41,62 @@ func ConnectWithPassword(ctx context.Context, dsn, password string, source schem
 	}
 	config := pool.ConnConfig
 	config.Password = cmp.Or(password, config.Password)
-	config.ConnectTimeout = cmp.Or(config.ConnectTimeout, 10*time.Second)
 	config.DefaultQueryExecMode = pgx.QueryExecModeDescribeExec
-	conn, err := pgx.ConnectConfig(ctx, config)
-	if err != nil {
-		return nil, WithAdvice(err, config)
-	}
 
-	// Applications queue behind a statement that waits for a lock, so it must not wait long.
-	a := &admin{conn, source}
-	_, err = conn.Exec(ctx, "SET lock_timeout = '5s'; SET jit = off; SET standard_conforming_strings = on; SET client_encoding = 'UTF8'; "+
-		"SET default_transaction_isolation = 'read committed'; SET default_transaction_read_only = off")
+	conn, err := Dial(ctx, config)
 	if err != nil {
-		return nil, errors.Join(err, a.Close())
+		return nil, err
 	}
-	return a, nil
+	return &admin{conn: conn, source: source}, nil
 }
 
-func (a *admin) Close() error { return a.conn.Close(context.Background()) }
+func (a *admin) Close() error {
+	err := a.conn.Close(context.Background())
+	if a.locker != nil {
+		err = errors.Join(err, a.locker.Close(context.Background()))
+	}
+	return err
+}
 
 // sqlAgentSessions selects the sessions of the database's agents.
 const sqlAgentSessions = ` FROM pg_stat_activity WHERE datname = current_database() AND starts_with(application_name, 'concordat:') AND pid <> pg_backend_pid()`
 
 func (a *admin) Inspect(ctx context.Context) (state schema.State, err error) {
-	if state.Installed, err = readInstalled(ctx, a.conn); err != nil || state.Version == 0 {
-		return state, err
-	}
-	if state.UpToDate, err = isUpToDate(ctx, a.conn, a.source, state.Installed); err != nil {
-		return state, err
-	}
-	err = a.conn.QueryRow(ctx, `SELECT coalesce(jsonb_object_agg(name, cluster_id), '{}'), EXISTS (SELECT`+sqlAgentSessions+`) FROM concordat.participant`).
-		Scan(&state.Clusters, &state.AgentConnected)
+	err = read(ctx, a.conn, func() (err error) {
+		if state.Installed, err = readInstalled(ctx, a.conn); err != nil || state.Version == 0 {
+			return err
+		}
+		if state.UpToDate, err = isUpToDate(ctx, a.conn, a.source, state.Installed); err != nil {
+			return err
+		}
+		return a.conn.QueryRow(ctx, `SELECT coalesce(jsonb_object_agg(name, cluster_id), '{}'), EXISTS (SELECT`+sqlAgentSessions+`) FROM concordat.participant`).
+			Scan(&state.Clusters, &state.AgentConnected)
+	})
 	return state, err
 }
 
-// lock keeps other setups and removals out until the session ends.
+// sqlLockSetup begins a transaction that holds the lock of setups and removals, and then stays idle. It has no snapshot
+// and no transaction id, so it does not hold back vacuum. Only newer servers have transaction_timeout.
+const sqlLockSetup = sqlBegin + "; " + sqlLocalSettings + `;
+SELECT set_config(name, '0', true) FROM pg_settings WHERE name IN ('idle_in_transaction_session_timeout', 'transaction_timeout');
+SELECT pg_advisory_xact_lock(7165066905520333921)` // "concorda" in ASCII
+
+// lock keeps other setups and removals out until Close. The lock must span several transactions, and a pooler could pass a
+// session-level lock on to another client. So it belongs to a transaction on a second connection.
 func (a *admin) lock(ctx context.Context) error {
-	const key int64 = 0x636f6e636f726461 // "concorda"
-	if _, err := a.conn.Exec(ctx, "SELECT pg_advisory_lock($1)", key); err != nil {
+	if a.locker != nil {
+		return nil
+	}
+
+	locker, err := pgx.ConnectConfig(ctx, a.conn.Config())
+	if err != nil {
+		return WithAdvice(err, a.conn.Config())
+	}
+	if _, err := locker.Exec(ctx, sqlLockSetup); err != nil {
+		_ = locker.Close(ctx) // the socket is closed in any case
 		return fmt.Errorf("wait for another setup or removal of this database: %w", err)
 	}
+	a.locker = locker
 	return nil
 }
 
@@ -115,13 +132,15 @@ type planner struct {
 }
 
 func (a *admin) Plan(ctx context.Context, options schema.Options) (*schema.Plan, error) {
+	if err := a.lock(ctx); err != nil {
+		return nil, err
+	}
+
 	p := &planner{Plan: &schema.Plan{To: a.source.Version()}, admin: a, options: options}
-	p.Add("BEGIN")
-	p.Add("SET LOCAL search_path = pg_catalog, pg_temp")
-	p.Add("SET LOCAL standard_conforming_strings = on")
-	p.Add("SET LOCAL lock_timeout = '5s'") // as in Connect, for a script that runs in another session
-	for _, step := range []func(context.Context) error{a.lock, p.readRoles, p.planAgent, p.planApplications, p.planSchema, p.planSettings, p.noteAdvisoryLocks, p.checkOwner, p.planAccess, p.checkServer} {
-		if err := step(ctx); err != nil {
+	p.Add(sqlBeginWriting)
+	p.Add(sqlLocalSettings)
+	for _, step := range []func(context.Context) error{p.readRoles, p.planAgent, p.planApplications, p.planSchema, p.planSettings, p.noteAdvisoryLocks, p.checkOwner, p.planAccess, p.checkServer} {
+		if err := read(ctx, a.conn, func() error { return step(ctx) }); err != nil {
 			return nil, err
 		}
 	}

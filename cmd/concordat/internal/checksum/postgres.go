@@ -27,7 +27,8 @@ ORDER BY nspname, relname`
 
 // sqlPostgresBegin begins the session's only transaction. Its settings are local, so that none stays behind in a pooler.
 // With row_security off, a policy causes an error instead of hiding rows.
-const sqlPostgresBegin = `BEGIN ISOLATION LEVEL READ COMMITTED, READ ONLY; SET LOCAL row_security = off; SET LOCAL extra_float_digits = 3;
+const sqlPostgresBegin = `BEGIN ISOLATION LEVEL READ COMMITTED, READ ONLY; ` + pgschema.LocalSafePath + `;
+SET LOCAL row_security = off; SET LOCAL extra_float_digits = 3;
 SET LOCAL statement_timeout = 0; SET LOCAL idle_in_transaction_session_timeout = 0; SET LOCAL lock_timeout = %d`
 
 // sqlPostgresUndo releases the locks that were taken since the savepoint, and makes the transaction usable after an error.
@@ -46,9 +47,9 @@ func connectPostgres(ctx context.Context, db devdb.Database) (session, error) {
 	config.ConnectTimeout = cmp.Or(config.ConnectTimeout, waitLimit)
 	config.DefaultQueryExecMode = pgx.QueryExecModeExec
 
-	conn, err := pgx.ConnectConfig(ctx, config)
+	conn, err := pgschema.Dial(ctx, config)
 	if err != nil {
-		return nil, pgschema.WithAdvice(err, config)
+		return nil, err
 	}
 
 	p := postgres{conn}

@@ -9,11 +9,15 @@ import (
 	"net"
 	"strings"
 	"sync"
+	"time"
 
 	"github.com/go-sql-driver/mysql"
 
 	"github.com/concordat-tx/concordat/participant/schema/myschema"
 )
+
+// connectTimeout applies unless a DSN has its own.
+const connectTimeout = 10 * time.Second
 
 // afterSnapshot is the first message of mariadb-dump and mysqldump after START TRANSACTION WITH CONSISTENT SNAPSHOT. If a
 // release omitted it, the pause would wait for the end of the dump or reach its limit. No wrong dump could result.

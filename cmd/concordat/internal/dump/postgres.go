@@ -8,15 +8,11 @@ import (
 	"regexp"
 	"slices"
 	"strings"
-	"time"
 
 	"github.com/jackc/pgx/v5"
 
 	"github.com/concordat-tx/concordat/participant/schema/pgschema"
 )
-
-// connectTimeout applies unless a DSN has its own.
-const connectTimeout = 10 * time.Second
 
 // postgres exports a snapshot during the pause. pg_dump starts afterwards, and adopts it.
 type postgres struct {
@@ -37,7 +33,6 @@ func connectPostgres(ctx context.Context, db Database, j *job) error {
 	}
 	config := pool.ConnConfig
 	config.Password = cmp.Or(db.Password, config.Password)
-	config.ConnectTimeout = cmp.Or(config.ConnectTimeout, connectTimeout)
 	config.DefaultQueryExecMode = pgx.QueryExecModeExec
 
 	// Every user of the machine can read a command line, so the password is in the environment.
@@ -45,8 +40,8 @@ func connectPostgres(ctx context.Context, db Database, j *job) error {
 	if p.pgDump, j.Program, err = newProgram(ctx, "pg_dump", j.output, []string{"PGPASSWORD=" + config.Password}); err != nil {
 		return err
 	}
-	if p.conn, err = pgx.ConnectConfig(ctx, config); err != nil {
-		return pgschema.WithAdvice(err, config)
+	if p.conn, err = pgschema.Dial(ctx, config); err != nil {
+		return err
 	}
 	if j.instance, err = pgschema.Identify(ctx, p.conn); err != nil {
 		return errors.Join(fmt.Errorf("identify the server, which must host the participant's database: %w", err), p.conn.Close(ctx))
@@ -59,7 +54,7 @@ func (p *postgres) openSnapshot(wait context.Context) error {
 	if _, err := p.conn.Exec(wait, "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SET LOCAL idle_in_transaction_session_timeout = 0"); err != nil {
 		return err
 	}
-	return p.conn.QueryRow(wait, "SELECT pg_export_snapshot()").Scan(&p.snapshot)
+	return p.conn.QueryRow(wait, "SELECT pg_catalog.pg_export_snapshot()").Scan(&p.snapshot)
 }
 
 // finish leaves out Concordat's schema. So a restored copy has no identity, and no agent mistakes it for the original.
