@@ -144,6 +144,21 @@ var sqlCases = []Case{
 		c.Request(Exec("a", "INSERT INTO "+table+" VALUES (7)"), Exec("a", "DECLARE c CURSOR FOR SELECT 1")).OK()
 		c.Eventually("the row is committed", func() bool { return len(c.A.Column(c, "SELECT n FROM "+table)) == 1 })
 	}},
+	{Name: "SQL/a foreign table is refused with the server's reason", Layer: DatabaseRule, On: onPostgres, BothRoles: true, Run: func(c *C) {
+		server, table := Unique("loopback"), Unique("t")
+		c.A.Do(c, fmt.Sprintf(`CREATE EXTENSION IF NOT EXISTS postgres_fdw;
+CREATE SERVER %[1]s FOREIGN DATA WRAPPER postgres_fdw OPTIONS (host '127.0.0.1', port '%[2]d', dbname '%[3]s');
+CREATE USER MAPPING FOR %[3]s SERVER %[1]s OPTIONS (user '%[3]s', password '%[4]s');
+GRANT USAGE ON FOREIGN SERVER %[1]s TO %[3]s`, server, c.A.Server.Process.Port(), c.A.Name, c.A.Server.Process.Password()))
+		c.A.Define(c, "CREATE TABLE "+table+"_remote (n int)",
+			fmt.Sprintf("CREATE FOREIGN TABLE %s (n int) SERVER %s OPTIONS (table_name '%[1]s_remote')", table, server))
+
+		const reason = "has operated on postgres_fdw foreign tables"
+		x, y := c.Rows()
+		result := c.Request(y.Add(1), x.Add(1), Exec("a", "INSERT INTO "+table+" VALUES (7)")).Fails(Any, reason, "foreign tables and cursors")
+		lead, _, _ := strings.Cut(result.Error.Message, reason)
+		c.Check(!strings.Contains(lead, "session lock"), "a wrong cause precedes the server's reason: %s", result.Error.Message)
+	}},
 	{Name: "SQL/a notification is not lost silently in a request that only read", Layer: DatabaseRule, On: onPostgres, BothRoles: true, Run: func(c *C) {
 		for _, step := range []Step{Exec("a", "NOTIFY orders"), Exec("a", "listen orders"), Query("a", "SELECT pg_notify('orders', '7')::text")} {
 			c.Request(Try(step)).Fails("rollback-only", "job-queues.md")

@@ -159,8 +159,9 @@ func (b *Branch) explain(err error, step string) error {
 	case step == "prepare" && state == stateNotSupported && strings.Contains(err.Error(), "NOTIFY"):
 		return b.Fail(wire.RollbackOnly("a trigger or function sent NOTIFY, which PostgreSQL cannot prepare; "+AdviceNotify, err))
 	case step == "prepare" && state == stateNotSupported:
-		return b.Fail(wire.RollbackOnly("PostgreSQL cannot prepare a temporary table, a cursor WITH HOLD or a session lock that is still held; "+
-			"release session locks before the request ends, and move the others out of the transaction", err))
+		// Only the server's message names the cause, so it precedes the advice.
+		return b.Fail(wire.RollbackOnly("PostgreSQL cannot prepare the branch", fmt.Errorf("%w. Use ordinary tables and cursors instead of "+
+			"temporary tables, foreign tables and cursors WITH HOLD. Release session locks before the request ends", err)))
 	case step != "begin" && (state == "" || state == stateInFailedTransaction):
 		return b.Fail(wire.RollbackOnly("the branch was lost before its "+step, err))
 	case step == "begin" && (state == stateUndefinedSchema || state == stateUndefinedFunction),

@@ -186,9 +186,9 @@ export function explain(cause: unknown, step: Step, scope: BranchScope, hasEarli
   }
   if (step === "prepare" && state === "0A000") {
     const message =
-      "PostgreSQL cannot prepare a temporary table, a cursor WITH HOLD or a session lock that is still held; " +
-      "release session locks before the request ends, and move the others out of the transaction";
-    return failures.fail("rollback-only", `${message}: ${messageOf(cause)}`, { cause });
+      `PostgreSQL cannot prepare the branch: ${messageOf(cause)}. Use ordinary tables and cursors instead of ` +
+      "temporary tables, foreign tables and cursors WITH HOLD. Release session locks before the request ends";
+    return failures.fail("rollback-only", message, { cause });
   }
 
   // The application tried to commit (YC003), an error aborted the transaction (25P02), or the connection failed.

@@ -351,8 +351,8 @@ class PostgresBranch(Branch):
             )
         elif error_code(error) == NOT_SUPPORTED:
             self.state.forbid(
-                "PostgreSQL cannot prepare a temporary table, or a session lock that is still held: release session "
-                f"locks before the request ends ({error})",
+                f"PostgreSQL cannot prepare the branch: {error}. Use ordinary tables and cursors instead of "
+                "temporary tables, foreign tables and cursors WITH HOLD. Release session locks before the request ends",
                 error,
             )
 

@@ -493,8 +493,8 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
         } else if (sqlState.equals("0A000") && message.contains("NOTIFY")) {
             message += ". A trigger or function sent it; " + ADVICE_FOR_NOTIFY;
         } else if (sqlState.equals("0A000")) {
-            message += ". Use an ordinary table or cursor."
-                    + " Release a session lock that is still held before the request ends";
+            message += ". Use ordinary tables and cursors instead of temporary tables, foreign tables and cursors"
+                    + " WITH HOLD. Release session locks before the request ends";
         }
         return Objects.requireNonNullElse(classify(e), Failure.rollbackOnly(message, e));
     }
