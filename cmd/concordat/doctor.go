@@ -21,6 +21,10 @@ FINE means that a check passed (shown only with --all). ADVICE marks something t
 works but may fail later or under load. BROKEN marks something that fails or is unsafe,
 including every critical alert.
 
+A check that runs out of time is reported as ADVICE, with the words "was not checked".
+The checks of a database get a tenth of --deadline, and at least 3 s. A database with
+thousands of schemas may need more.
+
 Exit status: 0 nothing is BROKEN; 1 something is BROKEN; 4 no node responds.`,
 		Example: `  concordat doctor
   concordat doctor --all -o json`,

@@ -104,6 +104,7 @@ func (s *fixture) params(dir string) testscript.Params {
 		"participant": {"start|kill NAME", s.participant},
 		"service":     {"start|show NAME", s.service},
 		"failing":     {"start|recover NAME", s.failing},
+		"sluggish":    {"NAME", s.sluggish},
 		"node":        {"start|kill ID", s.node},
 		"leader":      {"VARIABLE VARIABLE", s.leader},
 		"deadlock":    {"ID", s.reportDeadlock},
@@ -277,9 +278,34 @@ func (s *fixture) failing(ts *testscript.TestScript, args []string) {
 		resources(ts)[name].(*failing).recovered.Store(true)
 		return
 	}
+	s.serve(ts, name, func(store kv.Store) resource.Manager { return &failing{Store: store} })
+}
+
+// sluggish is a participant with a database, whose diagnosis never arrives in time.
+type sluggish struct {
+	kv.Store
+	scriptEnded <-chan struct{}
+}
+
+func (sluggish) Census(context.Context) (*pb.CensusResponse, error) { return &pb.CensusResponse{}, nil }
+
+func (s sluggish) Diagnose(context.Context) ([]*pb.Finding, error) {
+	<-s.scriptEnded
+	return nil, nil
+}
+
+// sluggish starts a sluggish participant in this process.
+func (s *fixture) sluggish(ts *testscript.TestScript, args []string) {
+	ended := make(chan struct{})
+	s.serve(ts, args[0], func(store kv.Store) resource.Manager { return sluggish{store, ended} })
+	ts.Defer(func() { close(ended) })
+}
+
+// serve runs a participant in this process until the script ends. wrap changes the behavior of its key-value store.
+func (s *fixture) serve(ts *testscript.TestScript, name string, wrap func(kv.Store) resource.Manager) {
 	store, err := kv.Open(context.Background(), kv.Options{Dir: filepath.Join(ts.Getenv("WORK"), name), Work: kv.Operations, Name: name, Logger: slog.New(slog.DiscardHandler)})
 	ts.Check(err)
-	p := &failing{Store: store}
+	p := wrap(store)
 	resources(ts)[name] = p
 	ctx, cancel := context.WithCancel(context.Background())
 	var serving sync.WaitGroup

@@ -50,7 +50,15 @@ func (s server) setupAdvice() string {
 
 // checkServer returns the findings of Diagnose that prevent startup, and logs the others.
 func (m *manager) checkServer(ctx context.Context) error {
-	findings, err := m.diagnose(ctx)
+	var findings sqlbranch.Findings
+	err := m.diagnoseServer(ctx, &findings)
+	if err == nil {
+		err = m.diagnoseWork(ctx, &findings)
+	}
+	if err != nil {
+		return err
+	}
+
 	for _, f := range findings {
 		text := f.GetSubject() + ": " + f.GetMessage() + "; " + f.GetMend()
 		switch f.GetLevel() {
@@ -65,31 +73,42 @@ func (m *manager) checkServer(ctx context.Context) error {
 
 // Diagnose checks the server's version, settings and table engines, and the user's privileges.
 func (m *manager) Diagnose(ctx context.Context) ([]*pb.Finding, error) {
-	var closed, migrating bool
-	errClosed := m.control.QueryRowContext(ctx, "SELECT closed <=> instance, migrating <=> instance FROM concordat_owner WHERE participant = ?", m.options.Name).
-		Scan(&closed, &migrating)
-	if migrating { // the other checks could wait for the migration's locks
-		var findings sqlbranch.Findings
-		findings.Check(false, pb.Finding_BROKEN, "closed server", "", schema.ClosedForMigration, schema.ReopenAfterMigration)
-		return findings, nil
+	d := sqlbranch.Diagnosis{IsServerTimeout: myschema.IsTimeout}
+	run := func(subject string, check func(context.Context, *sqlbranch.Findings) error) {
+		d.Run(ctx, subject, func(f *sqlbranch.Findings) error { return check(ctx, f) })
 	}
 
-	findings, err := m.diagnose(ctx)
-	if err != nil {
-		return nil, wrap("diagnose", err)
+	var closed, migrating bool
+	run("closed server", func(ctx context.Context, f *sqlbranch.Findings) error {
+		err := m.control.QueryRowContext(ctx, "SELECT closed <=> instance, migrating <=> instance FROM concordat_owner WHERE participant = ?", m.options.Name).
+			Scan(&closed, &migrating)
+		if migrating {
+			f.Check(false, pb.Finding_BROKEN, "closed server", "", schema.ClosedForMigration, schema.ReopenAfterMigration)
+		} else {
+			f.CheckOpen(closed)
+		}
+		return err
+	})
+	if migrating { // the other checks could wait for the migration's locks
+		return d.Findings, nil
 	}
-	findings.CheckOpen(closed)
-	m.diagnoseFormats(&findings)
-	err = errors.Join(errClosed, m.server.Diagnose(ctx, m.control, &findings), m.diagnoseKill(ctx, &findings))
-	return findings, wrap("diagnose", err)
+
+	run("server settings and privileges", m.diagnoseServer)
+	run("sessions of expired branches", m.diagnoseKill)
+	m.diagnoseFormats(&d.Findings)
+	m.server.Diagnose(ctx, m.control, &d)
+	run("engines and privileges of submitted SQL", m.diagnoseWork)
+	return d.Findings, wrap("diagnose", d.Err)
 }
 
-func (m *manager) diagnose(ctx context.Context) (sqlbranch.Findings, error) {
+// diagnoseServer checks the server's settings, and that the agent can read its transactions.
+func (m *manager) diagnoseServer(ctx context.Context, findings *sqlbranch.Findings) error {
 	v, err := pairs(ctx, m.control, "SHOW GLOBAL VARIABLES")
 	if err != nil {
-		return nil, err
+		return err
 	}
-	findings := m.diagnoseSettings(v)
+	*findings = append(*findings, m.diagnoseSettings(v)...)
+
 	for _, p := range []struct {
 		level          pb.Finding_Level
 		subject, query string
@@ -99,36 +118,42 @@ func (m *manager) diagnose(ctx context.Context) (sqlbranch.Findings, error) {
 		{pb.Finding_ADVICE, "lock waits", m.server.lockWaits()}, // for the census
 	} {
 		err := execOn(ctx, m.control, p.query)
-		if err != nil && errorNumber(err) == 0 {
-			return nil, err
+		provesNothing := errorNumber(err) == 0 || myschema.IsTimeout(err) && p.level == pb.Finding_BROKEN
+		if err != nil && provesNothing {
+			return err
 		}
 		findings.Check(err == nil, p.level, p.subject, "readable", fmt.Sprint("not readable: ", err), m.server.setupAdvice())
 	}
+	return nil
+}
+
+// diagnoseWork checks the tables and privileges of a session that runs a Work.
+func (m *manager) diagnoseWork(ctx context.Context, findings *sqlbranch.Findings) error {
 	s, err := m.newSession(ctx)
 	if err != nil {
-		return nil, err
+		return err
 	}
 	defer s.destroy()
 
 	// Open runs this, and must not wait for a table that is being altered (P17). MariaDB leaves such a table out, so the
 	// list is good only for advice.
 	if err := cmp.Or(execOn(ctx, s.conn, "SET lock_wait_timeout = "+tableLockTimeout), s.useWorkRoles(ctx)); err != nil {
-		return nil, err
+		return err
 	}
 	objects, err := readUnsafeObjects(ctx, s.conn, m.server.MariaDB)
 	if err != nil {
-		return nil, err
+		return err
 	}
 
 	if m.allowsSQL {
-		if err := m.diagnoseCallers(ctx, s, &findings); err != nil {
-			return nil, err
+		if err := m.diagnoseCallers(ctx, s, findings); err != nil {
+			return err
 		}
 	}
 	unsafe := objects.tables
 	findings.Check(len(unsafe) == 0, pb.Finding_ADVICE, "engines", "all tables are transactional",
 		strings.Join(slices.Compact(slices.Sorted(maps.Values(unsafe))), ", ")+": branches that touch them are refused", "ALTER TABLE … ENGINE=InnoDB")
-	return findings, nil
+	return nil
 }
 
 func (m *manager) diagnoseSettings(v map[string]string) (f sqlbranch.Findings) {

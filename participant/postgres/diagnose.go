@@ -24,7 +24,7 @@ const (
 )
 
 const sqlServerSettings = `SELECT current_setting('max_prepared_transactions')::int, current_setting('max_connections')::int,
-	(SELECT reset_val FROM pg_catalog.pg_settings WHERE name = 'synchronous_commit'), current_setting('fsync') = 'on', current_setting('full_page_writes') = 'on', pg_is_in_recovery(),
+	(SELECT reset_val FROM pg_catalog.pg_settings WHERE name = 'synchronous_commit'), pg_is_in_recovery(),
 	(SELECT reset_val::float8 / 1000 FROM pg_catalog.pg_settings WHERE name = 'idle_in_transaction_session_timeout'),
 	(SELECT rolsuper FROM pg_catalog.pg_roles WHERE rolname = current_user),
 	session_user = current_user OR pg_has_role('pg_signal_backend', 'USAGE')`
@@ -103,50 +103,73 @@ func checkVacuum(ctx context.Context, conn *pgx.Conn, f *sqlbranch.Findings) err
 	return nil
 }
 
-// Diagnose checks the server's version and settings, the role, and the prepared transactions.
+// Diagnose checks the server's version and settings, the role, the prepared transactions, and the database's own code.
 func (s *store) Diagnose(ctx context.Context) ([]*pb.Finding, error) {
-	var f sqlbranch.Findings
-	err := s.withControl(ctx, func(conn *pgx.Conn) error {
-		var durability string
-		var capacity, connections int
-		var fsync, pages, standby, super, signals bool
-		var idle float64
-		if err := conn.QueryRow(ctx, sqlServerSettings).Scan(&capacity, &connections, &durability, &fsync, &pages, &standby, &idle, &super, &signals); err != nil {
-			return fmt.Errorf("read the server's settings: %w", err)
-		}
-		f.Check(!standby, pb.Finding_BROKEN, "role of the server", "it is a primary", "it is a standby and cannot prepare transactions",
-			"use the primary's address, or list several hosts with target_session_attrs=read-write")
-		f.Check(fsync && pages, pb.Finding_BROKEN, "fsync", "prepared transactions are durable", "fsync or full_page_writes is off: a machine crash may lose prepared branches",
-			"ALTER SYSTEM SET fsync = on; ALTER SYSTEM SET full_page_writes = on; SELECT pg_catalog.pg_reload_conf()")
-		f.Check(durability != "off", pb.Finding_ADVICE, "synchronous_commit", durability, "off; this participant turns it on for its branches and its journal",
-			"ALTER SYSTEM SET synchronous_commit = on; SELECT pg_catalog.pg_reload_conf()")
-		if err := s.checkStandbys(ctx, conn, &f); err != nil {
-			return err
-		}
-		if err := checkSubtransactions(ctx, conn, &f); err != nil {
-			return err
-		}
-		if err := checkVacuum(ctx, conn, &f); err != nil {
-			return err
-		}
-		f.Check(signals, pb.Finding_ADVICE, "pg_signal_backend", "not needed, or granted", "the role differs from the login user and may not terminate the sessions of earlier login users",
-			"GRANT pg_signal_backend TO the participant's role")
-		f.Check(capacity >= s.options.MaxBranches, pb.Finding_BROKEN, "max_prepared_transactions", fmt.Sprint(capacity),
-			fmt.Sprintf("%d, but up to %d branches execute concurrently", capacity, s.options.MaxBranches),
-			fmt.Sprintf("ALTER SYSTEM SET max_prepared_transactions = %d, then restart the server", max(2000, 4*s.options.MaxBranches)))
-		f.Check(!super, pb.Finding_ADVICE, "privileges", "the role is not a superuser", "the role is a superuser, so the statements of branches run as superuser",
-			"create a role for the participant with only the privileges it needs")
-		f.Check(idle == 0 || idle > sqlbranch.IdleGrace.Seconds(), pb.Finding_ADVICE, "idle_in_transaction_session_timeout", fmt.Sprintf("%.0f s (0: none)", idle),
-			fmt.Sprintf("%.1f s: the server may terminate a branch between two statements", idle), "ALTER ROLE … SET idle_in_transaction_session_timeout = 0")
-		return s.diagnoseApplications(ctx, conn, &f)
-	})
-	if err != nil {
-		return f, err
+	d := sqlbranch.Diagnosis{IsServerTimeout: func(err error) bool { return isCode(err, lockNotAvailable) || isCode(err, queryCanceled) }}
+	run := func(subject string, check func(context.Context, *pgx.Conn, *sqlbranch.Findings) error) {
+		d.Run(ctx, subject, func(f *sqlbranch.Findings) error {
+			return s.withControl(ctx, func(conn *pgx.Conn) error { return check(ctx, conn, f) })
+		})
 	}
+
+	run("server settings", s.checkServerSettings)
+	run("synchronous standbys", s.checkStandbys)
+	run("subtransactions", checkSubtransactions)
+	run("vacuum", checkVacuum)
+	d.Run(ctx, "prepared transactions", func(f *sqlbranch.Findings) error { return s.checkPrepared(ctx, f) })
+
+	lacksRoutine := false
+	run("schema concordat", func(ctx context.Context, conn *pgx.Conn, f *sqlbranch.Findings) error {
+		complete, err := pgschema.DiagnoseSchema(ctx, conn, f)
+		lacksRoutine = err == nil && !complete
+		return err
+	})
+	for _, check := range pgschema.QuickChecks {
+		run(check.Subject, check.Run)
+	}
+	if !lacksRoutine {
+		run("application branches", s.diagnoseApplications)
+	}
+
+	for _, check := range pgschema.Scans {
+		run(check.Subject, check.Run)
+	}
+	return d.Findings, d.Err
+}
+
+// checkServerSettings checks the settings of the server and of the agent's role.
+func (s *store) checkServerSettings(ctx context.Context, conn *pgx.Conn, f *sqlbranch.Findings) error {
+	var durability string
+	var capacity, connections int
+	var standby, super, signals bool
+	var idle float64
+	if err := conn.QueryRow(ctx, sqlServerSettings).Scan(&capacity, &connections, &durability, &standby, &idle, &super, &signals); err != nil {
+		return fmt.Errorf("read the server's settings: %w", err)
+	}
+
+	f.Check(!standby, pb.Finding_BROKEN, "role of the server", "it is a primary", "it is a standby and cannot prepare transactions",
+		"use the primary's address, or list several hosts with target_session_attrs=read-write")
+	f.Check(durability != "off", pb.Finding_ADVICE, "synchronous_commit", durability, "off; this participant turns it on for its branches and its journal",
+		"ALTER SYSTEM SET synchronous_commit = on; SELECT pg_catalog.pg_reload_conf()")
+	f.Check(signals, pb.Finding_ADVICE, "pg_signal_backend", "not needed, or granted", "the role differs from the login user and may not terminate the sessions of earlier login users",
+		"GRANT pg_signal_backend TO the participant's role")
+	f.Check(capacity >= s.options.MaxBranches, pb.Finding_BROKEN, "max_prepared_transactions", fmt.Sprint(capacity),
+		fmt.Sprintf("%d, but up to %d branches execute concurrently", capacity, s.options.MaxBranches),
+		fmt.Sprintf("ALTER SYSTEM SET max_prepared_transactions = %d, then restart the server", max(2000, 4*s.options.MaxBranches)))
+	f.Check(!super, pb.Finding_ADVICE, "privileges", "the role is not a superuser", "the role is a superuser, so the statements of branches run as superuser",
+		"create a role for the participant with only the privileges it needs")
+	f.Check(idle == 0 || idle > sqlbranch.IdleGrace.Seconds(), pb.Finding_ADVICE, "idle_in_transaction_session_timeout", fmt.Sprintf("%.0f s (0: none)", idle),
+		fmt.Sprintf("%.1f s: the server may terminate a branch between two statements", idle), "ALTER ROLE … SET idle_in_transaction_session_timeout = 0")
+	return nil
+}
+
+// checkPrepared checks the number and the age of the server's prepared transactions.
+func (s *store) checkPrepared(ctx context.Context, f *sqlbranch.Findings) error {
 	census, err := s.Census(ctx)
 	if err != nil {
-		return f, err
+		return err
 	}
+
 	used := len(census.GetPrepared())
 	usage := fmt.Sprintf("%d of %d slots for prepared transactions are in use", used, census.GetCapacity())
 	f.Check(float64(used) <= warnUsage*float64(census.GetCapacity()), pb.Finding_ADVICE, "capacity", usage,
@@ -157,14 +180,15 @@ func (s *store) Diagnose(ctx context.Context) ([]*pb.Finding, error) {
 				p.GetName(), p.GetUser(), p.GetDatabase(), age.Round(time.Second), census.GetHorizon()), "check its owner: the cluster settles its own branches; others need a manual COMMIT PREPARED or ROLLBACK PREPARED")
 		}
 	}
-	return f, nil
+	return nil
 }
 
 // sqlRoles returns the statements that would grant the privileges that application branches still need: first those for
-// the roles of the prepared branches $1, then for all login roles that may write to a table, except administrators. The
-// last column has the login roles granted to the agent.
+// the roles of the prepared branches $1, then for all login roles that may write to a table, except administrators and the
+// agent's own rotating logins, which are members of its role. The last column has the login roles granted to the agent.
 const sqlRoles = `WITH missing AS (
-	SELECT r.oid, rolcanlogin AND NOT rolsuper AND NOT rolcreaterole AND has_database_privilege(r.oid, current_database(), 'CONNECT') AS candidate, statement
+	SELECT r.oid, rolcanlogin AND NOT rolsuper AND NOT rolcreaterole AND has_database_privilege(r.oid, current_database(), 'CONNECT')
+		AND NOT pg_has_role(r.oid, current_user, 'MEMBER') AS candidate, statement
 	FROM pg_catalog.pg_roles r, LATERAL (VALUES
 		(pg_has_role(current_user, r.oid, concordat.set_role_privilege()), format('GRANT %I TO %I', rolname, current_user)),
 		(has_schema_privilege(r.oid, 'concordat', 'USAGE'), format('GRANT USAGE ON SCHEMA concordat TO %I', rolname)),
@@ -178,11 +202,8 @@ SELECT ARRAY(SELECT statement FROM missing WHERE oid IN (SELECT ownerid FROM pg_
 	ARRAY(SELECT rolname::text FROM pg_catalog.pg_roles WHERE rolcanlogin AND oid IN (SELECT roleid FROM pg_catalog.pg_auth_members
 		WHERE member = (SELECT oid FROM pg_catalog.pg_roles WHERE rolname = current_user)) ORDER BY 1)`
 
-// diagnoseApplications checks what application branches need.
+// diagnoseApplications checks what application branches need. It calls the routines of the schema.
 func (s *store) diagnoseApplications(ctx context.Context, conn *pgx.Conn, f *sqlbranch.Findings) error {
-	if complete, err := pgschema.Diagnose(ctx, conn, f); err != nil || !complete {
-		return err
-	}
 	branches, err := s.listApplications(ctx, conn)
 	if err != nil {
 		return err

@@ -27,6 +27,7 @@ const (
 	duplicateGID          = "42710"
 	tooManyConnections    = "53300"
 	lockNotAvailable      = "55P03"
+	queryCanceled         = "57014"
 )
 
 const retryHint = "; " + sqlbranch.RetryHint

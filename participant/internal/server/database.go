@@ -2,6 +2,7 @@ package server
 
 import (
 	"context"
+	"time"
 
 	"github.com/concordat-tx/concordat/participant/internal/sqldb"
 	"github.com/concordat-tx/concordat/rpc"
@@ -26,10 +27,22 @@ func (s *Server) Diagnose(ctx context.Context, _ *pb.DiagnoseRequest) (*pb.Diagn
 	if s.db == nil {
 		return nil, s.errNoDatabase()
 	}
-	findings, err := s.db.Diagnose(ctx)
-	resp := &pb.DiagnoseResponse{Findings: findings}
-	if db, ok := s.rm.(sqldb.ConnectionLimiter); ok && err == nil {
-		resp.ConnectionLimits, err = db.ConnectionLimits(ctx)
+
+	// This quick query comes first, so a database that does not answer at all causes an error.
+	resp := &pb.DiagnoseResponse{}
+	var err error
+	if db, ok := s.rm.(sqldb.ConnectionLimiter); ok {
+		if resp.ConnectionLimits, err = db.ConnectionLimits(ctx); err != nil {
+			return nil, err
+		}
 	}
+
+	// The checks end early, so that their findings reach the caller before it gives up.
+	if deadline, ok := ctx.Deadline(); ok {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, time.Until(deadline)*3/4)
+		defer cancel()
+	}
+	resp.Findings, err = s.db.Diagnose(ctx)
 	return resp, err
 }

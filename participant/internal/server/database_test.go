@@ -4,6 +4,7 @@ import (
 	"context"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -29,6 +30,26 @@ func TestCensusAndDiagnosis(t *testing.T) {
 		}
 		if d, err := f.server.Diagnose(f.Context(), nil); err != nil || len(d.GetFindings()) != 1 {
 			f.Errorf("diagnosis %v, %v", d, err)
+		}
+	})
+}
+
+// slowDiagnosis needs all the time that it gets for its diagnosis.
+type slowDiagnosis struct{ fakeDatabase }
+
+func (m *slowDiagnosis) Diagnose(ctx context.Context) ([]*pb.Finding, error) {
+	<-ctx.Done()
+	return m.fakeDatabase.Diagnose(ctx)
+}
+
+func TestSlowDiagnosisAnswersBeforeTheDeadline(t *testing.T) {
+	run(t, func(f *fixture) {
+		f.cfg.ResourceManager = &slowDiagnosis{fakeDatabase{f.c}}
+		f.open()
+		ctx, cancel := context.WithTimeout(f.Context(), 3*time.Second)
+		defer cancel()
+		if d, err := f.server.Diagnose(ctx, nil); err != nil || len(d.GetFindings()) != 1 || ctx.Err() != nil {
+			f.Errorf("diagnosis %v, %v; the caller's context: %v", d, err, ctx.Err())
 		}
 	})
 }

@@ -14,7 +14,8 @@ import (
 type Database interface {
 	// Census lists all prepared transactions, including those of other programs, oldest first. It is read-only.
 	Census(ctx context.Context) (*pb.CensusResponse, error)
-	// Diagnose checks version, settings and privileges. It is read-only. A check that cannot run is a finding.
+	// Diagnose checks version, settings and privileges. It is read-only. When ctx ends, it returns the findings that it
+	// has, and reports the other checks as not checked.
 	Diagnose(ctx context.Context) ([]*pb.Finding, error)
 }
 

@@ -9,7 +9,6 @@ import (
 	"context"
 	"database/sql"
 	"embed"
-	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -59,8 +58,37 @@ func (s Server) Verify(ctx context.Context, db Querier) error {
 	return Current.Fits(installed)
 }
 
-// Diagnose adds findings about the schema, the server's other users, and its known bugs.
-func (s Server) Diagnose(ctx context.Context, db *sql.DB, f *sqlbranch.Findings) error {
+// Diagnose checks the schema, the server's other users, and its known bugs.
+func (s Server) Diagnose(ctx context.Context, db *sql.DB, d *sqlbranch.Diagnosis) {
+	d.Run(ctx, "schema", func(f *sqlbranch.Findings) error { return s.diagnoseSchema(ctx, db, f) })
+	d.Run(ctx, "drain", func(f *sqlbranch.Findings) error {
+		holder, err := s.findDrainHolder(ctx, db)
+		holder.Diagnose(f)
+		return err
+	})
+
+	if s.MariaDB {
+		d.Run(ctx, "trusted users", func(f *sqlbranch.Findings) error {
+			// No setting changes this, so it is reported as a fact rather than as advice.
+			trusted, err := trustedUsers(ctx, db)
+			f.Check(err == nil, pb.Finding_ADVICE, "trusted users", trusted, fmt.Sprint("cannot be listed: ", err), "run "+schema.SetupCommand)
+			return ctx.Err()
+		})
+		d.Run(ctx, restoreConnectionID, func(f *sqlbranch.Findings) error { return s.diagnoseDefiner(ctx, db, f) })
+	}
+
+	d.Run(ctx, "supported version", func(f *sqlbranch.Findings) error {
+		allowed, err := s.readAllowed(ctx, db)
+		if err != nil {
+			return err
+		}
+		return s.checkSupport(ctx, db, allowed, f)
+	})
+	d.Run(ctx, "readers of the binary log", func(f *sqlbranch.Findings) error { return s.checkBinlogReaders(ctx, db, f) })
+	d.Run(ctx, "tables with known risks", func(f *sqlbranch.Findings) error { return s.checkTables(ctx, db, f) })
+}
+
+func (s Server) diagnoseSchema(ctx context.Context, db *sql.DB, f *sqlbranch.Findings) error {
 	installed, err := s.readInstalled(ctx, db)
 	if err == nil {
 		err = Current.Fits(installed)
@@ -75,34 +103,7 @@ func (s Server) Diagnose(ctx context.Context, db *sql.DB, f *sqlbranch.Findings)
 	}
 	f.Check(len(updates) == 0 || installed.Version > Current.Version(), pb.Finding_BROKEN, "schema", fmt.Sprint("version ", installed.Version),
 		"a procedure is missing or was changed", "run "+schema.SetupCommand)
-
-	holder, err := s.findDrainHolder(ctx, db)
-	if err != nil {
-		return err
-	}
-	holder.Diagnose(f)
-
-	if s.MariaDB {
-		// No setting changes this, so it is reported as a fact rather than as advice.
-		trusted, err := trustedUsers(ctx, db)
-		f.Check(err == nil, pb.Finding_ADVICE, "trusted users", trusted, fmt.Sprint("cannot be listed: ", err), "run "+schema.SetupCommand)
-
-		if err := s.diagnoseDefiner(ctx, db, f); err != nil {
-			return err
-		}
-	}
-
-	allowed, err := s.readAllowed(ctx, db)
-	if err != nil {
-		return err
-	}
-	return s.checkKnownBugs(ctx, db, allowed, f)
-}
-
-// checkKnownBugs adds the findings about the server's two-phase commit that setup and doctor share. None of them keeps an
-// agent from starting. allowed holds the rows of concordat_allowed.
-func (s Server) checkKnownBugs(ctx context.Context, db Querier, allowed []string, f *sqlbranch.Findings) error {
-	return errors.Join(s.checkSupport(ctx, db, allowed, f), s.checkTables(ctx, db, f), s.checkBinlogReaders(ctx, db, f))
+	return nil
 }
 
 // trustedUsers says who can split a transaction on MariaDB.

@@ -39,7 +39,7 @@ func resetsConnectionID(ctx context.Context, pool *sql.DB) (resets bool, _ error
 // diagnoseDefiner adds a finding if the server needs concordat_restore_connection_id, and that procedure does not work.
 func (s Server) diagnoseDefiner(ctx context.Context, pool *sql.DB, f *sqlbranch.Findings) error {
 	_, denied := pool.ExecContext(ctx, "CALL "+s.Table(restoreConnectionID)+"('concordat:"+rand.Text()+"')") // leaves an intact session as it is
-	if errorNumber(denied) == 0 {
+	if errorNumber(denied) == 0 || IsTimeout(denied) {
 		return denied
 	}
 

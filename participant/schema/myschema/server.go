@@ -120,15 +120,17 @@ func Quote(name string) string { return "`" + strings.ReplaceAll(name, "`", "``"
 
 // Error numbers of MariaDB and MySQL.
 const (
-	errDatabaseDenied = 1044
-	errAccessDenied   = 1045
-	errNoSuchDatabase = 1049
-	errSyntax         = 1064
-	errTableDenied    = 1142
-	errNoSuchTable    = 1146
-	errLockTimeout    = 1205
-	errXARolledBack   = 1402
-	errNoPassword     = 1698 // access denied
+	errDatabaseDenied   = 1044
+	errAccessDenied     = 1045
+	errNoSuchDatabase   = 1049
+	errSyntax           = 1064
+	errTableDenied      = 1142
+	errNoSuchTable      = 1146
+	errLockTimeout      = 1205
+	errStatementTimeout = 1969 // MariaDB
+	errQueryTimeout     = 3024 // MySQL
+	errXARolledBack     = 1402
+	errNoPassword       = 1698 // access denied
 )
 
 // errorNumber returns the number of a database error, or 0 for any other err.
@@ -179,3 +181,8 @@ func pairs(ctx context.Context, db Querier, query string) (map[string]string, er
 // ReadOnly is an expression that reports whether the server is read-only. Newer releases of MariaDB show read_only as a word.
 // An Amazon Aurora reader sets only innodb_read_only.
 const ReadOnly = "(CONCAT(@@read_only) NOT IN ('0', 'OFF') OR @@innodb_read_only)"
+
+// IsTimeout reports whether the server has ended a statement that ran or waited too long.
+func IsTimeout(err error) bool {
+	return slices.Contains([]uint16{errLockTimeout, errStatementTimeout, errQueryTimeout}, errorNumber(err))
+}

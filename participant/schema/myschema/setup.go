@@ -197,7 +197,8 @@ func (p *planner) checkKnownBugs(ctx context.Context) error {
 	}
 
 	var findings sqlbranch.Findings
-	err = p.server.checkKnownBugs(ctx, p.conn, allowed, &findings)
+	s := p.server
+	err = errors.Join(s.checkSupport(ctx, p.conn, allowed, &findings), s.checkTables(ctx, p.conn, &findings), s.checkBinlogReaders(ctx, p.conn, &findings))
 	p.Note(findings)
 	return err
 }

@@ -145,8 +145,8 @@ func isUpToDate(ctx context.Context, conn *pgx.Conn, source schema.Source, insta
 	return same, err
 }
 
-// Diagnose adds findings about the schema, and reports whether it is complete.
-func Diagnose(ctx context.Context, conn *pgx.Conn, f *sqlbranch.Findings) (complete bool, err error) {
+// DiagnoseSchema adds findings about the schema, and reports whether its routines are complete.
+func DiagnoseSchema(ctx context.Context, conn *pgx.Conn, f *sqlbranch.Findings) (complete bool, err error) {
 	installed, err := readInstalled(ctx, conn)
 	if err == nil {
 		err = Current.Fits(installed)
@@ -160,23 +160,49 @@ func Diagnose(ctx context.Context, conn *pgx.Conn, f *sqlbranch.Findings) (compl
 	}
 	f.Check(complete, pb.Finding_BROKEN, "schema concordat", fmt.Sprint("version ", installed.Version),
 		"a routine is missing or was changed", "run "+schema.SetupCommand)
+	return complete, nil
+}
 
+// Check is one step of an agent's diagnosis.
+type Check struct {
+	Subject string // names the check if it runs out of time
+	Run     func(context.Context, *pgx.Conn, *sqlbranch.Findings) error
+}
+
+var (
+	// QuickChecks follow DiagnoseSchema.
+	QuickChecks = []Check{
+		{"drain", checkDrain},
+		{"list of settings", checkSettingsAnswer},
+		{"fsync and full_page_writes", checkDurability},
+	}
+	// Scans take longer the more objects the database has: seconds, with thousands of schemas.
+	Scans = []Check{
+		{"version and unlogged tables", checkKnownRisks},
+		{"logical replication", func(ctx context.Context, conn *pgx.Conn, f *sqlbranch.Findings) error {
+			return checkPublications(ctx, conn, f, pb.Finding_ADVICE, "")
+		}},
+		{"advisory locks", checkAdvisoryLocks},
+		{"settings", diagnoseSettings},
+	}
+)
+
+func checkDrain(ctx context.Context, conn *pgx.Conn, f *sqlbranch.Findings) error {
 	holder, err := findDrainHolder(ctx, conn)
-	if err != nil {
-		return false, err
-	}
 	holder.Diagnose(f)
+	return err
+}
 
-	if err := checkKnownRisks(ctx, conn, f); err != nil {
-		return false, err
+// checkDurability only warns, because the server cannot tell whether its storage makes these settings unnecessary.
+func checkDurability(ctx context.Context, conn *pgx.Conn, f *sqlbranch.Findings) error {
+	var on bool
+	if err := conn.QueryRow(ctx, `SELECT current_setting('fsync')::boolean AND current_setting('full_page_writes')::boolean`).Scan(&on); err != nil {
+		return err
 	}
-	if err := checkAdvisoryLocks(ctx, conn, f); err != nil {
-		return false, err
-	}
-	if err := diagnoseSettings(ctx, conn, f); err != nil {
-		return false, err
-	}
-	return complete, checkPublications(ctx, conn, f, pb.Finding_ADVICE, "")
+
+	f.Check(on, pb.Finding_ADVICE, "fsync and full_page_writes", "both are on", "at least one is off, so a machine crash may lose prepared branches",
+		"turn both on, unless the storage does not need them: Amazon Aurora and Neon make commits durable by other means, and ZFS needs fsync but not full_page_writes")
+	return nil
 }
 
 // sqlObjectName names the object given by the columns catalog and id, such as "function public.log_in(text)" or "view

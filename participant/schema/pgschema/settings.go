@@ -199,14 +199,19 @@ func diagnoseSettings(ctx context.Context, conn *pgx.Conn, f *sqlbranch.Findings
 	if checkCount(uses, scopes, pb.Finding_ADVICE, f) {
 		checkScopes(uses, scopes, f)
 	}
+	return nil
+}
 
-	var outdated bool
-	if err := conn.QueryRow(ctx, "SELECT "+sqlAnswerIsOutdated, pgx.QueryExecModeExec).Scan(&outdated); err != nil || !outdated {
+// checkSettingsAnswer adds a finding if sqlAnswerIsOutdated holds.
+func checkSettingsAnswer(ctx context.Context, conn *pgx.Conn, f *sqlbranch.Findings) error {
+	var outdated, hasRows bool
+	err := conn.QueryRow(ctx, "SELECT "+sqlAnswerIsOutdated+", EXISTS (SELECT FROM concordat.setting)", pgx.QueryExecModeExec).Scan(&outdated, &hasRows)
+	if err != nil || !outdated {
 		return err
 	}
 
 	problem := "the table concordat.setting has rows, but concordat.lists_settings() does not say so, and branches may ignore them"
-	if len(scopes) == 0 {
+	if !hasRows {
 		problem = "the table concordat.setting is empty, but concordat.lists_settings() does not say so"
 	}
 	f.Check(false, pb.Finding_BROKEN, "list of settings", "", problem+". That happens when rows are changed by hand or by logical replication",

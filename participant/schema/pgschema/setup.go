@@ -238,9 +238,11 @@ func (p *planner) planApplications(ctx context.Context) error {
 		}
 	}
 
+	// A member of the agent's role is one of its rotating logins, and may write only through the agent's own grants.
 	var excluded []string
 	err := p.conn.QueryRow(ctx, `SELECT ARRAY(SELECT rolname::text FROM pg_roles r
 WHERE rolcanlogin AND NOT rolsuper AND rolname <> ALL ($2) AND NOT `+sqlAgentCanSet+`
+	AND pg_has_role(r.oid, (SELECT oid FROM pg_roles WHERE rolname = $1), 'MEMBER') IS NOT TRUE
 	AND (has_database_privilege(r.oid, current_database(), 'CREATE') OR EXISTS (SELECT FROM pg_class c WHERE relkind IN ('r', 'p')
 		AND relnamespace IS DISTINCT FROM to_regnamespace('concordat') AND has_table_privilege(r.oid, c.oid, 'INSERT, UPDATE, DELETE'))) ORDER BY 1)`,
 		p.agent.name, append([]string{p.self.name}, p.options.AppUsers...)).Scan(&excluded)
@@ -367,14 +369,6 @@ func (p *planner) checkServer(ctx context.Context) error {
 	}
 	p.Problems = append(p.Problems, problems...)
 
-	var durable bool
-	if err := p.conn.QueryRow(ctx, `SELECT current_setting('fsync')::boolean AND current_setting('full_page_writes')::boolean`).Scan(&durable); err != nil {
-		return err
-	}
-	if !durable {
-		p.Warn("fsync or full_page_writes is off: a machine crash may lose prepared branches")
-	}
-
 	// Only a change of the tables can stop a subscriber that works now.
 	level := pb.Finding_BROKEN
 	then := "; then run setup here with --allow-published"
@@ -383,7 +377,7 @@ func (p *planner) checkServer(ctx context.Context) error {
 		then = ""
 	}
 	var findings sqlbranch.Findings
-	err = errors.Join(checkKnownRisks(ctx, p.conn, &findings), checkPublications(ctx, p.conn, &findings, level, then))
+	err = errors.Join(checkDurability(ctx, p.conn, &findings), checkKnownRisks(ctx, p.conn, &findings), checkPublications(ctx, p.conn, &findings, level, then))
 	p.Note(findings)
 	return err
 }

@@ -4,9 +4,11 @@ package doctor
 import (
 	"context"
 	"slices"
+	"time"
 
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/clusterstatus"
 	"github.com/concordat-tx/concordat/internal/explain"
+	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -30,9 +32,10 @@ var (
 
 // Examine runs all checks, and changes nothing. creds are the credentials of c, or nil without TLS.
 func Examine(ctx context.Context, c *client.Client, s *clusterstatus.Status, creds *auth.Credentials) []Finding {
-	answers := collectStatistics(ctx, c, s)
+	answers, late := collectStatistics(ctx, c, s)
 	return slices.Concat(
 		examineNodes(s),
+		late,
 		examineHosts(answers),
 		examineAgents(answers),
 		examineParticipants(ctx, c),
@@ -41,13 +44,41 @@ func Examine(ctx context.Context, c *client.Client, s *clusterstatus.Status, cre
 	)
 }
 
-// collectStatistics leaves out the nodes that do not answer, which examineNodes reports.
-func collectStatistics(ctx context.Context, c *client.Client, s *clusterstatus.Status) []*pb.StatisticsResponse {
+// collectStatistics leaves out the nodes that do not answer, which examineNodes reports, and those that answer too late.
+func collectStatistics(ctx context.Context, c *client.Client, s *clusterstatus.Status) (_ []*pb.StatisticsResponse, late []Finding) {
+	ctx, cancel := withQueryLimit(ctx)
+	defer cancel()
+
 	answers := make([]*pb.StatisticsResponse, len(s.Nodes))
+	errs := make([]error, len(s.Nodes))
 	explain.Concurrently(s.Nodes, func(i int, n client.NodeStatus) {
 		if n.Err == nil {
-			answers[i], _ = c.Statistics(ctx, n.Address)
+			answers[i], errs[i] = c.Statistics(ctx, n.Address)
 		}
 	})
-	return slices.DeleteFunc(answers, func(answer *pb.StatisticsResponse) bool { return answer == nil })
+
+	for i, err := range errs {
+		if isLate(err) {
+			late = append(late, notChecked("node/"+s.Nodes[i].Status.GetNode(), "certificate and agents"))
+		}
+	}
+	return slices.DeleteFunc(answers, func(answer *pb.StatisticsResponse) bool { return answer == nil }), late
+}
+
+// withQueryLimit keeps one slow node or participant from using up the command's time. A query gets a tenth of what is
+// left, so a longer --deadline gives a large database the time that it needs.
+func withQueryLimit(ctx context.Context) (context.Context, context.CancelFunc) {
+	limit := explain.ParticipantTimeout
+	if deadline, ok := ctx.Deadline(); ok {
+		limit = max(limit, time.Until(deadline)/10)
+	}
+	return context.WithTimeout(ctx, limit)
+}
+
+// isLate reports whether a query has run out of time, without any other error. That does not show that anything is broken.
+func isLate(err error) bool { return rpc.ReasonOf(err) == rpc.ReasonDeadline }
+
+// notChecked returns the finding for a query that isLate.
+func notChecked(about, subject string) Finding {
+	return Finding{about, Advice, subject, "was not checked, because the time ran out", "allow more time, as with: concordat doctor --deadline 5m"}
 }

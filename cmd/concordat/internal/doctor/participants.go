@@ -18,6 +18,9 @@ import (
 // examineParticipants checks all registered participants concurrently.
 func examineParticipants(ctx context.Context, c *client.Client) []Finding {
 	participants, err := c.ListParticipants(ctx)
+	if isLate(err) {
+		return []Finding{notChecked("cluster", "registry")}
+	}
 	if err != nil {
 		return []Finding{{"cluster", Broken, "registry", err.Error(), "reading the registry requires a leader; restore one first"}}
 	}
@@ -31,6 +34,9 @@ func examineParticipants(ctx context.Context, c *client.Client) []Finding {
 // addParticipantAlerts adds the alerts of all endpoints that list lacks. examineNodes reports those of the cluster and its nodes.
 func addParticipantAlerts(ctx context.Context, c *client.Client, list []Finding) []Finding {
 	alerts, err := c.ListAlerts(ctx)
+	if isLate(err) {
+		return append(list, notChecked("cluster", "alerts"))
+	}
 	if err != nil {
 		return append(list, Finding{"cluster", Broken, "alerts", err.Error(), "concordat cluster status"})
 	}
@@ -53,8 +59,6 @@ func alertFinding(a *pb.Alert) Finding {
 // examineParticipant checks one participant. If it gets as far as the database, it also fills in use.
 func examineParticipant(ctx context.Context, c *client.Client, p *pb.ParticipantInfo, use *connectionUse) (list []Finding) {
 	about := "participant/" + p.GetName()
-	ctx, cancel := context.WithTimeout(ctx, explain.ParticipantTimeout)
-	defer cancel()
 	if p.GetState() == registry.StateQuarantined {
 		return []Finding{{about, Broken, "quarantine", "claimed twice that the cluster has lost history, and is not used", "see 'concordat participants acknowledge --help'"}}
 	}
@@ -66,7 +70,14 @@ func examineParticipant(ctx context.Context, c *client.Client, p *pb.Participant
 	if p.GetUndelivered() > 0 {
 		list = append(list, Finding{about, Advice, "undelivered", fmt.Sprintf("has not acknowledged %d decisions", p.GetUndelivered()), "concordat tx list --participant " + p.GetName() + " --unfinished"})
 	}
-	d, err := c.DescribeParticipant(ctx, p.GetName())
+
+	describing, cancel := withQueryLimit(ctx)
+	defer cancel()
+	d, err := c.DescribeParticipant(describing, p.GetName())
+	if isLate(err) && p.GetReachable() { // it answers the leader
+		list = append(list, notChecked(about, "alerts and branches in doubt"))
+		err = nil
+	}
 	for _, alert := range d.GetAlerts() {
 		if name := alert.GetName(); name == "nodes" || name == "blocked" { // the other checks would fail for this reason
 			return append(list, alertFinding(alert))
@@ -96,7 +107,10 @@ func examineParticipant(ctx context.Context, c *client.Client, p *pb.Participant
 	if age := time.Duration(d.GetOldestPreparedSeconds() * float64(time.Second)); age > time.Minute {
 		list = append(list, Finding{about, Advice, "in doubt", fmt.Sprintf("%d branches are prepared, the oldest for %s", d.GetPrepared(), explain.DurationText(age)), "concordat tx list --participant " + p.GetName() + " --unfinished --order oldest"})
 	}
-	diagnosis, err := c.Diagnose(ctx, p.GetName())
+
+	diagnosing, cancel := withQueryLimit(ctx)
+	defer cancel()
+	diagnosis, err := c.Diagnose(diagnosing, p.GetName())
 	*use = connectionUse{participant: p.GetName(), agents: len(p.GetEndpoints()), limits: diagnosis.GetConnectionLimits()}
 	switch {
 	case rpc.ReasonOf(err) == rpc.ReasonUnimplemented: // no database
@@ -105,6 +119,8 @@ func examineParticipant(ctx context.Context, c *client.Client, p *pb.Participant
 			list = append(list, Finding{about, Advice, "database", "was not checked, because the participant cannot be reached from here: " + rpc.FromError(err).Message,
 				"run 'concordat doctor' where " + strings.Join(p.GetEndpoints(), ", ") + " can be reached"})
 		}
+	case isLate(err):
+		list = append(list, notChecked(about, "database"))
 	case err != nil:
 		list = append(list, Finding{about, Broken, "database", err.Error(), "check the database and the participant's log"})
 	}
