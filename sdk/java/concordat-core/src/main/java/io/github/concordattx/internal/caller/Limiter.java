@@ -146,9 +146,10 @@ final class Limiter {
         }
 
         quietUntil = now + WARNING_INTERVAL;
-        return Optional.of("limiting the concurrency of the transaction " + limit.name + " to "
-                + (long) limit.value(now) + " (this client has rejected " + rejected + " runs so far). The cause: "
-                + limit.resource + "; see docs/operate/runbook.md#overload");
+        long value = (long) limit.value(now);
+        return Optional.of("limiting the concurrency of the transaction " + limit.name + " to " + value
+                + " (this client has rejected " + rejected + " runs so far). The cause: " + limit.resource
+                + "; see docs/operate/runbook.md#overload");
     }
 
     private void await(Permit permit, long deadline) throws InterruptedException {
