@@ -81,7 +81,7 @@ func checkSession(ctx context.Context, conn *pgx.Conn, query string) error {
 }
 
 var errPooler = errors.New("the DSN leads to a pooler that shares server sessions among its clients (in PgBouncer, pool_mode = transaction), " +
-	"where Concordat's settings and locks would reach your applications: use the server's direct address, or a separate pool with pool_mode = session")
+	"where Concordat's settings and locks would leak into your applications' sessions: use the server's direct address, or a separate pool with pool_mode = session")
 
 // checkPoolMode detects transaction pooling: one connection sees two sessions, or two connections see the same.
 func checkPoolMode(ctx context.Context, conn *pgconn.PgConn, config *pgconn.Config) error {
@@ -117,7 +117,7 @@ func probe(ctx context.Context, conn *pgconn.PgConn, limit time.Duration, query 
 	results, err := conn.Exec(ctx, query).ReadAll()
 	switch {
 	case errors.Is(err, context.DeadlineExceeded): // a pooler accepts a login even if it has no free session
-		return nil, participant.Transient(fmt.Errorf("the server does not answer after the login; if the DSN leads to a pooler, "+
+		return nil, participant.Transient(fmt.Errorf("the server did not respond after the login; if the DSN leads to a pooler, "+
 			"its pool needs two free sessions, or else use the server's direct address: %w", err))
 	case err != nil:
 		return nil, ConnectError(err)

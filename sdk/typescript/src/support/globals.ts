@@ -26,7 +26,7 @@ if (firstVersion !== VERSION) {
 const otherRuntime = ["Bun", "Deno"].find((name) => name.toLowerCase() in process.versions);
 if (otherRuntime) {
   throw new Error(
-    `concordat cannot run on ${otherRuntime}, where a call that appears to fail could commit; ` +
+    `concordat cannot run on ${otherRuntime}, where a repeated call could commit twice; ` +
       "run the application with Node.js 20.3 or newer",
   );
 }

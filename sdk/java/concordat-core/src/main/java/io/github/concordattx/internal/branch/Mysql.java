@@ -301,7 +301,7 @@ final class Mysql extends Dialect {
     }
 
     /**
-     * Closes the connection and fails the run if an error has left the driver out of step with the server.
+     * Closes the connection and fails the run if an error has left the driver out of sync with the server.
      *
      * <p>If a result is still streaming, the MariaDB driver first sends the next command, and then reads the rest of
      * that result. If the result ends in an error, the driver throws it as the new command's error, and never reads the
@@ -317,7 +317,7 @@ final class Mysql extends Dialect {
             return;
         }
         mayBeStreaming = false;
-        if (isInStep()) {
+        if (isInSync()) {
             return;
         }
 
@@ -333,11 +333,11 @@ final class Mysql extends Dialect {
         }
     }
 
-    private boolean isInStep() {
+    private boolean isInSync() {
         try {
-            return super.run("SELECT 'in step' LIMIT 1").equals(List.of("in step"));
+            return super.run("SELECT 'in sync' LIMIT 1").equals(List.of("in sync"));
         } catch (SQLException | RuntimeException e) { // The driver may be unable to decode another command's response.
-            Log.LOG.log(Level.DEBUG, "the connection is out of step", e);
+            Log.LOG.log(Level.DEBUG, "the connection is out of sync", e);
             return false;
         }
     }
