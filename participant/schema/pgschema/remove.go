@@ -93,17 +93,23 @@ func (a *admin) Abandon(ctx context.Context) error {
 }
 
 // rollBackPrepared must change the session, because ROLLBACK PREPARED cannot run in a transaction. It changes and restores
-// it in one batch, during which a pooler does not lend the session to another client.
+// it in one pipeline, during which a pooler does not lend the session to another client.
 func (a *admin) rollBackPrepared(ctx context.Context, gid, role string) error {
-	batch := &pgconn.Batch{}
-	for _, statement := range []string{
+	rollBack := []string{
 		"BEGIN", "SET LOCAL client_encoding = 'UTF8'", "SET synchronous_commit = local", "SET ROLE " + quoteName(role), "COMMIT",
 		"ROLLBACK PREPARED '" + gid + "'",
-		"RESET ROLE", "RESET synchronous_commit",
-	} {
-		batch.ExecParams(statement, nil, nil, nil, nil)
 	}
-	return a.conn.PgConn().ExecBatch(ctx, batch).Close()
+	restore := []string{"RESET ROLE", "RESET synchronous_commit"}
+
+	pipeline := a.conn.PgConn().StartPipeline(ctx)
+	for _, statements := range [][]string{rollBack, restore} {
+		for _, statement := range statements {
+			pipeline.SendQueryParams(statement, nil, nil, nil, nil)
+		}
+		pipeline.SendPipelineSync() // after an error, the server skips only the statements up to here
+	}
+	_ = pipeline.Flush() // Close returns its error too
+	return pipeline.Close()
 }
 
 func (a *admin) obstacles(ctx context.Context) ([]string, error) {
