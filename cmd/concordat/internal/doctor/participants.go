@@ -115,7 +115,7 @@ func examineParticipant(ctx context.Context, c *client.Client, p *pb.Participant
 	switch {
 	case rpc.ReasonOf(err) == rpc.ReasonUnimplemented: // no database
 	case rpc.ReasonOf(err) == rpc.ReasonUnreachable: // DescribeParticipant was relayed by a node
-		if d.GetDatabase() {
+		if mayHaveDatabase := d == nil || d.GetDatabase(); mayHaveDatabase {
 			list = append(list, Finding{about, Advice, "database", "was not checked, because the participant cannot be reached from here: " + rpc.FromError(err).Message,
 				"run 'concordat doctor' where " + strings.Join(p.GetEndpoints(), ", ") + " can be reached"})
 		}
