@@ -200,12 +200,30 @@ def test_a_postgres_cursor_is_buffered_and_keeps_its_row_type(call: Call) -> Non
     driver.cursor.assert_called_with(row_factory=dict)
 
 
-def test_the_settings_of_a_connection_take_effect(call: Call) -> None:
-    proxy = call.connection
-    for name in "row_factory", "cursor_factory", "cursorclass":
-        setattr(proxy, name, dict)
-        assert getattr(proxy._driver, name) is dict
+def test_a_checkout_chooses_its_cursors_without_affecting_the_others(call: Call) -> None:
+    proxy: Any = call.connection
 
+    proxy._driver = pymysql.Connection(defer_connect=True, ssl_disabled=True)
+    proxy.cursorclass = cursors.SSDictCursor
+    assert type(proxy.cursor()._cursor) is cursors.DictCursor
+    assert proxy._driver.cursorclass is cursors.Cursor
+    del proxy.cursorclass
+
+    proxy._driver = like_psycopg2 = Mock(["cursor"])
+    proxy.cursor_factory = factory = Mock()
+    proxy.cursor()
+    like_psycopg2.cursor.assert_called_with(cursor_factory=factory)
+
+    proxy._driver = like_psycopg = Mock(["cursor"], row_factory=tuple)
+    like_psycopg.cursor = lambda row_factory: Mock(row_factory=row_factory)
+    proxy.row_factory = dict
+    assert proxy.cursor()._cursor is factory.return_value
+    factory.assert_called_with(like_psycopg, row_factory=dict)
+    assert like_psycopg.row_factory is tuple
+
+
+def test_a_connection_can_be_made_read_only_as_in_psycopg2(call: Call) -> None:
+    proxy = call.connection
     proxy.readonly = True
     assert proxy.begin().read_only
 
@@ -238,7 +256,7 @@ FORWARDED_BY_CONNECTION = """
     broken cancel cancel_safe character_set_name closed connection deferrable dsn encoding escape fileno get_autocommit
     get_backend_pid get_dsn_parameters get_host_info get_native_connection get_parameter_status get_proto_info
     get_server_info get_transaction_status info insert_id isexecuting kill literal next_result notices notifies open
-    pgconn_ptr ping poll protocol_version remove_notice_handler remove_notify_handler server_version set_deferrable
+    cursor_factory pgconn_ptr ping poll protocol_version remove_notice_handler remove_notify_handler server_version set_deferrable
     show_warnings status string_types thread_id wait write_packet xid
 """
 FORWARDED_BY_CURSOR = """

@@ -95,17 +95,20 @@ def _buffered_cursor(driver: Any, args: tuple[Any, ...], options: dict[str, Any]
 
 
 def _driver_setting(name: str) -> Any:
-    return property(lambda self: getattr(self._driver, name), lambda self, value: setattr(self._driver, name, value))
+    """Return a property for a setting that affects no results, so that all checkouts can share it."""
+
+    def assign(self: Connection, value: object) -> None:
+        if self.branch.connected:  # otherwise another request may be using the driver's connection
+            setattr(self._driver, name, value)
+
+    return property(lambda self: getattr(self._driver, name), assign)
 
 
 class Connection:
     """One checkout of the branch's connection, which looks like a private connection to the application."""
 
-    cursor_factory = _driver_setting("cursor_factory")
-    cursorclass = _driver_setting("cursorclass")
     prepare_threshold = _driver_setting("prepare_threshold")
     prepared_max = _driver_setting("prepared_max")
-    row_factory = _driver_setting("row_factory")
 
     def __init__(self, request: Request, scheduler: Scheduler, autocommit: bool) -> None:
         self.request = request
@@ -194,12 +197,35 @@ class Connection:
             self.request.state.check()
 
         # With an asyncio driver, a positional argument can only ask SQLAlchemy for a server-side cursor.
-        cursor = _buffered_cursor(self._driver, args if self.branch.database.blocks else (), options)
+        cursor = self._open_cursor(args if self.branch.database.blocks else (), options)
 
         psycopg2 = sys.modules.get("psycopg2.extensions")
         if psycopg2 and isinstance(cursor, psycopg2.cursor):
             return _psycopg2_cursor_class(psycopg2.cursor)(self, cursor)
         return Cursor(self, cursor)
+
+    def _open_cursor(self, args: tuple[Any, ...], options: dict[str, Any]) -> Any:
+        """Open a driver's cursor, of the kind that the application has set on this checkout, if any.
+
+        Those settings stay on this proxy, because on the driver they would change the rows of other checkouts.
+        """
+        own = vars(self)
+        if own.get("cursorclass") and not (args or options):
+            args = (own["cursorclass"],)
+        if own.get("row_factory"):
+            options = {"row_factory": own["row_factory"], **options}
+
+        factory = own.get("cursor_factory")
+        if factory and not hasattr(self._driver, "row_factory"):  # psycopg2
+            return _buffered_cursor(
+                self._driver, args, options if len(args) > 1 else {"cursor_factory": factory, **options}
+            )
+
+        cursor = _buffered_cursor(self._driver, args, options)
+        if factory:  # psycopg's ``cursor`` does not take a factory
+            usual, cursor = cursor, factory(self._driver, row_factory=cursor.row_factory)
+            cursor.format = usual.format
+        return cursor
 
     def execute(self, *args: Any, **options: Any) -> Cursor:
         cursor = self.cursor()
