@@ -4,6 +4,8 @@ import assert from "node:assert/strict";
 import { EventEmitter } from "node:events";
 import { type Mock, type TestContext, test } from "node:test";
 import { promisify } from "node:util";
+import { setFlagsFromString } from "node:v8";
+import { runInNewContext } from "node:vm";
 import axios from "axios";
 import * as concordat from "concordat";
 import { wrap as wrapAxios } from "concordat/axios";
@@ -12,6 +14,7 @@ import { plugin } from "concordat/fastify";
 import { wrap as wrapKnex } from "concordat/knex";
 import { wrap as wrapMysql } from "concordat/mysql2";
 import { wrap } from "concordat/pg";
+import { wrap as wrapPrisma } from "concordat/prisma";
 import { enableTestMode } from "concordat/testing";
 import { wrap as wrapTypeorm } from "concordat/typeorm";
 import express from "express";
@@ -55,6 +58,24 @@ test("a pool calls instrumentation that is installed after wrap()", (t) => {
 test("Knex calls instrumentation that is installed after wrap()", (t) => {
   const { client } = wrapKnex(knex({ client: "pg", connection: {} }));
   checkOverrides(t, client, { acquireConnection: [], destroy: [], releaseConnection: [{}], transaction: [] });
+});
+
+test("a clone of a wrapped Knex, as its migrator makes, runs its own transactions", (t) => {
+  const clone = wrapKnex(knex({ client: "pg", connection: {} })).withUserParams({}).client;
+  const begin = instrument(t, clone, "transaction", () => {});
+
+  clone.transaction(() => {});
+  assert.equal(begin.calls[0]?.this, clone);
+});
+
+test("Prisma calls instrumentation that is installed after wrap()", (t) => {
+  class PrismaClient {
+    _clientVersion = "7.0.0";
+    _engineConfig = { adapter: { externalPool: database().pool } };
+    _requestHandler = { dataloader: { options: {} } };
+    async $transaction() {}
+  }
+  checkOverrides(t, wrapPrisma(new PrismaClient()), { $transaction: [[]] });
 });
 
 test("TypeORM calls instrumentation that is installed after wrap()", async (t) => {
@@ -222,6 +243,23 @@ for (const [way, call] of Object.entries(ways)) {
     assert.deepEqual(sent, ["POST /orders", "OPTIONS /orders"]);
   });
 }
+
+test("outside work can abort a Request that had a copied header, even after a garbage collection", async (t) => {
+  setFlagsFromString("--expose-gc");
+  const controller = new AbortController();
+  const url = await listen(t, (_req, res) => {
+    runInNewContext("gc")();
+    controller.abort();
+    res.end();
+  });
+
+  const request = new Request(url, { headers: { "concordat-transaction": "copied" }, signal: controller.signal });
+  await assert.rejects(
+    concordat.outside(() => concordat.fetch(request)),
+    { name: "AbortError" },
+  );
+  assert.ok(request.signal.aborted);
+});
 
 test("fetch applies the same options as Node's own, inside and outside a transaction", async (t) => {
   const url = await listenAsService(t, ({ method, headers, url }, res) => {

@@ -17,8 +17,8 @@ import { watchBody } from "./nodehttp/body.js";
 type Input = string | URL | Request;
 
 const MAX_REDIRECTS = 20;
-/** The property through which a Response references its Request, so that the Request is not garbage-collected. */
-const REQUEST = Symbol("request");
+/** The Request and signals behind each Response. Once garbage-collected, they would stop forwarding aborts. */
+const keptAlive = new WeakMap<Response, unknown>();
 
 /**
  * A drop-in replacement for the global `fetch`. In a transaction, it propagates the transaction to the service and
@@ -52,7 +52,7 @@ function send(input: Input, init?: RequestInit): Promise<Response> {
 }
 
 /** Sends a request without the transaction header, which a handler may have copied from its own incoming request. */
-function sendOutside(input: Input, init?: RequestInit): Promise<Response> {
+async function sendOutside(input: Input, init?: RequestInit): Promise<Response> {
   const given = init?.headers ?? (input instanceof Request ? input.headers : undefined);
   const headers = new Headers(given);
   const isUsedUp = typeof Object(given).next === "function"; // an iterator can be read only once
@@ -60,7 +60,10 @@ function sendOutside(input: Input, init?: RequestInit): Promise<Response> {
 
   const request = new Request(input, isUsedUp ? { ...init, headers } : init);
   request.headers.delete(TRANSACTION_HEADER);
-  return send(request, { ...optionsOf(request, init), headers: undefined, body: undefined });
+
+  const response = await send(request, { ...optionsOf(request, init), headers: undefined, body: undefined });
+  keptAlive.set(response, request);
+  return response;
 }
 
 /** Returns the application's options, whether it gave them to `fetch` or to a Request. */
@@ -108,8 +111,8 @@ function callOf(input: Input, init?: RequestInit): OutgoingCall<Response> {
         redirect: "manual",
       });
 
-      // Keep the Request and the combined signal alive. Once garbage-collected, they would stop forwarding aborts.
-      Object.defineProperties(response, { redirected: { value: redirected }, [REQUEST]: { value: [request, signal] } });
+      keptAlive.set(response, [request, signal]);
+      Object.defineProperty(response, "redirected", { value: redirected });
       return responseOf(response);
     },
 

@@ -9,7 +9,7 @@ import { withoutContext } from "../support/storage.js";
 import { joinPool } from "./drivers/custom.js";
 import { checkNotReplaced, drainBefore, type PoolOptions } from "./drivers/pool.js";
 import { checkVersion } from "./versions.js";
-import { markWrapped, overridden, pooledConnections, wrapped } from "./wrapped.js";
+import { markWrapped, overridden, ownerOf, pooledConnections, wrapped } from "./wrapped.js";
 
 interface Connection {
   /** The flag with which Knex marks a connection that its pool must not reuse. */
@@ -79,10 +79,11 @@ export function wrap<K extends Pick<Knex, "client">>(knex: K, options: PoolOptio
  * active.
  */
 function followTransactions(client: Knex.Client, { areSavepoints = false } = {}): void {
-  const begin = overridden(client, "transaction");
+  const owner = ownerOf(client, "transaction");
 
-  client.transaction = (work: (trx: Knex.Transaction) => unknown, config, outer) => {
-    if (current()) return begin(work, config, outer);
+  // `withUserParams` copies this method to a clone of the client, which must remain its receiver.
+  client.transaction = function (work: (trx: Knex.Transaction) => unknown, config, outer) {
+    if (current()) return owner.transaction.call(this, work, config, outer);
 
     const transaction = new OrdinaryTransaction(areSavepoints);
     const followed = (trx: Knex.Transaction) => {
@@ -106,6 +107,6 @@ function followTransactions(client: Knex.Client, { areSavepoints = false } = {})
       );
       return transaction.run(() => work(trx));
     };
-    return begin(followed, config, outer);
+    return owner.transaction.call(this, followed, config, outer);
   };
 }

@@ -11,7 +11,7 @@ import type { Request } from "../request/request.js";
 import type { PoolOptions } from "./drivers/pool.js";
 import { wrap as wrapPool } from "./pg.js";
 import { checkVersion, unsupportedVersion } from "./versions.js";
-import { markWrapped } from "./wrapped.js";
+import { markWrapped, ownerOf } from "./wrapped.js";
 
 /** The internal Prisma class that collects operations into batches. */
 interface DataLoader {
@@ -49,9 +49,9 @@ export function wrap<Prisma extends { $transaction: unknown }>(prisma: Prisma, o
   // Make `afterCommit` and `afterRollback` wait for the enclosing $transaction() when no Concordat transaction is
   // active. A nested $transaction() creates only a savepoint. Nesting can be detected because the client that Prisma
   // provides inside a transaction has no $connect method.
-  const begin = prisma.$transaction as (...args: unknown[]) => Promise<unknown>;
+  const owner = ownerOf(prisma, "$transaction");
   prisma.$transaction = function (this: { $connect?: unknown }, ...args: unknown[]) {
-    return followTransaction(begin.bind(this), args, !this.$connect);
+    return followTransaction(owner.$transaction.bind(this), args, !this.$connect);
   };
 
   // Use one loader for each request in a transaction, one for outside work, and the original for everything else.

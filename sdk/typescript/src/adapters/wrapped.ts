@@ -17,8 +17,13 @@ export const pooledConnections = processWide("connections", new WeakMap<object, 
  * application has wrapped its objects, and a saved method would bypass them.
  */
 export function overridden<T extends object, Name extends keyof T>(object: T, name: Name, receiver = object): T[Name] {
-  const source = Object.hasOwn(object, name) ? { [name]: object[name] } : Object.getPrototypeOf(object);
+  const source = ownerOf(object, name);
   return ((...args: unknown[]) => source[name].apply(receiver, args)) as T[Name];
+}
+
+/** Returns an object that will still have the method after an override. Call this before overriding the method. */
+export function ownerOf<T extends object>(object: T, name: keyof T) {
+  return Object.hasOwn(object, name) ? { [name]: object[name] } : Object.getPrototypeOf(object);
 }
 
 /** Marks an object as wrapped. Returns false if it was already marked. */

@@ -17,7 +17,7 @@ import type { Request } from "../../request/request.js";
 import { withoutContext } from "../../support/storage.js";
 import { ConcordatError, JOB_ADVICE } from "../../wire/errors.js";
 import { isParticipant } from "../../wire/names.js";
-import { overridden, pooledConnections } from "../wrapped.js";
+import { overridden, ownerOf, pooledConnections } from "../wrapped.js";
 
 export interface PoolOptions {
   /** The participant's name. Required only if the database is registered under several names. */
@@ -160,8 +160,11 @@ export function checkNotReplaced(pool: object, method: string): void {
 
 /** Makes the method that closes a pool wait for `drain` first. */
 export function drainBefore(pool: object, method: string, drain: () => Promise<void> | undefined): void {
-  const close = overridden(Object(pool), method);
-  Reflect.set(pool, method, (...args: unknown[]) => drain()?.then(() => close(...args)) ?? close(...args));
+  const owner = ownerOf(Object(pool), method);
+  Reflect.set(pool, method, function (this: unknown, ...args: unknown[]) {
+    const close = () => owner[method].apply(this, args);
+    return drain()?.then(close) ?? close();
+  });
 }
 
 /**
