@@ -13,7 +13,7 @@ var _ sqldb.BlockerFinder = (*manager)(nil)
 
 // selectBlocker finds the oldest maintenance statement that names a table and its database.
 // The holders of metadata locks cannot be listed without the performance schema, which is off by default in MariaDB.
-const selectBlocker = `SELECT id, user, host FROM information_schema.processlist
+const selectBlocker = `SELECT id, user, host FROM %s
 	WHERE info REGEXP '^[[:space:]]*(ALTER|OPTIMIZE|LOCK|CREATE|DROP|RENAME|TRUNCATE|FLUSH|ANALYZE|CHECK|REPAIR)[[:space:]]'
 		AND LOCATE(?, info) AND (db = ? OR LOCATE(CONCAT(?, '.'), REPLACE(info, ?, ''))) ORDER BY time DESC LIMIT 1`
 
@@ -23,7 +23,8 @@ func (m *manager) FindBlocker(ctx context.Context) (*sqldb.Blocker, error) {
 		b := sqldb.Blocker{Table: table}
 		err := execOn(ctx, m.control, "SELECT 1 FROM "+table+" LIMIT 0")
 		if errorNumber(err) == errLockTimeout {
-			err = m.control.QueryRowContext(ctx, selectBlocker, table, m.server.Journal(), m.server.Journal(), "`").Scan(&b.Session, &b.User, &b.Client)
+			query := fmt.Sprintf(selectBlocker, m.server.SQLProcesslist())
+			err = m.control.QueryRowContext(ctx, query, table, m.server.Journal(), m.server.Journal(), "`").Scan(&b.Session, &b.User, &b.Client)
 			if err == nil {
 				b.Cancel = fmt.Sprintf("KILL QUERY %d;", b.Session)
 				return &b, nil

@@ -11,6 +11,7 @@ import (
 	"github.com/concordat-tx/concordat/internal/retry"
 	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
 	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 func TestEndExpired(t *testing.T) {
@@ -60,6 +61,39 @@ func TestEndExpired(t *testing.T) {
 		t.Error(finding, err)
 	}
 	mustExec(t, finished, "DO 0")
+	mustExec(t, running, rollbackSteps(b)...)
+}
+
+// MySQL 9.7 fails to list its sessions while one of them runs a statement with an emoji. That statement may be waiting for
+// a branch that only the agent can end.
+func TestStatementWithAnEmojiHindersNothing(t *testing.T) {
+	a := newApplication(t)
+	running, waiting := a.conn(), a.conn()
+	b := a.start(running)
+	lock := "'" + b.ID + "'"
+	mustExec(t, running, "DO GET_LOCK("+lock+", 0)")
+	mustExec(t, waiting, "START TRANSACTION WITH CONSISTENT SNAPSHOT")
+	session := text(t, waiting, "SELECT CONNECTION_ID()")
+
+	ended := make(chan error, 1)
+	go func() {
+		_, err := waiting.ExecContext(t.Context(), "DO GET_LOCK("+lock+", 600), '\U0001F600'")
+		ended <- err
+	}()
+	eventually.True(t, "the statement waits", func() bool {
+		return text(t, running, "SELECT COUNT(*) FROM "+a.m.server.SQLProcesslist()+" WHERE info IS NOT NULL AND id = "+session) == "1"
+	})
+
+	restarted := open(t, a.options)
+	polled, err := restarted.Poll(t.Context())
+	if err != nil || !polled.Branches {
+		t.Errorf("the poll has missed the running branch: %v", err)
+	}
+	_, err = restarted.EndExpired(t.Context())
+	must(t, err)
+
+	mustExec(t, running, "DO RELEASE_LOCK("+lock+")")
+	must(t, <-ended)
 	mustExec(t, running, rollbackSteps(b)...)
 }
 

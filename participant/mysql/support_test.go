@@ -100,7 +100,7 @@ func TestSessionMayReadOtherEngines(t *testing.T) {
 	a := newApplication(t)
 	c := a.conn()
 	for _, engine := range either([]string{"Aria", "MyISAM", "MEMORY"}, []string{"MyISAM", "MEMORY"}) {
-		mustExec(t, connect(t, a.options.DSN), "CREATE TABLE in_"+engine+" ENGINE="+engine+" SELECT 1 AS n")
+		mustExec(t, connect(t, a.options.DSN), "CREATE TABLE in_"+engine+" (n int) ENGINE="+engine, "INSERT INTO in_"+engine+" VALUES (1)")
 		b := a.start(c)
 		mustExec(t, c, "SELECT n FROM in_"+engine)
 		mustExec(t, c, prepareSteps(b, false)...)

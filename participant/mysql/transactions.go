@@ -81,8 +81,15 @@ func (m *manager) readTransactions(ctx context.Context) (waiting map[uint64]bool
 			return nil
 		})
 	})
+	if isUnprintableStatement(err) {
+		return nil, false, nil
+	}
 	return waiting, fresh, err
 }
+
+// isUnprintableStatement reports whether a read of innodb_trx has failed because another session is running a statement
+// with an emoji, as in MySQL 9.7. That ends with the statement.
+func isUnprintableStatement(err error) bool { return errorNumber(err) == errCannotConvert }
 
 // endSession kills a session and waits until it is gone.
 func (m *manager) endSession(ctx context.Context, session uint64) error {
@@ -102,7 +109,7 @@ func (m *manager) endSession(ctx context.Context, session uint64) error {
 func (m *manager) awaitEnd(ctx context.Context, session uint64) error {
 	for {
 		var n int
-		err := m.control.QueryRowContext(ctx, "SELECT COUNT(*) FROM information_schema.processlist WHERE id = ?", session).Scan(&n)
+		err := m.control.QueryRowContext(ctx, "SELECT COUNT(*) FROM "+m.server.SQLProcesslist()+" WHERE id = ?", session).Scan(&n)
 		if err != nil {
 			return err
 		}

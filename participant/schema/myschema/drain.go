@@ -26,7 +26,7 @@ func (s Server) SQLSessionLock(session string) string {
 // SQLRunningSessions returns a table and a condition that select the sessions with a running branch. It costs one lock
 // lookup per session.
 func (s Server) SQLRunningSessions() string {
-	return "information_schema.processlist WHERE IS_USED_LOCK(" + s.SQLSessionLock("id") + ") = id"
+	return s.SQLProcesslist() + " WHERE IS_USED_LOCK(" + s.SQLSessionLock("id") + ") = id"
 }
 
 // SQLDrainLock returns an expression for the name of the lock that a drain holds.
@@ -103,7 +103,7 @@ func (a *admin) LockForDrain(ctx context.Context, expiry time.Time) (schema.Drai
 func (s Server) findDrainHolder(ctx context.Context, db Querier) (holder schema.DrainHolder, err error) {
 	var session uint64
 	var user, client string
-	err = each(ctx, db, "SELECT id, user, host FROM information_schema.processlist WHERE id = IS_USED_LOCK("+s.SQLDrainLock()+")",
+	err = each(ctx, db, "SELECT id, user, host FROM "+s.SQLProcesslist()+" WHERE id = IS_USED_LOCK("+s.SQLDrainLock()+")",
 		[]any{&session, &user, &client}, func() {
 			holder.Name = fmt.Sprintf("session %d of %s from %s", session, Quote(user), client)
 			holder.Remedy = fmt.Sprintf("ask an administrator to run: KILL %d;", session)

@@ -22,7 +22,8 @@ type Server struct {
 	numbers  [3]int
 }
 
-// CrashesInXARecover reports whether frequent XA RECOVER under load is known to crash this major version.
+// CrashesInXARecover reports whether frequent XA RECOVER under load is known to crash this major version. 9.7.4 has
+// a fix, which the first releases of 9.7 lack.
 func (s Server) CrashesInXARecover() bool { return !s.MariaDB && s.atLeast(9) }
 
 // ForgetsPrivilegesAtSetRole reports whether SET ROLE may drop the user's own privileges on the current database, until
@@ -75,6 +76,19 @@ func (s Server) SQLIdentify() string {
 	}
 	return fmt.Sprintf("SELECT CONCAT(CONNECTION_ID(), ' ', LEFT(SHA2(X'%x', 256), 8), '/', UNIX_TIMESTAMP() - CAST(variable_value AS SIGNED), '.',"+
 		" LEFT(SHA2(CONCAT_WS(' ', @@hostname, @@port, @@datadir%s), 256), 12)) FROM %s WHERE variable_name = 'Uptime' LIMIT 1", s.Database, id, status)
+}
+
+// SQLProcesslist returns a table of the server's sessions, with the columns id, user, host, db, command, time and info.
+//
+// In MySQL 9.7, the table in information_schema fails while any session runs a statement that has an emoji. The one in
+// the performance schema does not, but it is complete only if that schema is on, and may grow.
+func (s Server) SQLProcesslist() string {
+	if s.MariaDB || !s.atLeast(9) {
+		return "information_schema.processlist"
+	}
+	const from, isComplete = "SELECT id, user, host, db, command, time, info FROM ", "@@performance_schema AND @@performance_schema_max_thread_instances = -1"
+	return "(" + from + "performance_schema.processlist WHERE " + isComplete +
+		" UNION ALL " + from + "information_schema.processlist WHERE NOT (" + isComplete + ")) AS processlist"
 }
 
 // SQLBinaryLogStatus returns MySQL's statement that shows the position of the binary log. Release 8.2 renamed it.

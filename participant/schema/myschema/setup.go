@@ -103,7 +103,7 @@ func (a *admin) Inspect(ctx context.Context) (state schema.State, err error) {
 	if state.Clusters, err = pairs(ctx, a.conn, "SELECT name, cluster_id FROM "+s.Table("concordat_participant")); err != nil {
 		return state, err
 	}
-	err = a.conn.QueryRowContext(ctx, "SELECT COUNT(*) > 0 FROM information_schema.processlist WHERE db = ? AND id <> CONNECTION_ID()", s.Journal()).
+	err = a.conn.QueryRowContext(ctx, "SELECT COUNT(*) > 0 FROM "+s.SQLProcesslist()+" WHERE db = ? AND id <> CONNECTION_ID()", s.Journal()).
 		Scan(&state.AgentConnected)
 	return state, err
 }
