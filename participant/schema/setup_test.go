@@ -43,8 +43,9 @@ func TestFromNothingToACommitAndBack(t *testing.T) {
 		findings, err := a.Diagnose(d.Context())
 		must(d, err)
 		for _, f := range findings {
-			isMariaDBWarning := f.GetSubject() == "online DDL" && f.GetLevel() == pb.Finding_ADVICE
-			if f.GetLevel() != pb.Finding_FINE && !isMariaDBWarning {
+			// MariaDB always gets one of these warnings, and a release candidate the other.
+			isAboutTheRelease := (f.GetSubject() == "online DDL" || f.GetSubject() == "version") && f.GetLevel() == pb.Finding_ADVICE
+			if f.GetLevel() != pb.Finding_FINE && !isAboutTheRelease {
 				d.Errorf("doctor finds: %v", f)
 			}
 		}

@@ -20,13 +20,13 @@ type Product struct {
 // Add a series only when 'make soak PARTS="server-versions server-bugs"' passes with it.
 var (
 	PostgreSQL = Product{"PostgreSQL", []string{"14", "15", "16", "17", "18"}}
-	MySQL      = Product{"MySQL", []string{"8.0", "8.4"}}
+	MySQL      = Product{"MySQL", []string{"8.0", "8.4", "9.7"}}
 	MariaDB    = Product{"MariaDB", []string{"10.11", "11.8"}}
 
 	Products = []Product{PostgreSQL, MySQL, MariaDB}
 )
 
-// String lists the tested series, as in "MySQL 8.0, 8.4".
+// String lists the tested series, as in "MariaDB 10.11, 11.8".
 func (p Product) String() string { return p.Name + " " + strings.Join(p.Tested, ", ") }
 
 // IsTested reports whether the tests have run on a series, such as "18" or "11.8".

@@ -57,21 +57,21 @@ var mariaDBFlavor = flavor{
 	hasApplied:   "MASTER_GTID_WAIT('%s', 0) = 0",
 }
 
-func startMySQL(t *testing.T, synchronous bool) group {
-	return flavor{
-		template:         newMySQL,
-		options:          []string{"--gtid-mode=ON", "--enforce-gtid-consistency"},
-		semisyncPrimary:  []string{"--plugin-load=semisync_source.so", "--rpl-semi-sync-source-timeout=3600000", "--rpl-semi-sync-source-enabled"},
-		semisyncReplica:  []string{"--plugin-load=semisync_replica.so", "--rpl-semi-sync-replica-enabled"},
-		semisyncReplicas: "Rpl_semi_sync_source_clients",
-		readOnly:         "super_read_only",
-		follow: "CHANGE REPLICATION SOURCE TO source_host = '127.0.0.1', source_port = %d, source_user = 'root', source_password = '%s', " +
-			"source_connect_retry = 1, source_auto_position = 1, get_source_public_key = 1",
-		written:      "@@gtid_executed",
-		received:     "Retrieved_Gtid_Set",
-		awaitApplied: "WAIT_FOR_EXECUTED_GTID_SET('%s')",
-		hasApplied:   "GTID_SUBSET('%s', @@gtid_executed)",
-	}.start(t, synchronous)
+func startMySQL(t *testing.T, synchronous bool) group { return mySQLFlavor.start(t, synchronous) }
+
+var mySQLFlavor = flavor{
+	template:         newMySQL,
+	options:          []string{"--gtid-mode=ON", "--enforce-gtid-consistency"},
+	semisyncPrimary:  []string{"--plugin-load=semisync_source.so", "--rpl-semi-sync-source-timeout=3600000", "--rpl-semi-sync-source-enabled"},
+	semisyncReplica:  []string{"--plugin-load=semisync_replica.so", "--rpl-semi-sync-replica-enabled"},
+	semisyncReplicas: "Rpl_semi_sync_source_clients",
+	readOnly:         "super_read_only",
+	follow: "CHANGE REPLICATION SOURCE TO source_host = '127.0.0.1', source_port = %d, source_user = 'root', source_password = '%s', " +
+		"source_connect_retry = 1, source_auto_position = 1, get_source_public_key = 1",
+	written:      "@@gtid_executed",
+	received:     "Retrieved_Gtid_Set",
+	awaitApplied: "WAIT_FOR_EXECUTED_GTID_SET('%s')",
+	hasApplied:   "GTID_SUBSET('%s', @@gtid_executed)",
 }
 
 func (f flavor) start(t *testing.T, synchronous bool) group {
@@ -150,7 +150,9 @@ func (g *mysqlGroup) replicaStatus() map[string]string {
 // awaitReceived waits until the replica's relay log has all that an idle primary has logged.
 func (g *mysqlGroup) awaitReceived() {
 	eventually.True(g.t, "the replica has received everything", func() bool {
-		return g.replicaStatus()[g.received] == value(g.t, g.admin(), g.written)
+		// Since MySQL 9.7, the template has GTIDs too. Both servers have those from the start.
+		writtenByServer := strings.Split(value(g.t, g.admin(), g.written), ",\n")
+		return slices.Contains(writtenByServer, g.replicaStatus()[g.received])
 	})
 }
 

@@ -119,7 +119,7 @@ func (s Server) checkBinlogReaders(ctx context.Context, db Querier, f *sqlbranch
 		forReplicas += ", and must be checked after each crash of its primary"
 	}
 
-	readers, err := column(ctx, db, "SELECT CONCAT(user, '@', host) FROM information_schema.processlist WHERE command LIKE 'Binlog Dump%' ORDER BY 1")
+	readers, err := column(ctx, db, "SELECT CONCAT(user, '@', host) FROM "+s.SQLProcesslist()+" WHERE command LIKE 'Binlog Dump%' ORDER BY 1")
 	f.Check(len(readers) == 0, pb.Finding_ADVICE, "readers of the binary log", "none is connected",
 		strings.Join(readers, ", ")+": the log has a branch's rows from its prepare on, and tools such as gh-ost and Debezium apply or publish them even if it is rolled back",
 		"keep such tools away from tables that distributed transactions write; Debezium can capture a two-table outbox instead (docs/guides/message-brokers.md). "+forReplicas+" (see "+schema.BugsPage+")")
@@ -158,7 +158,7 @@ func checkMySQLVersion(version string, f *sqlbranch.Findings) {
 	case !s.atLeast(8, 0, 30):
 		f.Check(false, pb.Finding_BROKEN, "version", "", "MySQL "+version+" can lose prepared branches in a crash, as can all releases before 8.0.30",
 			fmt.Sprintf("upgrade to the latest release of a tested series (%s)", schema.MySQL))
-	case s.CrashesInXARecover():
+	case s.CrashesInXARecover() && !s.atLeast(9, 7):
 		schema.MySQL.WarnIfUntested(f, s.Series(), version, "XA RECOVER, which the agent runs, has crashed MySQL 9.6.0 under load")
 	default:
 		schema.MySQL.WarnIfUntested(f, s.Series(), version, "its XA may have unknown bugs")

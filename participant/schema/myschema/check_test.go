@@ -12,7 +12,7 @@ import (
 func TestVersionsOfMySQL(t *testing.T) {
 	for want, versions := range map[pb.Finding_Level][]string{
 		pb.Finding_BROKEN: {"5.7.44-log", "8.0.29", "ten"},
-		pb.Finding_FINE:   {"8.0.30", "8.4.0-commercial", "8.4.99"},
+		pb.Finding_FINE:   {"8.0.30", "8.4.0-commercial", "8.4.99", "9.7.4"},
 		pb.Finding_ADVICE: {"8.3.0", "9.6.0", "26.7.0"},
 	} {
 		for _, version := range versions {
