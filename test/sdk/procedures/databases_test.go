@@ -20,19 +20,31 @@ import (
 
 const newPassword = "Rotated-1"
 
-// bookWithoutAgents changes the password of the agents of payments in the database only, and then commits a booking. Its
-// payment stays prepared.
+// bookWithoutAgents changes the password of the agents of payments in the database only, and then calls bookWhileLockedOut.
 func (d *deployment) bookWithoutAgents(row int64) (id string) {
-	db := d.payments
-	alter, sessions, kill := "ALTER USER %s IDENTIFIED BY '%s'", "SELECT id FROM information_schema.processlist WHERE user = '%s'", "KILL %s"
-	if db.kind == "postgres" {
-		alter, sessions, kill = "ALTER ROLE %s PASSWORD '%s'", "SELECT pid FROM pg_stat_activity WHERE usename = '%s'", "SELECT pg_terminate_backend(%s)"
+	alter := "ALTER USER %s IDENTIFIED BY '%s'"
+	if d.payments.kind == "postgres" {
+		alter = "ALTER ROLE %s PASSWORD '%s'"
 	}
-	db.Do(d.t, fmt.Sprintf(alter, db.agent, newPassword))
+	d.payments.Do(d.t, fmt.Sprintf(alter, d.payments.agent, newPassword))
+	return d.bookWhileLockedOut(row)
+}
+
+func (db *database) endSessions(t *testing.T, user string) {
+	sessions, kill := "SELECT id FROM information_schema.processlist WHERE user = '%s'", "KILL %s"
+	if db.kind == "postgres" {
+		sessions, kill = "SELECT pid FROM pg_stat_activity WHERE usename = '%s'", "SELECT pg_terminate_backend(%s)"
+	}
+	for _, session := range db.Column(t, fmt.Sprintf(sessions, user)) {
+		_, _ = db.Exec(fmt.Sprintf(kill, session)) // it may have ended
+	}
+}
+
+// bookWhileLockedOut commits a booking while the agents of payments have an invalid password. Its payment stays prepared.
+func (d *deployment) bookWhileLockedOut(row int64) (id string) {
+	db := d.payments
 	eventually.True(d.t, "an alert blames the password", func() bool {
-		for _, session := range db.Column(d.t, fmt.Sprintf(sessions, db.agent)) {
-			_, _ = db.Exec(fmt.Sprintf(kill, session)) // it may have ended
-		}
+		db.endSessions(d.t, db.agent)
 		alerts, _ := d.try("concordat alerts list")
 		return regexp.MustCompile(`critical +database_down +cluster +payments .*password`).MatchString(alerts)
 	})

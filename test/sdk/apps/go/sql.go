@@ -2,13 +2,16 @@ package main
 
 import (
 	"context"
+	"crypto/tls"
+	"crypto/x509"
 	"database/sql"
 	"encoding/json"
 	"fmt"
+	"os"
 	"strings"
 	"time"
 
-	_ "github.com/go-sql-driver/mysql"
+	mysqldriver "github.com/go-sql-driver/mysql"
 	_ "github.com/jackc/pgx/v5/stdlib"
 	_ "github.com/lib/pq"
 
@@ -47,6 +50,25 @@ type poolConfig struct {
 	Pooler                                            bool
 }
 
+// withTLS makes dsn verify the server against the certificates in the file DATABASE_CA, if that variable is set.
+func withTLS(driver, dsn string) (string, error) {
+	file := os.Getenv("DATABASE_CA")
+	if file == "" {
+		return dsn, nil
+	}
+	if driver != "mysql" {
+		return strings.Replace(dsn, "sslmode=disable", "sslmode=verify-full&sslrootcert="+file, 1), nil
+	}
+
+	certificates, err := os.ReadFile(file)
+	if err != nil {
+		return "", err
+	}
+	roots := x509.NewCertPool()
+	roots.AppendCertsFromPEM(certificates)
+	return dsn + "?tls=private", mysqldriver.RegisterTLSConfig("private", &tls.Config{RootCAs: roots})
+}
+
 func open(access string, c poolConfig, options []concordat.DBOption) (pool, error) {
 	driver := "pgx"
 	dsn := fmt.Sprintf("postgres://%s:%s@%s:%d/%s?sslmode=disable", c.User, c.Password, c.Host, c.Port, c.Database)
@@ -58,6 +80,10 @@ func open(access string, c poolConfig, options []concordat.DBOption) (pool, erro
 		driver = "postgres"
 	case c.Pooler:
 		dsn += "&default_query_exec_mode=exec"
+	}
+	dsn, err := withTLS(driver, dsn)
+	if err != nil {
+		return pool{}, err
 	}
 	if strings.HasSuffix(access, "pgx") {
 		return openPgx(fmt.Sprint(dsn, "&pool_max_conns=", c.Size), access == "sqlc-pgx", options)
