@@ -24,16 +24,16 @@ func init() {
 	Languages["java"] = Language{
 		Build: buildJava,
 		Variants: append([]Variant{
-			{Name: "jdbc+servlet+httpclient", Main: true, On: []Engine{MariaDB, Postgres, MySQL}, Skip: Skip{"Spring/*": noSpring, hook: noHooks}},
+			{Name: "jdbc+servlet+httpclient", Main: true, On: []Engine{MySQL, Postgres, MariaDB}, Skip: Skip{"Spring/*": noSpring, hook: noHooks}},
 			{Name: "jdbc+servlet+httpclient", On: []Engine{Pgbouncer}, Skip: Skip{
 				"Spring/*": noSpring, hook: noHooks,
 				"L1/outside a run the pool works as before": "the driver sets the isolation level for the session, which pgbouncer does not keep",
 				"L17/advice: move every writer*":            "its ordinary writer sets the isolation level for the session too",
 			}},
 			{Name: "jpa+resttemplate", On: []Engine{Postgres}, Skip: Skip{"JDBC/*": withSpring}},
-			{Name: "jdbctemplate+restclient", Main: true, On: []Engine{Postgres, MariaDB, MySQL}, Skip: withTemplates},
+			{Name: "jdbctemplate+restclient", Main: true, On: []Engine{Postgres, MySQL, MariaDB}, Skip: withTemplates},
 			{Name: "jdbctemplate+webclient", On: []Engine{Postgres}, Skip: withTemplates},
-			{Name: "boot3+jpa+feign", On: []Engine{MariaDB}, Skip: Skip{
+			{Name: "boot3+jpa+feign", On: []Engine{MySQL, MariaDB}, Skip: Skip{
 				"JDBC/*": withSpring, "L5/cancellation of a parallel call*": "Feign's default client cannot be interrupted",
 				"headers/an error about a call leaves out the query string*": "Feign adds the whole URL to every IOException of its client",
 			}},

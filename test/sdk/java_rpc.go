@@ -45,7 +45,7 @@ func rpcVariants() []Variant {
 
 	return []Variant{
 		{Name: "jdbc+dubbo", On: []Engine{Postgres}, Only: append(only, "Dubbo/*"), Skip: dubbo},
-		{Name: "jdbc+dubbo-triple", On: []Engine{MariaDB}, Only: append(only, "Dubbo/*"), Skip: dubbo},
+		{Name: "jdbc+dubbo-triple", On: []Engine{MySQL, MariaDB}, Only: append(only, "Dubbo/*"), Skip: dubbo},
 		{Name: "jdbc+grpc", On: []Engine{Postgres}, Only: append(only, "gRPC/*"), Skip: grpc},
 	}
 }

@@ -109,6 +109,8 @@ func firstOfEach[K comparable](list []*pass, key func(*pass) K) (first []*pass) 
 // No case is left out by accident: it runs for each language that does not skip it with a reason, and -all repeats
 // whatever runs without it. With -v, this test lists the passes.
 func TestEveryCaseRuns(t *testing.T) {
+	isSupported := func(pass string) bool { return path.Base(pass) != string(MariaDB) }
+
 	for _, name := range slices.Sorted(maps.Keys(Languages)) {
 		language := Languages[name]
 		short, full := passes(language, false), passes(language, true)
@@ -132,6 +134,9 @@ func TestEveryCaseRuns(t *testing.T) {
 			inShort, inFull := passesWith(k, short), passesWith(k, full)
 			if len(inFull) == 0 || len(inShort) == 0 && !k.Thorough {
 				t.Errorf("no variant of %s can run %q: correct its On or Only, or give the reason in the language's Skip", name, k.Name)
+			}
+			if slices.ContainsFunc(inFull, isSupported) && !slices.ContainsFunc(inShort, isSupported) && !k.Thorough && name != "go" {
+				t.Errorf("the gate, which has MariaDB only for Go, would leave out %q in %s: list MySQL first in the variant's On", k.Name, name)
 			}
 			for _, p := range inShort {
 				if !slices.Contains(inFull, p) {

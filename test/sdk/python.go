@@ -42,13 +42,13 @@ func init() {
 		Build: buildPython,
 		// apps/python/with_sqlalchemy.py names the drivers.
 		Variants: []Variant{
-			{Name: "sqlalchemy-asyncio+fastapi+httpx", Main: true, On: []Engine{MariaDB, Postgres, MySQL}, Skip: skip(sqlalchemy, asgi, inDependency)},
+			{Name: "sqlalchemy-asyncio+fastapi+httpx", Main: true, On: []Engine{MySQL, Postgres, MariaDB}, Skip: skip(sqlalchemy, asgi, inDependency)},
 			{Name: "django+wsgi+requests", Main: true, On: []Engine{Postgres, Pgbouncer}, Skip: skip(django, wsgi, blocking)},
-			{Name: "sqlalchemy+flask+requests", On: []Engine{Postgres, Pgbouncer, MariaDB, MySQL}, Skip: skip(sqlalchemy, wsgi, blocking, flask)},
+			{Name: "sqlalchemy+flask+requests", On: []Engine{Postgres, Pgbouncer, MySQL, MariaDB}, Skip: skip(sqlalchemy, wsgi, blocking, flask)},
 			{Name: "sqlalchemy-psycopg2+fastapi+httpx2", On: []Engine{Postgres}, Skip: skip(sqlalchemy, asgi, blocking)},
 			{Name: "sqlalchemy-asyncio-psycopg+fastapi+httpx2", On: []Engine{Postgres, MariaDB}, Skip: skip(sqlalchemy, asgi, inDependency, preparesAll)},
 			{Name: "django-asyncio+asgi+httpx", On: []Engine{Postgres}, Skip: skip(django, asgi, Skip{"Django/on_commit keeps*": "the steps of this variant need the event loop"})},
-			{Name: "django+asgi+httpx", On: []Engine{MariaDB, MySQL}, Skip: skip(django, asgi, blocking, withoutPool)},
+			{Name: "django+asgi+httpx", On: []Engine{MySQL, MariaDB}, Skip: skip(django, asgi, blocking, withoutPool)},
 		},
 		Cases: slices.Concat(pythonCases, pythonHoldCases, roundTripCases("python")),
 	}

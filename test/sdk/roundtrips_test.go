@@ -14,7 +14,7 @@ func TestPerformancePageHasTheRoundTrips(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	databases := map[Engine]string{Postgres: "postgresql", MariaDB: "mariadb"}
+	databases := map[Engine]string{Postgres: "postgresql", MySQL: "mysql", MariaDB: "mariadb"}
 	for language, entries := range roundTrips {
 		for _, n := range entries {
 			row := fmt.Sprintf("| %s | %s | %d | %d | %d |", language, databases[n.engine], n.without, n.caller, n.service)

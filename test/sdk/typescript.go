@@ -10,18 +10,18 @@ import (
 )
 
 func init() {
-	everywhere := []Engine{Postgres, MariaDB, MySQL}
+	everywhere := []Engine{Postgres, MySQL, MariaDB}
 	Languages["typescript"] = Language{
 		Build: buildTypeScript,
 		Variants: []Variant{
 			{Name: "drizzle+express", Main: true, On: everywhere},
 			{Name: "typeorm+fastify", Main: true, On: []Engine{Postgres}},
 			{Name: "prisma+fastify", Main: true, On: []Engine{Postgres}},
-			{Name: "promises+fastify", On: []Engine{Postgres, MariaDB, Pgbouncer}},
-			{Name: "callbacks+express", On: []Engine{Postgres, MariaDB}},
-			{Name: "knex+express", On: []Engine{Postgres, MariaDB}},
-			{Name: "typeorm+express", On: []Engine{MariaDB}},
-			{Name: "sequelize+express", On: []Engine{Postgres, MariaDB}},
+			{Name: "promises+fastify", On: []Engine{Postgres, MySQL, MariaDB, Pgbouncer}},
+			{Name: "callbacks+express", On: []Engine{Postgres, MySQL, MariaDB}},
+			{Name: "knex+express", On: []Engine{Postgres, MySQL, MariaDB}},
+			{Name: "typeorm+express", On: []Engine{MySQL, MariaDB}},
+			{Name: "sequelize+express", On: []Engine{Postgres, MySQL, MariaDB}},
 		},
 		Cases: slices.Concat(typeScriptCases, roundTripCases("typescript")),
 	}
