@@ -11,7 +11,8 @@ permissions:
 
 jobs:
   # A pull request that changes only pages, or only one library, runs the parts that it can break. A push runs all.
-  # The TypeScript library is tested on the oldest Node that it supports, and on an LTS release.
+  # The README's two commands run on each supported Go, and the TypeScript library on the oldest and the newest Node.
+  # The soak tests all four libraries at both ends of the ranges in .ci/runtimes.
   # Each part runs on Debian 12 and 13, which have different versions of PostgreSQL and MariaDB.
   parts:
     runs-on: ubuntu-latest
@@ -29,11 +30,15 @@ jobs:
           BASE: ${{ github.event.pull_request.base.sha }}
         run: |
           list=$(make gate-parts | jq --raw-input --null-input --compact-output \
-            '[inputs | if . == "test-typescript" then {part: ., node: (20, 24)} else {part: .} end | .debian = ("bookworm", "trixie")]')
+            '[inputs
+              | if . == "test-typescript" then {part: ., node: (20, 26)}
+                elif . == "demo" or . == "test" then {part: ., go: ("1.26", "1.27")}
+                else {part: .} end
+              | .debian = ("bookworm", "trixie")]')
           echo "list=$list" >>"$GITHUB_OUTPUT"
 
   part:
-    name: ${{ matrix.part }} ${{ matrix.debian }} ${{ matrix.node }}
+    name: ${{ matrix.part }} ${{ matrix.debian }} ${{ matrix.node || matrix.go }}
     needs: parts
     strategy:
       fail-fast: false
@@ -42,7 +47,7 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 30
     container:
-      image: golang:1.26-${{ matrix.debian }} # as root on Debian, the targets install what they need
+      image: golang:${{ matrix.go || '1.26' }}-${{ matrix.debian }} # as root on Debian, the targets install what they need
       options: --init --shm-size 8g
     env: # the checkout belongs to another user than root
       GIT_CONFIG_COUNT: 1

@@ -193,11 +193,11 @@
 //
 // # Frameworks
 //
-// The library needs Go 1.23. The concordatotel module needs Go 1.25, and concordatgrpc needs Go 1.26. The following
-// frameworks are tested:
+// The library is tested on Go 1.23 and 1.27, and needs at least the former. The concordatotel module needs Go 1.25,
+// and concordatgrpc needs Go 1.26. The following frameworks are tested:
 //
 //	framework            version  what to add
-//	net/http             Go 1.26  Service.Middleware, Transport
+//	net/http                      Service.Middleware, Transport
 //	gin                  1.13     Service.Middleware, the module concordatgin
 //	Echo                 4.16     Service.Middleware, the module concordatecho
 //	connect-go           1.21     Service.Middleware, Transport; unary calls

@@ -2,12 +2,14 @@
 
 PYTHON ?= python3
 UV     := .venv/bin/uv
+# This file names the version of Python, so that another version gets a new environment.
+VENV   := .venv/$(shell $(PYTHON) -c 'import sys; print(sys.implementation.cache_tag)')
 APP    := ../../test/sdk/apps/python
 
 # The bytecode of the tools and frameworks is worth keeping.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: check fmt pins dist
+.PHONY: check test fmt pins dist
 
 check: .venv/installed
 	.venv/bin/ruff format --check --config pyproject.toml . $(APP)
@@ -16,20 +18,24 @@ check: .venv/installed
 	.venv/bin/mypy
 	.venv/bin/pytest -q
 
+test: .venv/installed
+	.venv/bin/pytest -q
+
 fmt: .venv/installed
 	.venv/bin/ruff check --fix-only --config pyproject.toml . $(APP)
 	.venv/bin/ruff format --config pyproject.toml . $(APP)
 
-dist: $(UV)
+dist: $(VENV)
 	$(UV) build -q
 
-pins: $(UV)
+pins: $(VENV)
 	$(UV) pip compile -q --universal --python-version 3.10 --no-header --no-annotate --upgrade -o requirements-dev.txt requirements-dev.in
 
-$(UV):
-	$(PYTHON) -m venv .venv
+$(VENV):
+	$(PYTHON) -m venv --clear .venv
 	.venv/bin/pip install -q uv==0.13.15
+	touch $@
 
-.venv/installed: requirements-dev.txt | $(UV)
+.venv/installed: requirements-dev.txt $(VENV)
 	$(UV) pip install -q --python .venv -r requirements-dev.txt
 	touch $@

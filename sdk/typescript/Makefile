@@ -2,16 +2,18 @@
 
 INSTALLED := node_modules/.package-lock.json
 
-.PHONY: check fmt
+.PHONY: check test fmt
 
 concordat.tgz: $(INSTALLED) $(shell find src -name '*.ts') package.json tsconfig.json
 	rm -rf dist
 	npm run --silent build
 	mv "$$(npm pack --silent)" $@
 
-# The tarball's build has just compiled the library, so the script pretest need not.
-check: concordat.tgz
+check: test
 	npm run --silent lint
+
+# The tarball's build has just compiled the library, so the script pretest need not.
+test: concordat.tgz
 	npm test --ignore-scripts
 
 fmt: $(INSTALLED)

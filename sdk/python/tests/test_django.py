@@ -1,6 +1,7 @@
 """Django on SQLite, which conftest.py configures. This module is also the URLconf."""
 
 from collections.abc import Iterator
+from functools import partial
 
 import pytest
 from django.db import connection, connections, transaction
@@ -85,6 +86,30 @@ def test_a_callback_needs_no_time_zone() -> None:
     called: list[bool] = []
     concordat.transaction(lambda: concordat.after_commit(lambda: called.append(True)))()
     assert called
+
+
+@concordat.testing.enable()
+def test_a_task_runs_in_the_transaction_or_after_its_commit() -> None:
+    task = pytest.importorskip("django.tasks", reason="tasks need Django 6").task(insert)
+    seen_in_run: list[int] = []
+
+    @concordat.transaction
+    def work(*, fail: bool) -> None:
+        with transaction.atomic():
+            task.enqueue(1)
+            transaction.on_commit(partial(task.enqueue, 2))
+        seen_in_run[:] = rows()
+        if fail:
+            raise KeyError
+
+    with pytest.raises(KeyError):
+        work(fail=True)
+    assert rows() == []
+
+    work(fail=False)
+    assert seen_in_run == [1]
+    assert rows() == [1, 2]
+    connection.cursor().execute("DELETE FROM t")
 
 
 class InTestCase(TestCase):
