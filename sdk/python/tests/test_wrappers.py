@@ -256,8 +256,8 @@ FORWARDED_BY_CONNECTION = """
     broken cancel cancel_safe character_set_name closed connection deferrable dsn encoding escape fileno get_autocommit
     get_backend_pid get_dsn_parameters get_host_info get_native_connection get_parameter_status get_proto_info
     get_server_info get_transaction_status info insert_id isexecuting kill literal next_result notices notifies open
-    cursor_factory pgconn_ptr ping poll protocol_version remove_notice_handler remove_notify_handler server_version set_deferrable
-    show_warnings status string_types thread_id wait write_packet xid
+    cursor_factory pgconn_ptr ping poll protocol_version remove_notice_handler remove_notify_handler server_version
+    set_deferrable show_warnings status string_types thread_id wait write_packet xid
 """
 FORWARDED_BY_CURSOR = """
     adapters arraysize binary_types cast closed description fetchall fetchmany fetchone format itersize lastrowid
