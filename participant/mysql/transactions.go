@@ -82,7 +82,7 @@ func (m *manager) readTransactions(ctx context.Context) (waiting map[uint64]bool
 		})
 	})
 	if isUnprintableStatement(err) {
-		return nil, false, nil
+		err = participant.Transient(err)
 	}
 	return waiting, fresh, err
 }

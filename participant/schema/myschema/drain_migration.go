@@ -80,7 +80,7 @@ func (m *migration) Check(ctx context.Context) error {
 }
 
 // selectBusySessions omits idle sessions and the server's own threads. MariaDB shows a session that it could not inspect as Busy.
-const selectBusySessions = `SELECT id, user, host, COALESCE(info, '') FROM %s
+const selectBusySessions = `SELECT id, user, host, COALESCE(info, '') FROM information_schema.processlist
 	WHERE id <> CONNECTION_ID() AND user <> 'system user' AND (info IS NOT NULL OR command IN ('Query', 'Execute', 'Killed', 'Busy'))
 	ORDER BY id`
 
@@ -96,7 +96,7 @@ func (m *migration) BusySessions(ctx context.Context) (sessions []string, err er
 
 	var id uint64
 	var user, client, statement string
-	err = each(ctx, m.conn, fmt.Sprintf(selectBusySessions, m.server.SQLProcesslist()), []any{&id, &user, &client, &statement}, func() {
+	err = each(ctx, m.conn, selectBusySessions, []any{&id, &user, &client, &statement}, func() {
 		wasSuspect, wasBusy := m.busy[id]
 		isSuspect := wasSuspect || isFirstPoll && id > m.sessionThreshold || ddlKeyword.MatchString(statement)
 		isStillUnknown := statement == "" && (isFirstPoll || wasBusy)
