@@ -1,4 +1,4 @@
-# Three nodes, PostgreSQL, MariaDB (experimental), Prometheus and Grafana on one machine, for evaluation. In this directory, run:
+# Three nodes, PostgreSQL, MySQL, Prometheus and Grafana on one machine, for evaluation. In this directory, run:
 #
 #   concordat init --dir credentials --nodes n1=n1,n2=n2,n3=n3
 #   concordat cert issue viewer prometheus --credentials credentials
@@ -95,24 +95,25 @@ services:
       CONCORDAT_ADMIN_DSN: postgres://postgres:${ADMIN_PASSWORD:?}@postgres:5432/seats
     secrets: [{source: agent, target: agent.password}]
 
-  mariadb:
-    image: mariadb:10.11
+  mysql:
+    image: mysql:8.4
     restart: always
-    hostname: mariadb # by default, a recreated container would have another name
+    hostname: mysql # by default, a recreated container would have another name
     environment:
-      MARIADB_ROOT_PASSWORD: ${ADMIN_PASSWORD:?}
-      MARIADB_DATABASE: payments
-      MARIADB_USER: app
-      MARIADB_PASSWORD: ${APP_PASSWORD:?}
-    healthcheck: {test: ["CMD", "healthcheck.sh", "--connect", "--innodb_initialized"], interval: 2s, timeout: 5s, retries: 60}
+      MYSQL_ROOT_PASSWORD: ${ADMIN_PASSWORD:?}
+      MYSQL_DATABASE: payments
+      MYSQL_USER: app
+      MYSQL_PASSWORD: ${APP_PASSWORD:?}
+    # The server accepts TCP connections only after the image has created the database and its users.
+    healthcheck: {test: ["CMD", "mysqladmin", "ping", "--host", "127.0.0.1"], interval: 2s, timeout: 5s, retries: 60}
     ports: ["127.0.0.1:7306:3306"]
-    volumes: ["mariadb:/var/lib/mysql"]
+    volumes: ["mysql:/var/lib/mysql"]
   setup-payments:
     <<: *once
-    depends_on: {mariadb: {condition: service_healthy}}
-    command: ["database", "setup", "--allow-experimental-mariadb", "--app-user", "app", "--agent-password-file", "/run/secrets/agent.password"]
+    depends_on: {mysql: {condition: service_healthy}}
+    command: ["database", "setup", "--app-user", "app", "--agent-password-file", "/run/secrets/agent.password"]
     environment:
-      CONCORDAT_ADMIN_DSN: root:${ADMIN_PASSWORD:?}@tcp(mariadb:3306)/payments
+      CONCORDAT_ADMIN_DSN: root:${ADMIN_PASSWORD:?}@tcp(mysql:3306)/payments
     secrets: [{source: agent, target: agent.password}]
 
   prometheus:
@@ -144,7 +145,7 @@ volumes:
   n2:
   n3:
   postgres:
-  mariadb:
+  mysql:
   prometheus:
   grafana:
 

@@ -12,10 +12,12 @@ import (
 	_ "github.com/jackc/pgx/v5/stdlib" // the driver pgx
 
 	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/dbserver"
 	"github.com/concordat-tx/concordat/test/support/eventually"
+	"github.com/concordat-tx/concordat/test/support/skip"
 )
 
-// databases are the servers that all deployment files assume: PostgreSQL with seats and MariaDB with payments, each
+// databases are the servers that all deployment files assume: PostgreSQL with seats and MySQL with payments, each
 // with the user app. They are not set up for Concordat.
 type databases struct {
 	*strings.Replacer                   // puts their addresses and passwords in place of those in the examples
@@ -23,21 +25,29 @@ type databases struct {
 }
 
 func startDatabases(t *testing.T) databases {
-	postgres, mariaDB := cluster.Databases(t)
+	postgres, err := dbserver.StartPostgres(nil)
+	skip.IfMissing(t, err)
+	t.Cleanup(func() { must(t, postgres.Close()) })
+
+	// The deployment files must work with MySQL's default for this setting, which other tests change.
+	mySQL, err := dbserver.StartMySQL(cluster.Within(t, cluster.Patience), "--log-bin-trust-function-creators=OFF")
+	skip.IfMissing(t, err)
+	t.Cleanup(func() { must(t, mySQL.Close()) })
+
 	password := postgres.Password()
 	execute(t, open(t, "pgx", postgres.AdminDSN("postgres")), "CREATE ROLE app LOGIN PASSWORD '"+password+"'", "CREATE DATABASE seats OWNER app")
-	execute(t, mariaDB.Admin(), "CREATE DATABASE payments", "CREATE USER app IDENTIFIED BY '"+password+"'", "GRANT ALL ON payments.* TO app")
+	execute(t, mySQL.Admin(), "CREATE DATABASE payments", "CREATE USER app IDENTIFIED BY '"+password+"'", "GRANT ALL ON payments.* TO app")
 
 	administrator, _, _ := strings.Cut(postgres.AdminDSN(""), "@")
 	return databases{
 		strings.NewReplacer(
 			"postgres:5432", postgres.Address(), "10.0.0.4:5432", postgres.Address(),
-			"mariadb:3306", mariaDB.Address(), "mysql:3306", mariaDB.Address(), "10.0.0.5:3306", mariaDB.Address(),
+			"mysql:3306", mySQL.Address(), "10.0.0.5:3306", mySQL.Address(),
 			"postgres://postgres:ADMIN_PASSWORD", administrator, "postgres://postgres:${ADMIN_PASSWORD:?}", administrator,
-			"root:ADMIN_PASSWORD", "root:"+mariaDB.Password(), "root:${ADMIN_PASSWORD:?}", "root:"+mariaDB.Password(),
+			"root:ADMIN_PASSWORD", "root:"+mySQL.Password(), "root:${ADMIN_PASSWORD:?}", "root:"+mySQL.Password(),
 			"APP_PASSWORD", password,
 		),
-		map[string]string{"pgx": postgres.DSN("app", "seats"), "mysql": mariaDB.DSN("app", password, "payments")},
+		map[string]string{"pgx": postgres.DSN("app", "seats"), "mysql": mySQL.DSN("app", password, "payments")},
 	}
 }
 

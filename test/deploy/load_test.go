@@ -53,7 +53,7 @@ func openShop(t *testing.T, credentials string, servers databases, nodes []strin
 	return s
 }
 
-// wantWorking ends a procedure with an order that a service adds to PostgreSQL, and its caller to MariaDB.
+// wantWorking ends a procedure with an order that a service adds to PostgreSQL, and its caller to MySQL.
 func (s *shop) wantWorking(t *testing.T, doctor func() (string, error)) {
 	t.Helper()
 	service, err := concordat.NewService(concordat.ServiceConfig{Default: concordat.Route{Incoming: concordat.Require}})
