@@ -129,7 +129,8 @@ func TestReleaseInstalls(t *testing.T) {
 			block += strings.ReplaceAll(block, "n1", "n2") + strings.ReplaceAll(block, "n1", "n3")
 			start = block
 		case strings.Contains(block, "cluster bootstrap"):
-			block += "endpoints 6\n" + blocks(t, "deploy.md", "package: repeat")[0]
+			// An endpoint is listed slightly before its agent serves the database.
+			block += "endpoints 6\nuntil concordat doctor; do sleep 0.2; done\n" + blocks(t, "deploy.md", "package: repeat")[0]
 		case strings.Contains(block, "hello.py"):
 			hello = block[strings.Index(block, "CONCORDAT_HTTP_NODES"):]
 		}
