@@ -86,12 +86,7 @@ func (s *system) checkDatabases(ctx context.Context) error {
 }
 
 func (v *service) hasNoPreparedBranch(ctx context.Context) bool {
-	query := "SELECT gid FROM pg_prepared_xacts WHERE database = current_database()"
-	if v.database.Kind == "mysql" {
-		query = "XA RECOVER"
-	}
-
-	rows, err := v.db.QueryContext(ctx, query)
+	rows, err := v.db.QueryContext(ctx, "SELECT gid FROM pg_prepared_xacts WHERE database = current_database()")
 	if err != nil {
 		return false
 	}

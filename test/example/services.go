@@ -13,7 +13,7 @@ import (
 	"strings"
 	"sync"
 
-	"github.com/go-sql-driver/mysql"
+	"github.com/jackc/pgx/v5"
 	_ "github.com/jackc/pgx/v5/stdlib" // the driver "pgx"
 
 	"github.com/concordat-tx/concordat/internal/localcluster"
@@ -88,10 +88,10 @@ func (s *system) services() []*service { return []*service{s.trips, s.seats, s.t
 func (s *system) start(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, patience)
 	defer cancel()
-	fmt.Println("\nStarting PostgreSQL, MariaDB, three nodes, four agents and four services.")
+	fmt.Println("\nStarting PostgreSQL, three nodes, four agents and four services.")
 	s.trips = &service{name: "trips", stack: "Express, pg, PostgreSQL", table: "trip"}
 	s.seats = &service{name: "seats", stack: "Go, GORM, PostgreSQL", table: "seats"}
-	s.tickets = &service{name: "tickets", stack: "Spring Boot, JPA, MariaDB", table: "ticket"}
+	s.tickets = &service{name: "tickets", stack: "Spring Boot, JPA, PostgreSQL", table: "ticket"}
 	s.miles = &service{name: "miles", stack: "FastAPI, SQLAlchemy, PostgreSQL", table: "debit"}
 	for _, step := range []func(context.Context) error{s.startDatabases, s.startCluster, s.startServices, s.fill} {
 		if err := step(ctx); err != nil {
@@ -116,7 +116,7 @@ func (s *system) startDatabases(ctx context.Context) error {
 		return err
 	}
 	s.closers = append(s.closers, postgres)
-	for _, v := range []*service{s.trips, s.seats, s.miles} {
+	for _, v := range s.services() {
 		name, err := postgres.NewDatabase(ctx)
 		if err != nil {
 			return err
@@ -126,18 +126,7 @@ func (s *system) startDatabases(ctx context.Context) error {
 			return err
 		}
 	}
-	mariaDB, err := dbserver.StartMariaDB(ctx)
-	if err != nil {
-		return err
-	}
-	s.closers = append(s.closers, mariaDB)
-	dsn, err := mariaDB.Create(ctx)
-	if err != nil {
-		return err
-	}
-	s.tickets.database = localcluster.Database{Kind: "mysql", DSN: dsn}
-	s.tickets.db, err = sql.Open("mysql", dsn)
-	return err
+	return nil
 }
 
 // caller is the identity of trips. The other services do not talk to the cluster.
@@ -179,7 +168,7 @@ func (s *system) startServices(ctx context.Context) error {
 	for _, n := range s.cluster.Nodes {
 		nodes = append(nodes, s.cluster.URL(n))
 	}
-	mariaDB, err := mysql.ParseDSN(s.tickets.database.DSN)
+	tickets, err := pgx.ParseConfig(s.tickets.database.DSN)
 	if err != nil {
 		return err
 	}
@@ -190,8 +179,8 @@ func (s *system) startServices(ctx context.Context) error {
 		s.run(s.seats, "../../../../bin/seats -listen "+s.seats.address(), "SEATS_DSN="+s.seats.database.DSN),
 		// Without its optimizing compiler, the JVM needs less processor time for a short run.
 		s.run(s.tickets, "java -XX:TieredStopAtLevel=1 -jar target/tickets-1.jar", fmt.Sprint("SERVER_PORT=", s.tickets.port),
-			"SPRING_DATASOURCE_URL=jdbc:mariadb://"+mariaDB.Addr+"/"+mariaDB.DBName, "SPRING_DATASOURCE_USERNAME="+mariaDB.User,
-			"SPRING_DATASOURCE_PASSWORD="+mariaDB.Passwd, "MILES_URL="+s.miles.url()),
+			fmt.Sprintf("SPRING_DATASOURCE_URL=jdbc:postgresql://%s:%d/%s", tickets.Host, tickets.Port, tickets.Database),
+			"SPRING_DATASOURCE_USERNAME="+tickets.User, "SPRING_DATASOURCE_PASSWORD="+tickets.Password, "MILES_URL="+s.miles.url()),
 		s.run(s.miles, fmt.Sprint(".venv/bin/python -m uvicorn main:app --port ", s.miles.port),
 			"DATABASE_URL="+strings.Replace(s.miles.database.DSN, "postgres", "postgresql+psycopg", 1)),
 	)

@@ -1,4 +1,4 @@
-// Command payments charges passengers, with database/sql and MariaDB or MySQL.
+// Command payments charges passengers, with database/sql and MySQL.
 package main
 
 import (
