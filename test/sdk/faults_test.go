@@ -140,7 +140,7 @@ const unasked = "-1000"
 
 // sharesSavepoint lets a statement pass as a plain read if its text has these words. Its loss goes unnoticed.
 func sharesSavepoint(words string) []overlay.Edit {
-	return before(statementFile, "if err := s.tx.inheritReadOnly()", fmt.Sprintf(`if s.tx.implicit && seeded.Contains(batch[0].Text, %q) {
+	return before(statementFile, "if err := s.checkText(batch)", fmt.Sprintf(`if s.tx.implicit && seeded.Contains(batch[0].Text, %q) {
 		s.traits.PlainRead, s.traits.Write = true, false; defer func() { b.shared.count = %s }() }`, words, unasked))
 }
 

@@ -67,6 +67,13 @@ var replayCases = []Case{
 		c.Request(onConnection("a", firstOfThree("a"), other, Try(foundRows("a")))).Fails("rollback-only", "wrong statement")
 		c.Request(firstOfThree("a"), Try(Begin("a", foundRows("a")))).Fails("rollback-only", "wrong statement")
 	}},
+	{Name: "replay/another connection's read-only default fails the run, and not only the write", Layer: DatabaseRule, On: withSessions, BothRoles: true, Run: func(c *C) {
+		mode := func(access string) Step {
+			return Exec("a", c.Dialect("SET SESSION CHARACTERISTICS AS TRANSACTION ", "SET SESSION TRANSACTION ")+access)
+		}
+		otherWrites := Try(onConnection("a", c.Row("a").Exec(1)))
+		c.Request(onConnection("a", mode("READ ONLY"), otherWrites, mode("READ WRITE"))).Fails("rollback-only", "session")
+	}},
 	{Name: "replay/a savepoint replaces an older one with its name", Layer: DatabaseRule, On: onInnoDB, Run: func(c *C) {
 		savepoint := Exec("a", "SAVEPOINT s")
 		program := Begin("a", savepoint, c.Row("a").Exec(1), savepoint, Exec("a", "RELEASE SAVEPOINT s"), Exec("a", "ROLLBACK TO SAVEPOINT s"))

@@ -4,6 +4,7 @@ package localtx
 // that default, for example in a maintenance mode, the library applies it to subsequent local transactions itself.
 
 import (
+	"errors"
 	"slices"
 
 	"github.com/concordat-tx/concordat/sdk/go/internal/localtx/sqltext"
@@ -20,6 +21,17 @@ func mayChangeReadOnlyDefault(traits sqltext.Traits) bool {
 // case if the default may have changed, and the transaction asked for neither READ ONLY nor READ WRITE.
 func (tx *Tx) followsReadOnlyDefault() bool {
 	return tx.branch.session.readOnlyMayDiffer && !tx.ReadOnly && !tx.readWrite
+}
+
+// checkAccessMode rejects a write in a read-only transaction, unless the database would reject it itself.
+func (s *Statement) checkAccessMode() error {
+	if err := s.tx.inheritReadOnly(); err != nil {
+		return err
+	}
+	if s.traits.DML && s.tx.ReadOnly && s.branch.Dialect.SetReadOnly == "" {
+		return errors.New("concordat: cannot write in a read-only transaction")
+	}
+	return nil
 }
 
 // inheritReadOnly looks up the session's read-only default before a transaction's first statement. It is needed only in

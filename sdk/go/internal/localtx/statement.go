@@ -117,10 +117,6 @@ func (scope *Scope) start(s *Statement, from Source, batch []sqltext.SQL) error 
 		s.traits.UnknownSetting = b.Dialect.RollbackUndoesSettings && !s.tx.implicit // SET LOCAL needs a transaction
 	}
 
-	// Reject SQL that cannot work in a branch, or that writes in a read-only transaction.
-	if err := s.tx.inheritReadOnly(); err != nil {
-		return err
-	}
 	if err := s.checkText(batch); err != nil {
 		return err
 	}
@@ -142,6 +138,11 @@ func (scope *Scope) start(s *Statement, from Source, batch []sqltext.SQL) error 
 	}
 	if f := b.session.use(from.Handle, s.tx, s.traits); f != nil {
 		return b.scope.Failures.Fail(f)
+	}
+
+	// Only now is it certain that the session's read-only default was not set by another connection.
+	if err := s.checkAccessMode(); err != nil {
+		return err
 	}
 
 	if s.nested, err = s.tx.planSavepoints(s.traits.Savepoints); err != nil {
@@ -185,8 +186,6 @@ func (s *Statement) checkText(batch []sqltext.SQL) error {
 		return b.scope.Failures.Fail(wire.RollbackOnly("PostgreSQL cannot prepare NOTIFY or LISTEN; "+branch.AdviceNotify, nil))
 	case s.traits.SessionLock:
 		return b.scope.Failures.Fail(wire.RollbackOnly(b.Dialect.SessionLockAdvice, nil))
-	case s.traits.DML && s.tx.ReadOnly && b.Dialect.SetReadOnly == "": // the database would not refuse it
-		return errors.New("concordat: cannot write in a read-only transaction")
 	}
 	return b.RequireIsolation(s.traits.Isolation)
 }
