@@ -101,6 +101,21 @@ var pythonCases = []Case{
 		c.Request(Try(insertMany(row, row))).Fails("rollback-only", "executemany")
 		c.Request(Try(Begin("a", insertMany(row, row)))).OK("other")
 	}},
+	{Name: "replay/postgresql_readonly applies in autocommit mode only if the driver applies it", Only: "sqlalchemy*", On: []Engine{Postgres}, BothRoles: true, Run: func(c *C) {
+		x := c.Row("a")
+		writeAt := func(level string) Step {
+			return Try(Step{"op": "read_only", "db": "a", "level": level, "sql": x.Update(1)})
+		}
+		program := []Step{writeAt("AUTOCOMMIT"), writeAt("READ COMMITTED")}
+
+		autocommitResult, balance := "ok", int64(102)
+		if strings.Contains(c.Variant, "psycopg2") {
+			autocommitResult, balance = "other", 100
+		}
+		c.Script(program...).OK(autocommitResult, "other")
+		c.Request(program...).OK(autocommitResult, "other")
+		x.Is(balance)
+	}},
 	{Name: "Python/a service without a key does not start", On: []Engine{Postgres}, Run: func(c *C) {
 		command, env := appCommand(c, c.Language, c.Variant, c.Pools, freePort(c), append(c.System.appSettings(), KeysVariable+"=", "ROUTES_WITHOUT_KEY=1"))
 		app := exec.CommandContext(c.ctx, command[0], command[1:]...)

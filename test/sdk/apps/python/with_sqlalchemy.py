@@ -274,6 +274,14 @@ class Database:
         with self.engines[step["db"]].connect() as connection:
             connection.execution_options(isolation_level="AUTOCOMMIT").exec_driver_sql(step["sql"], rows)
 
+    async def read_only(self, scope, step):
+        """Run SQL on a read-only connection with the isolation level "level"."""
+        async with entered(self.engines[step["db"]].connect()) as connection:
+            await done(connection.execution_options(isolation_level=step["level"]))
+            await done(connection.execution_options(postgresql_readonly=True))
+            await done(connection.execute(raw(step)))
+            await done(connection.commit())
+
     async def shared(self, scope, step):
         """Run steps with one session, and commit it after them, as a dependency does."""
         async with entered(self.Session(self.engines["a"], expire_on_commit=False)) as session:

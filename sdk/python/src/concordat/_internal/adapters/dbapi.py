@@ -266,7 +266,15 @@ class Connection:
     def _new_transaction(self, scope: Scope | None) -> LocalTransaction:
         isolation = self._next_isolation or parse_level(self.isolation_level)
         self._next_isolation = None
-        return LocalTransaction(self._checkout, scope, isolation, self.read_only)
+
+        # psycopg and asyncpg request read-only mode in BEGIN, which an autocommit statement (no scope) does not have.
+        read_only = self.read_only and (scope is not None or self._is_psycopg2)
+        return LocalTransaction(self._checkout, scope, isolation, read_only)
+
+    @property
+    def _is_psycopg2(self) -> bool:
+        psycopg2 = sys.modules.get("psycopg2.extensions")
+        return psycopg2 is not None and isinstance(self._driver, psycopg2.connection)
 
     def _end(self, commit: bool) -> None:
         transaction, self._transaction = self._transaction, None
