@@ -45,6 +45,12 @@ var javaReplayCases = []Case{
 		}
 		c.Transaction(write).Fails("rollback-only", "read-only")
 	}},
+	{Name: "replay/only MySQL's driver rejects a savepoint in a read-only transaction", Only: "jdbc+*", On: []Engine{MySQL}, Run: func(c *C) {
+		savepoint := Begin("a", c.Row("a").Read())
+		program := Begin("a", savepoint).With("read_only", true)
+		c.Script(program).Fails("other", "read-only")
+		c.Transaction(program).OK("100")
+	}},
 	{Name: "replay/closing a connection after a rollback to a savepoint discards the earlier writes", Layer: DatabaseRule, Only: "jdbc+*", BothRoles: true, Run: func(c *C) {
 		x, y := c.Row("a"), c.Row("a")
 		failedSavepoint := Try(Begin("a", Fail(500)))
