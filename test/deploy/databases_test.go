@@ -22,6 +22,7 @@ import (
 type databases struct {
 	*strings.Replacer                   // puts their addresses and passwords in place of those in the examples
 	appDSNs           map[string]string // by driver
+	mySQLAdmin        *sql.DB
 }
 
 func startDatabases(t *testing.T) databases {
@@ -48,6 +49,7 @@ func startDatabases(t *testing.T) databases {
 			"APP_PASSWORD", password,
 		),
 		map[string]string{"pgx": postgres.DSN("app", "seats"), "mysql": mySQL.DSN("app", password, "payments")},
+		mySQL.Admin(),
 	}
 }
 

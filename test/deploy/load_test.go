@@ -23,6 +23,8 @@ type shop struct {
 	pools  map[string]*sql.DB // by driver
 	plain  []*sql.DB          // the same, without the library
 
+	mySQLAdmin *sql.DB // the application's user may not run XA RECOVER
+
 	mu        sync.Mutex // guards the fields below
 	orders    int        // the number of the latest order
 	committed []int      // the orders that it was told are committed
@@ -43,7 +45,7 @@ func openShop(t *testing.T, credentials string, servers databases, nodes []strin
 	must(t, err)
 	t.Cleanup(func() { client.Close() })
 
-	s := &shop{client: client, pools: map[string]*sql.DB{}}
+	s := &shop{client: client, pools: map[string]*sql.DB{}, mySQLAdmin: servers.mySQLAdmin}
 	for driver, dsn := range servers.appDSNs {
 		db := open(t, driver, dsn)
 		execute(t, db, "CREATE TABLE orders (id int PRIMARY KEY)")
@@ -161,7 +163,7 @@ func (s *shop) during(t *testing.T, step func()) {
 func (s *shop) audit(t *testing.T) {
 	t.Helper()
 	eventually.True(t, "no branch is prepared", func() bool {
-		return !hasRows(t, s.pools["pgx"], "SELECT gid FROM pg_prepared_xacts") && !hasRows(t, s.pools["mysql"], "XA RECOVER")
+		return !hasRows(t, s.pools["pgx"], "SELECT gid FROM pg_prepared_xacts") && !hasRows(t, s.mySQLAdmin, "XA RECOVER")
 	})
 
 	seats, payments := storedOrders(t, s.pools["pgx"]), storedOrders(t, s.pools["mysql"])
