@@ -54,6 +54,7 @@ var outputs = map[string]outputShape{
 	"tx abort":                 {"Transaction", ""},
 	"tx resolve":               {"Transaction", ""},
 	"tx list":                  {"Transactions", "Transaction"},
+	"tx stats":                 {"Names", "Name"},
 	"tx watch":                 {"Event", ""},
 	"tx explain":               {"Explanation", ""},
 	"tx retry":                 {"Retried", ""},
@@ -120,6 +121,8 @@ var shapes = sync.OnceValue(func() []shape {
 			{"index", decimal, "The log index that the node had applied."},
 		}},
 		{"Interactive", "A recent interactive transaction.", &explain.Interactive{}},
+		{"Names", "The last minute's transactions, by name and caller.", []field{{"names", "list of Name", "Failing ones first, and then the most frequent."}}},
+		{"Name", "The transactions of one name and caller.", &explain.NameStatistics{}},
 		{"Call", "A request of a caller to a service.", &explain.Call{}},
 		{"Event", "A transaction entered a state, or was in it when the watch began.", []field{
 			{"kind", "string", "CHANGED or EXISTING."},

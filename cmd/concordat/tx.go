@@ -23,7 +23,7 @@ func newTxCommand(a *app) *cobra.Command {
 		Short: "List, explain, submit and resolve transactions",
 		Example: `  concordat tx submit --branch 'seats={"ops":[{"op":"put","key":"1A","value":"ann"}]}'
   concordat tx get booking-42`,
-	}, newTxSubmitCommand(a), newTxGetCommand(a), newTxListCommand(a), newTxWatchCommand(a), newTxExplainCommand(a),
+	}, newTxSubmitCommand(a), newTxGetCommand(a), newTxListCommand(a), newTxStatsCommand(a), newTxWatchCommand(a), newTxExplainCommand(a),
 		newTxRetryCommand(a), newTxAbortCommand(a), newTxResolveCommand(a))
 }
 

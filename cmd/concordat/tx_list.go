@@ -68,8 +68,9 @@ acknowledged. A ! after the state marks a transaction that needs an operator: se
 	all := flags.Bool("all", false, "list all matching transactions instead of one page")
 	interactive := flags.Bool("interactive", false, "only recent interactive transactions, newest first, with name, caller, duration and retries")
 	failed := flags.Bool("failed", false, "like --interactive, but only those that rolled back or were retried")
+	name := flags.String("name", "", "like --interactive, but only those with this name")
 	return a.query(cmd, func(ctx context.Context, c *client.Client, _ []string) (_ *output, err error) {
-		onlyInteractive := *interactive || *failed
+		onlyInteractive := *interactive || *failed || *name != ""
 		onlyLog := slices.ContainsFunc([]string{"state", "unfinished", "needs-operator", "older-than", "order", "after", "all"}, flags.Changed)
 		named := slices.DeleteFunc(slices.Clone(*states), func(name string) bool { return strings.EqualFold(name, "heuristic") })
 		req.Heuristic = len(named) < len(*states)
@@ -80,7 +81,7 @@ acknowledged. A ! after the state marks a transaction that needs an operator: se
 		case err != nil:
 			return nil, err
 		case onlyInteractive && onlyLog:
-			return nil, usageErrorf("--interactive and --failed can be combined only with --participant and --limit")
+			return nil, usageErrorf("--interactive, --failed and --name can be combined only with --participant and --limit")
 		case !known:
 			return nil, usageErrorf("--order must be id, oldest or newest, got %q", *order)
 		case *olderThan < 0:
@@ -94,7 +95,7 @@ acknowledged. A ! after the state marks a transaction that needs an operator: se
 		}
 
 		if onlyInteractive {
-			return listInteractive(ctx, c, &pb.ListReportsRequest{Failed: *failed, Participant: req.GetParticipant(), Limit: req.GetLimit()})
+			return listInteractive(ctx, c, &pb.ListReportsRequest{Failed: *failed, Name: *name, Participant: req.GetParticipant(), Limit: req.GetLimit()})
 		}
 		if req.GetNeedsOperator() {
 			defer a.warnOfSplits(cmd.Context(), c, req.GetParticipant())

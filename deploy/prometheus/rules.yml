@@ -5,11 +5,6 @@ groups:
     rules:
       - record: concordat:decisions:rate5m
         expr: sum by (cluster, outcome, reason) (rate(concordat_transactions_total[5m]))
-      # The share of transactions aborted by faults. Aborts caused by the application are excluded.
-      - record: concordat:fault_aborts:ratio_rate5m
-        expr: |
-          sum by (cluster) (rate(concordat_transactions_total{outcome="ABORT", reason!~"APPLICATION|CONDITION|CONFLICT|CONSTRAINT|INVALID|REQUESTED"}[5m]))
-            / sum by (cluster) (rate(concordat_transactions_total[5m]))
       - record: concordat:decision_seconds:p99_5m
         expr: histogram_quantile(0.99, sum by (cluster, le) (rate(concordat_transaction_duration_seconds_bucket[5m])))
       - record: concordat:log_sync_seconds:p99_5m
@@ -239,16 +234,15 @@ groups:
           description: A branch was given up, is missing, or was settled against the decision.
           action: List them with 'concordat tx list --needs-operator', and see the cause with 'concordat tx explain ID'. Repair the data, then run 'concordat tx resolve ID --acknowledge'.
           runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#needs_operator
-      - alert: concordat_fault_aborts
-        expr: concordat:fault_aborts:ratio_rate5m > 0.05
-        for: 10m
+      # The leader names at most five. The range keeps the alert firing until a new leader has seen the same faults.
+      - alert: concordat_failing_transactions
+        expr: max by (cluster, caller, name) (max_over_time(concordat_app_failing[2m])) > 0
         labels: {severity: warning}
         annotations:
-          summary: Faults are aborting transactions in cluster {{ $labels.cluster }}.
-          description: '{{ $value | humanizePercentage }} of the decided transactions were aborted by timeouts or other faults.'
-          action: Check the abort reasons per participant on the dashboard. TIMEOUT points to a slow or unreachable participant.
-          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#fault_aborts
-      # A transaction that fails before its commit has no decision, so concordat_fault_aborts cannot see it.
+          summary: The transaction {{ printf "%q" $labels.name }} of {{ $labels.caller }} keeps failing in cluster {{ $labels.cluster }}.
+          description: More than a tenth of its transactions have ended in faults for longer than --alert-after. Rollbacks that the application chose do not count.
+          action: Run 'concordat tx stats' for the most frequent cause, and its database or service.
+          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#failing_transactions
       - alert: concordat_outage
         expr: max by (cluster) (concordat_alerts{kind="outage"}) > 0
         for: 30s

@@ -58,32 +58,24 @@ tests:
               action: Check the node's log; after a disk failure it names the affected file. Restart the node, or replace it if the disk is lost.
               runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#node_down
 
-  - name: aborts that the application did not cause
+  - name: one name keeps failing, across a change of leader
     interval: 15s
     input_series:
-      - {series: 'concordat_transactions_total{cluster="c", node="n1", outcome="COMMIT", reason=""}', values: '0+90x120'}
-      - {series: 'concordat_transactions_total{cluster="c", node="n1", outcome="ABORT", reason="CONDITION"}', values: '0+300x120'}
-      - {series: 'concordat_transactions_total{cluster="c", node="n1", outcome="ABORT", reason="APPLICATION"}', values: '0+300x120'}
-      - {series: 'concordat_transactions_total{cluster="c", node="n1", outcome="ABORT", reason="CONSTRAINT"}', values: '0+300x120'}
-      - {series: 'concordat_transactions_total{cluster="c", node="n1", outcome="ABORT", reason="TIMEOUT"}', values: '0x40 10+110x80'}
-    promql_expr_test:
-      - expr: concordat:fault_aborts:ratio_rate5m
-        eval_time: 10m
-        exp_samples: [{labels: 'concordat:fault_aborts:ratio_rate5m{cluster="c"}', value: 0}]
-      - expr: round(concordat:fault_aborts:ratio_rate5m, 0.001)
-        eval_time: 25m
-        exp_samples: [{labels: '{cluster="c"}', value: 0.1}]
+      - {series: 'concordat_app_failing{cluster="c", node="n1", caller="client/shop", name="checkout"}', values: '0x3 1x3 stale'}
+      - {series: 'concordat_app_failing{cluster="c", node="n2", caller="client/shop", name="checkout"}', values: '_x8 0x3 1x3 0x20'}
+      - {series: 'concordat_app_failing{cluster="c", node="n2", caller="client/shop", name="refund"}', values: '_x8 0x28'}
     alert_rule_test:
-      - {eval_time: 12m, alertname: concordat_fault_aborts}
-      - eval_time: 28m
-        alertname: concordat_fault_aborts
+      - {eval_time: 45s, alertname: concordat_failing_transactions}
+      - eval_time: 2m45s
+        alertname: concordat_failing_transactions
         exp_alerts:
-          - exp_labels: {severity: warning, cluster: c}
+          - exp_labels: {severity: warning, cluster: c, caller: client/shop, name: checkout}
             exp_annotations:
-              summary: Faults are aborting transactions in cluster c.
-              description: 10% of the decided transactions were aborted by timeouts or other faults.
-              action: Check the abort reasons per participant on the dashboard. TIMEOUT points to a slow or unreachable participant.
-              runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#fault_aborts
+              summary: The transaction "checkout" of client/shop keeps failing in cluster c.
+              description: More than a tenth of its transactions have ended in faults for longer than --alert-after. Rollbacks that the application chose do not count.
+              action: Run 'concordat tx stats' for the most frequent cause, and its database or service.
+              runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#failing_transactions
+      - {eval_time: 7m, alertname: concordat_failing_transactions}
 
   - name: every transaction fails before its commit
     interval: 15s

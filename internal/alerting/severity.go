@@ -7,7 +7,7 @@ import (
 )
 
 // warnings are the alerts that can wait for working hours.
-var warnings = []string{"agent", "certificate", "impaired", "in_doubt", "join", "stale_endpoint", "stranger", "undelivered"}
+var warnings = []string{"agent", "certificate", "failing_transactions", "impaired", "in_doubt", "join", "stale_endpoint", "stranger", "undelivered"}
 
 // Severity returns the severity of the alert with that name. An alert is critical unless it is listed as a warning.
 //

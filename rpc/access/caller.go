@@ -129,6 +129,11 @@ func (c *Caller) SeesID(id string) bool {
 	return c.grant.AllIDs || hasOwnPrefix
 }
 
+// SeesAllTransactions reports whether the caller may list the transactions of every other caller.
+func (c *Caller) SeesAllTransactions() bool {
+	return c.MayOperate() || c.role == auth.Viewer || c.role == auth.Client && c.grant != nil && c.grant.AllIDs
+}
+
 // SeesParticipant reports whether a response to the caller may include the participant.
 func (c *Caller) SeesParticipant(name string) bool {
 	switch c.role {

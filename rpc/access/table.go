@@ -67,6 +67,7 @@ var table = []row{
 	{Method: pb.Backups_CreatePoint_FullMethodName, Operator: yes, Backup: grantedPause, Audited: true, Frequent: true},
 	{Method: pb.Inspection_Statistics_FullMethodName, Viewer: yes, Operator: yes},
 	{Method: pb.Inspection_Details_FullMethodName, Viewer: yes, Operator: yes},
+	{Method: pb.Inspection_NameStatistics_FullMethodName, Viewer: yes, Operator: yes},
 	{Method: pb.Dev_CheckRollback_FullMethodName, Operator: yes, Audited: true},
 
 	{Method: pb.Access_GetPolicy_FullMethodName, Node: yes, Participant: yes, Operator: yes},

@@ -209,6 +209,11 @@ func (c *Client) Details(ctx context.Context, id string) (*pb.DetailsResponse, e
 	return pb.NewInspectionClient(via(c.onAnyNode)).Details(ctx, &pb.DetailsRequest{Id: id})
 }
 
+// NameStatistics returns the rate, errors and duration of the last minute's transactions, for each caller and name.
+func (c *Client) NameStatistics(ctx context.Context) (*pb.NameStatisticsResponse, error) {
+	return pb.NewInspectionClient(via(c.onAnyNode)).NameStatistics(ctx, &pb.NameStatisticsRequest{})
+}
+
 // Evidence returns what the participants know about a transaction whose decision the cluster has lost.
 func (c *Client) Evidence(ctx context.Context, id string) (*pb.Evidence, error) {
 	details, err := pb.NewInspectionClient(via(c.onAnyNode)).Details(ctx, &pb.DetailsRequest{Id: id, Evidence: true})

@@ -340,6 +340,58 @@ func (Report_Failure) EnumDescriptor() ([]byte, []int) {
 	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{4, 0}
 }
 
+type Report_Call_Receipt int32
+
+const (
+	// The call did not lack a receipt.
+	Report_Call_RECEIPT_UNSPECIFIED Report_Call_Receipt = 0
+	// The response needed the header Concordat-Receipts, and had none. The service has not taken part.
+	Report_Call_MISSING Report_Call_Receipt = 1
+	// The service has taken part, and says that a call of its own, or one further downstream, returned no receipt.
+	Report_Call_MISSING_DOWNSTREAM Report_Call_Receipt = 2
+)
+
+// Enum value maps for Report_Call_Receipt.
+var (
+	Report_Call_Receipt_name = map[int32]string{
+		0: "RECEIPT_UNSPECIFIED",
+		1: "MISSING",
+		2: "MISSING_DOWNSTREAM",
+	}
+	Report_Call_Receipt_value = map[string]int32{
+		"RECEIPT_UNSPECIFIED": 0,
+		"MISSING":             1,
+		"MISSING_DOWNSTREAM":  2,
+	}
+)
+
+func (x Report_Call_Receipt) Enum() *Report_Call_Receipt {
+	p := new(Report_Call_Receipt)
+	*p = x
+	return p
+}
+
+func (x Report_Call_Receipt) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (Report_Call_Receipt) Descriptor() protoreflect.EnumDescriptor {
+	return file_concordat_v1_coordinator_proto_enumTypes[5].Descriptor()
+}
+
+func (Report_Call_Receipt) Type() protoreflect.EnumType {
+	return &file_concordat_v1_coordinator_proto_enumTypes[5]
+}
+
+func (x Report_Call_Receipt) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use Report_Call_Receipt.Descriptor instead.
+func (Report_Call_Receipt) EnumDescriptor() ([]byte, []int) {
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{4, 0, 0}
+}
+
 type WatchEvent_Kind int32
 
 const (
@@ -379,11 +431,11 @@ func (x WatchEvent_Kind) String() string {
 }
 
 func (WatchEvent_Kind) Descriptor() protoreflect.EnumDescriptor {
-	return file_concordat_v1_coordinator_proto_enumTypes[5].Descriptor()
+	return file_concordat_v1_coordinator_proto_enumTypes[6].Descriptor()
 }
 
 func (WatchEvent_Kind) Type() protoreflect.EnumType {
-	return &file_concordat_v1_coordinator_proto_enumTypes[5]
+	return &file_concordat_v1_coordinator_proto_enumTypes[6]
 }
 
 func (x WatchEvent_Kind) Number() protoreflect.EnumNumber {
@@ -445,11 +497,11 @@ func (x BranchOutcome_Answer) String() string {
 }
 
 func (BranchOutcome_Answer) Descriptor() protoreflect.EnumDescriptor {
-	return file_concordat_v1_coordinator_proto_enumTypes[6].Descriptor()
+	return file_concordat_v1_coordinator_proto_enumTypes[7].Descriptor()
 }
 
 func (BranchOutcome_Answer) Type() protoreflect.EnumType {
-	return &file_concordat_v1_coordinator_proto_enumTypes[6]
+	return &file_concordat_v1_coordinator_proto_enumTypes[7]
 }
 
 func (x BranchOutcome_Answer) Number() protoreflect.EnumNumber {
@@ -811,7 +863,10 @@ type Report struct {
 	// The last 16 calls of the last run, in the order in which they began. The cluster ignores them in a Submit.
 	Calls []*Report_Call `protobuf:"bytes,6,rep,name=calls,proto3" json:"calls,omitempty"`
 	// The number of that run's earlier calls, which are not listed.
-	OmittedCalls  uint32 `protobuf:"varint,7,opt,name=omitted_calls,json=omittedCalls,proto3" json:"omitted_calls,omitempty"`
+	OmittedCalls uint32 `protobuf:"varint,7,opt,name=omitted_calls,json=omittedCalls,proto3" json:"omitted_calls,omitempty"`
+	// The rejections that the caller has not reported yet, of any name. The cluster reads the first 16 entries. In the
+	// Submit of a submitted transaction, a report has only this field.
+	Rejections    []*Report_Rejection `protobuf:"bytes,8,rep,name=rejections,proto3" json:"rejections,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -893,6 +948,13 @@ func (x *Report) GetOmittedCalls() uint32 {
 		return x.OmittedCalls
 	}
 	return 0
+}
+
+func (x *Report) GetRejections() []*Report_Rejection {
+	if x != nil {
+		return x.Rejections
+	}
+	return nil
 }
 
 type ReportRequest struct {
@@ -993,7 +1055,11 @@ type ListReportsRequest struct {
 	// Only transactions that failed at this participant, or have it in participants.
 	Participant string `protobuf:"bytes,3,opt,name=participant,proto3" json:"participant,omitempty"`
 	// 1 to 1,000; 0 means 100.
-	Limit         uint32 `protobuf:"varint,4,opt,name=limit,proto3" json:"limit,omitempty"`
+	Limit uint32 `protobuf:"varint,4,opt,name=limit,proto3" json:"limit,omitempty"`
+	// Only transactions with this name.
+	Name string `protobuf:"bytes,5,opt,name=name,proto3" json:"name,omitempty"`
+	// Only transactions of this identity, as ROLE/NAME.
+	Caller        string `protobuf:"bytes,6,opt,name=caller,proto3" json:"caller,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1054,6 +1120,20 @@ func (x *ListReportsRequest) GetLimit() uint32 {
 		return x.Limit
 	}
 	return 0
+}
+
+func (x *ListReportsRequest) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *ListReportsRequest) GetCaller() string {
+	if x != nil {
+		return x.Caller
+	}
+	return ""
 }
 
 type ListReportsResponse struct {
@@ -4586,6 +4666,7 @@ type Report_Call struct {
 	Status uint32 `protobuf:"varint,2,opt,name=status,proto3" json:"status,omitempty"`
 	// How long the caller waited for the response.
 	Duration      *durationpb.Duration `protobuf:"bytes,3,opt,name=duration,proto3" json:"duration,omitempty"`
+	Receipt       Report_Call_Receipt  `protobuf:"varint,4,opt,name=receipt,proto3,enum=concordat.v1.Report_Call_Receipt" json:"receipt,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4641,6 +4722,67 @@ func (x *Report_Call) GetDuration() *durationpb.Duration {
 	return nil
 }
 
+func (x *Report_Call) GetReceipt() Report_Call_Receipt {
+	if x != nil {
+		return x.Receipt
+	}
+	return Report_Call_RECEIPT_UNSPECIFIED
+}
+
+// Rejection counts the transactions of one name that the caller's concurrency limit did not let begin.
+type Report_Rejection struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// As in Report.name; "(submitted)" for submitted transactions.
+	Name          string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	Count         uint32 `protobuf:"varint,2,opt,name=count,proto3" json:"count,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Report_Rejection) Reset() {
+	*x = Report_Rejection{}
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[58]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Report_Rejection) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Report_Rejection) ProtoMessage() {}
+
+func (x *Report_Rejection) ProtoReflect() protoreflect.Message {
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[58]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Report_Rejection.ProtoReflect.Descriptor instead.
+func (*Report_Rejection) Descriptor() ([]byte, []int) {
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{4, 1}
+}
+
+func (x *Report_Rejection) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *Report_Rejection) GetCount() uint32 {
+	if x != nil {
+		return x.Count
+	}
+	return 0
+}
+
 var File_concordat_v1_coordinator_proto protoreflect.FileDescriptor
 
 const file_concordat_v1_coordinator_proto_rawDesc = "" +
@@ -4673,7 +4815,7 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\vparticipant\x18\x06 \x01(\tR\vparticipantB\b\n" +
 	"\x06_since\"B\n" +
 	"\x0fReleaseResponse\x12/\n" +
-	"\aoutcome\x18\x01 \x01(\x0e2\x15.concordat.v1.OutcomeR\aoutcome\"\xc2\x05\n" +
+	"\aoutcome\x18\x01 \x01(\x0e2\x15.concordat.v1.OutcomeR\aoutcome\"\xc0\a\n" +
 	"\x06Report\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x125\n" +
 	"\bduration\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\bduration\x12\x18\n" +
@@ -4681,11 +4823,22 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\afailure\x18\x04 \x01(\x0e2\x1c.concordat.v1.Report.FailureR\afailure\x12 \n" +
 	"\vparticipant\x18\x05 \x01(\tR\vparticipant\x12/\n" +
 	"\x05calls\x18\x06 \x03(\v2\x19.concordat.v1.Report.CallR\x05calls\x12#\n" +
-	"\romitted_calls\x18\a \x01(\rR\fomittedCalls\x1ao\n" +
+	"\romitted_calls\x18\a \x01(\rR\fomittedCalls\x12>\n" +
+	"\n" +
+	"rejections\x18\b \x03(\v2\x1e.concordat.v1.Report.RejectionR\n" +
+	"rejections\x1a\xf5\x01\n" +
 	"\x04Call\x12\x18\n" +
 	"\aservice\x18\x01 \x01(\tR\aservice\x12\x16\n" +
 	"\x06status\x18\x02 \x01(\rR\x06status\x125\n" +
-	"\bduration\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\bduration\"\xb1\x02\n" +
+	"\bduration\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\bduration\x12;\n" +
+	"\areceipt\x18\x04 \x01(\x0e2!.concordat.v1.Report.Call.ReceiptR\areceipt\"G\n" +
+	"\aReceipt\x12\x17\n" +
+	"\x13RECEIPT_UNSPECIFIED\x10\x00\x12\v\n" +
+	"\aMISSING\x10\x01\x12\x16\n" +
+	"\x12MISSING_DOWNSTREAM\x10\x02\x1a5\n" +
+	"\tRejection\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
+	"\x05count\x18\x02 \x01(\rR\x05count\"\xb1\x02\n" +
 	"\aFailure\x12\x17\n" +
 	"\x13FAILURE_UNSPECIFIED\x10\x00\x12\x15\n" +
 	"\x11APPLICATION_ERROR\x10\x01\x12\f\n" +
@@ -4707,12 +4860,14 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\rReportRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12,\n" +
 	"\x06report\x18\x02 \x01(\v2\x14.concordat.v1.ReportR\x06report\"\x10\n" +
-	"\x0eReportResponse\"t\n" +
+	"\x0eReportResponse\"\xa0\x01\n" +
 	"\x12ListReportsRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x16\n" +
 	"\x06failed\x18\x02 \x01(\bR\x06failed\x12 \n" +
 	"\vparticipant\x18\x03 \x01(\tR\vparticipant\x12\x14\n" +
-	"\x05limit\x18\x04 \x01(\rR\x05limit\"p\n" +
+	"\x05limit\x18\x04 \x01(\rR\x05limit\x12\x12\n" +
+	"\x04name\x18\x05 \x01(\tR\x04name\x12\x16\n" +
+	"\x06caller\x18\x06 \x01(\tR\x06caller\"p\n" +
 	"\x13ListReportsResponse\x12E\n" +
 	"\ftransactions\x18\x01 \x03(\v2!.concordat.v1.ReportedTransactionR\ftransactions\x12\x12\n" +
 	"\x04more\x18\x02 \x01(\bR\x04more\"\xbd\x02\n" +
@@ -5067,206 +5222,210 @@ func file_concordat_v1_coordinator_proto_rawDescGZIP() []byte {
 	return file_concordat_v1_coordinator_proto_rawDescData
 }
 
-var file_concordat_v1_coordinator_proto_enumTypes = make([]protoimpl.EnumInfo, 7)
-var file_concordat_v1_coordinator_proto_msgTypes = make([]protoimpl.MessageInfo, 58)
+var file_concordat_v1_coordinator_proto_enumTypes = make([]protoimpl.EnumInfo, 8)
+var file_concordat_v1_coordinator_proto_msgTypes = make([]protoimpl.MessageInfo, 59)
 var file_concordat_v1_coordinator_proto_goTypes = []any{
 	(Wait)(0),                             // 0: concordat.v1.Wait
 	(Results)(0),                          // 1: concordat.v1.Results
 	(Heuristic)(0),                        // 2: concordat.v1.Heuristic
 	(Order)(0),                            // 3: concordat.v1.Order
 	(Report_Failure)(0),                   // 4: concordat.v1.Report.Failure
-	(WatchEvent_Kind)(0),                  // 5: concordat.v1.WatchEvent.Kind
-	(BranchOutcome_Answer)(0),             // 6: concordat.v1.BranchOutcome.Answer
-	(*Branch)(nil),                        // 7: concordat.v1.Branch
-	(*SubmitRequest)(nil),                 // 8: concordat.v1.SubmitRequest
-	(*ReleaseRequest)(nil),                // 9: concordat.v1.ReleaseRequest
-	(*ReleaseResponse)(nil),               // 10: concordat.v1.ReleaseResponse
-	(*Report)(nil),                        // 11: concordat.v1.Report
-	(*ReportRequest)(nil),                 // 12: concordat.v1.ReportRequest
-	(*ReportResponse)(nil),                // 13: concordat.v1.ReportResponse
-	(*ListReportsRequest)(nil),            // 14: concordat.v1.ListReportsRequest
-	(*ListReportsResponse)(nil),           // 15: concordat.v1.ListReportsResponse
-	(*ReportedTransaction)(nil),           // 16: concordat.v1.ReportedTransaction
-	(*GetRequest)(nil),                    // 17: concordat.v1.GetRequest
-	(*CheckRequest)(nil),                  // 18: concordat.v1.CheckRequest
-	(*CheckResponse)(nil),                 // 19: concordat.v1.CheckResponse
-	(*AbortRequest)(nil),                  // 20: concordat.v1.AbortRequest
-	(*ResolveRequest)(nil),                // 21: concordat.v1.ResolveRequest
-	(*BranchStatus)(nil),                  // 22: concordat.v1.BranchStatus
-	(*TransactionResponse)(nil),           // 23: concordat.v1.TransactionResponse
-	(*ListRequest)(nil),                   // 24: concordat.v1.ListRequest
-	(*ListResponse)(nil),                  // 25: concordat.v1.ListResponse
-	(*WatchRequest)(nil),                  // 26: concordat.v1.WatchRequest
-	(*WatchEvent)(nil),                    // 27: concordat.v1.WatchEvent
-	(*RetryRequest)(nil),                  // 28: concordat.v1.RetryRequest
-	(*RetryResponse)(nil),                 // 29: concordat.v1.RetryResponse
-	(*ListAlertsRequest)(nil),             // 30: concordat.v1.ListAlertsRequest
-	(*ListAlertsResponse)(nil),            // 31: concordat.v1.ListAlertsResponse
-	(*TransferLeadershipRequest)(nil),     // 32: concordat.v1.TransferLeadershipRequest
-	(*TransferLeadershipResponse)(nil),    // 33: concordat.v1.TransferLeadershipResponse
-	(*OutcomesRequest)(nil),               // 34: concordat.v1.OutcomesRequest
-	(*BranchOutcome)(nil),                 // 35: concordat.v1.BranchOutcome
-	(*OutcomesResponse)(nil),              // 36: concordat.v1.OutcomesResponse
-	(*ApplicationOutcomesRequest)(nil),    // 37: concordat.v1.ApplicationOutcomesRequest
-	(*ApplicationOutcomesResponse)(nil),   // 38: concordat.v1.ApplicationOutcomesResponse
-	(*StatusRequest)(nil),                 // 39: concordat.v1.StatusRequest
-	(*NodeInfo)(nil),                      // 40: concordat.v1.NodeInfo
-	(*StatusResponse)(nil),                // 41: concordat.v1.StatusResponse
-	(*ParticipantInfo)(nil),               // 42: concordat.v1.ParticipantInfo
-	(*DatabaseInfo)(nil),                  // 43: concordat.v1.DatabaseInfo
-	(*ListLostCommitsRequest)(nil),        // 44: concordat.v1.ListLostCommitsRequest
-	(*ListLostCommitsResponse)(nil),       // 45: concordat.v1.ListLostCommitsResponse
-	(*LostCommit)(nil),                    // 46: concordat.v1.LostCommit
-	(*AcceptInstanceRequest)(nil),         // 47: concordat.v1.AcceptInstanceRequest
-	(*AcknowledgeLostCommitsRequest)(nil), // 48: concordat.v1.AcknowledgeLostCommitsRequest
-	(*EndpointState)(nil),                 // 49: concordat.v1.EndpointState
-	(*ListParticipantsRequest)(nil),       // 50: concordat.v1.ListParticipantsRequest
-	(*ListParticipantsResponse)(nil),      // 51: concordat.v1.ListParticipantsResponse
-	(*AddParticipantRequest)(nil),         // 52: concordat.v1.AddParticipantRequest
-	(*RemoveParticipantRequest)(nil),      // 53: concordat.v1.RemoveParticipantRequest
-	(*AcknowledgeClaimRequest)(nil),       // 54: concordat.v1.AcknowledgeClaimRequest
-	(*PauseRequest)(nil),                  // 55: concordat.v1.PauseRequest
-	(*PauseResponse)(nil),                 // 56: concordat.v1.PauseResponse
-	(*PausedDatabase)(nil),                // 57: concordat.v1.PausedDatabase
-	(*ResumeRequest)(nil),                 // 58: concordat.v1.ResumeRequest
-	(*ResumeResponse)(nil),                // 59: concordat.v1.ResumeResponse
-	(*StateHashRequest)(nil),              // 60: concordat.v1.StateHashRequest
-	(*StateHashResponse)(nil),             // 61: concordat.v1.StateHashResponse
-	(*AnnounceRequest)(nil),               // 62: concordat.v1.AnnounceRequest
-	(*AnnounceResponse)(nil),              // 63: concordat.v1.AnnounceResponse
-	(*Report_Call)(nil),                   // 64: concordat.v1.Report.Call
-	(*durationpb.Duration)(nil),           // 65: google.protobuf.Duration
-	(Outcome)(0),                          // 66: concordat.v1.Outcome
-	(*timestamppb.Timestamp)(nil),         // 67: google.protobuf.Timestamp
-	(*Reason)(nil),                        // 68: concordat.v1.Reason
-	(Vote)(0),                             // 69: concordat.v1.Vote
-	(Settled)(0),                          // 70: concordat.v1.Settled
-	(State)(0),                            // 71: concordat.v1.State
-	(*Attempt)(nil),                       // 72: concordat.v1.Attempt
-	(*Alert)(nil),                         // 73: concordat.v1.Alert
-	(*BranchRef)(nil),                     // 74: concordat.v1.BranchRef
-	(*ApplicationDecision)(nil),           // 75: concordat.v1.ApplicationDecision
-	(*ListPreparedRequest)(nil),           // 76: concordat.v1.ListPreparedRequest
-	(*ListPreparedResponse)(nil),          // 77: concordat.v1.ListPreparedResponse
+	(Report_Call_Receipt)(0),              // 5: concordat.v1.Report.Call.Receipt
+	(WatchEvent_Kind)(0),                  // 6: concordat.v1.WatchEvent.Kind
+	(BranchOutcome_Answer)(0),             // 7: concordat.v1.BranchOutcome.Answer
+	(*Branch)(nil),                        // 8: concordat.v1.Branch
+	(*SubmitRequest)(nil),                 // 9: concordat.v1.SubmitRequest
+	(*ReleaseRequest)(nil),                // 10: concordat.v1.ReleaseRequest
+	(*ReleaseResponse)(nil),               // 11: concordat.v1.ReleaseResponse
+	(*Report)(nil),                        // 12: concordat.v1.Report
+	(*ReportRequest)(nil),                 // 13: concordat.v1.ReportRequest
+	(*ReportResponse)(nil),                // 14: concordat.v1.ReportResponse
+	(*ListReportsRequest)(nil),            // 15: concordat.v1.ListReportsRequest
+	(*ListReportsResponse)(nil),           // 16: concordat.v1.ListReportsResponse
+	(*ReportedTransaction)(nil),           // 17: concordat.v1.ReportedTransaction
+	(*GetRequest)(nil),                    // 18: concordat.v1.GetRequest
+	(*CheckRequest)(nil),                  // 19: concordat.v1.CheckRequest
+	(*CheckResponse)(nil),                 // 20: concordat.v1.CheckResponse
+	(*AbortRequest)(nil),                  // 21: concordat.v1.AbortRequest
+	(*ResolveRequest)(nil),                // 22: concordat.v1.ResolveRequest
+	(*BranchStatus)(nil),                  // 23: concordat.v1.BranchStatus
+	(*TransactionResponse)(nil),           // 24: concordat.v1.TransactionResponse
+	(*ListRequest)(nil),                   // 25: concordat.v1.ListRequest
+	(*ListResponse)(nil),                  // 26: concordat.v1.ListResponse
+	(*WatchRequest)(nil),                  // 27: concordat.v1.WatchRequest
+	(*WatchEvent)(nil),                    // 28: concordat.v1.WatchEvent
+	(*RetryRequest)(nil),                  // 29: concordat.v1.RetryRequest
+	(*RetryResponse)(nil),                 // 30: concordat.v1.RetryResponse
+	(*ListAlertsRequest)(nil),             // 31: concordat.v1.ListAlertsRequest
+	(*ListAlertsResponse)(nil),            // 32: concordat.v1.ListAlertsResponse
+	(*TransferLeadershipRequest)(nil),     // 33: concordat.v1.TransferLeadershipRequest
+	(*TransferLeadershipResponse)(nil),    // 34: concordat.v1.TransferLeadershipResponse
+	(*OutcomesRequest)(nil),               // 35: concordat.v1.OutcomesRequest
+	(*BranchOutcome)(nil),                 // 36: concordat.v1.BranchOutcome
+	(*OutcomesResponse)(nil),              // 37: concordat.v1.OutcomesResponse
+	(*ApplicationOutcomesRequest)(nil),    // 38: concordat.v1.ApplicationOutcomesRequest
+	(*ApplicationOutcomesResponse)(nil),   // 39: concordat.v1.ApplicationOutcomesResponse
+	(*StatusRequest)(nil),                 // 40: concordat.v1.StatusRequest
+	(*NodeInfo)(nil),                      // 41: concordat.v1.NodeInfo
+	(*StatusResponse)(nil),                // 42: concordat.v1.StatusResponse
+	(*ParticipantInfo)(nil),               // 43: concordat.v1.ParticipantInfo
+	(*DatabaseInfo)(nil),                  // 44: concordat.v1.DatabaseInfo
+	(*ListLostCommitsRequest)(nil),        // 45: concordat.v1.ListLostCommitsRequest
+	(*ListLostCommitsResponse)(nil),       // 46: concordat.v1.ListLostCommitsResponse
+	(*LostCommit)(nil),                    // 47: concordat.v1.LostCommit
+	(*AcceptInstanceRequest)(nil),         // 48: concordat.v1.AcceptInstanceRequest
+	(*AcknowledgeLostCommitsRequest)(nil), // 49: concordat.v1.AcknowledgeLostCommitsRequest
+	(*EndpointState)(nil),                 // 50: concordat.v1.EndpointState
+	(*ListParticipantsRequest)(nil),       // 51: concordat.v1.ListParticipantsRequest
+	(*ListParticipantsResponse)(nil),      // 52: concordat.v1.ListParticipantsResponse
+	(*AddParticipantRequest)(nil),         // 53: concordat.v1.AddParticipantRequest
+	(*RemoveParticipantRequest)(nil),      // 54: concordat.v1.RemoveParticipantRequest
+	(*AcknowledgeClaimRequest)(nil),       // 55: concordat.v1.AcknowledgeClaimRequest
+	(*PauseRequest)(nil),                  // 56: concordat.v1.PauseRequest
+	(*PauseResponse)(nil),                 // 57: concordat.v1.PauseResponse
+	(*PausedDatabase)(nil),                // 58: concordat.v1.PausedDatabase
+	(*ResumeRequest)(nil),                 // 59: concordat.v1.ResumeRequest
+	(*ResumeResponse)(nil),                // 60: concordat.v1.ResumeResponse
+	(*StateHashRequest)(nil),              // 61: concordat.v1.StateHashRequest
+	(*StateHashResponse)(nil),             // 62: concordat.v1.StateHashResponse
+	(*AnnounceRequest)(nil),               // 63: concordat.v1.AnnounceRequest
+	(*AnnounceResponse)(nil),              // 64: concordat.v1.AnnounceResponse
+	(*Report_Call)(nil),                   // 65: concordat.v1.Report.Call
+	(*Report_Rejection)(nil),              // 66: concordat.v1.Report.Rejection
+	(*durationpb.Duration)(nil),           // 67: google.protobuf.Duration
+	(Outcome)(0),                          // 68: concordat.v1.Outcome
+	(*timestamppb.Timestamp)(nil),         // 69: google.protobuf.Timestamp
+	(*Reason)(nil),                        // 70: concordat.v1.Reason
+	(Vote)(0),                             // 71: concordat.v1.Vote
+	(Settled)(0),                          // 72: concordat.v1.Settled
+	(State)(0),                            // 73: concordat.v1.State
+	(*Attempt)(nil),                       // 74: concordat.v1.Attempt
+	(*Alert)(nil),                         // 75: concordat.v1.Alert
+	(*BranchRef)(nil),                     // 76: concordat.v1.BranchRef
+	(*ApplicationDecision)(nil),           // 77: concordat.v1.ApplicationDecision
+	(*ListPreparedRequest)(nil),           // 78: concordat.v1.ListPreparedRequest
+	(*ListPreparedResponse)(nil),          // 79: concordat.v1.ListPreparedResponse
 }
 var file_concordat_v1_coordinator_proto_depIdxs = []int32{
-	7,  // 0: concordat.v1.SubmitRequest.branches:type_name -> concordat.v1.Branch
+	8,  // 0: concordat.v1.SubmitRequest.branches:type_name -> concordat.v1.Branch
 	0,  // 1: concordat.v1.SubmitRequest.wait:type_name -> concordat.v1.Wait
-	65, // 2: concordat.v1.SubmitRequest.timeout:type_name -> google.protobuf.Duration
-	11, // 3: concordat.v1.SubmitRequest.report:type_name -> concordat.v1.Report
-	66, // 4: concordat.v1.ReleaseResponse.outcome:type_name -> concordat.v1.Outcome
-	65, // 5: concordat.v1.Report.duration:type_name -> google.protobuf.Duration
+	67, // 2: concordat.v1.SubmitRequest.timeout:type_name -> google.protobuf.Duration
+	12, // 3: concordat.v1.SubmitRequest.report:type_name -> concordat.v1.Report
+	68, // 4: concordat.v1.ReleaseResponse.outcome:type_name -> concordat.v1.Outcome
+	67, // 5: concordat.v1.Report.duration:type_name -> google.protobuf.Duration
 	4,  // 6: concordat.v1.Report.failure:type_name -> concordat.v1.Report.Failure
-	64, // 7: concordat.v1.Report.calls:type_name -> concordat.v1.Report.Call
-	11, // 8: concordat.v1.ReportRequest.report:type_name -> concordat.v1.Report
-	16, // 9: concordat.v1.ListReportsResponse.transactions:type_name -> concordat.v1.ReportedTransaction
-	67, // 10: concordat.v1.ReportedTransaction.ended_at:type_name -> google.protobuf.Timestamp
-	66, // 11: concordat.v1.ReportedTransaction.outcome:type_name -> concordat.v1.Outcome
-	11, // 12: concordat.v1.ReportedTransaction.report:type_name -> concordat.v1.Report
-	68, // 13: concordat.v1.ReportedTransaction.reason:type_name -> concordat.v1.Reason
-	23, // 14: concordat.v1.CheckResponse.transaction:type_name -> concordat.v1.TransactionResponse
-	66, // 15: concordat.v1.ResolveRequest.decision:type_name -> concordat.v1.Outcome
-	69, // 16: concordat.v1.BranchStatus.vote:type_name -> concordat.v1.Vote
-	68, // 17: concordat.v1.BranchStatus.reason:type_name -> concordat.v1.Reason
-	70, // 18: concordat.v1.BranchStatus.settled:type_name -> concordat.v1.Settled
-	65, // 19: concordat.v1.BranchStatus.next_try:type_name -> google.protobuf.Duration
-	71, // 20: concordat.v1.TransactionResponse.state:type_name -> concordat.v1.State
-	66, // 21: concordat.v1.TransactionResponse.outcome:type_name -> concordat.v1.Outcome
-	68, // 22: concordat.v1.TransactionResponse.reason:type_name -> concordat.v1.Reason
-	22, // 23: concordat.v1.TransactionResponse.branches:type_name -> concordat.v1.BranchStatus
-	1,  // 24: concordat.v1.TransactionResponse.results:type_name -> concordat.v1.Results
-	72, // 25: concordat.v1.TransactionResponse.attempt:type_name -> concordat.v1.Attempt
-	72, // 26: concordat.v1.TransactionResponse.priority:type_name -> concordat.v1.Attempt
-	67, // 27: concordat.v1.TransactionResponse.begun_at:type_name -> google.protobuf.Timestamp
-	67, // 28: concordat.v1.TransactionResponse.decided_at:type_name -> google.protobuf.Timestamp
-	67, // 29: concordat.v1.TransactionResponse.finished_at:type_name -> google.protobuf.Timestamp
-	2,  // 30: concordat.v1.TransactionResponse.heuristic:type_name -> concordat.v1.Heuristic
-	71, // 31: concordat.v1.ListRequest.states:type_name -> concordat.v1.State
-	3,  // 32: concordat.v1.ListRequest.order:type_name -> concordat.v1.Order
-	65, // 33: concordat.v1.ListRequest.min_age:type_name -> google.protobuf.Duration
-	23, // 34: concordat.v1.ListResponse.transactions:type_name -> concordat.v1.TransactionResponse
-	71, // 35: concordat.v1.WatchRequest.states:type_name -> concordat.v1.State
-	5,  // 36: concordat.v1.WatchEvent.kind:type_name -> concordat.v1.WatchEvent.Kind
-	23, // 37: concordat.v1.WatchEvent.transaction:type_name -> concordat.v1.TransactionResponse
-	73, // 38: concordat.v1.ListAlertsResponse.alerts:type_name -> concordat.v1.Alert
-	74, // 39: concordat.v1.OutcomesRequest.branches:type_name -> concordat.v1.BranchRef
-	74, // 40: concordat.v1.BranchOutcome.branch:type_name -> concordat.v1.BranchRef
-	6,  // 41: concordat.v1.BranchOutcome.answer:type_name -> concordat.v1.BranchOutcome.Answer
-	35, // 42: concordat.v1.OutcomesResponse.outcomes:type_name -> concordat.v1.BranchOutcome
-	72, // 43: concordat.v1.OutcomesResponse.floor:type_name -> concordat.v1.Attempt
-	75, // 44: concordat.v1.ApplicationOutcomesResponse.decisions:type_name -> concordat.v1.ApplicationDecision
-	40, // 45: concordat.v1.StatusResponse.nodes:type_name -> concordat.v1.NodeInfo
-	49, // 46: concordat.v1.ParticipantInfo.endpoint_states:type_name -> concordat.v1.EndpointState
-	43, // 47: concordat.v1.ParticipantInfo.database:type_name -> concordat.v1.DatabaseInfo
-	67, // 48: concordat.v1.DatabaseInfo.cannot_tell_since:type_name -> google.protobuf.Timestamp
-	43, // 49: concordat.v1.ListLostCommitsResponse.database:type_name -> concordat.v1.DatabaseInfo
-	46, // 50: concordat.v1.ListLostCommitsResponse.commits:type_name -> concordat.v1.LostCommit
-	67, // 51: concordat.v1.LostCommit.decided_at:type_name -> google.protobuf.Timestamp
-	42, // 52: concordat.v1.ListParticipantsResponse.participants:type_name -> concordat.v1.ParticipantInfo
-	57, // 53: concordat.v1.PauseResponse.databases:type_name -> concordat.v1.PausedDatabase
-	40, // 54: concordat.v1.AnnounceRequest.node:type_name -> concordat.v1.NodeInfo
-	65, // 55: concordat.v1.Report.Call.duration:type_name -> google.protobuf.Duration
-	8,  // 56: concordat.v1.Coordinator.Submit:input_type -> concordat.v1.SubmitRequest
-	17, // 57: concordat.v1.Coordinator.Get:input_type -> concordat.v1.GetRequest
-	18, // 58: concordat.v1.Coordinator.Check:input_type -> concordat.v1.CheckRequest
-	24, // 59: concordat.v1.Coordinator.List:input_type -> concordat.v1.ListRequest
-	26, // 60: concordat.v1.Coordinator.Watch:input_type -> concordat.v1.WatchRequest
-	20, // 61: concordat.v1.Coordinator.Abort:input_type -> concordat.v1.AbortRequest
-	9,  // 62: concordat.v1.Coordinator.Release:input_type -> concordat.v1.ReleaseRequest
-	12, // 63: concordat.v1.Coordinator.Report:input_type -> concordat.v1.ReportRequest
-	14, // 64: concordat.v1.Coordinator.ListReports:input_type -> concordat.v1.ListReportsRequest
-	21, // 65: concordat.v1.Coordinator.Resolve:input_type -> concordat.v1.ResolveRequest
-	28, // 66: concordat.v1.Coordinator.Retry:input_type -> concordat.v1.RetryRequest
-	34, // 67: concordat.v1.Coordinator.Outcomes:input_type -> concordat.v1.OutcomesRequest
-	37, // 68: concordat.v1.Coordinator.ApplicationOutcomes:input_type -> concordat.v1.ApplicationOutcomesRequest
-	39, // 69: concordat.v1.Cluster.Status:input_type -> concordat.v1.StatusRequest
-	50, // 70: concordat.v1.Cluster.ListParticipants:input_type -> concordat.v1.ListParticipantsRequest
-	76, // 71: concordat.v1.Cluster.ListPrepared:input_type -> concordat.v1.ListPreparedRequest
-	52, // 72: concordat.v1.Cluster.AddParticipant:input_type -> concordat.v1.AddParticipantRequest
-	53, // 73: concordat.v1.Cluster.RemoveParticipant:input_type -> concordat.v1.RemoveParticipantRequest
-	54, // 74: concordat.v1.Cluster.AcknowledgeClaim:input_type -> concordat.v1.AcknowledgeClaimRequest
-	44, // 75: concordat.v1.Cluster.ListLostCommits:input_type -> concordat.v1.ListLostCommitsRequest
-	47, // 76: concordat.v1.Cluster.AcceptInstance:input_type -> concordat.v1.AcceptInstanceRequest
-	48, // 77: concordat.v1.Cluster.AcknowledgeLostCommits:input_type -> concordat.v1.AcknowledgeLostCommitsRequest
-	55, // 78: concordat.v1.Cluster.Pause:input_type -> concordat.v1.PauseRequest
-	58, // 79: concordat.v1.Cluster.Resume:input_type -> concordat.v1.ResumeRequest
-	60, // 80: concordat.v1.Cluster.StateHash:input_type -> concordat.v1.StateHashRequest
-	30, // 81: concordat.v1.Cluster.ListAlerts:input_type -> concordat.v1.ListAlertsRequest
-	32, // 82: concordat.v1.Cluster.TransferLeadership:input_type -> concordat.v1.TransferLeadershipRequest
-	62, // 83: concordat.v1.Cluster.Announce:input_type -> concordat.v1.AnnounceRequest
-	23, // 84: concordat.v1.Coordinator.Submit:output_type -> concordat.v1.TransactionResponse
-	23, // 85: concordat.v1.Coordinator.Get:output_type -> concordat.v1.TransactionResponse
-	19, // 86: concordat.v1.Coordinator.Check:output_type -> concordat.v1.CheckResponse
-	25, // 87: concordat.v1.Coordinator.List:output_type -> concordat.v1.ListResponse
-	27, // 88: concordat.v1.Coordinator.Watch:output_type -> concordat.v1.WatchEvent
-	23, // 89: concordat.v1.Coordinator.Abort:output_type -> concordat.v1.TransactionResponse
-	10, // 90: concordat.v1.Coordinator.Release:output_type -> concordat.v1.ReleaseResponse
-	13, // 91: concordat.v1.Coordinator.Report:output_type -> concordat.v1.ReportResponse
-	15, // 92: concordat.v1.Coordinator.ListReports:output_type -> concordat.v1.ListReportsResponse
-	23, // 93: concordat.v1.Coordinator.Resolve:output_type -> concordat.v1.TransactionResponse
-	29, // 94: concordat.v1.Coordinator.Retry:output_type -> concordat.v1.RetryResponse
-	36, // 95: concordat.v1.Coordinator.Outcomes:output_type -> concordat.v1.OutcomesResponse
-	38, // 96: concordat.v1.Coordinator.ApplicationOutcomes:output_type -> concordat.v1.ApplicationOutcomesResponse
-	41, // 97: concordat.v1.Cluster.Status:output_type -> concordat.v1.StatusResponse
-	51, // 98: concordat.v1.Cluster.ListParticipants:output_type -> concordat.v1.ListParticipantsResponse
-	77, // 99: concordat.v1.Cluster.ListPrepared:output_type -> concordat.v1.ListPreparedResponse
-	42, // 100: concordat.v1.Cluster.AddParticipant:output_type -> concordat.v1.ParticipantInfo
-	42, // 101: concordat.v1.Cluster.RemoveParticipant:output_type -> concordat.v1.ParticipantInfo
-	42, // 102: concordat.v1.Cluster.AcknowledgeClaim:output_type -> concordat.v1.ParticipantInfo
-	45, // 103: concordat.v1.Cluster.ListLostCommits:output_type -> concordat.v1.ListLostCommitsResponse
-	42, // 104: concordat.v1.Cluster.AcceptInstance:output_type -> concordat.v1.ParticipantInfo
-	42, // 105: concordat.v1.Cluster.AcknowledgeLostCommits:output_type -> concordat.v1.ParticipantInfo
-	56, // 106: concordat.v1.Cluster.Pause:output_type -> concordat.v1.PauseResponse
-	59, // 107: concordat.v1.Cluster.Resume:output_type -> concordat.v1.ResumeResponse
-	61, // 108: concordat.v1.Cluster.StateHash:output_type -> concordat.v1.StateHashResponse
-	31, // 109: concordat.v1.Cluster.ListAlerts:output_type -> concordat.v1.ListAlertsResponse
-	33, // 110: concordat.v1.Cluster.TransferLeadership:output_type -> concordat.v1.TransferLeadershipResponse
-	63, // 111: concordat.v1.Cluster.Announce:output_type -> concordat.v1.AnnounceResponse
-	84, // [84:112] is the sub-list for method output_type
-	56, // [56:84] is the sub-list for method input_type
-	56, // [56:56] is the sub-list for extension type_name
-	56, // [56:56] is the sub-list for extension extendee
-	0,  // [0:56] is the sub-list for field type_name
+	65, // 7: concordat.v1.Report.calls:type_name -> concordat.v1.Report.Call
+	66, // 8: concordat.v1.Report.rejections:type_name -> concordat.v1.Report.Rejection
+	12, // 9: concordat.v1.ReportRequest.report:type_name -> concordat.v1.Report
+	17, // 10: concordat.v1.ListReportsResponse.transactions:type_name -> concordat.v1.ReportedTransaction
+	69, // 11: concordat.v1.ReportedTransaction.ended_at:type_name -> google.protobuf.Timestamp
+	68, // 12: concordat.v1.ReportedTransaction.outcome:type_name -> concordat.v1.Outcome
+	12, // 13: concordat.v1.ReportedTransaction.report:type_name -> concordat.v1.Report
+	70, // 14: concordat.v1.ReportedTransaction.reason:type_name -> concordat.v1.Reason
+	24, // 15: concordat.v1.CheckResponse.transaction:type_name -> concordat.v1.TransactionResponse
+	68, // 16: concordat.v1.ResolveRequest.decision:type_name -> concordat.v1.Outcome
+	71, // 17: concordat.v1.BranchStatus.vote:type_name -> concordat.v1.Vote
+	70, // 18: concordat.v1.BranchStatus.reason:type_name -> concordat.v1.Reason
+	72, // 19: concordat.v1.BranchStatus.settled:type_name -> concordat.v1.Settled
+	67, // 20: concordat.v1.BranchStatus.next_try:type_name -> google.protobuf.Duration
+	73, // 21: concordat.v1.TransactionResponse.state:type_name -> concordat.v1.State
+	68, // 22: concordat.v1.TransactionResponse.outcome:type_name -> concordat.v1.Outcome
+	70, // 23: concordat.v1.TransactionResponse.reason:type_name -> concordat.v1.Reason
+	23, // 24: concordat.v1.TransactionResponse.branches:type_name -> concordat.v1.BranchStatus
+	1,  // 25: concordat.v1.TransactionResponse.results:type_name -> concordat.v1.Results
+	74, // 26: concordat.v1.TransactionResponse.attempt:type_name -> concordat.v1.Attempt
+	74, // 27: concordat.v1.TransactionResponse.priority:type_name -> concordat.v1.Attempt
+	69, // 28: concordat.v1.TransactionResponse.begun_at:type_name -> google.protobuf.Timestamp
+	69, // 29: concordat.v1.TransactionResponse.decided_at:type_name -> google.protobuf.Timestamp
+	69, // 30: concordat.v1.TransactionResponse.finished_at:type_name -> google.protobuf.Timestamp
+	2,  // 31: concordat.v1.TransactionResponse.heuristic:type_name -> concordat.v1.Heuristic
+	73, // 32: concordat.v1.ListRequest.states:type_name -> concordat.v1.State
+	3,  // 33: concordat.v1.ListRequest.order:type_name -> concordat.v1.Order
+	67, // 34: concordat.v1.ListRequest.min_age:type_name -> google.protobuf.Duration
+	24, // 35: concordat.v1.ListResponse.transactions:type_name -> concordat.v1.TransactionResponse
+	73, // 36: concordat.v1.WatchRequest.states:type_name -> concordat.v1.State
+	6,  // 37: concordat.v1.WatchEvent.kind:type_name -> concordat.v1.WatchEvent.Kind
+	24, // 38: concordat.v1.WatchEvent.transaction:type_name -> concordat.v1.TransactionResponse
+	75, // 39: concordat.v1.ListAlertsResponse.alerts:type_name -> concordat.v1.Alert
+	76, // 40: concordat.v1.OutcomesRequest.branches:type_name -> concordat.v1.BranchRef
+	76, // 41: concordat.v1.BranchOutcome.branch:type_name -> concordat.v1.BranchRef
+	7,  // 42: concordat.v1.BranchOutcome.answer:type_name -> concordat.v1.BranchOutcome.Answer
+	36, // 43: concordat.v1.OutcomesResponse.outcomes:type_name -> concordat.v1.BranchOutcome
+	74, // 44: concordat.v1.OutcomesResponse.floor:type_name -> concordat.v1.Attempt
+	77, // 45: concordat.v1.ApplicationOutcomesResponse.decisions:type_name -> concordat.v1.ApplicationDecision
+	41, // 46: concordat.v1.StatusResponse.nodes:type_name -> concordat.v1.NodeInfo
+	50, // 47: concordat.v1.ParticipantInfo.endpoint_states:type_name -> concordat.v1.EndpointState
+	44, // 48: concordat.v1.ParticipantInfo.database:type_name -> concordat.v1.DatabaseInfo
+	69, // 49: concordat.v1.DatabaseInfo.cannot_tell_since:type_name -> google.protobuf.Timestamp
+	44, // 50: concordat.v1.ListLostCommitsResponse.database:type_name -> concordat.v1.DatabaseInfo
+	47, // 51: concordat.v1.ListLostCommitsResponse.commits:type_name -> concordat.v1.LostCommit
+	69, // 52: concordat.v1.LostCommit.decided_at:type_name -> google.protobuf.Timestamp
+	43, // 53: concordat.v1.ListParticipantsResponse.participants:type_name -> concordat.v1.ParticipantInfo
+	58, // 54: concordat.v1.PauseResponse.databases:type_name -> concordat.v1.PausedDatabase
+	41, // 55: concordat.v1.AnnounceRequest.node:type_name -> concordat.v1.NodeInfo
+	67, // 56: concordat.v1.Report.Call.duration:type_name -> google.protobuf.Duration
+	5,  // 57: concordat.v1.Report.Call.receipt:type_name -> concordat.v1.Report.Call.Receipt
+	9,  // 58: concordat.v1.Coordinator.Submit:input_type -> concordat.v1.SubmitRequest
+	18, // 59: concordat.v1.Coordinator.Get:input_type -> concordat.v1.GetRequest
+	19, // 60: concordat.v1.Coordinator.Check:input_type -> concordat.v1.CheckRequest
+	25, // 61: concordat.v1.Coordinator.List:input_type -> concordat.v1.ListRequest
+	27, // 62: concordat.v1.Coordinator.Watch:input_type -> concordat.v1.WatchRequest
+	21, // 63: concordat.v1.Coordinator.Abort:input_type -> concordat.v1.AbortRequest
+	10, // 64: concordat.v1.Coordinator.Release:input_type -> concordat.v1.ReleaseRequest
+	13, // 65: concordat.v1.Coordinator.Report:input_type -> concordat.v1.ReportRequest
+	15, // 66: concordat.v1.Coordinator.ListReports:input_type -> concordat.v1.ListReportsRequest
+	22, // 67: concordat.v1.Coordinator.Resolve:input_type -> concordat.v1.ResolveRequest
+	29, // 68: concordat.v1.Coordinator.Retry:input_type -> concordat.v1.RetryRequest
+	35, // 69: concordat.v1.Coordinator.Outcomes:input_type -> concordat.v1.OutcomesRequest
+	38, // 70: concordat.v1.Coordinator.ApplicationOutcomes:input_type -> concordat.v1.ApplicationOutcomesRequest
+	40, // 71: concordat.v1.Cluster.Status:input_type -> concordat.v1.StatusRequest
+	51, // 72: concordat.v1.Cluster.ListParticipants:input_type -> concordat.v1.ListParticipantsRequest
+	78, // 73: concordat.v1.Cluster.ListPrepared:input_type -> concordat.v1.ListPreparedRequest
+	53, // 74: concordat.v1.Cluster.AddParticipant:input_type -> concordat.v1.AddParticipantRequest
+	54, // 75: concordat.v1.Cluster.RemoveParticipant:input_type -> concordat.v1.RemoveParticipantRequest
+	55, // 76: concordat.v1.Cluster.AcknowledgeClaim:input_type -> concordat.v1.AcknowledgeClaimRequest
+	45, // 77: concordat.v1.Cluster.ListLostCommits:input_type -> concordat.v1.ListLostCommitsRequest
+	48, // 78: concordat.v1.Cluster.AcceptInstance:input_type -> concordat.v1.AcceptInstanceRequest
+	49, // 79: concordat.v1.Cluster.AcknowledgeLostCommits:input_type -> concordat.v1.AcknowledgeLostCommitsRequest
+	56, // 80: concordat.v1.Cluster.Pause:input_type -> concordat.v1.PauseRequest
+	59, // 81: concordat.v1.Cluster.Resume:input_type -> concordat.v1.ResumeRequest
+	61, // 82: concordat.v1.Cluster.StateHash:input_type -> concordat.v1.StateHashRequest
+	31, // 83: concordat.v1.Cluster.ListAlerts:input_type -> concordat.v1.ListAlertsRequest
+	33, // 84: concordat.v1.Cluster.TransferLeadership:input_type -> concordat.v1.TransferLeadershipRequest
+	63, // 85: concordat.v1.Cluster.Announce:input_type -> concordat.v1.AnnounceRequest
+	24, // 86: concordat.v1.Coordinator.Submit:output_type -> concordat.v1.TransactionResponse
+	24, // 87: concordat.v1.Coordinator.Get:output_type -> concordat.v1.TransactionResponse
+	20, // 88: concordat.v1.Coordinator.Check:output_type -> concordat.v1.CheckResponse
+	26, // 89: concordat.v1.Coordinator.List:output_type -> concordat.v1.ListResponse
+	28, // 90: concordat.v1.Coordinator.Watch:output_type -> concordat.v1.WatchEvent
+	24, // 91: concordat.v1.Coordinator.Abort:output_type -> concordat.v1.TransactionResponse
+	11, // 92: concordat.v1.Coordinator.Release:output_type -> concordat.v1.ReleaseResponse
+	14, // 93: concordat.v1.Coordinator.Report:output_type -> concordat.v1.ReportResponse
+	16, // 94: concordat.v1.Coordinator.ListReports:output_type -> concordat.v1.ListReportsResponse
+	24, // 95: concordat.v1.Coordinator.Resolve:output_type -> concordat.v1.TransactionResponse
+	30, // 96: concordat.v1.Coordinator.Retry:output_type -> concordat.v1.RetryResponse
+	37, // 97: concordat.v1.Coordinator.Outcomes:output_type -> concordat.v1.OutcomesResponse
+	39, // 98: concordat.v1.Coordinator.ApplicationOutcomes:output_type -> concordat.v1.ApplicationOutcomesResponse
+	42, // 99: concordat.v1.Cluster.Status:output_type -> concordat.v1.StatusResponse
+	52, // 100: concordat.v1.Cluster.ListParticipants:output_type -> concordat.v1.ListParticipantsResponse
+	79, // 101: concordat.v1.Cluster.ListPrepared:output_type -> concordat.v1.ListPreparedResponse
+	43, // 102: concordat.v1.Cluster.AddParticipant:output_type -> concordat.v1.ParticipantInfo
+	43, // 103: concordat.v1.Cluster.RemoveParticipant:output_type -> concordat.v1.ParticipantInfo
+	43, // 104: concordat.v1.Cluster.AcknowledgeClaim:output_type -> concordat.v1.ParticipantInfo
+	46, // 105: concordat.v1.Cluster.ListLostCommits:output_type -> concordat.v1.ListLostCommitsResponse
+	43, // 106: concordat.v1.Cluster.AcceptInstance:output_type -> concordat.v1.ParticipantInfo
+	43, // 107: concordat.v1.Cluster.AcknowledgeLostCommits:output_type -> concordat.v1.ParticipantInfo
+	57, // 108: concordat.v1.Cluster.Pause:output_type -> concordat.v1.PauseResponse
+	60, // 109: concordat.v1.Cluster.Resume:output_type -> concordat.v1.ResumeResponse
+	62, // 110: concordat.v1.Cluster.StateHash:output_type -> concordat.v1.StateHashResponse
+	32, // 111: concordat.v1.Cluster.ListAlerts:output_type -> concordat.v1.ListAlertsResponse
+	34, // 112: concordat.v1.Cluster.TransferLeadership:output_type -> concordat.v1.TransferLeadershipResponse
+	64, // 113: concordat.v1.Cluster.Announce:output_type -> concordat.v1.AnnounceResponse
+	86, // [86:114] is the sub-list for method output_type
+	58, // [58:86] is the sub-list for method input_type
+	58, // [58:58] is the sub-list for extension type_name
+	58, // [58:58] is the sub-list for extension extendee
+	0,  // [0:58] is the sub-list for field type_name
 }
 
 func init() { file_concordat_v1_coordinator_proto_init() }
@@ -5286,8 +5445,8 @@ func file_concordat_v1_coordinator_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_concordat_v1_coordinator_proto_rawDesc), len(file_concordat_v1_coordinator_proto_rawDesc)),
-			NumEnums:      7,
-			NumMessages:   58,
+			NumEnums:      8,
+			NumMessages:   59,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

@@ -387,6 +387,221 @@ func (x *LatencyBucket) GetCount() uint64 {
 	return 0
 }
 
+type NameStatisticsRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *NameStatisticsRequest) Reset() {
+	*x = NameStatisticsRequest{}
+	mi := &file_concordat_v1_inspection_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *NameStatisticsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*NameStatisticsRequest) ProtoMessage() {}
+
+func (x *NameStatisticsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_concordat_v1_inspection_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use NameStatisticsRequest.ProtoReflect.Descriptor instead.
+func (*NameStatisticsRequest) Descriptor() ([]byte, []int) {
+	return file_concordat_v1_inspection_proto_rawDescGZIP(), []int{4}
+}
+
+type NameStatisticsResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Failing names first, then by descending number of transactions.
+	Names []*NameStatistics `protobuf:"bytes,1,rep,name=names,proto3" json:"names,omitempty"`
+	// The period that the numbers cover: 60 to 70 s, or less under a new leader.
+	Seconds       float64 `protobuf:"fixed64,2,opt,name=seconds,proto3" json:"seconds,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *NameStatisticsResponse) Reset() {
+	*x = NameStatisticsResponse{}
+	mi := &file_concordat_v1_inspection_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *NameStatisticsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*NameStatisticsResponse) ProtoMessage() {}
+
+func (x *NameStatisticsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_concordat_v1_inspection_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use NameStatisticsResponse.ProtoReflect.Descriptor instead.
+func (*NameStatisticsResponse) Descriptor() ([]byte, []int) {
+	return file_concordat_v1_inspection_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *NameStatisticsResponse) GetNames() []*NameStatistics {
+	if x != nil {
+		return x.Names
+	}
+	return nil
+}
+
+func (x *NameStatisticsResponse) GetSeconds() float64 {
+	if x != nil {
+		return x.Seconds
+	}
+	return 0
+}
+
+// NameStatistics describes the recent transactions that one caller has run under one name.
+type NameStatistics struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// ROLE/NAME, or "(unknown)" for abandoned runs.
+	Caller string `protobuf:"bytes,1,opt,name=caller,proto3" json:"caller,omitempty"`
+	// The name in the caller's reports, or one of "(submitted)", "(abandoned)", "(unnamed)" and "(other)".
+	Name    string `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
+	Commits uint64 `protobuf:"varint,3,opt,name=commits,proto3" json:"commits,omitempty"`
+	// The transactions that the application chose to roll back, as for a declined payment.
+	Rollbacks uint64 `protobuf:"varint,4,opt,name=rollbacks,proto3" json:"rollbacks,omitempty"`
+	// The transactions that failed for any other reason.
+	Faults uint64 `protobuf:"varint,5,opt,name=faults,proto3" json:"faults,omitempty"`
+	// Estimated from a histogram. Unset if no transaction had a duration.
+	P50Seconds *float64 `protobuf:"fixed64,6,opt,name=p50_seconds,json=p50Seconds,proto3,oneof" json:"p50_seconds,omitempty"`
+	P99Seconds *float64 `protobuf:"fixed64,7,opt,name=p99_seconds,json=p99Seconds,proto3,oneof" json:"p99_seconds,omitempty"`
+	// The most frequent cause of the faults: the name of a Report.Failure or Reason.Code, or CONCURRENCY_LIMIT.
+	Cause string `protobuf:"bytes,8,opt,name=cause,proto3" json:"cause,omitempty"`
+	// The participant or service at which that happened, if it is known.
+	Dependency string `protobuf:"bytes,9,opt,name=dependency,proto3" json:"dependency,omitempty"`
+	// Its share of faults has stayed high, so the alert failing_transactions fires.
+	Failing       bool `protobuf:"varint,10,opt,name=failing,proto3" json:"failing,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *NameStatistics) Reset() {
+	*x = NameStatistics{}
+	mi := &file_concordat_v1_inspection_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *NameStatistics) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*NameStatistics) ProtoMessage() {}
+
+func (x *NameStatistics) ProtoReflect() protoreflect.Message {
+	mi := &file_concordat_v1_inspection_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use NameStatistics.ProtoReflect.Descriptor instead.
+func (*NameStatistics) Descriptor() ([]byte, []int) {
+	return file_concordat_v1_inspection_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *NameStatistics) GetCaller() string {
+	if x != nil {
+		return x.Caller
+	}
+	return ""
+}
+
+func (x *NameStatistics) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *NameStatistics) GetCommits() uint64 {
+	if x != nil {
+		return x.Commits
+	}
+	return 0
+}
+
+func (x *NameStatistics) GetRollbacks() uint64 {
+	if x != nil {
+		return x.Rollbacks
+	}
+	return 0
+}
+
+func (x *NameStatistics) GetFaults() uint64 {
+	if x != nil {
+		return x.Faults
+	}
+	return 0
+}
+
+func (x *NameStatistics) GetP50Seconds() float64 {
+	if x != nil && x.P50Seconds != nil {
+		return *x.P50Seconds
+	}
+	return 0
+}
+
+func (x *NameStatistics) GetP99Seconds() float64 {
+	if x != nil && x.P99Seconds != nil {
+		return *x.P99Seconds
+	}
+	return 0
+}
+
+func (x *NameStatistics) GetCause() string {
+	if x != nil {
+		return x.Cause
+	}
+	return ""
+}
+
+func (x *NameStatistics) GetDependency() string {
+	if x != nil {
+		return x.Dependency
+	}
+	return ""
+}
+
+func (x *NameStatistics) GetFailing() bool {
+	if x != nil {
+		return x.Failing
+	}
+	return false
+}
+
 type DetailsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Id    string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
@@ -398,7 +613,7 @@ type DetailsRequest struct {
 
 func (x *DetailsRequest) Reset() {
 	*x = DetailsRequest{}
-	mi := &file_concordat_v1_inspection_proto_msgTypes[4]
+	mi := &file_concordat_v1_inspection_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -410,7 +625,7 @@ func (x *DetailsRequest) String() string {
 func (*DetailsRequest) ProtoMessage() {}
 
 func (x *DetailsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_inspection_proto_msgTypes[4]
+	mi := &file_concordat_v1_inspection_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -423,7 +638,7 @@ func (x *DetailsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DetailsRequest.ProtoReflect.Descriptor instead.
 func (*DetailsRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_inspection_proto_rawDescGZIP(), []int{4}
+	return file_concordat_v1_inspection_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *DetailsRequest) GetId() string {
@@ -464,7 +679,7 @@ type DetailsResponse struct {
 
 func (x *DetailsResponse) Reset() {
 	*x = DetailsResponse{}
-	mi := &file_concordat_v1_inspection_proto_msgTypes[5]
+	mi := &file_concordat_v1_inspection_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -476,7 +691,7 @@ func (x *DetailsResponse) String() string {
 func (*DetailsResponse) ProtoMessage() {}
 
 func (x *DetailsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_inspection_proto_msgTypes[5]
+	mi := &file_concordat_v1_inspection_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -489,7 +704,7 @@ func (x *DetailsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DetailsResponse.ProtoReflect.Descriptor instead.
 func (*DetailsResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_inspection_proto_rawDescGZIP(), []int{5}
+	return file_concordat_v1_inspection_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *DetailsResponse) GetDecisionIndex() uint64 {
@@ -556,7 +771,7 @@ type Evidence struct {
 
 func (x *Evidence) Reset() {
 	*x = Evidence{}
-	mi := &file_concordat_v1_inspection_proto_msgTypes[6]
+	mi := &file_concordat_v1_inspection_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -568,7 +783,7 @@ func (x *Evidence) String() string {
 func (*Evidence) ProtoMessage() {}
 
 func (x *Evidence) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_inspection_proto_msgTypes[6]
+	mi := &file_concordat_v1_inspection_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -581,7 +796,7 @@ func (x *Evidence) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Evidence.ProtoReflect.Descriptor instead.
 func (*Evidence) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_inspection_proto_rawDescGZIP(), []int{6}
+	return file_concordat_v1_inspection_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *Evidence) GetWaiting() []*Evidence_Branch {
@@ -623,7 +838,7 @@ type AgentStatus struct {
 
 func (x *AgentStatus) Reset() {
 	*x = AgentStatus{}
-	mi := &file_concordat_v1_inspection_proto_msgTypes[7]
+	mi := &file_concordat_v1_inspection_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -635,7 +850,7 @@ func (x *AgentStatus) String() string {
 func (*AgentStatus) ProtoMessage() {}
 
 func (x *AgentStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_inspection_proto_msgTypes[7]
+	mi := &file_concordat_v1_inspection_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -648,7 +863,7 @@ func (x *AgentStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AgentStatus.ProtoReflect.Descriptor instead.
 func (*AgentStatus) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_inspection_proto_rawDescGZIP(), []int{7}
+	return file_concordat_v1_inspection_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *AgentStatus) GetName() string {
@@ -698,7 +913,7 @@ type Evidence_Branch struct {
 
 func (x *Evidence_Branch) Reset() {
 	*x = Evidence_Branch{}
-	mi := &file_concordat_v1_inspection_proto_msgTypes[10]
+	mi := &file_concordat_v1_inspection_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -710,7 +925,7 @@ func (x *Evidence_Branch) String() string {
 func (*Evidence_Branch) ProtoMessage() {}
 
 func (x *Evidence_Branch) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_inspection_proto_msgTypes[10]
+	mi := &file_concordat_v1_inspection_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -723,7 +938,7 @@ func (x *Evidence_Branch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Evidence_Branch.ProtoReflect.Descriptor instead.
 func (*Evidence_Branch) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_inspection_proto_rawDescGZIP(), []int{6, 0}
+	return file_concordat_v1_inspection_proto_rawDescGZIP(), []int{9, 0}
 }
 
 func (x *Evidence_Branch) GetParticipant() string {
@@ -788,7 +1003,29 @@ const file_concordat_v1_inspection_proto_rawDesc = "" +
 	"\x0e_pause_seconds\"?\n" +
 	"\rLatencyBucket\x12\x18\n" +
 	"\aseconds\x18\x01 \x01(\x01R\aseconds\x12\x14\n" +
-	"\x05count\x18\x02 \x01(\x04R\x05count\"<\n" +
+	"\x05count\x18\x02 \x01(\x04R\x05count\"\x17\n" +
+	"\x15NameStatisticsRequest\"f\n" +
+	"\x16NameStatisticsResponse\x122\n" +
+	"\x05names\x18\x01 \x03(\v2\x1c.concordat.v1.NameStatisticsR\x05names\x12\x18\n" +
+	"\aseconds\x18\x02 \x01(\x01R\aseconds\"\xc8\x02\n" +
+	"\x0eNameStatistics\x12\x16\n" +
+	"\x06caller\x18\x01 \x01(\tR\x06caller\x12\x12\n" +
+	"\x04name\x18\x02 \x01(\tR\x04name\x12\x18\n" +
+	"\acommits\x18\x03 \x01(\x04R\acommits\x12\x1c\n" +
+	"\trollbacks\x18\x04 \x01(\x04R\trollbacks\x12\x16\n" +
+	"\x06faults\x18\x05 \x01(\x04R\x06faults\x12$\n" +
+	"\vp50_seconds\x18\x06 \x01(\x01H\x00R\n" +
+	"p50Seconds\x88\x01\x01\x12$\n" +
+	"\vp99_seconds\x18\a \x01(\x01H\x01R\n" +
+	"p99Seconds\x88\x01\x01\x12\x14\n" +
+	"\x05cause\x18\b \x01(\tR\x05cause\x12\x1e\n" +
+	"\n" +
+	"dependency\x18\t \x01(\tR\n" +
+	"dependency\x12\x18\n" +
+	"\afailing\x18\n" +
+	" \x01(\bR\afailingB\x0e\n" +
+	"\f_p50_secondsB\x0e\n" +
+	"\f_p99_seconds\"<\n" +
 	"\x0eDetailsRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x1a\n" +
 	"\bevidence\x18\x02 \x01(\bR\bevidence\"\x81\x02\n" +
@@ -815,12 +1052,13 @@ const file_concordat_v1_inspection_proto_rawDesc = "" +
 	"\bsettings\x18\x02 \x01(\tR\bsettings\x12 \n" +
 	"\vincarnation\x18\x03 \x01(\tR\vincarnation\x12\x18\n" +
 	"\aproblem\x18\x05 \x01(\tR\aproblem\x12'\n" +
-	"\x0fproblem_seconds\x18\x06 \x01(\x01R\x0eproblemSeconds2\xa5\x01\n" +
+	"\x0fproblem_seconds\x18\x06 \x01(\x01R\x0eproblemSeconds2\x82\x02\n" +
 	"\n" +
 	"Inspection\x12O\n" +
 	"\n" +
 	"Statistics\x12\x1f.concordat.v1.StatisticsRequest\x1a .concordat.v1.StatisticsResponse\x12F\n" +
-	"\aDetails\x12\x1c.concordat.v1.DetailsRequest\x1a\x1d.concordat.v1.DetailsResponseB*Z(github.com/concordat-tx/concordat/rpc/pbb\x06proto3"
+	"\aDetails\x12\x1c.concordat.v1.DetailsRequest\x1a\x1d.concordat.v1.DetailsResponse\x12[\n" +
+	"\x0eNameStatistics\x12#.concordat.v1.NameStatisticsRequest\x1a$.concordat.v1.NameStatisticsResponseB*Z(github.com/concordat-tx/concordat/rpc/pbb\x06proto3"
 
 var (
 	file_concordat_v1_inspection_proto_rawDescOnce sync.Once
@@ -834,40 +1072,46 @@ func file_concordat_v1_inspection_proto_rawDescGZIP() []byte {
 	return file_concordat_v1_inspection_proto_rawDescData
 }
 
-var file_concordat_v1_inspection_proto_msgTypes = make([]protoimpl.MessageInfo, 11)
+var file_concordat_v1_inspection_proto_msgTypes = make([]protoimpl.MessageInfo, 14)
 var file_concordat_v1_inspection_proto_goTypes = []any{
-	(*StatisticsRequest)(nil),  // 0: concordat.v1.StatisticsRequest
-	(*Trust)(nil),              // 1: concordat.v1.Trust
-	(*StatisticsResponse)(nil), // 2: concordat.v1.StatisticsResponse
-	(*LatencyBucket)(nil),      // 3: concordat.v1.LatencyBucket
-	(*DetailsRequest)(nil),     // 4: concordat.v1.DetailsRequest
-	(*DetailsResponse)(nil),    // 5: concordat.v1.DetailsResponse
-	(*Evidence)(nil),           // 6: concordat.v1.Evidence
-	(*AgentStatus)(nil),        // 7: concordat.v1.AgentStatus
-	nil,                        // 8: concordat.v1.StatisticsResponse.AbortsEntry
-	nil,                        // 9: concordat.v1.StatisticsResponse.RollbacksEntry
-	(*Evidence_Branch)(nil),    // 10: concordat.v1.Evidence.Branch
-	(*StatusResponse)(nil),     // 11: concordat.v1.StatusResponse
+	(*StatisticsRequest)(nil),      // 0: concordat.v1.StatisticsRequest
+	(*Trust)(nil),                  // 1: concordat.v1.Trust
+	(*StatisticsResponse)(nil),     // 2: concordat.v1.StatisticsResponse
+	(*LatencyBucket)(nil),          // 3: concordat.v1.LatencyBucket
+	(*NameStatisticsRequest)(nil),  // 4: concordat.v1.NameStatisticsRequest
+	(*NameStatisticsResponse)(nil), // 5: concordat.v1.NameStatisticsResponse
+	(*NameStatistics)(nil),         // 6: concordat.v1.NameStatistics
+	(*DetailsRequest)(nil),         // 7: concordat.v1.DetailsRequest
+	(*DetailsResponse)(nil),        // 8: concordat.v1.DetailsResponse
+	(*Evidence)(nil),               // 9: concordat.v1.Evidence
+	(*AgentStatus)(nil),            // 10: concordat.v1.AgentStatus
+	nil,                            // 11: concordat.v1.StatisticsResponse.AbortsEntry
+	nil,                            // 12: concordat.v1.StatisticsResponse.RollbacksEntry
+	(*Evidence_Branch)(nil),        // 13: concordat.v1.Evidence.Branch
+	(*StatusResponse)(nil),         // 14: concordat.v1.StatusResponse
 }
 var file_concordat_v1_inspection_proto_depIdxs = []int32{
-	11, // 0: concordat.v1.StatisticsResponse.status:type_name -> concordat.v1.StatusResponse
-	8,  // 1: concordat.v1.StatisticsResponse.aborts:type_name -> concordat.v1.StatisticsResponse.AbortsEntry
+	14, // 0: concordat.v1.StatisticsResponse.status:type_name -> concordat.v1.StatusResponse
+	11, // 1: concordat.v1.StatisticsResponse.aborts:type_name -> concordat.v1.StatisticsResponse.AbortsEntry
 	3,  // 2: concordat.v1.StatisticsResponse.latency:type_name -> concordat.v1.LatencyBucket
-	9,  // 3: concordat.v1.StatisticsResponse.rollbacks:type_name -> concordat.v1.StatisticsResponse.RollbacksEntry
+	12, // 3: concordat.v1.StatisticsResponse.rollbacks:type_name -> concordat.v1.StatisticsResponse.RollbacksEntry
 	1,  // 4: concordat.v1.StatisticsResponse.trusts:type_name -> concordat.v1.Trust
-	7,  // 5: concordat.v1.StatisticsResponse.agents:type_name -> concordat.v1.AgentStatus
-	6,  // 6: concordat.v1.DetailsResponse.evidence:type_name -> concordat.v1.Evidence
-	10, // 7: concordat.v1.Evidence.waiting:type_name -> concordat.v1.Evidence.Branch
-	10, // 8: concordat.v1.Evidence.committed:type_name -> concordat.v1.Evidence.Branch
-	0,  // 9: concordat.v1.Inspection.Statistics:input_type -> concordat.v1.StatisticsRequest
-	4,  // 10: concordat.v1.Inspection.Details:input_type -> concordat.v1.DetailsRequest
-	2,  // 11: concordat.v1.Inspection.Statistics:output_type -> concordat.v1.StatisticsResponse
-	5,  // 12: concordat.v1.Inspection.Details:output_type -> concordat.v1.DetailsResponse
-	11, // [11:13] is the sub-list for method output_type
-	9,  // [9:11] is the sub-list for method input_type
-	9,  // [9:9] is the sub-list for extension type_name
-	9,  // [9:9] is the sub-list for extension extendee
-	0,  // [0:9] is the sub-list for field type_name
+	10, // 5: concordat.v1.StatisticsResponse.agents:type_name -> concordat.v1.AgentStatus
+	6,  // 6: concordat.v1.NameStatisticsResponse.names:type_name -> concordat.v1.NameStatistics
+	9,  // 7: concordat.v1.DetailsResponse.evidence:type_name -> concordat.v1.Evidence
+	13, // 8: concordat.v1.Evidence.waiting:type_name -> concordat.v1.Evidence.Branch
+	13, // 9: concordat.v1.Evidence.committed:type_name -> concordat.v1.Evidence.Branch
+	0,  // 10: concordat.v1.Inspection.Statistics:input_type -> concordat.v1.StatisticsRequest
+	7,  // 11: concordat.v1.Inspection.Details:input_type -> concordat.v1.DetailsRequest
+	4,  // 12: concordat.v1.Inspection.NameStatistics:input_type -> concordat.v1.NameStatisticsRequest
+	2,  // 13: concordat.v1.Inspection.Statistics:output_type -> concordat.v1.StatisticsResponse
+	8,  // 14: concordat.v1.Inspection.Details:output_type -> concordat.v1.DetailsResponse
+	5,  // 15: concordat.v1.Inspection.NameStatistics:output_type -> concordat.v1.NameStatisticsResponse
+	13, // [13:16] is the sub-list for method output_type
+	10, // [10:13] is the sub-list for method input_type
+	10, // [10:10] is the sub-list for extension type_name
+	10, // [10:10] is the sub-list for extension extendee
+	0,  // [0:10] is the sub-list for field type_name
 }
 
 func init() { file_concordat_v1_inspection_proto_init() }
@@ -877,13 +1121,14 @@ func file_concordat_v1_inspection_proto_init() {
 	}
 	file_concordat_v1_coordinator_proto_init()
 	file_concordat_v1_inspection_proto_msgTypes[2].OneofWrappers = []any{}
+	file_concordat_v1_inspection_proto_msgTypes[6].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_concordat_v1_inspection_proto_rawDesc), len(file_concordat_v1_inspection_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   11,
+			NumMessages:   14,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -21,8 +21,9 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	Inspection_Statistics_FullMethodName = "/concordat.v1.Inspection/Statistics"
-	Inspection_Details_FullMethodName    = "/concordat.v1.Inspection/Details"
+	Inspection_Statistics_FullMethodName     = "/concordat.v1.Inspection/Statistics"
+	Inspection_Details_FullMethodName        = "/concordat.v1.Inspection/Details"
+	Inspection_NameStatistics_FullMethodName = "/concordat.v1.Inspection/NameStatistics"
 )
 
 // InspectionClient is the client API for Inspection service.
@@ -34,6 +35,9 @@ type InspectionClient interface {
 	// Details returns where a transaction's decision is in the log, and its lock conflicts. The leader answers. For
 	// an unknown id, only splits and evidence can be set.
 	Details(ctx context.Context, in *DetailsRequest, opts ...grpc.CallOption) (*DetailsResponse, error)
+	// NameStatistics returns the rate, errors and duration of the last minute's transactions, for each caller and name. The
+	// leader answers, from what it has seen since its election.
+	NameStatistics(ctx context.Context, in *NameStatisticsRequest, opts ...grpc.CallOption) (*NameStatisticsResponse, error)
 }
 
 type inspectionClient struct {
@@ -64,6 +68,16 @@ func (c *inspectionClient) Details(ctx context.Context, in *DetailsRequest, opts
 	return out, nil
 }
 
+func (c *inspectionClient) NameStatistics(ctx context.Context, in *NameStatisticsRequest, opts ...grpc.CallOption) (*NameStatisticsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(NameStatisticsResponse)
+	err := c.cc.Invoke(ctx, Inspection_NameStatistics_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // InspectionServer is the server API for Inspection service.
 // All implementations must embed UnimplementedInspectionServer
 // for forward compatibility.
@@ -73,6 +87,9 @@ type InspectionServer interface {
 	// Details returns where a transaction's decision is in the log, and its lock conflicts. The leader answers. For
 	// an unknown id, only splits and evidence can be set.
 	Details(context.Context, *DetailsRequest) (*DetailsResponse, error)
+	// NameStatistics returns the rate, errors and duration of the last minute's transactions, for each caller and name. The
+	// leader answers, from what it has seen since its election.
+	NameStatistics(context.Context, *NameStatisticsRequest) (*NameStatisticsResponse, error)
 	mustEmbedUnimplementedInspectionServer()
 }
 
@@ -88,6 +105,9 @@ func (UnimplementedInspectionServer) Statistics(context.Context, *StatisticsRequ
 }
 func (UnimplementedInspectionServer) Details(context.Context, *DetailsRequest) (*DetailsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Details not implemented")
+}
+func (UnimplementedInspectionServer) NameStatistics(context.Context, *NameStatisticsRequest) (*NameStatisticsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method NameStatistics not implemented")
 }
 func (UnimplementedInspectionServer) mustEmbedUnimplementedInspectionServer() {}
 func (UnimplementedInspectionServer) testEmbeddedByValue()                    {}
@@ -146,6 +166,24 @@ func _Inspection_Details_Handler(srv interface{}, ctx context.Context, dec func(
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Inspection_NameStatistics_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(NameStatisticsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(InspectionServer).NameStatistics(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Inspection_NameStatistics_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(InspectionServer).NameStatistics(ctx, req.(*NameStatisticsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Inspection_ServiceDesc is the grpc.ServiceDesc for Inspection service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -160,6 +198,10 @@ var Inspection_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Details",
 			Handler:    _Inspection_Details_Handler,
+		},
+		{
+			MethodName: "NameStatistics",
+			Handler:    _Inspection_NameStatistics_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

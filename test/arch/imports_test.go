@@ -30,7 +30,7 @@ const leader = "node/internal/coordinator"
 // leaderParts are the packages in the folder leader, in the order of docs/design/architecture.md. Each may import only
 // those before it.
 var leaderParts = []string{
-	"alert", "metrics", "recent", "replicated", "retention", "participants", "history", "reports", "interactive", "census", "pause",
+	"alert", "metrics", "recent", "byname", "replicated", "retention", "participants", "history", "reports", "interactive", "census", "pause",
 	"dbwatch", "transactions", "registry", "operator",
 }
 

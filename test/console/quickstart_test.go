@@ -31,11 +31,11 @@ func TestQuickstart(t *testing.T) {
 
 	p := open(t, link)
 	p.shows("Latest transactions")
-	const rows = `[...document.querySelector('main .card').querySelectorAll('tbody tr')].map((tr) => [...tr.cells].slice(0, 4).map((td) => td.textContent).join('|'))`
+	const rows = `[...document.querySelectorAll('main .card')[1].querySelectorAll('tbody tr')].map((tr) => [...tr.cells].slice(0, 4).map((td) => td.textContent).join('|'))`
 	p.until(rows+`.join(' ') === %q`, "book a seat|Rolled back|payments|Application error book a seat|Committed|payments, seats|–")
 	p.inspect("quickstart")
 
-	p.press("tbody a")
+	p.press(`tbody a[href^="#/transaction?"]`)
 	p.shows(rolledBack, "The application returned an error, so the transaction rolled back.",
 		"The work prepared in payments was undone.", "Databasespayments", "Concordat does not receive its text")
 	p.shows("The service seats answered 409.", "payments200", "seats409")

@@ -39,11 +39,17 @@ func TestScreenshots(t *testing.T) {
 		p.until(`/for \d\d s/.test(document.querySelector('h1').textContent)`)
 		save(p, "console.png", 930)
 	})
+	t.Run("names", func(t *testing.T) {
+		f := start(t, localcluster.Config{ServerArgs: []string{"--alert-after", "5s"}})
+		p := f.openNode(f.Follower(), "viewer/ann")
+		f.failCheckouts(p)
+		save(p, "names.png", 640)
+	})
 	t.Run("quickstart", func(t *testing.T) {
 		link, _ := startQuickstart(t)
 		p := open(t, link)
 		p.shows("The cluster is healthy", "Rolled back", "Committed")
-		p.press("tbody a")
+		p.press(`tbody a[href^="#/transaction?"]`)
 		p.shows("was undone")
 		save(p, "rollback.png", 550)
 	})

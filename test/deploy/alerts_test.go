@@ -56,6 +56,9 @@ func TestEveryAlertHasARule(t *testing.T) {
 					selected[m.Name] = m.Value
 				}
 			}
+			if r.Alert != "" && selected["__name__"] == "concordat_app_failing" { // this alert has a gauge of its own, with the names
+				delete(missing, "failing_transactions")
+			}
 			if r.Alert != "" && selected["__name__"] == "concordat_alerts" {
 				for kind := range strings.SplitSeq(selected["kind"], "|") {
 					delete(missing, kind)

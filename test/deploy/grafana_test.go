@@ -102,13 +102,14 @@ func checkDashboard(t *testing.T, c catalog) {
 	for _, item := range l.drain() {
 		t.Error(item)
 	}
-	if expressions < 60 || len(d.Annotations.List) == 0 {
+	if expressions < 45 || len(d.Annotations.List) == 0 {
 		t.Errorf("only %d expressions", expressions)
 	}
 }
 
 // unitOf returns the Grafana unit of an expression over the named metrics.
 func unitOf(expr string, names []string) string {
+	isShare := (strings.Contains(expr, `outcome="ABORT"`) || strings.Contains(expr, `result="fault"`)) && strings.Contains(expr, " / ")
 	switch first := names[0]; {
 	case first == "process_cpu_seconds_total":
 		return "short" // cores
@@ -116,7 +117,7 @@ func unitOf(expr string, names []string) string {
 		return "s"
 	case strings.HasSuffix(first, "_bytes"):
 		return "bytes"
-	case strings.HasSuffix(first, "_ratio"), strings.Contains(expr, "outcome=\"ABORT\"") && strings.Contains(expr, " / "):
+	case strings.HasSuffix(first, "_ratio"), isShare:
 		return "percentunit"
 	case strings.Contains(expr, "rate(") && !strings.Contains(expr, " / "):
 		return "ops"

@@ -82,6 +82,8 @@ func (c catalog) concordatNames() []string {
 // contract lists the metrics that users' dashboards and alerts rely on, with type and labels. Entries may be
 // added but never changed.
 var contract = map[string]string{
+	"concordat_app_transactions_total":              "counter caller, cause, dependency, name, result",
+	"concordat_app_transaction_duration_seconds":    "histogram caller, name",
 	"concordat_transactions_total":                  "counter outcome, reason",
 	"concordat_transaction_duration_seconds":        "histogram outcome",
 	"concordat_transaction_completed_seconds":       "histogram outcome",
@@ -107,7 +109,8 @@ var maxCardinality = map[string]int{
 	"participant": 6, "peer": 3, "node_id": 3, "cluster_id": 1, // the registry and the members
 	"version": 1, "go": 1,
 	"outcome": 2, "reason": 17, "vote": 3, "op": 3, "phase": 4, "answer": 7, "settled": 6, "decision": 2, "step": 3,
-	"kind": 18, "state": 3, "role": 4, "whose": 4, "cause": 2, // enumerations
+	"kind": 19, "state": 3, "role": 4, "whose": 4, "cause": 3, // enumerations
+	"caller": 1, "name": 1, "dependency": 3, // see package byname for their limits
 	"result": 4, "method": 40, "code": 17, // registered methods and gRPC's codes
 }
 

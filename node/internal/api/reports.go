@@ -43,3 +43,14 @@ func (s *Server) ListReports(ctx context.Context, req *pb.ListReportsRequest) (*
 		return out, err
 	})
 }
+
+// NameStatistics returns the leader's statistics for each caller and transaction name.
+func (s *Server) NameStatistics(ctx context.Context, req *pb.NameStatisticsRequest) (*pb.NameStatisticsResponse, error) {
+	return atLeaderOnce(ctx, s, pb.Inspection_NameStatistics_FullMethodName, req, func(l *coordinator.Leadership) (out *pb.NameStatisticsResponse, err error) {
+		err = s.scan(ctx, func() error {
+			out = l.Reports.NameStatistics()
+			return nil
+		})
+		return out, err
+	})
+}

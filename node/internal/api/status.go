@@ -42,7 +42,8 @@ func (s *Server) Status(ctx context.Context, _ *pb.StatusRequest) (*pb.StatusRes
 	}
 	for _, a := range alerts {
 		text := fmt.Sprintf("%s %s since %s", a.GetName(), cmp.Or(a.GetParticipant(), a.GetSource()), a.GetStartsAt().AsTime().Format(time.RFC3339))
-		if a.GetName() == "impaired" && a.GetSummary() != "" { // ListAlerts needs a working leader
+		// Doctor shows these summaries. ListAlerts would need a working leader.
+		if (a.GetName() == "impaired" || a.GetName() == alert.FailingTransactions) && a.GetSummary() != "" {
 			text += ": " + a.GetSummary()
 		}
 		out.Alerts = append(out.Alerts, text)
@@ -147,13 +148,15 @@ func (s *Server) allAlerts() []*pb.Alert { return append(s.Alerts(), s.Coordinat
 
 // visibleAlerts returns the alerts that the caller may see. The texts of an alert can name transactions, so a caller
 // with an id prefix does not get them. A database's error can name hosts and users, so only operators get that.
+// The names of failing transactions are only for those who may read the transactions of every caller.
 func visibleAlerts(ctx context.Context, alerts []*pb.Alert) (visible []*pb.Alert) {
 	caller := access.CallerOf(ctx)
 	for _, a := range alerts {
 		if !caller.SeesParticipant(a.GetParticipant()) {
 			continue
 		}
-		if a.GetName() == alert.DatabaseDown && !caller.MayOperate() {
+		hidesDetails := a.GetName() == alert.DatabaseDown && !caller.MayOperate() || a.GetName() == alert.FailingTransactions && !caller.SeesAllTransactions()
+		if hidesDetails {
 			a = proto.CloneOf(a)
 			a.Summary, _, _ = strings.Cut(a.GetSummary(), ": ")
 		}

@@ -97,16 +97,15 @@ func addFailures(rows []row, failures []explain.Interactive, more bool) []row {
 	return rows
 }
 
-// readFailures lists the transactions that rolled back or were retried. It takes the query of GET /v1/reports.
-func readFailures(ctx context.Context, c *client.Client, r *http.Request) (any, error) {
+// readReports lists recent interactive transactions. It takes the query of GET /v1/reports.
+func readReports(ctx context.Context, c *client.Client, r *http.Request) (any, error) {
 	req := &pb.ListReportsRequest{}
 	if err := jsonform.ParseQuery(r.URL.RawQuery, req); err != nil {
 		return nil, err
 	}
-	req.Failed = true
-	failures, more, err := explain.ListInteractive(ctx, c, req)
+	reports, more, err := explain.ListInteractive(ctx, c, req)
 	rows := []row{}
-	for _, t := range failures {
+	for _, t := range reports {
 		rows = append(rows, reportedRow(t))
 	}
 	return object{"rows": rows, "more": more}, err

@@ -26,7 +26,8 @@ var reads = map[string]endpoint{
 	"nodes":        readNodes,
 	"alerts":       readAlerts,
 	"transactions": readTransactions,
-	"failures":     readFailures,
+	"reports":      readReports,
+	"names":        readNames,
 	"transaction":  readTransaction,
 	"participants": readParticipants,
 	"census":       readCensus,
@@ -71,6 +72,11 @@ func readNodes(ctx context.Context, c *client.Client, _ *http.Request) (any, err
 func readAlerts(ctx context.Context, c *client.Client, _ *http.Request) (any, error) {
 	alerts, err := c.ListAlerts(ctx)
 	return message{alerts}, err
+}
+
+func readNames(ctx context.Context, c *client.Client, _ *http.Request) (any, error) {
+	names, err := explain.ListNames(ctx, c)
+	return object{"rows": names}, err
 }
 
 // readTransaction explains a transaction. The page asks for a census only if the participants would allow it.

@@ -10,6 +10,7 @@ import (
 
 	"github.com/concordat-tx/concordat/cluster"
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/node/internal/coordinator/byname"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/metrics"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/participants"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/replicated"
@@ -61,11 +62,13 @@ type Coordinator struct {
 	newest       fsm.Attempt
 	allowances   participants.Allowances
 	reportCounts reports.Counts
+	byName       *byname.Table
 }
 
 // New returns a Coordinator. Pass its Lead method to cluster.Replica.RunLeadership.
 func New(d Deps) *Coordinator {
-	return &Coordinator{Deps: d, metrics: metrics.New(d.Metrics)}
+	m := metrics.New(d.Metrics)
+	return &Coordinator{Deps: d, metrics: m, byName: byname.New(m)}
 }
 
 // Leadership returns the current leadership, or nil if this node is not ready to serve as leader.
@@ -93,6 +96,7 @@ func (c *Coordinator) leadGeneration(ctx context.Context, won cluster.Leadership
 	defer end()
 	state, unfinished := replicated.New(ctx, c.Replica, won, c.newest)
 	l := c.newLeadership(state, end)
+	c.byName.ResetRecent()
 	c.Log.Info("leading", "term", state.Term, "generation", state.Generation, "index", won.Index)
 	startResumed := l.Transactions.Resume(unfinished)
 
@@ -124,5 +128,6 @@ func (c *Coordinator) leadGeneration(ctx context.Context, won cluster.Leadership
 	c.newest = state.Attempts.Last()
 	c.metrics.Leading.Set(0)
 	c.metrics.IDsShort.Set(0)
+	c.byName.ResetRecent()
 	c.Log.Info("no longer leading", "term", state.Term)
 }

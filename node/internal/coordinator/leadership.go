@@ -61,7 +61,7 @@ func (c *Coordinator) newLeadership(state *replicated.State, end context.CancelF
 	})
 	l.History = history.New(history.Deps{State: state, Clients: l.clients, End: end})
 	l.Reports = reports.New(reports.Deps{
-		State: state, Clients: l.clients, Counts: &c.reportCounts, Metrics: c.metrics, AlertAfter: config.AlertAfter,
+		State: state, Clients: l.clients, Counts: &c.reportCounts, ByName: c.byName, Metrics: c.metrics, AlertAfter: config.AlertAfter,
 	})
 	l.Runs = interactive.New(interactive.Deps{
 		State: state, Clients: l.clients, History: l.History, Retention: l.retention, Reports: l.Reports, Metrics: c.metrics, Log: c.Log,
@@ -101,6 +101,7 @@ func (l *Leadership) housekeep() {
 		l.alerts.Replace(l.evaluateAlerts())
 		l.retention.Forget()
 		l.Census.ForgetLostIDs()
+		l.Reports.ByName.ForgetIdle()
 	}
 }
 

@@ -25,6 +25,7 @@ func (c *Coordinator) Gauges(gauge GaugeFunc) {
 		s.InDoubtOldestSeconds)
 	l := c.Leadership()
 	if l == nil {
+		c.byName.ForgetIdle() // a leader does that every second
 		return
 	}
 	for _, r := range l.State.Registered() {

@@ -114,6 +114,7 @@ var Exempt = []struct{ Method, Reason string }{
 	{"/concordat.v1.Cluster/Status", "a read"},
 	{"/concordat.v1.Cluster/TransferLeadership", "operator command: covered by the points of Raft's messages"},
 	{"/concordat.v1.Inspection/Details", "a read"},
+	{"/concordat.v1.Inspection/NameStatistics", "a read"},
 	{"/concordat.v1.Inspection/Statistics", "a read"},
 	{"/concordat.v1.Coordinator/Check", "a read, covered by the points of Get"},
 	{"/concordat.v1.Coordinator/List", "a read"},

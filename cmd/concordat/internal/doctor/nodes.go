@@ -60,6 +60,9 @@ func examineNodes(sum *clusterstatus.Status) (list []Finding) {
 				_, summary, _ := strings.Cut(alert, ": ")
 				list = append(list, Finding{"cluster", Broken, "impaired", cmp.Or(summary, alert),
 					"check the process, disk and firewall of the named node, and do not stop any other node until it is healthy"})
+			case "failing_transactions":
+				_, summary, _ := strings.Cut(alert, ": ")
+				list = append(list, Finding{"cluster", Advice, "transactions", cmp.Or(summary, alert), "concordat tx stats"})
 			default:
 				list = append(list, Finding{about, levelOf(alerting.Severity(name)), "alert", alert, "concordat alerts list"})
 			}

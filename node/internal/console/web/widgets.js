@@ -24,6 +24,7 @@ const icons = {
 export const hints = {
   Term: "The current Raft term, which increases with each election.",
   Lag: 'Committed log entries that this node has not applied yet.',
+  Faults: 'The share that failed. A rollback that the application chose, as for a declined payment, is not a fault.',
   Condition: "A condition in a submitted transaction was false, such as a counter's minimum.",
 };
 

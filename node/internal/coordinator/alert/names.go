@@ -21,12 +21,14 @@ const (
 	AmbiguousPrimary = "ambiguous_primary" // an operator must choose the server of a database (F3)
 	DatabaseDown     = "database_down"     // no agent has been able to use a database for longer than AlertAfter
 	Outage           = "outage"            // most interactive transactions of a caller fail before their commit
+
+	FailingTransactions = "failing_transactions" // the share of faults among the transactions of a name stays high
 )
 
 // Names lists all of them.
 var Names = []string{
 	Undelivered, Preparing, NeedsOperator, StaleEndpoint, LostDecision, HistoryLost, Quarantined, Split, LostCommits, AmbiguousPrimary,
-	DatabaseDown, Outage,
+	DatabaseDown, Outage, FailingTransactions,
 }
 
 // New returns an alert of the cluster. participant may be empty.

@@ -30,6 +30,11 @@ type Leader struct {
 	Pauses             *prometheus.CounterVec   // result
 	Paused             *prometheus.HistogramVec // result
 
+	// Package byname bounds the series of these three.
+	ByName         *prometheus.CounterVec   // caller, name, result, cause, dependency
+	DurationByName *prometheus.HistogramVec // caller, name
+	Failing        *prometheus.GaugeVec     // caller, name
+
 	Restarts, Leaderships                     prometheus.Counter
 	Leading, EstablishedAt, IDsShort, PointAt prometheus.Gauge
 	Resumed, ResumedOpen, ResumedSettled      prometheus.Gauge
@@ -54,12 +59,12 @@ func New(registry prometheus.Registerer) *Leader {
 	gauge := func(name, help string) prometheus.Gauge {
 		return auto.NewGauge(prometheus.GaugeOpts{Name: "concordat_" + name, Help: help})
 	}
-	seconds := func(name, help, label string) *prometheus.HistogramVec {
+	seconds := func(name, help string, labels ...string) *prometheus.HistogramVec {
 		return auto.NewHistogramVec(prometheus.HistogramOpts{
 			Name: "concordat_" + name, Help: help,
 			Buckets:                     prometheus.ExponentialBuckets(0.0005, 2, 17), // 0.5 ms to 33 s
 			NativeHistogramBucketFactor: 1.1, NativeHistogramMaxBucketNumber: 160, NativeHistogramMinResetDuration: time.Hour,
-		}, []string{label})
+		}, labels)
 	}
 	m := &Leader{
 		Transactions: counters("transactions_total",
@@ -97,6 +102,20 @@ func New(registry prometheus.Registerer) *Leader {
 			"Time by which the retention of transaction ids falls short of --retention. The cluster keeps ids to detect duplicate submissions, but drops them "+
 				"early when --retention-outcomes is exceeded. Leader only."),
 	}
+	m.ByName = counters("app_transactions_total",
+		"Number of the applications' transactions that ended while this node was leader, by result: commit, rollback (chosen by the application) or fault. "+
+			"Only a fault has a cause and, if it is known, a dependency: the database or service at which it happened.", "caller", "name", "result", "cause", "dependency")
+	m.DurationByName = seconds("app_transaction_duration_seconds",
+		"Duration of those transactions, from the start of their first run until the decision or the rollback.", "caller", "name")
+	m.Failing = auto.NewGaugeVec(prometheus.GaugeOpts{
+		Name: "concordat_app_failing", Help: "1 if the alert failing_transactions names these transactions, otherwise 0. Leader only.",
+	}, []string{"caller", "name"})
+
+	m.startKnownSeries()
+	return m
+}
+
+func (m *Leader) startKnownSeries() {
 	startAtZero(m.Decided.WithLabelValues, pb.Outcome_COMMIT, pb.Outcome_ABORT)
 	startAtZero(m.Completed.WithLabelValues, pb.Outcome_COMMIT, pb.Outcome_ABORT)
 	m.Transactions.WithLabelValues(pb.Outcome_COMMIT.String(), "")
@@ -108,7 +127,6 @@ func New(registry prometheus.Registerer) *Leader {
 	startAtZero(m.Refusals.WithLabelValues, CauseReleased, CauseTimedOut)
 	startAtZero(m.Pauses.WithLabelValues, PauseResumed, PauseRefused, PauseExpired, PauseFailed)
 	startAtZero(m.Paused.WithLabelValues, PauseResumed, PauseExpired, PauseFailed)
-	return m
 }
 
 // startAtZero creates the series for each value of a metric's only free label.

@@ -31,16 +31,6 @@ const (
 	maxNamedSources = 5
 )
 
-// isFault reports whether a rollback was caused by a failure. One that the application chose, as for a declined
-// payment, is not a fault.
-func isFault(failure pb.Report_Failure) bool {
-	switch failure {
-	case pb.Report_FAILURE_UNSPECIFIED, pb.Report_APPLICATION_ERROR, pb.Report_ROLLBACK_ONLY, pb.Report_CANCELED:
-		return false
-	}
-	return true
-}
-
 func sourceOfParticipant(name string) string { return auth.Participant.Named(name).String() }
 
 // outages tracks the sources that have had more faults than commits lately. It is safe for concurrent use.
@@ -104,8 +94,10 @@ func (o *outages) committed(r *reported) {
 	}
 }
 
-// Alerts returns the outage alert, if it is firing.
-func (s *Store) Alerts() []*pb.Alert { return s.outages.alerts(s.AlertAfter) }
+// Alerts returns the alerts for outages and for failing names, if they are firing.
+func (s *Store) Alerts() []*pb.Alert {
+	return append(s.outages.alerts(s.AlertAfter), s.ByName.Alerts(s.AlertAfter)...)
+}
 
 // alerts returns one alert for all sources whose faults have gone on for longer than after, or none. A single burst,
 // as during the restart of a database, therefore raises no alert.

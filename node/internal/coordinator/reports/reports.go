@@ -13,6 +13,7 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/node/internal/coordinator/byname"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/metrics"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/participants"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/recent"
@@ -41,6 +42,7 @@ type Deps struct {
 	State   *replicated.State
 	Clients *participants.Clients
 	Counts  *Counts
+	ByName  *byname.Table
 	Metrics *metrics.Leader
 	// AlertAfter is how long an outage may last before its alert fires.
 	AlertAfter time.Duration
@@ -158,6 +160,7 @@ func cleanName(name string) string {
 // NoteRollback keeps the report of a transaction that has rolled back without a decision. If the log has the id, the
 // logged outcome is authoritative, and the report is dropped.
 func (s *Store) NoteRollback(caller *access.Caller, id string, report *pb.Report) {
+	s.NoteRejections(caller, report)
 	if s.State.RecordOrOutcome(id) != nil {
 		return
 	}
@@ -170,6 +173,11 @@ func (s *Store) NoteRollback(caller *access.Caller, id string, report *pb.Report
 	s.rolledBack.Add(r.caller, r)
 	s.Counts.addRollback(r.report.GetFailure())
 	s.outages.rolledBack(r.caller, r)
+
+	// A caller that was only slow reports a transaction that has been counted already.
+	if wasAbandoned := len(s.abandoned.Find(1, func(a *reported) bool { return a.id == id })) > 0; !wasAbandoned {
+		s.countRollback(r)
+	}
 }
 
 // NoteAbandoned records a run that the leader has refused because a branch at participant outlived its timeout.
@@ -189,12 +197,18 @@ func (s *Store) NoteAbandoned(participant, id, run string) {
 	s.abandoned.Add(participant, r)
 	s.Counts.addRollback(pb.Report_ABANDONED)
 	s.outages.rolledBack(sourceOfParticipant(participant), r)
+	s.countRollback(r)
 }
 
 // NoteDecision keeps the report of the Submit that began a transaction, now that rec has its decision. Repeated Submits
-// therefore add no entry. report is a result of Clean, or nil; clients has the participant of each branch.
-func (s *Store) NoteDecision(rec *fsm.Txn, submitter string, report *pb.Report, clients []*participants.Client) {
-	if report == nil || rec.MayHaveCommitted() {
+// therefore add no entry. report is a result of Clean, or nil; clients has the participant of each branch; age is
+// the time since the Submit.
+func (s *Store) NoteDecision(rec *fsm.Txn, submitter string, report *pb.Report, clients []*participants.Client, age time.Duration) {
+	if rec.MayHaveCommitted() {
+		return
+	}
+	s.countDecision(rec, submitter, report, age)
+	if report == nil {
 		return
 	}
 
@@ -257,6 +271,9 @@ func withoutReported(abandoned, reports []*reported) []*reported {
 
 func (r *reported) matches(req *pb.ListReportsRequest) bool {
 	if id := req.GetId(); id != "" && id != r.id {
+		return false
+	}
+	if key := r.key(); key.Name != cmp.Or(req.GetName(), key.Name) || key.Caller != cmp.Or(req.GetCaller(), key.Caller) {
 		return false
 	}
 	name := req.GetParticipant()

@@ -15,6 +15,7 @@ import (
 
 	"github.com/concordat-tx/concordat/cluster"
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/node/internal/coordinator/byname"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/metrics"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/participants"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/replicated"
@@ -32,7 +33,7 @@ func newTestRunner(ctx context.Context) *Runner {
 	clients.Close() // so that they do not probe
 	return New(Deps{
 		Config: Config{RetryMin: time.Hour, RetryMax: time.Hour}, State: state, Clients: clients, Metrics: m, Log: hclog.NewNullLogger(),
-		Reports: reports.New(reports.Deps{}),
+		Reports: reports.New(reports.Deps{ByName: byname.New(m)}),
 	})
 }
 

@@ -106,8 +106,11 @@ func (rn *Runner) submit(ctx context.Context, s submission) (View, error) {
 
 	t.span = tracing.FromContext(ctx)
 	t.own = s.own
-	if req.GetReport() != nil {
-		t.report = rn.Reports.Clean(caller, req.GetReport())
+	if report := req.GetReport(); report != nil {
+		rn.Reports.NoteRejections(caller, report)
+		if hasOnlyRejections := req.GetRun() == "" && report.GetName() == ""; !hasOnlyRejections {
+			t.report = rn.Reports.Clean(caller, report)
+		}
 	}
 
 	// This needs no Verify: a quorum logs the decision during this call, which proves the leadership.

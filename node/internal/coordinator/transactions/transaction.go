@@ -255,7 +255,7 @@ func (t *transaction) execute(e twophase.Effect) {
 	case twophase.Decided:
 		t.runner.State.Attempts.Decided(t.shared.driver.Record().Attempt)
 		t.observeDecided(t.shared.driver.Record())
-		t.runner.Reports.NoteDecision(t.shared.driver.Record(), t.submitter, t.report, t.participants)
+		t.runner.Reports.NoteDecision(t.shared.driver.Record(), t.submitter, t.report, t.participants, t.totalAge())
 		t.notify(t.decided)
 	case twophase.Completed:
 		observeCompleted(t.runner.Metrics, t.shared.driver.Record(), t.age(), t.handler.phaseStart)

@@ -1,4 +1,4 @@
-// The first page: critical alerts, the latest transactions, the health of the cluster, and the longest waits.
+// The first page: critical alerts, the transactions by name and the latest ones, the health of the cluster, and the longest waits.
 
 import { about, query } from '../api.js';
 import { chart } from '../chart.js';
@@ -7,16 +7,19 @@ import { h } from '../dom.js';
 import * as format from '../format.js';
 import { card, empty, figures, href, loaded, mark, pointsAtRow, roleBadge, table } from '../widgets.js';
 import { alertItem, alertsCard, isCritical, queryAlerts } from './alerts.js';
+import { failingText, namesCard, queryNames } from './names.js';
 import { orphans } from './participants.js';
 import { columns } from './transactions.js';
 
-export function overview() {
+export function overview(parameters) {
   const alerts = queryAlerts();
+  const names = queryNames();
   const slow = { state: 'unfinished', order: 'oldest', min_age: '1s' };
-  const [tone, title] = health(alerts);
+  const [tone, title] = headline(alerts, names);
   return [
     h('div.heading.health', mark(tone), h('div', h('h1', title), h('p', summary()))),
     h('div', alertsCard('Critical alerts', alerts.data?.alerts.filter(isCritical) ?? [])),
+    namesCard(names, parameters.names === 'all'),
     latest(),
     h('details.card.alerts', warningSummary(alerts), loaded(alerts, warningList)),
     h('div', orphans()),
@@ -34,6 +37,15 @@ function latest() {
   return card('Latest transactions', h('a', { href: href('transactions') }, 'Show more'),
     loaded(query('transactions', { order: 'newest', limit }, pointsAtRow() ? Infinity : 2), ({ rows }) =>
       table([id, state, participants, detail, time], rows.slice(0, limit), 'No recent transactions.')));
+}
+
+// The applications' transactions can fail while the cluster is healthy, so the headline speaks of both.
+function headline(alerts, names) {
+  const failing = !names.error && failingText(names);
+  if (!failing) return health(alerts);
+  const others = alerts.data && { ...alerts.data, alerts: alerts.data.alerts.filter(({ name }) => name !== 'failing_transactions') };
+  const [tone, title] = health({ ...alerts, data: others });
+  return [tone === 'bad' ? tone : 'warn', `${failing} · ${title}`];
 }
 
 // Returns the tone and the text of the worst problem.

@@ -1,4 +1,4 @@
-// The list of transactions. The URL's parameters are those of GET /v1/transactions or, with failed, of GET /v1/reports.
+// The list of transactions. The URL's parameters are those of GET /v1/transactions or, with failed or reports, of GET /v1/reports.
 
 import { query, refresh } from '../api.js';
 import { age, cluster } from '../cluster.js';
@@ -36,9 +36,13 @@ const tabs = {
 
 let paused = false;
 
+const listsReports = ({ failed, reports }) => Boolean(failed || reports);
+
 export function transactions(parameters) {
   const { failed, participant, limit } = parameters;
-  const list = failed ? query('failures', { participant, limit }) : query('transactions', { order: 'newest', ...parameters });
+  const list = listsReports(parameters)
+    ? query('reports', { failed, participant, limit, name: parameters.name, caller: parameters.caller })
+    : query('transactions', { order: 'newest', ...parameters });
   const held = paused || pointsAtRow();
   list.seconds = held ? Infinity : interval(parameters, list.took);
   const { finished, preparing, deciding } = cluster.newest.status;
@@ -49,14 +53,22 @@ export function transactions(parameters) {
       h('button', { onclick: refresh }, 'Refresh'),
       h('button', { 'aria-pressed': String(paused), onclick: togglePause }, 'Pause')),
     filters(parameters),
-    h('p.note', 'Transactions that roll back before their commit never reach the log. Only the latest appear under All; see ',
-      h('a', { href: href('transactions', { failed: true }) }, 'Rolled back or retried'), '.'),
+    scopeNote(parameters),
     loaded(list, ({ rows, next, more }) => [
       h('div.card', table([id, state, participants, detail, caller, time], rows, 'No transactions match these filters.')),
-      !failed && pager('transactions', parameters, 'after', next),
+      !listsReports(parameters) && pager('transactions', parameters, 'after', next),
       more && !limit && h('div.row', h('a.button', { href: href('transactions', { ...parameters, limit: 1000 }) }, 'Show older')),
     ]),
   ];
+}
+
+function scopeNote({ reports, name, caller }) {
+  if (reports) {
+    return h('p.note', 'The latest transactions', name && [' named ', h('strong', name)], caller && ` of ${caller}`, '. ',
+      h('a', { href: href('transactions') }, 'Show all names'));
+  }
+  return h('p.note', 'Transactions that roll back before their commit never reach the log. Only the latest appear under All; see ',
+    h('a', { href: href('transactions', { failed: true }) }, 'Rolled back or retried'), '.');
 }
 
 function togglePause() {
@@ -67,8 +79,8 @@ function togglePause() {
 // Returns the seconds between updates. The newest and the unfinished transactions are cheap to list. For other
 // filters a node may read every retained record, so a slow response lengthens the interval.
 function interval(parameters, took) {
-  const { state, needs_operator: needsOperator, failed } = parameters;
-  if (failed) return 2;
+  const { state, needs_operator: needsOperator } = parameters;
+  if (listsReports(parameters)) return 2;
   if (Object.keys(parameters).length === 0 || needsOperator || state === tabs['Unfinished'].state || state === tabs['Settling'].state) return 1;
   const recordsPerSecond = 1000;
   const dutyCycle = 0.003;
@@ -89,10 +101,11 @@ function filters(parameters) {
       options.map(([value, text]) => h('option', { value, selected: value === current }, text)));
   };
   const registry = query('participants', { brief: true }, 30).data ?? [];
+  const fitsReports = ([, { state, needs_operator }]) => !state && !needs_operator;
   return h('div.row.filters',
-    h('nav.tabs', { 'aria-label': 'States' }, Object.entries(tabs).map(tab)),
+    h('nav.tabs', { 'aria-label': 'States' }, Object.entries(tabs).filter((entry) => !parameters.reports || fitsReports(entry)).map(tab)),
     h('div.row',
       select('Participant', 'participant', [['', 'All participants'], ...registry.map(({ info }) => [info.name, info.name])]),
-      !parameters.failed && select('Age', 'min_age', [['', 'Any age'], ['1s', 'Over 1 s'], ['30s', 'Over 30 s'], ['300s', 'Over 5 min']]),
-      !parameters.failed && select('Order', 'order', [['', 'Newest first'], ['oldest', 'Oldest first'], ['id', 'By id']])));
+      !listsReports(parameters) && select('Age', 'min_age', [['', 'Any age'], ['1s', 'Over 1 s'], ['30s', 'Over 30 s'], ['300s', 'Over 5 min']]),
+      !listsReports(parameters) && select('Order', 'order', [['', 'Newest first'], ['oldest', 'Oldest first'], ['id', 'By id']])));
 }
