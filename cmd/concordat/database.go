@@ -6,7 +6,9 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"maps"
 	"os"
+	"slices"
 	"strings"
 	"time"
 
@@ -123,6 +125,8 @@ func (s *databaseSetup) run(ctx context.Context, admin schema.Admin) error {
 		return err
 	}
 
+	s.printOwners(plan)
+
 	// Write the file first, so that a failure cannot leave a user whose password nobody knows.
 	if generated {
 		if err := os.WriteFile(s.passwordFile, []byte(s.options.AgentPassword+"\n"), 0o600); err != nil {
@@ -150,6 +154,21 @@ func (s *databaseSetup) run(ctx context.Context, admin schema.Admin) error {
 	_, err = fmt.Fprint(s.stdout, line("Database %s is set up, with schema version %d.", plan.Database, plan.To).
 		line("Agents connect as %s, with the password %s.", s.options.AgentUser, password))
 	return err
+}
+
+// printOwners names the clusters that already use the database. Setup does not know the cluster for which it is run, so
+// only the administrator can tell whether that is a mistake.
+func (s *databaseSetup) printOwners(plan *schema.Plan) {
+	owners := new(text)
+	for _, participant := range slices.Sorted(maps.Keys(plan.Clusters)) {
+		if cluster := plan.Clusters[participant]; cluster != "" {
+			owners.line("Database %s belongs to cluster %s, as its participant %s.", plan.Database, cluster, participant)
+		}
+	}
+
+	if owners.String() != "" {
+		fmt.Fprint(s.stderr, owners.line("'concordat cluster status -o json' shows a cluster's id. Before another cluster can use the database, run 'concordat database remove' and repeat the setup."))
+	}
 }
 
 // choosePassword reads the password file, or generates a password if the file is missing.

@@ -160,7 +160,7 @@ func TestReceiptThatALibraryHasBuilt(t *testing.T) {
 	}
 	a.fails(sqlMark(build()), "YC003")
 	admin := connect(t, server.AdminDSN(b.name))
-	outdated := refusal{"UPDATE concordat.owner SET owner = owner || '1'", "UPDATE concordat.owner SET owner = left(owner, -1)", "40001", "outdated"}
+	outdated := refusal{"UPDATE concordat.owner SET owner = owner || '1'", "UPDATE concordat.owner SET owner = left(owner, -1)", "40001", "outdated information about the database"}
 	for _, c := range slices.Insert(refusals(b, role), 0, outdated) {
 		do(t, admin, c.change)
 		a.begin("k").fails(sqlMark(build()), c.code, c.text)

@@ -92,8 +92,9 @@ type Plan struct {
 	Database     string
 	From, To     int // schema versions
 	CreatesAgent bool
-	Problems     []error  // each forbids the setup
-	Warnings     []string // what the administrator should know
+	Clusters     map[string]string // as in State
+	Problems     []error           // each forbids the setup
+	Warnings     []string          // what the administrator should know
 	Statements   []string
 	Script       string // Statements, for the database's command-line client
 }

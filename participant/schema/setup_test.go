@@ -60,6 +60,16 @@ func TestFromNothingToACommitAndBack(t *testing.T) {
 	})
 }
 
+func TestPlanNamesTheOwningCluster(t *testing.T) {
+	onBoth(t, func(d *database) {
+		must(d, d.setup())
+		d.do(d.root, "INSERT INTO $.participant (name, incarnation, cluster_id) VALUES ('p', 'first', 'c1')")
+		if clusters := d.plan().Clusters; len(clusters) != 1 || clusters["p"] != "c1" {
+			d.Errorf("the plan has the clusters %v", clusters)
+		}
+	})
+}
+
 func TestAgentChangesNoSchema(t *testing.T) {
 	onBoth(t, func(d *database) {
 		before := d.text(d.root, d.catalog())

@@ -312,6 +312,7 @@ func (p *planner) planSchema(ctx context.Context) error {
 	pending, err := p.source.Pending(state.Installed)
 	p.Require(err == nil, "%w", err)
 	p.From = state.Version
+	p.Clusters = state.Clusters
 
 	// The agent's role gets access to the whole database, and removal drops it.
 	others, err := p.otherTables(ctx)

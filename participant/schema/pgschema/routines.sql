@@ -526,8 +526,9 @@ BEGIN
 
 	IF NOT FOUND OR concordat.is_closed() OR NOT concordat.has_expected_role_and_path(caller_path) THEN
 		CALL concordat.check_role_and_path(caller_path);
-		RAISE 'concordat: the receipt is outdated; name_branch now returns %. Run the transaction again',
-			concordat.name_branch(true) USING ERRCODE = 'serialization_failure'; -- name_branch calls check_branch
+		unused := concordat.name_branch(true); -- name_branch calls check_branch
+		RAISE 'concordat: this transaction began with outdated information about the database, which is normal just after a restart, a failover or a move to another cluster. Run the transaction again'
+			USING ERRCODE = 'serialization_failure';
 	END IF;
 
 	-- Other databases will commit because this one has prepared.

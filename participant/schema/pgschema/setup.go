@@ -281,6 +281,7 @@ func (p *planner) planSchema(ctx context.Context) error {
 	pending, err := p.source.Pending(state.Installed)
 	p.Require(err == nil, "%w", err)
 	p.From = state.Version
+	p.Clusters = state.Clusters
 
 	if !p.owner.exists {
 		p.Require(p.self.createsRoles, "%s may not create the role %s: use the DSN of a superuser, or of a role with CREATEROLE", p.self, p.owner)
