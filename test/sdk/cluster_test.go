@@ -18,9 +18,11 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/certs"
+	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/dbserver"
 	"github.com/concordat-tx/concordat/test/support/eventually"
 )
@@ -570,6 +572,31 @@ var nodeCases = []Case{
 	{Name: "cluster/the URL of a node has no query string, and the error does not show it", Once: true, Run: func(c *C) {
 		client := Client{Nodes: []string{proxy(c, nil).client.Nodes[0] + "?key=" + secretInQuery}}
 		keepsSecret(c, c.Script(Transaction().With("client", client)).Fails(Any, "query string"))
+	}},
+	{Name: "cluster/an empty transaction checks the connection, and its error suggests the gRPC port", Once: true, Run: func(c *C) {
+		p := proxy(c, nil)
+		p.transaction().OK()
+		c.Check(len(p.sent(status)) > 0 && len(p.sent(submit))+len(p.sent(report)) == 0, "the check has sent %v", p.requests)
+
+		restart := c.suspendTimeout()
+		insecure := cluster.Start(c, localcluster.Config{Nodes: 1, Insecure: true}).Nodes[0]
+		restart()
+		token, err := c.System.Client.CreateToken(c.Context(), &pb.CreateTokenRequest{Identity: Identity.String()})
+		c.Must(err)
+
+		secure, closed := c.System.Nodes[0], fmt.Sprint("http://127.0.0.1:", freePort(c))
+		clients := []Client{
+			{Nodes: []string{"http://" + insecure.RPC}},
+			{Nodes: []string{"http://" + secure.RPC}},
+			{Nodes: []string{"https://" + secure.RPC}, Credentials: c.System.ClientFile},
+			{Nodes: []string{"https://" + secure.RPC}, Token: token.GetSecret(), CA: certs.Directory().CAFile()},
+			{Nodes: []string{closed}},
+		}
+		Concurrently(len(clients), func(i int) {
+			r := c.Script(Transaction().With("client", clients[i]).With("deadline", *Short)).Fails("cluster", clients[i].Nodes[0])
+			suggested := bytes.Contains(r.Body, []byte("gRPC port"))
+			c.Check(suggested == (clients[i].Nodes[0] != closed), "%v", r.Message)
+		})
 	}},
 	{Name: "cluster/a client follows no redirect", Once: true, Run: func(c *C) {
 		elsewhere := c.Listen(func(*Message) *Message { c.Error("the client has followed a redirect"); return nil })

@@ -2,6 +2,7 @@ package cluster
 
 import (
 	"context"
+	"errors"
 	"net/http"
 	"time"
 
@@ -111,6 +112,9 @@ func (c *Client) ask(s *search, failed string) {
 func (c *Client) statusAt(address string) (*Status, *TryError) {
 	st := &Status{address: address, at: time.Now()}
 	if err := c.try(context.Background(), StatusTimeout, address+"/v1/cluster", "", nil, st); err != nil {
+		if hungUp := err.status == 0 && err.sent() && !errors.Is(err.cause, context.DeadlineExceeded); hungUp {
+			err.Message = address + " sent no HTTP response, so it may be a node's gRPC port; use the HTTP port, which is 7201 by default"
+		}
 		return st, err
 	}
 

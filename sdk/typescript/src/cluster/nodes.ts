@@ -21,11 +21,22 @@ export interface Status {
   at: number;
 }
 
+/** A gRPC server accepts the connection, and then closes it or responds in HTTP/2. */
+function withAdviceOnPort(node: string, error: TryError): TryError {
+  const hungUp = error.sent && /^(ECONNRESET|EPIPE|HPE_|ERR_SSL_)/.test(error.details.code ?? "");
+  if (!hungUp) return error;
+
+  const message =
+    `${node} sent no HTTP response, so it may be a node's gRPC port; use the HTTP port, which is 7201 by default: ` +
+    error.message;
+  return new TryError(message, error.status, error.details);
+}
+
 /** Fetches the Status from one URL. Returns an error unless the node is the leader or can forward requests to one. */
 export async function statusAt(transport: Transport, node: string): Promise<Status | TryError> {
   const at = performance.now();
   const status = await transport.send<Status>(`${node}/v1/cluster`, 1000);
-  if (status instanceof TryError) return status;
+  if (status instanceof TryError) return withAdviceOnPort(node, status);
 
   if (!status.leader && !status.ready) return new TryError(`${node} has no known leader`, 503, { reason: "NO_LEADER" });
 

@@ -73,7 +73,7 @@ class Cluster:
                 "in a test, use concordat.testing.enable()"
             )
 
-        backoff, problem = Backoff(runtime, deadline), "an earlier Submit from this client is still unanswered"
+        backoff, problem = Backoff(runtime, deadline), ""
         while True:
             try:
                 if not self._unanswered:
@@ -81,8 +81,10 @@ class Cluster:
             except TryError as error:
                 if not error.repeatable:
                     raise ClusterError(str(error), None, error.details) from error
-                problem = str(error)
+                if not problem or time.monotonic() < deadline:  # keep the real cause, rather than the deadline's effect
+                    problem = str(error)
             if not await backoff.pause():
+                problem = problem or "an earlier Submit from this client is still unanswered"
                 raise ClusterError(f"no leader was found before the deadline: {problem}")
 
     async def submit(self, runtime: Runtime, start: Status | None, body: Json, deadline: float, tries: Tries) -> Json:

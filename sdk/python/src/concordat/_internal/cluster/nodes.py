@@ -108,7 +108,17 @@ class Node:
     def status(self, timeout: float = STATUS_TIMEOUT) -> Status:
         """Fetch the node's Status. Raise TryError unless the node is the leader or can forward requests to one."""
         asked = time.monotonic()
-        body = self.send("/v1/cluster", None, {}, timeout)
+        try:
+            body = self.send("/v1/cluster", None, {}, timeout)
+        except TryError as error:
+            hung_up = error.sent and not error.status and not isinstance(error.__cause__, TimeoutError)
+            if not hung_up:
+                raise
+            raise TryError(
+                f"{self.url} sent no HTTP response, so it may be a node's gRPC port; use the HTTP port, which is 7201 "
+                f"by default: {error.__cause__!r}"
+            ) from error.__cause__
+
         if not body.get("leader") and not body.get("ready"):
             raise TryError(f"{self.url} has no known leader", status=503)
         # A starting node does not know the cluster id until it has applied its Raft log. Our requests must carry that

@@ -9,6 +9,7 @@ import io.github.concordattx.internal.support.Timers;
 import io.github.concordattx.internal.wire.UnknownOutcomes;
 import java.io.IOException;
 import java.lang.System.Logger.Level;
+import java.net.ConnectException;
 import java.net.URI;
 import java.net.http.HttpClient;
 import java.net.http.HttpRequest;
@@ -373,7 +374,18 @@ public final class ClusterClient {
     }
 
     Reply askStatus(int node, long timeout) {
-        return send(node, request(node, "/v1/cluster", STATUS_TIMEOUT), null, timeout, new Timers.Alarm());
+        Reply reply = send(node, request(node, "/v1/cluster", STATUS_TIMEOUT), null, timeout, new Timers.Alarm());
+
+        // A gRPC server accepts the connection, and then closes it or responds in HTTP/2.
+        boolean hungUp =
+                reply.cause instanceof IOException && !(reply.cause instanceof ConnectException) && !isFinal(reply);
+        if (!hungUp) {
+            return reply;
+        }
+
+        String message = nodes.get(node) + " sent no HTTP response, so it may be a node's gRPC port; use the HTTP port,"
+                + " which is 7201 by default: " + reply.cause;
+        return new Reply(0, Reply.error(message), reply.sent, reply.cause);
     }
 
     /** Invalidates the cached status. Returns false if {@code old} has already been replaced or invalidated. */
