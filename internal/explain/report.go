@@ -39,25 +39,54 @@ type Call struct {
 	Service string  `json:"service"` // Its name, or else its host.
 	Status  uint32  `json:"status"`  // The HTTP status, or its equivalent for an RPC; 0 if no response arrived.
 	Seconds float64 `json:"seconds"` // How long the caller waited.
+
+	Receipt string `json:"receipt,omitempty"` // MISSING if the service returned no receipt, or MISSING_DOWNSTREAM if a service that it called, directly or indirectly, returned none.
 }
+
+var (
+	receiptMissing           = pb.Report_Call_MISSING.String()
+	receiptMissingDownstream = pb.Report_Call_MISSING_DOWNSTREAM.String()
+)
 
 // Result completes a sentence whose subject is the service.
 func (c Call) Result() string {
-	if c.Status == 0 {
+	switch {
+	case c.Status == 0:
 		return "did not answer"
+	case c.Receipt == receiptMissing:
+		return fmt.Sprint("answered ", c.Status, " without a receipt")
+	case c.Receipt == receiptMissingDownstream:
+		return fmt.Sprint("answered ", c.Status, ", because a service downstream of it returned no receipt")
 	}
 	return fmt.Sprint("answered ", c.Status)
 }
 
-// lastFailedCall describes the last call that did not succeed, or returns "".
-func (i *Interactive) lastFailedCall() string {
+// blamedCall returns the call that best explains a rollback. A missing receipt fails the run even if the application
+// continues, so it comes before the last call that did not succeed.
+func (i *Interactive) blamedCall() (_ Call, found bool) {
+	if at := slices.IndexFunc(i.Calls, func(c Call) bool { return c.Receipt != "" }); at >= 0 {
+		return i.Calls[at], true
+	}
 	for _, call := range slices.Backward(i.Calls) {
 		if call.Status == 0 || call.Status >= http.StatusBadRequest {
-			return call.Service + " " + call.Result()
+			return call, true
 		}
 	}
-	return ""
+	return Call{}, false
 }
+
+// adviceOnReceipt says where to look for the service that returned no receipt, and what to do about it.
+func (c Call) adviceOnReceipt() string {
+	if c.Receipt == receiptMissing {
+		return "The service " + c.Service + " did not take part in the transaction. " + receiptRemedies
+	}
+	return "The service " + c.Service + " took part in the transaction, but a service that it called, directly or indirectly, did not. " +
+		"The application's error identifies that service. " + receiptRemedies
+}
+
+const receiptRemedies = "It may have committed its writes outside the transaction, so check its data. Add Concordat's middleware to it, and make sure that proxies " +
+	"and API gateways forward the Concordat-Transaction and Concordat-Receipts headers and do not answer from a cache. " +
+	"If its work may commit independently, or it only reads, make the call to it as outside work instead (Outside in Go, outside in the other libraries)."
 
 // ListInteractive returns recent interactive transactions, newest first, and whether the limit has left some out.
 func ListInteractive(ctx context.Context, c *client.Client, req *pb.ListReportsRequest) (list []Interactive, more bool, err error) {
@@ -78,7 +107,10 @@ func interactiveOf(t *pb.ReportedTransaction) Interactive {
 		OmittedCalls: r.GetOmittedCalls(),
 	}
 	for _, call := range r.GetCalls() {
-		out.Calls = append(out.Calls, Call{Service: call.GetService(), Status: call.GetStatus(), Seconds: call.GetDuration().AsDuration().Seconds()})
+		out.Calls = append(out.Calls, Call{
+			Service: call.GetService(), Status: call.GetStatus(), Seconds: call.GetDuration().AsDuration().Seconds(),
+			Receipt: EnumName(call.GetReceipt().String(), "RECEIPT_"),
+		})
 	}
 
 	switch {
@@ -125,7 +157,8 @@ var failures = map[pb.Report_Failure]struct{ cause, advice string }{
 	pb.Report_SERIALIZATION_FAILURE: {
 		"a serialization failure occurred",
 		"A concurrent transaction changed data that this one had read. That is normal at REPEATABLE READ and SERIALIZABLE, so allow retries. " +
-			"For a frequently updated row, READ COMMITTED with SELECT ... FOR UPDATE waits instead of failing.",
+			"For a frequently updated row, READ COMMITTED with SELECT ... FOR UPDATE waits instead of failing. " +
+			"A database also reports this failure while it is being drained, and briefly after a restart, a failover or a move to another cluster.",
 	},
 	pb.Report_LOST_HOLD: {
 		"a hold was lost",
@@ -149,8 +182,7 @@ var failures = map[pb.Report_Failure]struct{ cause, advice string }{
 	},
 	pb.Report_MISSING_RECEIPT: {
 		"a call returned no receipt",
-		"The service may have committed its writes outside the transaction, so check its data. Add Concordat's middleware to the service, and make sure that proxies " +
-			"and API gateways forward the Concordat-Transaction and Concordat-Receipts headers. Requests with Concordat-Transaction must not be served from a cache.",
+		"A service did not take part in the transaction. The application's error identifies it. " + receiptRemedies,
 	},
 	pb.Report_ROLLBACK_ONLY: {
 		"the run was marked rollback-only",
@@ -205,8 +237,13 @@ func (e *Explanation) describeReport(t *pb.ReportedTransaction) {
 	case isRolledBack:
 		e.State = RolledBack
 		e.Summary = cause + ", so the transaction rolled back." +
-			IfSet(" The work prepared in %s was undone.", strings.Join(t.GetParticipants(), ", ")) +
-			IfSet(" The service %s.", e.Interactive.lastFailedCall())
+			IfSet(" The work prepared in %s was undone.", strings.Join(t.GetParticipants(), ", "))
+		if call, found := e.Interactive.blamedCall(); found {
+			e.Summary += fmt.Sprintf(" The service %s %s.", call.Service, call.Result())
+			if call.Receipt != "" && report.GetFailure() == pb.Report_MISSING_RECEIPT {
+				failure.advice = call.adviceOnReceipt()
+			}
+		}
 		e.addEvent("finish", t.GetEndedAt(), "the caller reported the rollback; the id can be used again")
 		e.Advice = nil
 	case e.State == Unknown && len(e.PreparedAt) == 0:

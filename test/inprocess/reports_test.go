@@ -138,7 +138,7 @@ func TestReportedCallsAreBounded(t *testing.T) {
 	t.Parallel()
 	inVirtualTime(t, func(t *testing.T) {
 		env := newApplicationEnv(t, options{})
-		hostile := &pb.Report_Call{Service: "\x1b[2J " + strings.Repeat("é", 500), Status: 409, Duration: durationpb.New(-time.Second)}
+		hostile := &pb.Report_Call{Service: "\x1b[2J " + strings.Repeat("é", 500), Status: 409, Duration: durationpb.New(-time.Second), Receipt: 99}
 		calls := append(slices.Repeat([]*pb.Report_Call{{Service: "payments", Status: 200}}, 19), hostile)
 		env.must(env.report(env.tenant("web", 0), "web-1", &pb.Report{Calls: calls, OmittedCalls: 1}))
 
@@ -147,6 +147,35 @@ func TestReportedCallsAreBounded(t *testing.T) {
 		want := explain.Call{Service: "?[2J" + strings.Repeat("?", 60), Status: 409}
 		if got := e.Interactive; len(got.Calls) != 16 || got.OmittedCalls != 5 || got.Calls[15] != want {
 			t.Errorf("the leader has kept %+v", got)
+		}
+	})
+}
+
+func TestMissingReceiptIsBlamedOnTheRightService(t *testing.T) {
+	t.Parallel()
+	inVirtualTime(t, func(t *testing.T) {
+		env := newApplicationEnv(t, options{})
+		for id, test := range map[string]struct {
+			call            *pb.Report_Call
+			summary, advice string
+		}{
+			"direct": {
+				&pb.Report_Call{Service: "balances:8080", Status: 200, Receipt: pb.Report_Call_MISSING},
+				"The service balances:8080 answered 200 without a receipt.", "The service balances:8080 did not take part",
+			},
+			"nested": {
+				&pb.Report_Call{Service: "ledger", Status: 500, Receipt: pb.Report_Call_MISSING_DOWNSTREAM},
+				"The service ledger answered 500, because a service downstream of it returned no receipt.", "The service ledger took part",
+			},
+		} {
+			calls := []*pb.Report_Call{{Service: "before", Status: 404}, test.call, {Service: "after", Status: 404}}
+			env.must(env.report(env.coordinator(0), id, &pb.Report{Failure: pb.Report_MISSING_RECEIPT, Calls: calls}))
+
+			e, err := explain.Transaction(env.ctx(), env.client, id, false)
+			env.must(err)
+			if !strings.HasSuffix(e.Summary, test.summary) || len(e.Advice) != 1 || !strings.HasPrefix(e.Advice[0].Text, test.advice) {
+				t.Errorf("a %s call has the summary %q and the advice %+v", id, e.Summary, e.Advice)
+			}
 		}
 	})
 }

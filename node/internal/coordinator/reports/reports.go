@@ -122,7 +122,11 @@ func (s *Store) Clean(caller *access.Caller, r *pb.Report) *pb.Report {
 func cleanCalls(r *pb.Report) (calls []*pb.Report_Call, omitted uint32) {
 	excess := max(0, len(r.GetCalls())-maxReportCalls)
 	for _, call := range r.GetCalls()[excess:] {
-		calls = append(calls, &pb.Report_Call{Service: cleanService(call.GetService()), Status: call.GetStatus(), Duration: cleanDuration(call.GetDuration())})
+		clean := &pb.Report_Call{Service: cleanService(call.GetService()), Status: call.GetStatus(), Duration: cleanDuration(call.GetDuration())}
+		if _, known := pb.Report_Call_Receipt_name[int32(call.GetReceipt())]; known {
+			clean.Receipt = call.GetReceipt()
+		}
+		calls = append(calls, clean)
 	}
 	return calls, r.GetOmittedCalls() + uint32(excess)
 }

@@ -22,9 +22,16 @@ export function reportCard(t) {
   return card('Caller report', '', h('dl.report', Object.entries(values).map(([label, value]) => [h('dt', label), h('dd', value)])));
 }
 
+const receiptNotes = { MISSING: 'No receipt', MISSING_DOWNSTREAM: 'No receipt from a service downstream' };
+
+function callStatus({ status, receipt }) {
+  const succeeded = status > 0 && status < 400 && !receipt;
+  return [badge(succeeded ? 'good' : 'bad', status || 'No response'), receipt && h('p.note', receiptNotes[receipt])];
+}
+
 const callColumns = [
   ['Service', 'wrap', ({ service }) => service],
-  ['Status', 'state', ({ status }) => badge(status > 0 && status < 400 ? 'good' : 'bad', status || 'No response')],
+  ['Status', 'state', callStatus],
   ['Duration', 'narrow dim', ({ seconds }) => format.duration(seconds)],
 ];
 
