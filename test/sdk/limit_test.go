@@ -85,6 +85,7 @@ var concurrencyLimitCases = []Case{
 		defer k.leave()
 		fails := k.named(c.Replies(409, exhausted+";reason=no free widget"))
 		c.Script(fails.With("deadline", 2*impatient)).Fails("conflict", "no free widget", "concurrency limit").Ran(1)
+		c.Check(k.lastReport(report).Rejections == nil, "the retry counts as a rejection")
 	}},
 	{Name: "L18/a retry waits for longer than a first run", Once: true, Run: func(c *C) {
 		k := newCrowd(c, nil)

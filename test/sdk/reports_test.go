@@ -6,8 +6,10 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"sync"
 	"time"
 
+	"github.com/concordat-tx/concordat/internal/explain"
 	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
@@ -17,10 +19,15 @@ type callerReport struct {
 	Retries                              int
 
 	Calls []struct {
-		Service, Duration string
-		Status            int
+		Service, Duration, Receipt string
+		Status                     int
 	}
 	OmittedCalls int `json:"omitted_calls"`
+
+	Rejections []struct {
+		Name  string
+		Count int
+	}
 }
 
 // lastReport returns the report in the last Submit or Report. It fails on a further field, which could carry data of
@@ -45,6 +52,24 @@ func (r callerReport) failed(c *C, failure, participant string) {
 	c.Check(r.Failure == failure && r.Participant == participant, "want the failure %q at %q, got %+v", failure, participant, r)
 }
 
+// rejects returns a crowd that has left, after its limit has rejected two transactions. The only report so far is that
+// of the exhaustion.
+func rejects(c *C, handlers on) *crowd {
+	k := newCrowd(c, handlers)
+	defer k.leave()
+
+	k.fail(exhausted)
+	Concurrently(2, func(int) { c.Script(k.named().With("timeout", 20*time.Millisecond)).Fails("overloaded") })
+	return k
+}
+
+// hasReported asserts that the last Submit or Report has the counts that rejects has left.
+func (k *crowd) hasReported(call string) {
+	k.c.Helper()
+	got, want := fmt.Sprint(k.lastReport(call).Rejections), fmt.Sprintf("[{%s 2}]", k.name)
+	k.c.Check(got == want, "the %s has the rejections %s, want %s", call, got, want)
+}
+
 var reportCases = []Case{
 	{Name: "L14/the Submit carries the report", Once: true, Run: func(c *C) {
 		x := c.Row("a")
@@ -58,6 +83,9 @@ var reportCases = []Case{
 		r.failed(c, "", "")
 		took, err := time.ParseDuration(r.Duration)
 		c.Check(r.Name == name && r.Retries == 0 && err == nil && between(took, 45*time.Millisecond, time.Since(begun)), "%+v", r)
+
+		c.Script(p.with(Transaction(counter(Unique("key")).add()).With("name", "only payloads"))).OK()
+		c.Check(p.lastReport(submit).Name == "only payloads", "a function that only adds payloads has the report %+v", p.lastReport(submit))
 
 		p.transaction(x.Add(1), votesNo).Fails("aborted")
 		c.Check(len(p.sent(report)) == 0, "a logged outcome was reported again: %v", p.sent(report))
@@ -107,6 +135,81 @@ var reportCases = []Case{
 		p.transaction(c.InRun(1, c.Replies(409, "failed conflict")), succeeds, x.Add(1)).OK()
 		c.Check(p.lastReport(submit).Calls == nil, "the Submit has calls")
 		x.Is(101)
+	}},
+	{Name: "L14/a missing receipt is blamed on the service that returned none", Once: true, Run: func(c *C) {
+		for want, call := range map[string]Step{"MISSING": Call(c.App.URL + "/ignored"), "MISSING_DOWNSTREAM": c.Call(Call(c.App.URL + "/ignored"))} {
+			p := proxy(c, nil)
+			r := p.transaction(c.Call(), Try(c.Call(Fail(404))), call).Fails("missing-receipt")
+			calls := p.lastReport(report).Calls
+			c.Check(len(calls) == 3 && calls[0].Receipt == "" && calls[1].Receipt == "" && calls[2].Receipt == want, "want %s for the last call, got %+v", want, calls)
+
+			c.Eventually("the cluster explains the rollback with that call", func() bool {
+				e, err := explain.Transaction(c.Context(), c.System.Client, r.Error.ID, false)
+				return err == nil && e.Interactive != nil && e.Interactive.Calls[2].Receipt == want
+			})
+		}
+	}},
+	{Name: "L14/rejections travel in the next report of any name, and only once", Once: true, Run: func(c *C) {
+		x := c.Row("a")
+		k := rejects(c, nil)
+		c.Check(len(k.sent(report)) == 1, "a rejection has sent a report of its own: %v", k.sent(report))
+		k.transaction(x.Read()).OK() // this sends no report, so it must leave the counts alone
+		k.transaction(Fail(500)).Fails("other")
+		k.hasReported(report)
+
+		k.transaction(x.Add(1)).OK()
+		c.Check(k.lastReport(submit).Rejections == nil, "the rejections are reported again")
+		x.Is(101)
+	}},
+	{Name: "L14/rejections stay in a resent Submit, and are not in the Report that follows it", Once: true, Run: func(c *C) {
+		k := rejects(c, on{submit: func(n int, _ *Message) *Message {
+			if n == 1 {
+				return nil
+			}
+			return rejection(403, "NOT_GRANTED", "FAIL")
+		}})
+		k.transaction(c.Row("a").Add(1)).Fails("cluster")
+		k.hasReported(submit)
+		c.Check(bytes.Equal(k.sent(submit)[0].Body, k.sent(submit)[1].Body), "the Submit has changed: %v", k.sent(submit))
+
+		r := k.lastReport(report)
+		c.Check(r.Failure == "CLUSTER_ERROR" && r.Rejections == nil, "%+v", r)
+	}},
+	{Name: "L14/a submitted transaction has a report only for rejections", Once: true, Run: func(c *C) {
+		k := rejects(c, nil)
+		submitted := k.with(Op("submit", counter(Unique("key")).add()))
+		c.Script(submitted, submitted).OK()
+
+		var bodies [2]struct{ Report map[string]json.RawMessage }
+		for i := range bodies {
+			c.Must(json.Unmarshal(k.sent(submit)[i].Body, &bodies[i]))
+		}
+		c.Check(len(bodies[0].Report) == 1 && bytes.Contains(bodies[0].Report["rejections"], []byte(k.name)) && bodies[1].Report == nil, "the reports are %s", bodies)
+	}},
+	{Name: "L14/rejected submitted transactions have a fixed name", Once: true, Run: func(c *C) {
+		// After a long wait for a leader, the limit is at its minimum.
+		leaderReturns := sync.OnceValue(func() time.Time { return time.Now().Add(2500 * time.Millisecond) })
+		mayCommit := c.Event("the Submits may commit")
+		p := proxy(c, on{
+			status: func(_ int, request *Message) *Message {
+				if time.Now().Before(leaderReturns()) {
+					return leaderless(c.ToNode(request))
+				}
+				return c.ToNode(request)
+			},
+			submit: func(_ int, request *Message) *Message { mayCommit.Wait(); return c.ToNode(request) },
+		})
+		submitted := func() Step { return p.with(Op("submit", counter(Unique("key")).add())) }
+
+		committed := c.Go(func() { Concurrently(minLimit, func(int) { c.Script(submitted()).OK() }) })
+		c.Eventually("the limit is reached", func() bool { return len(p.sent(submit)) >= minLimit })
+		c.Script(submitted().With("deadline", time.Second)).Fails("overloaded")
+		mayCommit.Set()
+		committed()
+
+		c.Script(submitted()).OK()
+		got := fmt.Sprint(p.lastReport(submit).Rejections)
+		c.Check(got == "[{(submitted) 1}]", "the rejections are %s", got)
 	}},
 	{Name: "L14/the cluster can name the databases of a rollback", Once: true, Run: func(c *C) {
 		p := proxy(c, nil)

@@ -24,6 +24,7 @@ type Client struct {
 	keys     wire.Keys
 	tracer   wire.Tracer
 	limiter  limiter
+	rejected rejections
 	suspects suspects // the transaction names that recently hit a lock timeout; see locktimeout.go
 	warned   sync.Map // the transaction names for which the subtransaction warning has been logged
 }

@@ -136,6 +136,7 @@ func (t *transaction) onePhaseResult(outcome branch.OnePhaseOutcome) (cluster.Re
 func (t *transaction) submission(st *cluster.Status, r *request.Request) *cluster.Submission {
 	sum := r.Effects.Summary()
 	body := &cluster.Submission{ID: t.ID, Since: st.Index, Wait: "COMPLETED", ChosenID: t.ChosenID, Receipts: sum.Receipts, OwnReceipts: sum.Own, Branches: sum.Payloads}
+	body.Report = t.report()
 
 	// Include the run id if the run may have prepared any branches (Exposed). Also include it if the application passed
 	// WithID to Client.Transaction. With WithID, two callers can submit the same transaction id and payloads, and the
@@ -143,7 +144,6 @@ func (t *transaction) submission(st *cluster.Status, r *request.Request) *cluste
 	if sum.Exposed || t.ChosenID && !t.submitted {
 		body.Run = r.Run
 		body.Held = t.Hold
-		body.Report = t.report()
 	}
 	if t.submitted && t.Timeout > 0 {
 		body.Timeout = cluster.Seconds(t.Timeout)

@@ -83,15 +83,23 @@ func (t *transaction) noteCommitFailure(ctx context.Context, st *cluster.Status,
 	}
 }
 
-// shortName truncates the name from the front, because a function's name starts with its long package path.
-func (t *transaction) shortName() string {
-	name := []rune(t.Name)
-	return string(name[max(len(name)-maxReportedName, 0):])
+// shortName truncates a name from the front, because a function's name starts with its long package path.
+func shortName(name string) string {
+	characters := []rune(name)
+	return string(characters[max(len(characters)-maxReportedName, 0):])
 }
 
-// report returns the summary that accompanies a Submit.
+// report returns the report for a Submit, or nil if there is nothing to report. It takes the client's unreported
+// rejections, so the result must be sent.
 func (t *transaction) report() *cluster.Report {
-	return &cluster.Report{Name: t.shortName(), Duration: cluster.Seconds(time.Since(t.begun)), Retries: t.retries, FailureReport: t.lastFailure}
+	rejections := t.rejected.take()
+	if !t.submitted {
+		return &cluster.Report{Name: shortName(t.Name), Duration: cluster.Seconds(time.Since(t.begun)), Retries: t.retries, FailureReport: t.lastFailure, Rejections: rejections}
+	}
+	if rejections == nil {
+		return nil
+	}
+	return &cluster.Report{Rejections: rejections}
 }
 
 // reportWithCalls returns the summary for a rollback, which also lists the last run's most recent calls.
@@ -101,7 +109,7 @@ func (t *transaction) reportWithCalls() *cluster.Report {
 	report.OmittedCalls = max(0, len(calls)-maxReportedCalls)
 
 	for _, call := range calls[report.OmittedCalls:] {
-		report.Calls = append(report.Calls, cluster.CallReport{Service: call.Service(), Status: call.Status, Duration: cluster.Seconds(call.Duration())})
+		report.Calls = append(report.Calls, cluster.CallReport{Service: call.Service(), Status: call.Status, Duration: cluster.Seconds(call.Duration()), Receipt: call.ReceiptProblem()})
 	}
 	return report
 }

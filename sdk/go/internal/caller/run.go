@@ -124,6 +124,8 @@ func (t *transaction) admit(ctx context.Context) (*permit, error) {
 	case canceled(ctx):
 		return nil, (&wire.Error{ID: t.ID}).Because(ctx.Err())
 	}
+
+	t.rejected.add(name)
 	return nil, &wire.Error{ID: t.ID, Kind: wire.ErrOverloaded, Message: "the transaction was not started, because its concurrency limit was reached; try again later. The cause: " + resource}
 }
 

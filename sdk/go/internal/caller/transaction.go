@@ -108,7 +108,7 @@ func (t *transaction) deadlineByDefault() time.Duration {
 
 // attributes returns the attributes for the transaction's span.
 func (t *transaction) attributes() map[string]any {
-	attributes := map[string]any{"concordat.name": t.shortName(), "concordat.id": t.ID, "concordat.retries": t.retries}
+	attributes := map[string]any{"concordat.name": shortName(t.Name), "concordat.id": t.ID, "concordat.retries": t.retries}
 	if t.lastFailure.Failure != "" {
 		attributes["concordat.failure"] = t.lastFailure.Failure
 	}

@@ -37,10 +37,12 @@ type Submission struct {
 
 // A Report summarizes a transaction for the cluster's transaction list.
 type Report struct {
-	Name     string `json:"name"`
-	Duration string `json:"duration"`
-	Retries  int    `json:"retries"`
+	Name     string `json:"name,omitempty"`
+	Duration string `json:"duration,omitempty"`
+	Retries  int    `json:"retries,omitempty"`
 	FailureReport
+
+	Rejections []Rejection `json:"rejections,omitempty"`
 
 	// Calls are listed only in a separate Report request, never in a Submit.
 	Calls        []CallReport `json:"calls,omitempty"`
@@ -52,6 +54,13 @@ type CallReport struct {
 	Service  string `json:"service"`
 	Status   int    `json:"status"`
 	Duration string `json:"duration"`
+	Receipt  string `json:"receipt,omitempty"`
+}
+
+// A Rejection counts the transactions of one name that the concurrency limit did not admit.
+type Rejection struct {
+	Name  string `json:"name"`
+	Count uint32 `json:"count"`
 }
 
 // FailureReport describes why and where a run failed.

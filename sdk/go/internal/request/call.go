@@ -160,11 +160,11 @@ func (cs *Calls) send(ctx context.Context, c Call, e *effect) (status int, err e
 
 	// An Exchange signs the call, and resends it if it reaches a busy replica or one that does not own the hold.
 	tickets := cs.remotes.Known()
-	logEnd := cs.Log.Begin(c.Host)
+	logged := cs.Log.Begin(c.Host)
 	reply, response, err := hold.Exchange{
 		From: &cs.sender, Send: c.Send, Method: c.Method, Header: c.Header, Repeatable: c.Repeatable || cs.sender.Holding, Tickets: tickets,
 	}.Run(ctx)
-	logEnd(reply.Status, response)
+	cs.Log.End(logged, reply.Status, response)
 
 	if gaveUp := (*wire.Failure)(nil); errors.As(err, &gaveUp) {
 		return 0, cs.fail(gaveUp, reply, "")
@@ -197,6 +197,8 @@ func (cs *Calls) send(ctx context.Context, c Call, e *effect) (status int, err e
 		}
 		_ = cs.sender.Failures.Fail(failure)
 		return reply.Status, nil
+	case failure.Kind == wire.ErrMissingReceipt:
+		cs.Log.NoteMissingReceipt(logged)
 	}
 	return reply.Status, cs.fail(failure, reply, response.Reason)
 }

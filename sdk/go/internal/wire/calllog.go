@@ -28,25 +28,34 @@ type LoggedCall struct {
 	host         string
 	begun, ended time.Time
 	response     Response
+	lacksReceipt bool
 }
 
-// Begin adds a call, and returns the function that records its end.
-func (l *CallLog) Begin(host string) (end func(status int, response Response)) {
+// Begin adds a call, and returns its position in the log.
+func (l *CallLog) Begin(host string) int {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 
-	i := len(l.calls)
 	l.calls = append(l.calls, LoggedCall{host: host, begun: time.Now()})
+	return len(l.calls) - 1
+}
 
-	return func(status int, response Response) {
-		l.mu.Lock()
-		defer l.mu.Unlock()
+// End records the result of the call at a position.
+func (l *CallLog) End(position, status int, response Response) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
 
-		call := &l.calls[i]
-		call.Status = status
-		call.response = response
-		call.ended = time.Now()
-	}
+	call := &l.calls[position]
+	call.Status = status
+	call.response = response
+	call.ended = time.Now()
+}
+
+// NoteMissingReceipt records that the call at a position has failed the run with ErrMissingReceipt.
+func (l *CallLog) NoteMissingReceipt(position int) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.calls[position].lacksReceipt = true
 }
 
 // Calls returns the calls in the order in which they began.
@@ -61,6 +70,17 @@ func (c LoggedCall) Service() string { return cmp.Or(c.response.Service, c.host)
 
 // Duration returns how long the call took, or has taken so far.
 func (c LoggedCall) Duration() time.Duration { return cmp.Or(c.ended, time.Now()).Sub(c.begun) }
+
+// ReceiptProblem tells a report whether the service itself or one downstream of it returned no receipt, or returns "".
+func (c LoggedCall) ReceiptProblem() string {
+	switch {
+	case !c.lacksReceipt:
+		return ""
+	case strings.HasPrefix(c.response.Value, "failed "):
+		return "MISSING_DOWNSTREAM"
+	}
+	return "MISSING"
+}
 
 func (c LoggedCall) inProgress() bool { return c.ended.IsZero() }
 

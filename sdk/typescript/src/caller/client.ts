@@ -15,6 +15,7 @@ import { loadSigningKeys } from "../wire/signing.js";
 import { ClusterCoordinator } from "./commit.js";
 import { Limiter } from "./limiter.js";
 import { LockTimeouts } from "./lock-timeout.js";
+import { Rejections } from "./rejections.js";
 import { callSite } from "./report.js";
 import { DEFAULT_DEADLINE, MAX_DEADLINE, Transaction } from "./retry.js";
 import { testMode } from "./test-mode.js";
@@ -45,6 +46,7 @@ export class Client {
   readonly #options: ClusterOptions;
   readonly #signingKey?: string;
   readonly #limiter = new Limiter();
+  readonly #rejections = new Rejections();
   readonly #lockTimeouts = new LockTimeouts();
   readonly #warned = new Set<string>();
   #cluster?: ClusterCoordinator;
@@ -59,7 +61,7 @@ export class Client {
   #coordinator(): Coordinator {
     if (testMode.cluster) return testMode.cluster;
 
-    this.#cluster ??= new ClusterCoordinator(new Cluster(new Transport(this.#options)));
+    this.#cluster ??= new ClusterCoordinator(new Cluster(new Transport(this.#options)), this.#rejections);
     return this.#cluster;
   }
 
@@ -67,6 +69,7 @@ export class Client {
     const client = {
       coordinator: this.#coordinator(),
       limiter: this.#limiter,
+      rejections: this.#rejections,
       lockTimeouts: this.#lockTimeouts,
       warned: this.#warned,
       signingKey: this.#signingKey,

@@ -14,6 +14,7 @@ import type { Request } from "../request/request.js";
 import { within } from "../support/time.js";
 import { ConcordatError, messageOf } from "../wire/errors.js";
 import { MAX_RECEIPTS, participantOf, randomName } from "../wire/names.js";
+import type { Rejections } from "./rejections.js";
 import type { Report } from "./report.js";
 import { type Coordinator, type Decision, type Outcome, type Result, Retry, type RunPlan } from "./transaction.js";
 
@@ -21,11 +22,14 @@ import { type Coordinator, type Decision, type Outcome, type Result, Retry, type
 export class ClusterCoordinator implements Coordinator {
   readonly role = "caller";
 
-  constructor(readonly cluster: Cluster) {}
+  constructor(
+    readonly cluster: Cluster,
+    private readonly rejections: Rejections,
+  ) {}
 
   async begin(plan: RunPlan, signal: AbortSignal): Promise<Decision> {
     const status = await this.cluster.ready(signal, plan.id);
-    const decision = new ClusterDecision(this.cluster, status, plan, signal);
+    const decision = new ClusterDecision(this.cluster, this.rejections, status, plan, signal);
     await decision.checkChosenId();
     return decision;
   }
@@ -50,6 +54,7 @@ class ClusterDecision implements Decision {
 
   constructor(
     private readonly cluster: Cluster,
+    private readonly rejections: Rejections,
     private readonly status: Status,
     private readonly plan: RunPlan,
     private readonly signal: AbortSignal,
@@ -115,7 +120,7 @@ class ClusterDecision implements Decision {
   }
 
   report(report: Report): Promise<void> {
-    return this.cluster.tryOnce(`/${this.id}:report`, { report });
+    return this.cluster.tryOnce(`/${this.id}:report`, { report: this.rejections.moveInto(report) });
   }
 
   async commit(request: Request, report: Report): Promise<Result> {
@@ -135,7 +140,6 @@ class ClusterDecision implements Decision {
       // If a response was lost, a service may still be holding a branch open. This flag tells the agents to terminate
       // any such branch.
       held: plan.hold || undefined,
-      report: plan.onlyPayloads ? undefined : report,
     };
 
     const nothingToCommit = body.receipts.length + body.own_receipts.length + body.branches.length === 0;
@@ -144,6 +148,7 @@ class ClusterDecision implements Decision {
       return resultOf(id, {});
     }
 
+    body.report = this.rejections.moveInto(plan.onlyPayloads ? undefined : report);
     const answer = await this.#submit(request, body);
     checkHeuristic(id, answer);
     return resultOf(id, answer);

@@ -17,20 +17,32 @@ export interface Report {
   /**
    * The final run's most recent calls; `omitted_calls` counts the earlier ones. Both are sent only after a rollback.
    */
-  calls?: { service: string; status: number; duration: string }[];
+  calls?: { service: string; status: number; duration: string; receipt?: string }[];
   omitted_calls?: number;
 }
 
+const MAX_NAME = 100;
 const MAX_CALLS = 16;
+
+/** Returns the end of a long name, which is its most specific part. */
+export const shortName = (name: string) => [...name].slice(-MAX_NAME).join("");
 
 /** Converts milliseconds to the cluster's duration format, such as "1.250s". */
 export const formatDuration = (ms: number) => `${(ms / 1000).toFixed(3)}s`;
 
+/** Tells whether the service itself or one downstream of it returned no receipt. */
+function receiptProblem({ lacksReceipt, receipts }: LoggedCall): string | undefined {
+  if (lacksReceipt) return "MISSING";
+  const [verb, kind] = receipts?.words ?? [];
+  return verb === "failed" && kind === "missing-receipt" ? "MISSING_DOWNSTREAM" : undefined;
+}
+
 export function withCalls(report: Report, logged: readonly LoggedCall[]): Report {
-  const calls = logged.slice(-MAX_CALLS).map(({ host, receipts, status, begun, ended = performance.now() }) => ({
-    service: receipts?.service ?? host,
-    status,
-    duration: formatDuration(ended - begun),
+  const calls = logged.slice(-MAX_CALLS).map((call) => ({
+    service: call.receipts?.service ?? call.host,
+    status: call.status,
+    duration: formatDuration((call.ended ?? performance.now()) - call.begun),
+    receipt: receiptProblem(call),
   }));
   return { ...report, calls, omitted_calls: logged.length - calls.length };
 }

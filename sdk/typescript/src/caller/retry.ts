@@ -8,7 +8,7 @@ import { ConcordatError } from "../wire/errors.js";
 import { checkId, DEFAULT_TIMEOUT, MAX_TIMEOUT } from "../wire/names.js";
 import { startSpan } from "../wire/trace.js";
 import { type Permit, SUBMITTED } from "./limiter.js";
-import { type Failure, formatDuration, type Report, withCalls } from "./report.js";
+import { type Failure, formatDuration, type Report, shortName, withCalls } from "./report.js";
 import { type History, Run, type Shared } from "./run.js";
 import { type Decision, type Result, Retry, type RunPlan, type Work } from "./transaction.js";
 
@@ -17,7 +17,6 @@ export const DEFAULT_DEADLINE = 30_000;
 export const MAX_DEADLINE = 2 ** 31 - 1;
 /** The default deadline leaves at least this many milliseconds for the commit, in addition to the run's timeout. */
 const COMMIT_ALLOWANCE = 5000;
-const MAX_NAME = 100;
 
 function defaultDeadline(timeout: number): number {
   return Math.max(DEFAULT_DEADLINE, timeout + COMMIT_ALLOWANCE);
@@ -59,7 +58,7 @@ export class Transaction<T> {
 
   get #report(): Report {
     return {
-      name: [...this.options.label].slice(-MAX_NAME).join(""),
+      name: shortName(this.options.label),
       duration: formatDuration(performance.now() - this.#begun),
       retries: this.#latest?.retries ?? 0,
       ...this.#history.failure,
@@ -172,15 +171,20 @@ export class Transaction<T> {
     const arrived = performance.now();
     await client.coordinator.cluster?.ready(signal, options.id);
 
+    const name = options.onlyPayloads ? SUBMITTED : options.label;
     try {
-      return await client.limiter.acquire(options.onlyPayloads ? SUBMITTED : options.label, {
+      return await client.limiter.acquire(name, {
         id: options.id,
         leaderWait: performance.now() - arrived,
         maxWait: this.#maxWait,
         signal: options.signal,
       });
     } catch (error) {
-      if (!lastError || options.signal?.aborted) throw error;
+      if (options.signal?.aborted) throw error;
+      if (!lastError) {
+        client.rejections.add(name);
+        throw error;
+      }
 
       // The function has already run, so this is not a rejection.
       const message = `${lastError.message}; it was not retried, because its concurrency limit was reached`;

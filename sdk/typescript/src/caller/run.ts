@@ -13,6 +13,7 @@ import { ConcordatError } from "../wire/errors.js";
 import { participantOf, randomName } from "../wire/names.js";
 import type { Limiter, Permit } from "./limiter.js";
 import type { LockTimeouts } from "./lock-timeout.js";
+import type { Rejections } from "./rejections.js";
 import { type Failure, failureOf, type Report } from "./report.js";
 import { type Coordinator, type Decision, type Result, Retry, type RunPlan, type Work } from "./transaction.js";
 
@@ -28,6 +29,7 @@ const TEST_TIMEOUT = 3_600_000;
 export interface Shared {
   coordinator: Coordinator;
   limiter: Limiter;
+  rejections: Rejections;
   lockTimeouts: LockTimeouts;
   /**
    * The names of the transactions that have already triggered the warning about too many PostgreSQL subtransactions.

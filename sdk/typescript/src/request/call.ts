@@ -159,7 +159,7 @@ class Call<T> {
         // `checkFailure` throws for every failure except a conflict. After a conflict, the application still gets the
         // response.
         if (answer.receipts?.words[0] === "failed") return response;
-        this.#receive(exchange, answer, target, tickets);
+        this.#receive(exchange, answer, target, logged, tickets);
         if (request.serializable) checkConfirmation(request.sender, answer, exchange.describe(response));
 
         const next = redirectOf(target, response);
@@ -219,7 +219,7 @@ class Call<T> {
    * Collects a response's receipts and tickets, and fails the run if they are missing or invalid. `sent` contains the
    * tickets that were sent with the request, and is undefined if the request did not ask for a hold.
    */
-  #receive(exchange: Exchange<T>, answer: Answer<T>, target: Target, sent?: Tickets): void {
+  #receive(exchange: Exchange<T>, answer: Answer<T>, target: Target, logged: LoggedCall, sent?: Tickets): void {
     const { response, receipts } = answer;
     const failed = response.status >= 400;
 
@@ -237,6 +237,7 @@ class Call<T> {
     const ticketsAreValid = tickets.every(([name, ticket]) => sent && holderOf(ticket) && sent.get(name) !== BUSY);
     const listed = failed ? [] : exchange.listed(answer);
     if (!listed || !ticketsAreValid) {
+      logged.lacksReceipt = true;
       throw this.request.failures.fail(
         "missing-receipt",
         "the response has no valid Concordat-Receipts header, so the service's work may have committed outside the " +

@@ -16,6 +16,8 @@ export interface LoggedCall {
   /** The HTTP status, or 0 if no response has arrived. */
   status: number;
   receipts?: Receipts;
+  /** The response needed a valid receipts header, and had none. */
+  lacksReceipt?: boolean;
 }
 
 /** Facts about the sending request that the log does not record. */

@@ -286,7 +286,8 @@ def _begin(client: Client | None, runtime: Runtime, options: Options) -> Transac
     client, attempts = client or default_client(), Attempts(runtime, options)
     process = os.getpid()
     limiter = client._limiters.get(process) or client._limiters.setdefault(process, Limiter())
-    return Transaction(attempts, Committer(client._cluster, attempts), client._keys, client._deadlocks, limiter)
+    committer = Committer(client._cluster, attempts, limiter.rejections)
+    return Transaction(attempts, committer, client._keys, client._deadlocks, limiter)
 
 
 def _run(client: Client | None, options: Options, function: Callable[[], Any]) -> Result[Any]:

@@ -20,6 +20,7 @@ from ..runtime import Backoff
 from ..wire.errors import AbortedError, AlreadyCommittedError, ClusterError, ConflictError, Error, UnknownOutcomeError
 from ..wire.names import participant_of
 from .options import Outcome, Result
+from .rejections import Rejections
 from .report import Report
 from .run import Attempts, RequestedCommit, RetryError, Run
 
@@ -43,14 +44,15 @@ def _outcome(id: str, answer: Json) -> Outcome:
 class Committer:
     """Talks to the cluster on behalf of one transaction. Its methods raise RetryError if a new run may succeed."""
 
-    def __init__(self, cluster: Cluster, attempts: Attempts) -> None:
+    def __init__(self, cluster: Cluster, attempts: Attempts, rejections: Rejections) -> None:
         self._cluster = cluster
         self._attempts = attempts
+        self._rejections = rejections
         # The id that the application chose as an idempotency key, or None if the library generates the ids.
         self._chosen_id = attempts.options.id
         # The cluster's status at the start of the current run, or None before the first run.
         self._start: Status | None = None
-        self.report = Report(cluster, attempts)
+        self.report = Report(cluster, attempts, rejections)
 
     async def get(self, id: str) -> Outcome:
         self._start = await self._cluster.admit(self._attempts.runtime, self._attempts.deadline)
@@ -102,9 +104,13 @@ class Committer:
 
     async def submit_payloads(self, branches: list[Json], id: str, since: str) -> Result[None]:
         """Commit a transaction that consists only of payloads."""
+        body: Json = {"since": since, "branches": branches}
+        if report := self._rejections.take():
+            body["report"] = report
+
         tries = Tries()
         try:
-            answer = await self._submit(id, {"since": since, "branches": branches}, tries, self._attempts.deadline)
+            answer = await self._submit(id, body, tries, self._attempts.deadline)
         except ClusterError as error:
             # ``unanswered`` means that the Submit got no definite response at least once, so it may have committed.
             raise (self._unknown(error) if tries.unanswered else self._failed(error)) from error.__cause__
@@ -185,7 +191,7 @@ class Committer:
         own, tries = run.own_receipts(), Tries()
         body: Json = {
             **run.identity(),
-            "report": self.report.body(),
+            "report": self.report.body_to_send(),
             "receipts": run.receipts,
             "own_receipts": own,
             "branches": run.payloads,

@@ -11,19 +11,26 @@ import time
 
 from ..cluster.client import Cluster
 from ..cluster.nodes import Json
-from ..wire.call_log import CallLog
+from ..wire.call_log import CallLog, LoggedCall
 from ..wire.errors import AbortedError, AlreadyCommittedError, UnknownOutcomeError
+from .rejections import MAX_NAME, Rejections
 from .run import Attempts
 
 _MAX_CALLS = 16
 
 
+def _describe(call: LoggedCall) -> Json:
+    receipt = {"receipt": call.receipt_problem} if call.receipt_problem else {}
+    return {"service": call.service, "status": call.status, "duration": f"{call.seconds:.3f}s", **receipt}
+
+
 class Report:
     """Collects the diagnostics for one transaction, across all its runs."""
 
-    def __init__(self, cluster: Cluster, attempts: Attempts) -> None:
+    def __init__(self, cluster: Cluster, attempts: Attempts, rejections: Rejections) -> None:
         self._cluster = cluster
         self._attempts = attempts
+        self._rejections = rejections
         self._last_failure: Json = {}
 
         # The id and the outgoing calls of the most recent run.
@@ -35,19 +42,20 @@ class Report:
     def body(self) -> Json:
         duration = f"{time.monotonic() - self._attempts.started:.3f}s"
         return {
-            "name": self._attempts.options.name[-100:],
+            "name": self._attempts.options.name[-MAX_NAME:],
             "duration": duration,
             "retries": self._attempts.retries,
             **self._last_failure,
         }
 
+    def body_to_send(self) -> Json:
+        """Return the report for a request that is about to be sent. It takes the client's unreported rejections."""
+        return self.body() | self._rejections.take()
+
     def _body_with_calls(self) -> Json:
         calls = self.last_calls.calls
-        listed = [
-            {"service": call.service, "status": call.status, "duration": f"{call.seconds:.3f}s"}
-            for call in calls[-_MAX_CALLS:]
-        ]
-        return {**self.body(), "calls": listed, "omitted_calls": len(calls) - len(listed)}
+        listed = [_describe(call) for call in calls[-_MAX_CALLS:]]
+        return {**self.body_to_send(), "calls": listed, "omitted_calls": len(calls) - len(listed)}
 
     def note_failure(self, kind: str, participant: str = "") -> None:
         self._last_failure = {"failure": kind, **({"participant": participant} if participant else {})}

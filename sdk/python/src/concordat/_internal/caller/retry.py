@@ -246,6 +246,7 @@ class Transaction:
             return await self._limiter.acquire(self._attempts.runtime, name, now - arrived, self._max_wait(now))
         except OverloadedError as error:
             if not self._last_error:
+                self._limiter.rejections.add(name)
                 error.id = self._chosen_id
                 raise
 

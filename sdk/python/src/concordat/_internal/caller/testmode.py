@@ -14,6 +14,7 @@ from ..request.testmode import Mode
 from ..wire.errors import AlreadyCommittedError, ClusterError, ConflictError
 from .commit import Committer
 from .options import Outcome, Result
+from .rejections import Rejections
 from .run import Attempts, RetryError, Run
 
 
@@ -21,7 +22,7 @@ class CommitterInTestMode(Committer):
     """A Committer that simulates the cluster in memory."""
 
     def __init__(self, mode: Mode, attempts: Attempts) -> None:
-        super().__init__(Cluster([]), attempts)
+        super().__init__(Cluster([]), attempts, Rejections())
         self._mode = mode
 
     async def get(self, id: str) -> Outcome:

@@ -218,6 +218,7 @@ class OutgoingCall:
         failure = self._reported_failure(exchange, answer, outcome, logged)
         failure = failure or self._receive(exchange, answer, outcome, tickets)
         if failure:
+            logged.lacks_receipt = failure.kind is MissingReceiptError
             request.state.fail(failure)
         else:
             check_confirmation(request, exchange.target, answer.status, outcome)

@@ -24,6 +24,7 @@ class LoggedCall:
         self.host = host
         self.status = 0  # 0 until a response arrives
         self.header = _NO_HEADER
+        self.lacks_receipt = False  # the call has failed the run with MissingReceiptError
         self.begun = time.monotonic()
         self.ended: float | None = None
 
@@ -37,6 +38,13 @@ class LoggedCall:
     @property
     def seconds(self) -> float:
         return (self.ended or time.monotonic()) - self.begun
+
+    @property
+    def receipt_problem(self) -> str:
+        """Whether the service itself or one downstream of it returned no receipt, as a report names that, or ""."""
+        if not self.lacks_receipt:
+            return ""
+        return "MISSING_DOWNSTREAM" if self.header.value.startswith("failed ") else "MISSING"
 
     @property
     def lost_response(self) -> bool:

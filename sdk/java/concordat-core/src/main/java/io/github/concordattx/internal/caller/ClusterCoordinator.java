@@ -21,18 +21,19 @@ import java.util.Map;
 public final class ClusterCoordinator implements Coordinator {
     private final ClusterClient cluster;
     private final Tracing tracing;
+    private final Rejections rejections = new Rejections();
     private final Retry retry;
 
     public ClusterCoordinator(ClusterClient cluster, Keys keys, Tracing tracing) {
         this.cluster = cluster;
-        retry = new Retry(cluster, keys);
+        retry = new Retry(cluster, keys, rejections);
         this.tracing = tracing;
     }
 
     /** Runs a transaction function, with all its retries, inside one tracing span. */
     @Override
     public <T, E extends Throwable> Result<T> call(Options options, Work<T, E> function) throws E {
-        Report report = new Report(options.name());
+        Report report = new Report(options.name(), rejections);
         Trace trace = Trace.start(tracing, "concordat.transaction", null);
 
         boolean committed = false;
@@ -71,8 +72,13 @@ public final class ClusterCoordinator implements Coordinator {
         ClusterClient.Status status = cluster.status(options.id(), deadline, false);
         String id = options.idFor(status);
 
-        ClusterClient.Tries tries =
-                cluster.submit(status, Run.submission(id, options.id() != null, status, payloads), deadline, false);
+        Map<String, Object> body = Run.submission(id, options.id() != null, status, payloads);
+        Map<String, Object> report = rejections.take();
+        if (!report.isEmpty()) {
+            body.put("report", report);
+        }
+
+        ClusterClient.Tries tries = cluster.submit(status, body, deadline, false);
         ClusterClient.Reply reply = tries.last;
 
         // The client may have sent the request several times. If any of those requests went unanswered, the transaction

@@ -23,6 +23,7 @@ final class Report {
     private static final int MAX_CALLS = 16;
 
     private final String name;
+    private final Rejections rejections;
     private final long start = Timers.now();
     private int runs;
     /** The kind of the latest failure, such as DEADLOCK, or null. It is kept even if a retry commits. */
@@ -38,10 +39,15 @@ final class Report {
     /** Whether a separate report is needed, because the cluster has no record of the latest run's rollback. */
     private boolean mustReport;
 
-    Report(String name) {
-        // Truncate a long name at the front, because a qualified method name is most specific at its end.
+    Report(String name, Rejections rejections) {
+        this.name = shortName(name);
+        this.rejections = rejections;
+    }
+
+    /** Truncates a long name at the front, because a qualified method name is most specific at its end. */
+    static String shortName(String name) {
         int excess = name.codePointCount(0, name.length()) - MAX_NAME;
-        this.name = name.substring(name.offsetByCodePoints(0, Math.max(0, excess)));
+        return name.substring(name.offsetByCodePoints(0, Math.max(0, excess)));
     }
 
     void runBegins(String runId, ClusterClient.Status runStatus, CallLog runCalls) {
@@ -92,7 +98,7 @@ final class Report {
         mustReport = unknownToCluster;
     }
 
-    /** Returns the summary that accompanies a commit request. */
+    /** Returns the summary for a request that is about to be sent. It takes the client's unreported rejections. */
     Map<String, Object> toJson() {
         String duration = formatDuration(Timers.now() - start);
         Map<String, Object> fields = new HashMap<>(Map.of("name", name, "duration", duration, "retries", runs - 1));
@@ -100,6 +106,7 @@ final class Report {
             fields.put("failure", failure);
             fields.put("participant", participant);
         }
+        fields.putAll(rejections.take());
         return fields;
     }
 
@@ -115,7 +122,10 @@ final class Report {
     }
 
     private static Map<String, Object> describe(CallLog.Entry call) {
-        return Map.of("service", call.service(), "status", call.status(), "duration", formatDuration(call.millis()));
+        Map<String, Object> fields = new HashMap<>(
+                Map.of("service", call.service(), "status", call.status(), "duration", formatDuration(call.millis())));
+        call.receiptProblem().ifPresent(problem -> fields.put("receipt", problem));
+        return fields;
     }
 
     private static String formatDuration(long millis) {

@@ -35,14 +35,16 @@ final class Retry {
 
     private final ClusterClient cluster;
     private final Keys keys;
+    private final Rejections rejections;
     private final LockTimeouts lockTimeouts = new LockTimeouts();
     private final Limiter limiter = new Limiter(Timers::now);
     /** The warnings already logged, keyed by transaction name and message. */
     private final Set<String> warned = ConcurrentHashMap.newKeySet();
 
-    Retry(ClusterClient cluster, Keys keys) {
+    Retry(ClusterClient cluster, Keys keys, Rejections rejections) {
         this.cluster = cluster;
         this.keys = keys;
+        this.rejections = rejections;
     }
 
     <T, E extends Throwable> Result<T> run(Options options, Work<T, E> function, Report report, Trace trace) throws E {
@@ -171,7 +173,14 @@ final class Retry {
         cluster.status(options.id(), deadline, !name.equals(Limiter.SUBMITTED));
 
         long now = Timers.now();
-        return limiter.acquire(name, options.id(), now - arrived, maxWait(options, deadline - now, isRetry));
+        try {
+            return limiter.acquire(name, options.id(), now - arrived, maxWait(options, deadline - now, isRetry));
+        } catch (ConcordatException.Overloaded e) {
+            if (!isRetry) {
+                rejections.add(name);
+            }
+            throw e;
+        }
     }
 
     /**

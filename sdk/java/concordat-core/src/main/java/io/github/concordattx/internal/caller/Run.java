@@ -52,6 +52,9 @@ final class Run {
 
     private final Request request;
     private final Report report;
+    /** The report in this run's Submit, or null before that. */
+    private Map<String, Object> submittedReport;
+
     /** Whether the application supplied the transaction id, as an idempotency key. */
     private final boolean chosenId;
 
@@ -372,7 +375,12 @@ final class Run {
             body.putAll(describeRun(texts(receipts)));
             body.put("own_receipts", texts(ownReceipts));
         }
-        body.put("report", report.toJson());
+
+        // The cluster ignores the report of a repeated Submit, so that must not take any newer rejections.
+        if (submittedReport == null) {
+            submittedReport = report.toJson();
+        }
+        body.put("report", submittedReport);
         return cluster.submit(status, body, until, request.effects.payloads().isEmpty());
     }
 

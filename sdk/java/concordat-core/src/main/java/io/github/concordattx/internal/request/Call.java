@@ -206,13 +206,13 @@ public final class Call {
         boolean ticketsAreUsable =
                 header.tickets().stream().allMatch(ticket -> request.sender.tickets.areUsed() && ticket.namesStep());
         if (!ticketsAreUsable || header.equals(ResponseHeader.MALFORMED)) {
-            throw missingReceipt(answer);
+            throw missingReceipt(answer, logged);
         }
 
         // A gateway may answer 301, 307 or 308 without reaching the service, so those redirects need no header.
         boolean didNothing = header.equals(ResponseHeader.MISSING) && Target.isRedirectWithoutWork(status);
         if (status < 400 && !didNothing) {
-            receipts.addAll(header.receipts(request.run.terms).orElseThrow(() -> missingReceipt(answer)));
+            receipts.addAll(header.receipts(request.run.terms).orElseThrow(() -> missingReceipt(answer, logged)));
         }
 
         // In a serializable run, the service must also confirm that its reads will be checked for conflicts.
@@ -243,7 +243,8 @@ public final class Call {
                 .orElse(failure);
     }
 
-    private ConcordatException missingReceipt(Exchange.Answer<?> answer) {
+    private ConcordatException missingReceipt(Exchange.Answer<?> answer, CallLog.Entry logged) {
+        logged.noteMissingReceipt();
         String message =
                 "the response has no valid Concordat-Receipts header, so the service's work may have committed outside"
                         + " the transaction ("

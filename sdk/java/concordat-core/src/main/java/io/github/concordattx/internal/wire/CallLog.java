@@ -39,6 +39,8 @@ public final class CallLog {
         private volatile ResponseHeader header = ResponseHeader.MISSING;
         /** Null while the call is in progress. */
         private volatile Long ended;
+        /** Whether the response needed a valid receipts header, and had none. */
+        private volatile boolean lacksReceipt;
 
         private Entry(String host) {
             this.host = host;
@@ -47,6 +49,19 @@ public final class CallLog {
         public void noteResponse(int responseStatus, ResponseHeader responseHeader) {
             status = responseStatus;
             header = responseHeader;
+        }
+
+        public void noteMissingReceipt() {
+            lacksReceipt = true;
+        }
+
+        /** Tells a report whether the service itself or one downstream of it returned no receipt. */
+        public Optional<String> receiptProblem() {
+            if (lacksReceipt) {
+                return Optional.of("MISSING");
+            }
+            boolean isDownstream = header.value().equals("failed missing-receipt");
+            return isDownstream ? Optional.of("MISSING_DOWNSTREAM") : Optional.empty();
         }
 
         public void end() {
