@@ -185,7 +185,7 @@ func TestMonitoringNamesAFailingTransaction(t *testing.T) {
 	// Declined payments raise nothing, for much longer than faults would need.
 	answer(http.StatusPaymentRequired)
 	await("60 payments are declined", func() bool { return m.query(`concordat_app_transactions_total{result="rollback"}`)["checkout"] >= 60 })
-	if len(m.query(warning)) > 0 || len(m.panel(t, "Share of faults")) > 0 || prints("doctor", "checkout") {
+	if len(m.query(warning)) > 0 || m.panel(t, "Share of faults")["checkout"] != 0 || prints("doctor", "checkout") {
 		t.Fatal("declined payments count as faults")
 	}
 

@@ -79,7 +79,18 @@ func TestEachTransactionIsCountedOnceByName(t *testing.T) {
 		env.step("an abandoned run, even if its caller was only slow", func() {
 			env.await(appdb.RolledBack, env.begin("web-5").abandon("bank"))
 			env.must(env.report(web, "web-5", &pb.Report{Name: "(abandoned)", Failure: pb.Report_RUN_TIMEOUT}))
+			env.await(appdb.RolledBack, env.begin("web-3").abandon("bank")) // it has been reported
 			env.wantName("(abandoned)", "(unknown) 0 0 1 ABANDONED bank")
+		})
+		env.step("a busy name does not displace all commits of a rare one", func() {
+			for i := range 120 {
+				req := env.begin(fmt.Sprint("busy-", i), "bank").request()
+				if req.Report = (&pb.Report{Name: "busy"}); i == 0 {
+					req.Report.Name = "rare"
+				}
+				env.mustCommit(req)
+			}
+			env.wantInteractive(&pb.ListReportsRequest{Name: "rare"}, "busy-0 COMMITTED operator/admin")
 		})
 	})
 }

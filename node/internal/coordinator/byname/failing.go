@@ -18,23 +18,27 @@ import (
 const (
 	faultWeight = 9
 	// The score must reach that of ten faults. It stops growing at maxScore, so that this many transactions without a
-	// fault end the streak, however long it was.
+	// fault bring it back to 0, however long the streak was.
 	failingScore, maxScore = 10 * faultWeight, 20 * faultWeight
+	// calm is how long a streak outlasts a high score. Faults often come in clusters, as from a service in a crash loop,
+	// and a busy name clears its score between them.
+	calm = time.Minute
 	// silence is the time without a fault that ends a streak, as when the application was stopped.
 	silence = 5 * time.Minute
 	// maxAlertNames limits the names in the alert.
 	maxAlertNames = 5
 )
 
-// streak is a period in which a name's score has stayed above 0. The zero streak has not begun.
+// streak is a period in which a name has kept failing. The zero streak has not begun.
 type streak struct {
 	score         int64
 	faults, total uint64
 	lastFault     clock
 	lastCause     Cause
 
-	isHigh    bool // the score has reached failingScore
-	highSince clock
+	// isHigh means that the score has reached failingScore, first at highSince and most recently at lastHigh.
+	isHigh              bool
+	highSince, lastHigh clock
 }
 
 func (s *streak) add(e Ending, now clock) {
@@ -44,7 +48,9 @@ func (s *streak) add(e Ending, now clock) {
 
 	s.total += uint64(e.Count)
 	if e.Result != Fault {
-		if s.score -= int64(e.Count); s.score <= 0 {
+		s.score = max(s.score-int64(e.Count), 0)
+		mayRecur := s.isHigh && now-s.lastHigh <= calm && (faultWeight+1)*s.faults > s.total
+		if s.score == 0 && !mayRecur {
 			*s = streak{}
 		}
 		return
@@ -53,20 +59,23 @@ func (s *streak) add(e Ending, now clock) {
 	s.faults += uint64(e.Count)
 	s.lastFault, s.lastCause = now, e.Cause
 	s.score = min(s.score+faultWeight*int64(e.Count), maxScore)
-	if !s.isHigh && s.score >= failingScore {
+	if s.score < failingScore {
+		return
+	}
+	if !s.isHigh {
 		s.isHigh, s.highSince = true, now
 	}
+	s.lastHigh = now
 }
 
 // isFailing reports whether the faults have gone on for longer than after. A single burst, as during the restart of a
 // database, therefore does not count. Neither do abandoned runs, which have no commits to be compared with.
 func (r *row) isFailing(now clock, after time.Duration) bool {
 	s := &r.streak
-	return s.isHigh && s.lastFault-s.highSince > after && now-s.lastFault <= silence && r.key.Caller != Unknown
+	return s.isHigh && s.lastHigh-s.highSince > after && now-s.lastFault <= silence && r.key.Caller != Unknown
 }
 
-// Alerts returns one alert for all failing names, or none. It names those that have been failing longest, and sets the
-// gauge of each name accordingly.
+// Alerts returns one alert for all failing names, or none. It sets the gauge of those that it names.
 func (t *Table) Alerts(after time.Duration) []*pb.Alert {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -78,10 +87,7 @@ func (t *Table) Alerts(after time.Duration) []*pb.Alert {
 			failing = append(failing, r)
 		}
 	}
-	slices.SortFunc(failing, func(a, b *row) int {
-		return cmp.Or(cmp.Compare(a.streak.highSince, b.streak.highSince), cmp.Compare(a.key.Name, b.key.Name), cmp.Compare(a.key.Caller, b.key.Caller))
-	})
-	named := failing[:min(len(failing), maxAlertNames)]
+	named := chooseNamed(failing)
 
 	for _, r := range t.rows {
 		if slices.Contains(named, r) {
@@ -105,6 +111,22 @@ func (t *Table) Alerts(after time.Duration) []*pb.Alert {
 		"run 'concordat tx stats' for the causes, and 'concordat tx list --failed --name NAME' for examples")
 	a.Count = uint64(len(failing))
 	return []*pb.Alert{a}
+}
+
+// chooseNamed returns the rows that the alert names: those that have been failing longest, with the callers taking turns.
+// A caller with many failing names therefore cannot hide another's.
+func chooseNamed(failing []*row) []*row {
+	slices.SortFunc(failing, func(a, b *row) int {
+		return cmp.Or(cmp.Compare(a.streak.highSince, b.streak.highSince), cmp.Compare(a.key.Name, b.key.Name), cmp.Compare(a.key.Caller, b.key.Caller))
+	})
+
+	turn, rowsOf := map[*row]int{}, map[string]int{}
+	for _, r := range failing {
+		turn[r] = rowsOf[r.key.Caller]
+		rowsOf[r.key.Caller]++
+	}
+	slices.SortStableFunc(failing, func(a, b *row) int { return cmp.Compare(turn[a], turn[b]) })
+	return failing[:min(len(failing), maxAlertNames)]
 }
 
 // describeStreak quotes the texts that the caller controls.

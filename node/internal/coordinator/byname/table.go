@@ -101,15 +101,17 @@ func New(m *metrics.Leader) *Table {
 
 func (t *Table) now() clock { return time.Since(t.created) }
 
-// Add counts e.Count transactions that have just ended.
-func (t *Table) Add(e Ending) {
+// Add counts e.Count transactions that have just ended. isSample is true for one commit of each name in each slot of 10 s.
+func (t *Table) Add(e Ending) (isSample bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 
 	now := t.now()
 	r := t.rowFor(e.Key)
 	r.lastSeen = now
-	r.lastMinute.at(now).add(e)
+	slot := r.lastMinute.at(now)
+	isSample = e.Result == Commit && slot.commits == 0
+	slot.add(e)
 	r.streak.add(e, now)
 	if e.Duration > 0 {
 		r.durations.Observe(e.Duration.Seconds())
@@ -126,6 +128,7 @@ func (t *Table) Add(e Ending) {
 		c.total.Add(float64(e.Count))
 		*c.lastMinute.at(now) += uint64(e.Count)
 	}
+	return isSample
 }
 
 // rowFor returns the row that counts a key, and creates it if necessary.

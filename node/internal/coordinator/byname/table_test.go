@@ -185,12 +185,33 @@ func TestAlertFollowsTheShareOfFaults(t *testing.T) {
 					if run(6000, test.share); was != test.fires || changes > 1 {
 						t.Fatalf("the alert has changed %d times, and fires: %t", changes, was)
 					}
-					if run(maxScore, 0); was {
+					if run(max(maxScore, int(calm/interval)+1), 0); was {
 						t.Error("the alert has outlived its cause")
 					}
 				})
 			})
 		}
+	}
+}
+
+func TestAlertSeesClustersOfFaults(t *testing.T) {
+	for outage, fires := range map[time.Duration]bool{10 * time.Second: true, 200 * time.Millisecond: false} {
+		synctest.Test(t, func(t *testing.T) {
+			f := newFixture(t)
+			const period, interval = 25 * time.Second, 10 * time.Millisecond
+			for elapsed := time.Duration(0); elapsed < 10*period; elapsed += interval {
+				if elapsed%period < outage {
+					f.end(checkout, Fault)
+				} else {
+					f.end(checkout, Commit)
+				}
+				time.Sleep(interval)
+
+				if elapsed > 3*period && f.isAlerting() != fires {
+					t.Fatalf("with an outage of %s in every %s, the alert fires after %s: %t", outage, period, elapsed, !fires)
+				}
+			}
+		})
 	}
 }
 
@@ -228,11 +249,12 @@ func TestAlertQuotesAFewNames(t *testing.T) {
 				f.end(Key{"client/shop", fmt.Sprintf(`%d"; and`, i)}, Fault)
 			}
 			time.Sleep(time.Second)
+			f.end(Key{"client/later", "pay"}, Fault)
 		}
 
 		summary := f.Alerts(alertAfter)[0].GetSummary()
 		const first = `"0\"; and" of client/shop has 60 faults in 60 transactions, most recently UNAVAILABLE at "payments"; `
-		if !strings.Contains(summary, first) || strings.Count(summary, "client/shop") != maxAlertNames || !strings.HasSuffix(summary, "; and 3 more") {
+		if !strings.Contains(summary, first) || !strings.Contains(summary, "client/later") || !strings.HasSuffix(summary, "; and 4 more") {
 			t.Error(summary)
 		}
 	})

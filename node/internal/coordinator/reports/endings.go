@@ -60,6 +60,12 @@ func (s *Store) countRollback(r *reported) {
 
 // serviceAtFault returns the last service that did not answer, failed, or returned no receipt, or else "".
 func serviceAtFault(report *pb.Report) string {
+	switch report.GetFailure() {
+	case pb.Report_UNAVAILABLE, pb.Report_RUN_TIMEOUT, pb.Report_MISSING_RECEIPT, pb.Report_EXHAUSTED, pb.Report_LOST_HOLD:
+	default: // the application may have tolerated a failed call, and then failed for another reason
+		return ""
+	}
+
 	for _, call := range slices.Backward(report.GetCalls()) {
 		hasFailed := call.GetStatus() == 0 || call.GetStatus() >= http.StatusInternalServerError
 		switch {
@@ -72,21 +78,22 @@ func serviceAtFault(report *pb.Report) string {
 	return ""
 }
 
-// countDecision counts a transaction that the leader has decided after the given time. report may be nil.
-func (s *Store) countDecision(rec *fsm.Txn, submitter string, report *pb.Report, decidedAfter time.Duration) {
-	isInteractive := report != nil || slices.ContainsFunc(rec.Branches, func(b fsm.Branch) bool { return b.Application })
+// countDecision counts a transaction that the leader has decided after the given time. report is nil if there was none,
+// or if an earlier leader got it. The result is that of byname.Table.Add.
+func (s *Store) countDecision(rec *fsm.Txn, submitter string, report *pb.Report, decidedAfter time.Duration) (isSample bool) {
+	isInteractive := rec.Run != "" || rec.Name != ""
 	e := byname.Ending{
 		Key:    byname.Key{Caller: submitter, Name: byname.Submitted},
 		Result: byname.Commit, Duration: report.GetDuration().AsDuration() + decidedAfter, Count: 1,
 	}
 	if isInteractive {
-		e.Name = cmp.Or(report.GetName(), byname.Unnamed)
+		e.Name = cmp.Or(rec.Name, byname.Unnamed)
 	}
 
 	if rec.Reason != nil {
 		switch code := pb.Reason_Code(rec.Reason.Code); {
 		case isInteractive && code == pb.Reason_CONFLICT:
-			return // the caller retries under a new id, and that run is counted
+			return false // the caller retries under a new id, and that run is counted
 		case isFaultOfAbort(code):
 			e.Result = byname.Fault
 			e.Cause = byname.Cause{Kind: code.String(), Dependency: rec.Reason.Participant}
@@ -94,7 +101,7 @@ func (s *Store) countDecision(rec *fsm.Txn, submitter string, report *pb.Report,
 			e.Result = byname.Rollback
 		}
 	}
-	s.ByName.Add(e)
+	return s.ByName.Add(e)
 }
 
 // NoteRejections counts the transactions that a caller's concurrency limit has rejected. They travel in the report of

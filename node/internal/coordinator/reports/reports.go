@@ -30,6 +30,8 @@ const (
 	// The leader keeps this many reports of each caller. Transactions that rolled back, that committed after a retry and
 	// that committed at once have separate lists, so that the frequent kinds do not displace the rare ones.
 	keptRollbacks, keptRetries, keptCommits = 250, 250, 100
+	// A sample of each name's commits has a list too, for the same reason.
+	keptSamples = 250
 
 	maxReportName     = 100 // characters
 	maxReportDuration = 24 * time.Hour
@@ -54,8 +56,8 @@ type Store struct {
 	outages  outages
 	unlisted unlistedBranches
 
-	rolledBack, retried, committed recent.List[*reported] // by caller
-	released                       recent.List[release]   // by caller
+	rolledBack, retried, committed, sampled recent.List[*reported] // by caller
+	released                                recent.List[release]   // by caller
 
 	abandoned  recent.List[*reported] // by the participant whose agent has found the run
 	abandoning sync.Mutex             // makes the lookup and insertion of a run in abandoned atomic
@@ -67,6 +69,7 @@ func New(d Deps) *Store {
 	s.rolledBack.PerCaller = keptRollbacks
 	s.retried.PerCaller = keptRetries
 	s.committed.PerCaller = keptCommits
+	s.sampled.PerCaller = keptSamples
 	s.abandoned.PerCaller = keptRollbacks
 	s.released.PerCaller = keptRollbacks
 	s.unlisted.latest.PerCaller = keptUnlisted
@@ -201,7 +204,11 @@ func (s *Store) NoteAbandoned(participant, id, run string) {
 	s.abandoned.Add(participant, r)
 	s.Counts.addRollback(pb.Report_ABANDONED)
 	s.outages.rolledBack(sourceOfParticipant(participant), r)
-	s.countRollback(r)
+
+	// The caller's report can arrive although its Release was lost.
+	if wasReported := len(s.rolledBack.Find(1, func(a *reported) bool { return a.id == id })) > 0; !wasReported {
+		s.countRollback(r)
+	}
 }
 
 // NoteDecision keeps the report of the Submit that began a transaction, now that rec has its decision. Repeated Submits
@@ -211,7 +218,7 @@ func (s *Store) NoteDecision(rec *fsm.Txn, submitter string, report *pb.Report, 
 	if rec.MayHaveCommitted() {
 		return
 	}
-	s.countDecision(rec, submitter, report, age)
+	isSample := s.countDecision(rec, submitter, report, age)
 	if report == nil {
 		return
 	}
@@ -235,6 +242,8 @@ func (s *Store) NoteDecision(rec *fsm.Txn, submitter string, report *pb.Report, 
 	case r.report.GetRetries() > 0:
 		s.retried.Add(r.caller, r)
 		s.Counts.addRetried()
+	case isSample:
+		s.sampled.Add(r.caller, r)
 	default:
 		s.committed.Add(r.caller, r)
 	}
@@ -247,7 +256,7 @@ func (s *Store) List(caller *access.Caller, req *pb.ListReportsRequest) *pb.List
 	list := append(s.rolledBack.Find(limit+1, wanted), s.retried.Find(limit+1, wanted)...)
 	list = append(list, withoutReported(s.abandoned.Find(limit+1, wanted), list)...)
 	if !req.GetFailed() {
-		list = append(list, s.committed.Find(limit+1, wanted)...)
+		list = slices.Concat(list, s.committed.Find(limit+1, wanted), s.sampled.Find(limit+1, wanted))
 	}
 	slices.SortFunc(list, func(a, b *reported) int { return cmp.Or(b.endedAt.Compare(a.endedAt), cmp.Compare(a.id, b.id)) })
 
