@@ -21,8 +21,9 @@ A rollback that the application chose, as for a declined payment, is not a fault
 a name whose share of faults has stayed high, which raises the alert failing_transactions.
 To see examples, run 'concordat tx list --failed --name NAME'.
 
-The leader keeps these numbers in memory, so they start again after a failover. They omit
-read-only transactions and one-phase commits, which do not reach the cluster.`,
+The leader keeps these numbers in memory, so they start again when the leader changes.
+Read-only transactions and one-phase commits count only when they fail, which inflates
+their share of faults.`,
 		Example: `  concordat tx stats
   concordat tx stats -o json`,
 	}
