@@ -61,6 +61,6 @@ func TestScreenshots(t *testing.T) {
 		p.until(`performance.now() > 19_000`)
 		p.press(`[aria-label^="Kill the leader"]`)
 		p.until(`performance.now() > 31_000`)
-		save(p, "failover.png", 880)
+		save(p, "failover.png", 1030)
 	})
 }
