@@ -194,8 +194,9 @@ def test_the_failure_of_the_first_read_in_a_savepoint_undoes_nothing_else(servic
 
 
 def test_a_local_transaction_and_a_read_only_connection_get_their_own_savepoints(
-    service: Service, server: Server
+    service: Service, server: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(Connection, "_is_psycopg2", True)  # the other drivers ignore read_only in autocommit mode
     call = Call(service, server).send(READ)
     explicit, read_only = call.connect(autocommit=False), call.connect(autocommit=True)
     read_only.read_only = True
