@@ -10,6 +10,7 @@ import (
 	"strconv"
 	"syscall"
 	"testing"
+	"time"
 
 	_ "github.com/jackc/pgx/v5/stdlib" // the driver "pgx"
 
@@ -162,13 +163,28 @@ func awaitReplay(t testing.TB, admin *sql.DB) {
 	awaitRow(t, admin, "SELECT 1 FROM pg_stat_replication WHERE replay_lsn >= '"+value(t, admin, "pg_current_wal_flush_lsn()")+"'")
 }
 
-// pauseSender stops the process with which a PostgreSQL primary sends its log.
+// pauseSender stops the process with which a PostgreSQL primary sends its log. It stops it while it is idle, because at
+// other times it may hold a lock that the whole server needs.
 func pauseSender(t testing.TB, admin *sql.DB) {
 	t.Helper()
 	pid, err := strconv.Atoi(awaitRow(t, admin, "SELECT pid FROM pg_stat_replication WHERE state = 'streaming'")["pid"])
 	must(t, err)
-	must(t, syscall.Kill(pid, syscall.SIGSTOP))
-	eventually.True(t, "the WAL sender has stopped", func() bool { return localcluster.Stopped(pid) })
+
+	eventually.True(t, "the WAL sender is paused in its main loop", func() bool {
+		must(t, syscall.Kill(pid, syscall.SIGSTOP))
+		eventually.True(t, "the WAL sender has stopped", func() bool { return localcluster.Stopped(pid) })
+
+		ctx, cancel := context.WithTimeout(t.Context(), time.Second) // the query may need that lock too
+		defer cancel()
+		var idle bool
+		query := fmt.Sprintf("SELECT wait_event IS NOT DISTINCT FROM 'WalSenderMain' FROM pg_stat_activity WHERE pid = %d", pid)
+		if admin.QueryRowContext(ctx, query).Scan(&idle) == nil && idle {
+			return true
+		}
+
+		must(t, syscall.Kill(pid, syscall.SIGCONT))
+		return false
+	})
 }
 
 // copyData copies the data directory of a paused server. restore puts the copy in its place.

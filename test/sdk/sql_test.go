@@ -146,8 +146,9 @@ var sqlCases = []Case{
 	}},
 	{Name: "SQL/a foreign table is refused with the server's reason", Layer: DatabaseRule, On: onPostgres, BothRoles: true, Run: func(c *C) {
 		server, table := Unique("loopback"), Unique("t")
-		c.A.Do(c, fmt.Sprintf(`CREATE EXTENSION IF NOT EXISTS postgres_fdw;
-CREATE SERVER %[1]s FOREIGN DATA WRAPPER postgres_fdw OPTIONS (host '127.0.0.1', port '%[2]d', dbname '%[3]s');
+		// The case runs in both roles at once, and IF NOT EXISTS does not wait for a concurrent CREATE EXTENSION.
+		c.A.Do(c, "LOCK pg_extension IN SHARE ROW EXCLUSIVE MODE; CREATE EXTENSION IF NOT EXISTS postgres_fdw")
+		c.A.Do(c, fmt.Sprintf(`CREATE SERVER %[1]s FOREIGN DATA WRAPPER postgres_fdw OPTIONS (host '127.0.0.1', port '%[2]d', dbname '%[3]s');
 CREATE USER MAPPING FOR %[3]s SERVER %[1]s OPTIONS (user '%[3]s', password '%[4]s');
 GRANT USAGE ON FOREIGN SERVER %[1]s TO %[3]s`, server, c.A.Server.Process.Port(), c.A.Name, c.A.Server.Process.Password()))
 		c.A.Define(c, "CREATE TABLE "+table+"_remote (n int)",
