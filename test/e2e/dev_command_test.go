@@ -41,13 +41,16 @@ func eachShop(t *testing.T, test func(*testing.T, shop)) {
 
 	kind := "MariaDB"
 	start := dbserver.StartMariaDB
+	var options []string
 	if *useMySQL {
 		kind = "MySQL"
 		start = dbserver.StartMySQL
+		// With GTIDs, which are on by default in 9.7, the server itself refuses the leak through a MyISAM table.
+		options = []string{"--gtid-mode=OFF", "--enforce-gtid-consistency=OFF"}
 	}
 	t.Run(kind, func(t *testing.T) {
 		t.Parallel()
-		server, err := start(t.Context())
+		server, err := start(t.Context(), options...)
 		must(t, err)
 		t.Cleanup(func() { must(t, server.Close()) })
 		name, err := server.NewDatabase(t.Context())
