@@ -593,7 +593,12 @@ var nodeCases = []Case{
 			{Nodes: []string{closed}},
 		}
 		Concurrently(len(clients), func(i int) {
-			r := c.Script(Transaction().With("client", clients[i]).With("deadline", *Short)).Fails("cluster", clients[i].Nodes[0])
+			// On a busy machine, the deadline can pass during a process's first TLS handshake, before the node has failed.
+			var r Result
+			c.Eventually("the error names the node", func() bool {
+				r = c.Script(Transaction().With("client", clients[i]).With("deadline", *Short)).Fails("cluster")
+				return strings.Contains(r.Error.Message, clients[i].Nodes[0])
+			})
 			suggested := bytes.Contains(r.Body, []byte("gRPC port"))
 			c.Check(suggested == (clients[i].Nodes[0] != closed), "%v", r.Message)
 		})
