@@ -35,6 +35,7 @@ import (
 
 var (
 	window  = flag.Duration("floods", 0, "measure the cluster under each flood for this long")
+	rounds  = flag.Int("rounds", 9, "how often each flood is measured")
 	callers = flag.Int("callers", 64, "concurrent transactions of the normal client")
 )
 
@@ -244,60 +245,110 @@ func memory(n *localcluster.Node, field string) int {
 }
 
 // TestFloods attacks all three nodes at once from a process at nice 19. It needs an idle machine: 'make bench-targets PARTS=floods'.
+// A single round varies too much for a verdict, so the limits apply to the medians.
 func TestFloods(t *testing.T) {
 	if *window == 0 {
 		t.Skip("set -floods")
 	}
 	for _, f := range floods {
 		t.Run(f.name, func(t *testing.T) {
-			c := newTarget(t, localcluster.Config{Participants: []string{"stuck"}})
-			if f.name == "transactions that never end" {
-				if err := c.Participants["stuck"].Pause(); err != nil {
-					t.Fatal(err)
-				}
-			} else if f.name == "lists without a match" {
-				c.fill(200_000)
-			} else if strings.HasPrefix(f.name, "unread") {
-				c.storeLargeValues()
-			}
-			go func() { // keeps the cluster from being idle while the attacker connects
-				for ; t.Context().Err() == nil; <-time.After(20 * time.Millisecond) {
-					_, _ = c.Client.Submit(t.Context(), &pb.SubmitRequest{Branches: []*pb.Branch{read}})
-				}
-			}()
-			normal := c.throughput()
-			args := []string{"-n", "19", must(os.Executable())}
-			before := map[*localcluster.Node]int{}
-			for _, n := range c.Nodes {
-				before[n] = memory(n, "VmRSS")
-				for port := range strings.FieldsSeq(f.ports) {
-					args = append(args, map[string]string{"raft": n.Raft, "grpc": n.RPC, "http": n.HTTP}[port])
+			var throughput, memory, failover []float64
+			for round := range *rounds {
+				passed := t.Run(fmt.Sprint(round), func(t *testing.T) {
+					harm := f.measure(t)
+					throughput = append(throughput, harm.throughput)
+					memory = append(memory, float64(harm.memoryMiB))
+					failover = append(failover, float64(harm.failover.Milliseconds()))
+				})
+				if !passed {
+					return
 				}
 			}
-			p := localcluster.NewProcess("attacker", "nice", t.TempDir(), args, []string{floodVariable + "=" + f.name})
-			c.Restart(p)
-			defer c.Kill(p)
-			report := func() string {
-				return string(regexp.MustCompile(`.*responses\n$`).Find(must(os.ReadFile(p.Log))))
-			}
-			eventually.True(t, "the attacker has connected", func() bool { return report() != "" })
-			ratio := c.throughput() / normal
-			growth := 0
-			for _, n := range c.Nodes {
-				growth = max(growth, memory(n, "VmHWM")-before[n])
-			}
-			dialed := time.Now()
-			must(pb.NewClusterClient(c.as(auth.Admin).grpc(t, c.Nodes[0].RPC)).Status(c.ctx(), &pb.StatusRequest{}))
-			t.Logf("%s: a new stock gRPC client is served after %d ms", f.name, time.Since(dialed).Milliseconds())
-			leader := c.MustLead()
-			killed := time.Now()
-			c.Kill(leader.Process)
-			c.commit()
-			failover := time.Since(killed)
-			t.Logf("%s: throughput %.2f of %.0f/s, memory +%d MiB, next commit %d ms after the kill; attacker: %s", f.name, ratio, normal, growth, failover.Milliseconds(), report())
-			if ratio < 0.5 || growth >= 150 || failover > time.Second {
+
+			t.Logf("%s: median (worst): throughput %.2f (%.2f), memory +%.0f (%.0f) MiB, next commit %.0f (%.0f) ms after the kill", f.name,
+				median(throughput), slices.Min(throughput), median(memory), slices.Max(memory), median(failover), slices.Max(failover))
+			if median(throughput) < 0.5 || median(memory) >= 150 || median(failover) > 1000 {
 				t.Error("want a throughput of at least 0.5, less than 150 MiB and at most 1000 ms")
 			}
 		})
 	}
+}
+
+func median(values []float64) float64 { return slices.Sorted(slices.Values(values))[len(values)/2] }
+
+// harm is what a flood has done to a cluster in one round.
+type harm struct {
+	throughput float64       // of the normal client, as a share of its throughput just before the flood
+	memoryMiB  int           // the growth of the node that grew most
+	failover   time.Duration // from the kill of the leader to the next commit
+}
+
+// measure floods a new cluster, because the memory of an earlier round would hide the growth in this one.
+func (f flood) measure(t *testing.T) (h harm) {
+	c := f.newTarget(t)
+	go func() { // keeps the cluster from being idle while the attacker connects
+		for ; t.Context().Err() == nil; <-time.After(20 * time.Millisecond) {
+			_, _ = c.Client.Submit(t.Context(), &pb.SubmitRequest{Branches: []*pb.Branch{read}})
+		}
+	}()
+
+	normal := c.throughput()
+	before := map[*localcluster.Node]int{}
+	for _, n := range c.Nodes {
+		before[n] = memory(n, "VmRSS")
+	}
+
+	attacker := f.attackerOf(c)
+	c.Restart(attacker)
+	defer c.Kill(attacker)
+	report := func() string {
+		return string(regexp.MustCompile(`.*responses\n$`).Find(must(os.ReadFile(attacker.Log))))
+	}
+	eventually.True(t, "the attacker has connected", func() bool { return report() != "" })
+
+	h.throughput = c.throughput() / normal
+	for _, n := range c.Nodes {
+		h.memoryMiB = max(h.memoryMiB, memory(n, "VmHWM")-before[n])
+	}
+
+	dialed := time.Now()
+	must(pb.NewClusterClient(c.as(auth.Admin).grpc(t, c.Nodes[0].RPC)).Status(c.ctx(), &pb.StatusRequest{}))
+	t.Logf("a new stock gRPC client is served after %d ms", time.Since(dialed).Milliseconds())
+
+	leader := c.MustLead()
+	killed := time.Now()
+	c.Kill(leader.Process)
+	c.commit()
+	h.failover = time.Since(killed)
+
+	t.Logf("throughput %.2f of %.0f/s, memory +%d MiB, next commit %d ms after the kill; attacker: %s",
+		h.throughput, normal, h.memoryMiB, h.failover.Milliseconds(), report())
+	return h
+}
+
+// newTarget starts a cluster in the state that the flood exploits.
+func (f flood) newTarget(t *testing.T) target {
+	c := newTarget(t, localcluster.Config{Participants: []string{"stuck"}})
+	switch {
+	case f.name == "transactions that never end":
+		if err := c.Participants["stuck"].Pause(); err != nil {
+			t.Fatal(err)
+		}
+	case f.name == "lists without a match":
+		c.fill(200_000)
+	case strings.HasPrefix(f.name, "unread"):
+		c.storeLargeValues()
+	}
+	return c
+}
+
+// attackerOf returns the process that runs attackerProcess. It is not started yet.
+func (f flood) attackerOf(c target) *localcluster.Process {
+	args := []string{"-n", "19", must(os.Executable())}
+	for _, n := range c.Nodes {
+		for port := range strings.FieldsSeq(f.ports) {
+			args = append(args, map[string]string{"raft": n.Raft, "grpc": n.RPC, "http": n.HTTP}[port])
+		}
+	}
+	return localcluster.NewProcess("attacker", "nice", c.T.TempDir(), args, []string{floodVariable + "=" + f.name})
 }
