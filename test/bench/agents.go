@@ -106,19 +106,23 @@ func (c *cluster) awaitHealthy(ctx context.Context) {
 	})
 }
 
+// fault takes a leader away, and returns when that began and how to bring it back.
+type fault func(context.Context, *localcluster.Node) (began time.Time, repair func())
+
 // loseLeader measures the time from a fault to the first commit of a transfer that was due after it, and the
 // longest call.
-func (c *cluster) loseLeader(ctx context.Context, s *system, rate float64, condition string, fault func(context.Context, *localcluster.Node) (began time.Time, repair func())) {
+func (c *cluster) loseLeader(ctx context.Context, s *system, rate float64, condition string, inject fault) {
 	c.findLeader(ctx)
 	c.bed.warmUp(ctx, s, 2, 3*c.bed.Warmup) // so that the start of the load leaves no backlog
 	l := startLoad(ctx, s, sessions, rate)
 	defer l.stop()
 	sleep(ctx, c.bed.Duration)
 
-	began, repair := fault(ctx, c.Nodes[c.leader])
+	began, repair := inject(ctx, c.Nodes[c.leader])
 	c.bed.addTime(s.name, condition, untilCommit, l.pauseAfter(ctx, began))
 
-	l.stop() // before the repair, so that every caller must find the new leader
+	sleep(ctx, c.bed.Duration) // the backlog drains while new transfers arrive
+	l.stop()                   // before the repair, so that every caller must find the new leader
 	c.bed.addTime(s.name, condition, longestCall, l.longestCall())
 	c.bed.add(s.name, condition, failedCalls, float64(l.failures))
 

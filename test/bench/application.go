@@ -20,7 +20,7 @@ const withPython = "python-concordat"
 
 // pythonCost measures the application in the folder python.
 func pythonCost(ctx context.Context, b *bench) {
-	b.measureScript(ctx, withPython, b.pythonCommand(ctx)...)
+	b.measureScript(ctx, withPython, b.pythonCommand(ctx, "transfer.py")...)
 }
 
 // buildPython installs the frameworks that this tree pins. A base uses them too.
@@ -29,19 +29,23 @@ func buildPython(ctx context.Context, _ string) {
 	must(output(ctx, repository(ctx), "make", "-C", "sdk/python", ".venv/installed"))
 }
 
-// pythonCommand runs the application with the library of the tree that is measured.
-func (b *bench) pythonCommand(ctx context.Context) []string {
+// pythonCommand runs a script of the folder python with the library of the tree that is measured.
+func (b *bench) pythonCommand(ctx context.Context, script string) []string {
 	root := repository(ctx)
 	return []string{
-		"env", "PYTHONPATH=" + filepath.Join(b.Source, "sdk/python/src"),
-		filepath.Join(root, "sdk/python/.venv/bin/python"), filepath.Join(root, "test/bench/python/transfer.py"),
+		"env", "PYTHONDONTWRITEBYTECODE=1", "PYTHONPATH=" + filepath.Join(b.Source, "sdk/python/src"),
+		filepath.Join(root, "sdk/python/.venv/bin/python"), filepath.Join(root, "test/bench/python", script),
 	}
 }
 
 // typeScriptCost is pythonCost for the folder typescript.
 func typeScriptCost(ctx context.Context, b *bench) {
-	script := filepath.Join(repository(ctx), "test/bench/typescript/transfer.mjs")
-	b.measureScript(ctx, "typescript-concordat", "node", script, filepath.Join(b.Source, "sdk/typescript"))
+	b.measureScript(ctx, "typescript-concordat", b.typeScriptCommand(ctx, "transfer.mjs")...)
+}
+
+// typeScriptCommand is pythonCommand for the folder typescript.
+func (b *bench) typeScriptCommand(ctx context.Context, script string) []string {
+	return []string{"node", filepath.Join(repository(ctx), "test/bench/typescript", script), filepath.Join(b.Source, "sdk/typescript")}
 }
 
 // buildTypeScript compiles the library of a tree, with the packages that this tree pins.
@@ -84,14 +88,15 @@ const applicationHost = "127.0.0.2"
 // transferRequest asks for one UPDATE of an account in each of the first databases: a withdrawal and a deposit in turn.
 type transferRequest struct {
 	account   uint64
-	databases int // TypeScript always uses two
+	databases int // Go, TypeScript and the floors always use two
 	reads     int // before each UPDATE; only in Spring
 }
 
-// application is a process that transfers between databases, in another language than Go.
+// application is a separate process that transfers between databases.
 //
 // It opens BENCH_CLIENTS connections to BENCH_PORT of applicationHost, which cost less than HTTP. A request is a line with
 // the three numbers of a transferRequest. The answer is the line "committed", or an error.
+// If BENCH_SERVICE_PORT is set, it first listens there for POST /deposit?ACCOUNT, which updates its second database.
 type application struct {
 	*system
 	process          *localcluster.Process

@@ -70,7 +70,7 @@ func branchCost(ctx context.Context, b *bench, db *server) {
 		processes := db.processes()
 		cpu := map[*system]float64{}
 		for _, i := range rand.Perm(len(systems)) {
-			cpu[systems[i]] = cpuOfOperation(ctx, systems[i], processes, min(b.Duration, branchRoundLength))
+			cpu[systems[i]] = cpuOfOperations(ctx, systems[i], processes, min(b.Duration, branchRoundLength), 1)
 		}
 
 		for _, s := range branches {
@@ -99,14 +99,14 @@ func (bed *testbed) clientWithoutCluster() *concordat.Client {
 	return client
 }
 
-// cpuOfOperation runs a closed loop for d, and returns the processor time of the processes for one operation, in
-// microseconds. It reads their clocks while no operation is in flight, so that even a short loop is measured exactly.
-func cpuOfOperation(ctx context.Context, s *system, processes []int, d time.Duration) float64 {
+// cpuOfOperations runs a closed loop for at least d and n operations, and returns the processor time of the processes for
+// one, in microseconds. It reads their clocks while no operation is in flight, so that even a short loop is measured exactly.
+func cpuOfOperations(ctx context.Context, s *system, processes []int, d time.Duration, n int) float64 {
 	before := processorTime(processes)
 	l := startLoad(ctx, s, usualCallers, 0)
 	defer l.stop()
 	sleep(ctx, d)
-	until(ctx, "a caller gets an answer", func(context.Context) (bool, error) { return l.answered(0, 1), nil })
+	until(ctx, "the callers get their answers", func(context.Context) (bool, error) { return l.answered(0, n), nil })
 	l.stop()
 	check(l.err)
 

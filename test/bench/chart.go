@@ -25,7 +25,7 @@ type bar struct{ label, system string }
 
 var (
 	springBars   = []bar{{"Concordat", withConcordat}, {"Narayana, file store", withFileStore}, {"Narayana, JDBC store", withJDBCStore}}
-	networkBars  = []bar{{"Concordat", withConcordat}, {"Narayana, JDBC, tuned", withTunedJDBCStore}, {"Narayana, JDBC", withJDBCStore}, {"Narayana, file, tuned", withTunedFileStore}}
+	networkBars  = []bar{{"Concordat", withConcordat}, {"Narayana, replicated", withReplicatedStore}, {"Narayana, JDBC, tuned", withTunedJDBCStore}, {"Narayana, JDBC", withJDBCStore}, {"Narayana, file, tuned", withTunedFileStore}}
 	databaseBars = []bar{{"PostgreSQL", "postgres"}, {"MariaDB", "mariadb"}, {"MySQL", "mysql"}}
 )
 
@@ -68,7 +68,7 @@ text { fill: #1f2328 } .card { fill: #ffffff; stroke: #8c959f } .concordat { fil
 
 // draw returns the chart as SVG. All its bars have one scale, which starts at zero.
 func (c chart) draw(r *results) string {
-	const top, groupHeight, rowHeight, left, longestBar = 74, 118, 22, 150, 142
+	const top, groupHeight, rowHeight, left, longestBar = 70, 120, 20, 150, 142
 	value := func(g barGroup, b bar) float64 { return median(r.values(b.system+g.suffix, g.condition, c.figure)) }
 
 	highest := 0.0

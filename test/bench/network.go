@@ -13,6 +13,7 @@ import (
 
 	"github.com/concordat-tx/concordat/internal/localcluster"
 	concordat "github.com/concordat-tx/concordat/sdk/go"
+	"github.com/concordat-tx/concordat/test/support/dbserver"
 )
 
 const (
@@ -107,13 +108,9 @@ func (l *networkLedgers) startClients(ctx context.Context) []networkClient {
 		a := l.bed.startApplication(ctx, &system{name: name}, [2]*sql.DB(l.pools), hotRowCallers, command, l.environment())
 		clients = append(clients, networkClient{name, a.transfer})
 	}
-	start(withPython, append(l.bed.pythonCommand(ctx), l.dsns...))
+	start(withPython, append(l.bed.pythonCommand(ctx, "transfer.py"), l.dsns...))
 
 	spring := l.bed.newSpring(ctx, hotRowCallers)
-	quickStart := func(options ...string) []string {
-		// With the optimizing compiler, each JVM would need minutes of warm-up.
-		return append(options, "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Xmn128m")
-	}
 	start(withConcordat, spring.command(l.dsns, quickStart(concordatProfile)...))
 	if l.bed.Tree != here {
 		return clients
@@ -122,8 +119,29 @@ func (l *networkLedgers) startClients(ctx context.Context) []networkClient {
 	newStore := func() string { return jdbcStore(must(l.servers[0].create(ctx))) }
 	start(withJDBCStore, spring.command(l.dsns, spring.narayana(withJDBCStore, quickStart(newStore())...)...))
 	start(withTunedJDBCStore, spring.tunedNarayana(withTunedJDBCStore, l.dsns, quickStart(newStore())...))
+	start(withReplicatedStore, spring.tunedNarayana(withReplicatedStore, l.dsns, quickStart(jdbcStore(l.bed.replicatedDatabase(ctx)))...))
 	start(withTunedFileStore, spring.tunedNarayana(withTunedFileStore, l.dsns, quickStart()...))
 	return clients
+}
+
+// replicatedDatabase returns the DSN of a database on a new server, whose commits wait for a synchronous standby.
+func (b *bench) replicatedDatabase(ctx context.Context) string {
+	primary := must(dbserver.StartPostgres(nil))
+	b.atEnd(primary.Close)
+	name := must(primary.NewEmptyDatabase(ctx))
+	b.atEnd(must(primary.Standby(ctx)).Close)
+
+	admin := must(sql.Open("pgx", primary.AdminDSN(name)))
+	defer admin.Close()
+	// CHECKPOINT returns when the checkpointer, which turns the waiting on, has read the setting.
+	for _, statement := range []string{"ALTER SYSTEM SET synchronous_standby_names = '*'", "SELECT pg_reload_conf()", "CHECKPOINT"} {
+		must(admin.ExecContext(ctx, statement))
+	}
+	until(ctx, "the standby is synchronous", func(ctx context.Context) (synchronous bool, err error) {
+		err = admin.QueryRowContext(ctx, "SELECT sync_state = 'sync' FROM pg_stat_replication").Scan(&synchronous)
+		return synchronous, err
+	})
+	return primary.DSN(name, name)
 }
 
 func (l *networkLedgers) goClient() networkClient {
@@ -211,13 +229,17 @@ func (l *networkLedgers) audit(ctx context.Context) {
 	logf("%s: the databases have exactly the %d reported transfers", l.bed.Tree, l.commits[0].Load())
 }
 
-// speedups returns, for each round, how many times as fast as Narayana's tuned JDBC store a system was: by throughput
-// on the hot row, and otherwise by median latency.
+// speedups returns, for each round, how many times as fast as Narayana's tuned JDBC store a system was.
 func (r *results) speedups(system, load string) []float64 {
+	return r.speedupsOver(withTunedJDBCStore, system, load)
+}
+
+// speedupsOver is speedups for any reference. It compares throughput on the hot row, and otherwise median latency.
+func (r *results) speedupsOver(reference, system, load string) []float64 {
 	if strings.HasSuffix(load, "hot row") {
-		return ratio(r.values(system, load, commitRate), r.values(withTunedJDBCStore, load, commitRate))
+		return ratio(r.values(system, load, commitRate), r.values(reference, load, commitRate))
 	}
-	return ratio(r.values(withTunedJDBCStore, load, p50), r.values(system, load, p50))
+	return ratio(r.values(reference, load, p50), r.values(system, load, p50))
 }
 
 // networkTable shows the results of network in this tree.
@@ -229,7 +251,7 @@ func (r *results) networkTable() string {
 	table := "| load | system | p50 ms | worst ms | commits per second | speed relative to the tuned JDBC store (95 % confidence) |\n|---|---|---:|---:|---:|---:|\n"
 	for _, load := range networkLoads {
 		group := "**" + load.name + "** "
-		for _, system := range []string{withTunedJDBCStore, withJDBCStore, withTunedFileStore, withConcordat, withGo, withPython} {
+		for _, system := range []string{withTunedJDBCStore, withReplicatedStore, withJDBCStore, withTunedFileStore, withConcordat, withGo, withPython} {
 			values := func(name string) []float64 { return r.values(system, load.name, name) }
 			speed := "1"
 			if system != withTunedJDBCStore {

@@ -95,8 +95,8 @@ func (r *results) quotientTable() (table string) {
 
 // summary is what is printed after an experiment.
 func (r *results) summary() string {
-	tables := []string{r.table(perSecond, p50, p99, nodeCPU, otherCPU, diskWritten, memory), r.networkTable(), r.branchTable(), r.serializableTable(), r.table(failedTransactions, commitRate, p99), r.table(requestsEach), r.table(idleCPU),
-		r.table(openConnections, statementRate, writeRate, nodesShare, memory), r.table(untilAnswer), r.table(untilCommit, longestCall, failedCalls), r.table(untilSettled), r.table(untilDrained),
+	tables := []string{r.table(perSecond, p50, p99, nodeCPU, otherCPU, diskWritten, memory), r.networkTable(), r.floorTable(), r.branchTable(), r.serializableTable(), r.table(failedTransactions, commitRate, p99), r.table(requestsEach), r.table(idleCPU),
+		r.table(openConnections, statementRate, writeRate, nodesShare, memory), r.table(untilAnswer), r.table(untilCommit, longestCall, failedCalls, newSessions), r.table(untilSettled), r.table(untilDrained),
 		r.table(shareOfCapacity, capacityRate, commitRate, untilRecovered, longest, unknownOutcomes),
 		r.table(commitsHeld, longestCall, failedCalls), r.table(syncs, p50), r.table(preparedAtKill, untilUnlocked, stillLocked), r.table(peakUnderLoad, peakAtRestart, untilRestarted), r.quotientTable(), r.comparison()}
 	return strings.Join(slices.DeleteFunc(tables, func(t string) bool { return t == "" }), "\n")
@@ -139,13 +139,13 @@ func (r *results) origin() string {
 func (r *results) render(name string) string {
 	functions := template.FuncMap{
 		// These return a value for each round,
-		"at": r.at, "of": r.values, "rates": r.rates, "speedups": r.speedups, "toUnvalidated": r.toUnvalidated,
+		"at": r.at, "of": r.values, "rates": r.rates, "speedups": r.speedups, "speedupsOver": r.speedupsOver, "toUnvalidated": r.toUnvalidated,
 		// which these turn into one number.
 		"median": func(values []float64) string { return number(median(values)) },
 		"worst":  func(values []float64) string { return number(worst(values)) },
 
 		"origin": r.origin, "join": strings.Join, "table": r.table, "quotients": r.quotientTable,
-		"networkTable": r.networkTable, "branchTable": r.branchTable, "serializableTable": r.serializableTable,
+		"networkTable": r.networkTable, "floorTable": r.floorTable, "branchTable": r.branchTable, "serializableTable": r.serializableTable,
 	}
 
 	var text strings.Builder

@@ -32,6 +32,7 @@ const (
 	untilCommit    = "ms until a commit"
 	longestCall    = "ms of the longest call"
 	failedCalls    = "failed calls"
+	newSessions    = "new sessions"
 	untilAnswer    = "ms until an answer"
 	untilSettled   = "ms until all is settled"
 	untilDrained   = "ms until the backlog is finished"
@@ -189,7 +190,7 @@ func (r *results) table(names ...string) string {
 
 // comparison returns a table of each base beside this tree. It marks what is worse by more than 5 %, beyond noise.
 func (r *results) comparison() (table string) {
-	for _, f := range r.conditions(perSecond, commitRate, p50, nodeCPU, otherCPU, branchCPU, timesReference, idleCPU, untilAnswer, untilCommit, longestCall, untilSettled, untilDrained) {
+	for _, f := range r.conditions(perSecond, commitRate, p50, nodeCPU, otherCPU, branchCPU, warmCPU, timesReference, idleCPU, untilAnswer, untilCommit, longestCall, newSessions, untilSettled, untilDrained) {
 		if f.Tree == here || f.Name == p50 && !strings.Contains(f.Condition, clients(1)) {
 			continue
 		}

@@ -24,10 +24,21 @@ const (
 	// See spring.tunedNarayana.
 	withTunedFileStore = withFileStore + "-tuned"
 	withTunedJDBCStore = withJDBCStore + "-tuned"
+
+	// The database of this tuned JDBC store has a synchronous standby.
+	withReplicatedStore = withJDBCStore + "-replicated"
 )
 
-// concordatProfile is the JVM's option for Concordat.
-const concordatProfile = "-Dspring.profiles.active=concordat"
+// The JVM's options for Concordat's library, and for its floor.
+const (
+	concordatProfile = "-Dspring.profiles.active=concordat"
+	floorProfile     = "-Dspring.profiles.active=floor"
+)
+
+// quickStart adds to the JVM's options. With the optimizing compiler, each JVM would need minutes of warm-up.
+func quickStart(options ...string) []string {
+	return append(options, "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Xmn128m")
+}
 
 // lockObservation is how long the locks of a killed application are observed.
 const lockObservation = 30 * time.Second

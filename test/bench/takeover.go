@@ -4,6 +4,7 @@ import (
 	"context"
 	"database/sql"
 	"fmt"
+	"time"
 
 	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/rpc/client"
@@ -51,13 +52,33 @@ func takeover(ctx context.Context, b *bench, db *server, databases int) {
 		for _, s := range systems {
 			b.turn(round)
 			t.prepareForFault(ctx)
-			c.loseLeader(ctx, s, rate, condition, c.killLeader)
+			c.loseLeader(ctx, s, rate, condition, t.countingSessions(db, s.name, condition, c.killLeader))
 			if databases > 2 {
 				sleep(ctx, 11*b.Duration) // the agents of a restarted node poll every database for their first 10 s
 			}
 		}
 	}
 	transferred(ctx, t.pools)
+}
+
+// countingSessions makes a fault record how many sessions a PostgreSQL server has opened from then until the repair.
+func (t *transfers) countingSessions(db *server, system, condition string, inject fault) fault {
+	if db.agent != "postgres" {
+		return inject
+	}
+
+	return func(ctx context.Context, leader *localcluster.Node) (time.Time, func()) {
+		count := func() (n float64) {
+			check(t.pools[0].QueryRowContext(ctx, "SELECT sum(sessions) FROM pg_stat_database").Scan(&n))
+			return n
+		}
+		before := count()
+		began, repair := inject(ctx, leader)
+		return began, func() {
+			t.cluster.bed.add(system, condition, newSessions, count()-before)
+			repair()
+		}
+	}
 }
 
 // transfers are the callers of an experiment in which the leader is lost.

@@ -1,29 +1,18 @@
-"""Transfers between databases, with SQLAlchemy and a thread for each client. See application.go.
+"""Transfers between databases, with SQLAlchemy and a thread for each client. As a service, it uses FastAPI.
 
 Usage: transfer.py DATABASE_URL...
 """
 
-import os
-import socket
-import sys
-import threading
-
-from sqlalchemy import Engine, create_engine, make_url, text
+from application import DEPOSIT, WITHDRAW, open_ledgers, serve
+from fastapi import FastAPI, Request, Response
 
 import concordat
+import concordat.asgi
 import concordat.sqlalchemy
 
-CLIENTS = int(os.environ["BENCH_CLIENTS"])
-WITHDRAW = text("UPDATE acct SET balance = balance - 1 WHERE id = :account")
-DEPOSIT = text("UPDATE acct SET balance = balance + 1 WHERE id = :account")
-
-
-def open_ledger(url: str) -> Engine:
-    engine = create_engine(make_url(url).set(drivername="postgresql+psycopg"), pool_size=CLIENTS)
-    return concordat.sqlalchemy.wrap(engine)
-
-
-ledgers = [open_ledger(url) for url in sys.argv[1:]]
+ledgers = [concordat.sqlalchemy.wrap(engine) for engine in open_ledgers()]
+service = FastAPI()
+service.add_middleware(concordat.asgi.Middleware, routes={"POST /deposit": {"incoming": "accept"}})
 
 
 @concordat.transaction
@@ -33,23 +22,11 @@ def transfer(account: int, databases: int) -> None:
             connection.execute(DEPOSIT if i % 2 else WITHDRAW, {"account": account})
 
 
-def answer(request: str) -> str:
-    account, databases, _reads = map(int, request.split())
-    try:
-        transfer(account, databases)
-    except Exception as error:
-        return repr(error).replace("\n", " ")
-    return "committed"
+@service.post("/deposit")
+def deposit(request: Request) -> Response:
+    with ledgers[1].begin() as connection:
+        connection.execute(DEPOSIT, {"account": int(request.url.query)})
+    return Response()
 
 
-def serve() -> None:
-    with socket.create_connection(("127.0.0.2", int(os.environ["BENCH_PORT"]))) as benchmark:
-        for request in benchmark.makefile():
-            benchmark.sendall(f"{answer(request)}\n".encode())
-
-
-clients = [threading.Thread(target=serve) for _ in range(CLIENTS)]
-for client in clients:
-    client.start()
-for client in clients:
-    client.join()
+serve(transfer, service)

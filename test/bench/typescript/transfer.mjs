@@ -1,40 +1,30 @@
-// Transfers between two databases, with the driver pg. See application.go.
+// Transfers between two databases, with the driver pg. As a service, it uses Express.
 //
 // Usage: transfer.mjs LIBRARY_DIRECTORY FROM_URL TO_URL
 
-import { createRequire } from "node:module";
-import { connect } from "node:net";
-import { createInterface } from "node:readline";
+import { accountOf, DEPOSIT, ledgers, require, serve, WITHDRAW } from "./application.mjs";
 
-const [library, ...urls] = process.argv.slice(2);
-const require = createRequire(`${library}/package.json`);
 const { Client } = require("concordat");
 const { wrap } = require("concordat/pg");
-const { Pool } = require("pg");
 
-const clients = Number(process.env.BENCH_CLIENTS);
 const concordat = new Client();
-const [from, to] = urls.map((url) => wrap(new Pool({ connectionString: url, max: clients, idleTimeoutMillis: 0 })));
+const [from, to] = ledgers.map((pool) => wrap(pool));
 
-async function answer(request) {
-  const account = Number(request.split(" ")[0]);
-  try {
-    await concordat.transaction(async function transfer() {
-      await from.query("UPDATE acct SET balance = balance - 1 WHERE id = $1", [account]);
-      await to.query("UPDATE acct SET balance = balance + 1 WHERE id = $1", [account]);
-    });
-    return "committed";
-  } catch (error) {
-    return String(error).replaceAll("\n", " ");
-  }
+function transfer(account) {
+  return concordat.transaction(async function transfer() {
+    await from.query(WITHDRAW, [account]);
+    await to.query(DEPOSIT, [account]);
+  });
 }
 
-async function serve() {
-  const benchmark = connect(Number(process.env.BENCH_PORT), "127.0.0.2");
-  for await (const request of createInterface({ input: benchmark })) {
-    benchmark.write(`${await answer(request)}\n`);
-  }
+function createService() {
+  const app = require("express")();
+  app.use(require("concordat/express").middleware({ routes: { "POST /deposit": { incoming: "accept" } } }));
+  app.post("/deposit", async (req, res) => {
+    await to.query(DEPOSIT, [accountOf(req)]);
+    res.end();
+  });
+  return app;
 }
 
-await Promise.all(Array.from({ length: clients }, serve));
-process.exit(1); // the benchmark has gone
+await serve(transfer, createService);

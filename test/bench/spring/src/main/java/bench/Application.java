@@ -8,6 +8,8 @@ import io.agroal.api.AgroalDataSource;
 import io.agroal.api.configuration.supplier.AgroalDataSourceConfigurationSupplier;
 import io.agroal.narayana.NarayanaTransactionIntegration;
 import io.github.concordattx.spring.ConcordatTransaction;
+import jakarta.servlet.http.HttpServletRequest;
+import jakarta.servlet.http.HttpServletResponse;
 import java.io.BufferedReader;
 import java.io.IOException;
 import java.io.InputStreamReader;
@@ -24,16 +26,18 @@ import org.postgresql.xa.PGXADataSource;
 import org.springframework.beans.factory.annotation.Value;
 import org.springframework.boot.ApplicationRunner;
 import org.springframework.boot.SpringApplication;
+import org.springframework.boot.WebApplicationType;
 import org.springframework.boot.autoconfigure.SpringBootApplication;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnProperty;
 import org.springframework.context.annotation.Bean;
 import org.springframework.context.annotation.Profile;
 import org.springframework.jdbc.core.JdbcTemplate;
-import org.springframework.stereotype.Service;
 import org.springframework.transaction.annotation.Transactional;
 import org.springframework.transaction.jta.JtaTransactionManager;
+import org.springframework.web.bind.annotation.PostMapping;
+import org.springframework.web.bind.annotation.RestController;
 
-/** Transfers between databases, with the profile concordat or narayana. See spring.go and application.go. */
+/** Transfers between databases, with the profile concordat, narayana or floor. See spring.go and application.go. */
 @SpringBootApplication
 public class Application {
     private static final int POOL_SIZE = Integer.getInteger("bench.connections");
@@ -46,7 +50,11 @@ public class Application {
         if (store != null) {
             useJdbcStore(store);
         }
-        SpringApplication.run(Application.class, args);
+
+        SpringApplication application = new SpringApplication(Application.class);
+        boolean isService = System.getenv("BENCH_SERVICE_PORT") != null;
+        application.setWebApplicationType(isService ? WebApplicationType.SERVLET : WebApplicationType.NONE);
+        application.run(args);
     }
 
     /** Makes Narayana keep its log in a database, where it survives the loss of the application's machine. */
@@ -62,11 +70,17 @@ public class Application {
         store.setJdbcDataSource(pool);
     }
 
-    @Service
-    public static class Bank {
-        private static final String WITHDRAW = "UPDATE acct SET balance = balance - 1 WHERE id = ?";
-        private static final String DEPOSIT = "UPDATE acct SET balance = balance + 1 WHERE id = ?";
+    /** What the application does for a request of the benchmark. */
+    interface Transfers {
+        String WITHDRAW = "UPDATE acct SET balance = balance - 1 WHERE id = ?";
+        String DEPOSIT = "UPDATE acct SET balance = balance + 1 WHERE id = ?";
 
+        void transfer(int account, int databases, int reads) throws Exception;
+    }
+
+    @RestController
+    @Profile("!floor")
+    public static class Bank implements Transfers {
         private final List<JdbcTemplate> ledgers;
 
         Bank(Map<String, DataSource> poolsByName) {
@@ -75,6 +89,7 @@ public class Application {
         }
 
         /** In each profile, only one of the annotations has an effect. */
+        @Override
         @ConcordatTransaction
         @Transactional
         public void transfer(int account, int databases, int reads) {
@@ -82,6 +97,12 @@ public class Application {
                 read(ledgers.get(i), account, reads);
                 ledgers.get(i).update(i % 2 == 0 ? WITHDRAW : DEPOSIT, account);
             }
+        }
+
+        /** The parameter response tells Spring that the empty response is complete. */
+        @PostMapping("/deposit")
+        public void deposit(HttpServletRequest request, HttpServletResponse response) {
+            ledgers.get(1).update(DEPOSIT, Integer.parseInt(request.getQueryString()));
         }
 
         private static void read(JdbcTemplate ledger, int firstAccount, int count) {
@@ -97,7 +118,7 @@ public class Application {
     }
 
     @Bean
-    @Profile("concordat")
+    @Profile("!narayana")
     Pools hikari() {
         return (name, url) -> {
             HikariDataSource pool = new HikariDataSource();
@@ -148,7 +169,7 @@ public class Application {
     }
 
     @Bean
-    ApplicationRunner workers(Bank bank, @Value("${bench.port}") int port) {
+    ApplicationRunner workers(Transfers bank, @Value("${bench.port}") int port) {
         return args -> {
             for (int i = 0; i < threads; i++) {
                 new Thread(() -> work(bank, port), "worker").start();
@@ -157,7 +178,7 @@ public class Application {
     }
 
     /** Answers each line of the benchmark with a line, and ends the process when the benchmark has gone. */
-    private static void work(Bank bank, int port) {
+    private static void work(Transfers bank, int port) {
         try (Socket socket = new Socket("127.0.0.2", port)) {
             var requests = new BufferedReader(new InputStreamReader(socket.getInputStream(), StandardCharsets.UTF_8));
             for (String request; (request = requests.readLine()) != null; ) {
@@ -169,7 +190,7 @@ public class Application {
         Runtime.getRuntime().halt(1);
     }
 
-    private static String answer(Bank bank, String request) {
+    private static String answer(Transfers bank, String request) {
         if (request.equals("jit")) {
             return ManagementFactory.getCompilationMXBean().getTotalCompilationTime() + "ms";
         }
@@ -177,7 +198,7 @@ public class Application {
             String[] numbers = request.split(" ");
             bank.transfer(Integer.parseInt(numbers[0]), Integer.parseInt(numbers[1]), Integer.parseInt(numbers[2]));
             return "committed";
-        } catch (RuntimeException e) {
+        } catch (Exception e) {
             e.printStackTrace();
             return e.toString().replace('\n', ' ');
         }
