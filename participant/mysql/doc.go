@@ -1,4 +1,4 @@
-// Package mysql makes a MariaDB or MySQL database a participant. It needs a version that the README lists, and a direct
+// Package mysql makes a MariaDB or MySQL database a participant. It needs a version that the manual lists, and a direct
 // connection, without a pooler. Support for MariaDB is experimental.
 //
 // This API is unstable: any release may change it (docs/reference/compatibility.md).

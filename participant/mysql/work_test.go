@@ -374,7 +374,7 @@ func TestLockWaitIsAQuarterOfTheBudget(t *testing.T) {
 	}
 }
 
-// XA PREPARE keeps FOR UPDATE locks, but MariaDB releases shared locks, as docs/guides/existing-code.md says.
+// XA PREPARE keeps FOR UPDATE locks, but MariaDB releases shared locks, as docs/guides/mysql.md says.
 func TestLocksOfAPreparedBranch(t *testing.T) {
 	for lock, kept := range map[string]bool{"LOCK IN SHARE MODE": mariaDB.IsMySQL(), "FOR UPDATE": true} {
 		dsn, db := newDatabase(t)

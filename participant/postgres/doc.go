@@ -1,4 +1,4 @@
-// Package postgres makes a PostgreSQL database a participant. It needs a version that the README lists, with
+// Package postgres makes a PostgreSQL database a participant. It needs a version that the manual lists, with
 // max_prepared_transactions above 0, and a direct connection or a pooler in session mode.
 //
 // This API is unstable: any release may change it (docs/reference/compatibility.md).

@@ -16,7 +16,7 @@ type Product struct {
 	Tested []string
 }
 
-// The supported servers. Setup, doctor and the soak use these lists, and a test compares them with the README's table.
+// The supported servers. Setup, doctor and the soak use these lists, and a test compares them with the manual's table.
 // Add a series only when 'make soak PARTS="server-versions server-bugs"' passes with it.
 var (
 	PostgreSQL = Product{"PostgreSQL", []string{"14", "15", "16", "17", "18"}}

@@ -9,14 +9,14 @@ import (
 	"github.com/concordat-tx/concordat/participant/schema"
 )
 
-func TestReadmeListsTheTestedVersions(t *testing.T) {
-	readme, err := os.ReadFile("../../README.md")
+func TestManualListsTheTestedVersions(t *testing.T) {
+	page, err := os.ReadFile("../../docs/reference/compatibility.md")
 	must(t, err)
 
 	for _, product := range schema.Products {
-		row := regexp.MustCompile(`(?m)^\| \[` + product.Name + `\][^|]+\| (.*?) \|`).FindSubmatch(readme)
+		row := regexp.MustCompile(`(?m)^\| \[` + product.Name + `\][^|]+\| (.*?) \|`).FindSubmatch(page)
 		if row == nil || string(row[1]) != strings.Join(product.Tested, ", ") {
-			t.Errorf("the README's table has %q, want %s", row, product)
+			t.Errorf("the manual's table has %q, want %s", row, product)
 		}
 	}
 }

@@ -10,31 +10,32 @@ import (
 // The manual, the packages' metadata and the GitHub workflows give the range of runtimes that .ci/runtimes makes the
 // soak test.
 func TestRuntimesAgree(t *testing.T) {
+	const versionsPage = "docs/reference/compatibility.md"
 	mentions := map[string][][2]string{
 		"go": {
-			{"README.md", "(sdk/go/README.md) OLDEST to NEWEST"},
-			{"sdk/go/README.md", "requires Go OLDEST or newer, and is tested up to Go NEWEST"},
+			{versionsPage, "(../../sdk/go/README.md) OLDEST to NEWEST"},
+			{"sdk/go/README.md", "requires Go OLDEST or newer"},
 			{"sdk/go/doc.go", "is tested on Go OLDEST and NEWEST"},
 			{"sdk/go/go.mod", "\ngo OLDEST"},
 			{".github/workflows/check.yml", `go: ("1.26", "NEWEST")`}, // the program needs a newer Go than the library
 		},
 		"java": {
-			{"README.md", "(sdk/java/README.md) OLDEST to NEWEST"},
-			{"sdk/java/README.md", "requires Java OLDEST or newer, and is tested up to Java NEWEST"},
-			{"docs/start/java.md", "Java OLDEST or newer (tested up to NEWEST)"},
+			{versionsPage, "(../../sdk/java/README.md) OLDEST to NEWEST"},
+			{"sdk/java/README.md", "requires Java OLDEST or newer"},
+			{"docs/start/java.md", "Java OLDEST or newer"},
 			{"sdk/java/pom.xml", "<maven.compiler.release>OLDEST<"},
 		},
 		"python": {
-			{"README.md", "(sdk/python/README.md) OLDEST to NEWEST"},
-			{"sdk/python/README.md", "requires Python OLDEST or newer, and is tested up to Python NEWEST"},
-			{"docs/start/python.md", "Python OLDEST or newer (tested up to NEWEST)"},
+			{versionsPage, "(../../sdk/python/README.md) OLDEST to NEWEST"},
+			{"sdk/python/README.md", "requires Python OLDEST or newer"},
+			{"docs/start/python.md", "Python OLDEST or newer"},
 			{"sdk/python/pyproject.toml", `requires-python = ">=OLDEST"`},
 			{"sdk/python/pyproject.toml", `"Programming Language :: Python :: NEWEST"`},
 		},
 		"node": {
-			{"README.md", "Node OLDEST to NEWEST"},
-			{"sdk/typescript/README.md", "requires Node OLDEST.3 or newer, and is tested up to Node NEWEST"},
-			{"docs/start/typescript.md", "Node OLDEST.3 or newer (tested up to NEWEST)"},
+			{versionsPage, "Node OLDEST to NEWEST"},
+			{"sdk/typescript/README.md", "requires Node OLDEST.3 or newer"},
+			{"docs/start/typescript.md", "Node OLDEST.3 or newer"},
 			{"sdk/typescript/package.json", `"node": ">=OLDEST.`},
 			{".github/workflows/check.yml", "node: (OLDEST, NEWEST)"},
 		},

@@ -340,7 +340,7 @@ func TestCheckRollbackInCI(t *testing.T) {
 
 	// Like npm, this launcher passes no signal on to the server.
 	const app = `(leaky pgx "$DATABASE_URL" "$WRITE_BY" 'INSERT INTO orders VALUES (2)'; true)`
-	blocks := document.Blocks(t, root, []string{"./my-app", app, "127.0.0.1:8080", address}, "docs/guides/testing.md: Verifying rollback")
+	blocks := document.Blocks(t, root, []string{"./my-app", app, "127.0.0.1:8080", address}, "docs/guides/testing.md: Running the check in CI")
 	save, run := blocks[0], blocks[1]
 
 	terminal := document.Open(t, t.TempDir(), "HOME="+t.TempDir(), "PATH="+cluster.Program("")+":"+os.Getenv("PATH"),

@@ -35,8 +35,10 @@ const (
 )
 
 const (
-	unsupported = "docs/guides/existing-code.md#unsupported-operations"
-	behavioural = "docs/guides/existing-code.md#behavioural-differences"
+	unsupported      = "docs/reference/differences.md#unsupported-operations"
+	minorDifferences = "docs/reference/differences.md#minor-differences"
+	postgresGuide    = "docs/guides/postgres.md#before-you-enable-a-route"
+	behavioural      = "docs/guides/existing-code.md#behavioural-differences"
 )
 
 // knownDifferences lists everything that the differential test tolerates. An entry applies only to a handler into which
@@ -64,11 +66,11 @@ var knownDifferences = map[feature]struct {
 	lostDiagnostics:    {"the wrong statement", unsupported, "a statement of another connection or of the library comes directly before"},
 	openSetting:        {"changed a session setting", unsupported, "changes a session setting and stays open while another connection is used"},
 	suspension:         {"would commit even if the concordat transaction rolls back", unsupported, "`REQUIRES_NEW` and `NOT_SUPPORTED`"},
-	deferredViolation:  {"deferred_n_key", behavioural, "deferred constraints and triggers run when the request ends"},
+	deferredViolation:  {"deferred_n_key", postgresGuide, "deferred constraints and triggers run when the request ends"},
 	uncommittedRead:    {"", behavioural, "Connections or ORM sessions within a request see each other's uncommitted writes"},
 	failedRequest:      {"", behavioural, "A failed request rolls back completely"},
-	lateAccessMode:     {"", behavioural, "The TypeScript library also accepts `SET TRANSACTION` after `BEGIN`"},
-	savepointListener:  {"", behavioural, "SQLAlchemy calls `after_commit` listeners when a savepoint commits"},
+	lateAccessMode:     {"", minorDifferences, "The TypeScript library also accepts `SET TRANSACTION` after `BEGIN`"},
+	savepointListener:  {"", minorDifferences, "SQLAlchemy calls `after_commit` listeners when a savepoint commits"},
 }
 
 func refusesFor(r Response, f feature) bool {
