@@ -15,33 +15,32 @@ import (
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/config"
 )
 
-var update = flag.Bool("update", false, "rewrite docs/reference/cli.md and the expectations of the scripts")
+var update = flag.Bool("update", false, "rewrite docs/reference/cli.md, json.md and the expectations of the scripts")
 
-const referenceFile = "../../docs/reference/cli.md"
-
-// docs/reference/cli.md matches the help of the commands.
+// The generated pages match the help and the output of the commands.
 func TestReference(t *testing.T) {
-	want := reference(t)
-	if *update {
-		if err := os.WriteFile(referenceFile, []byte(want), 0o644); err != nil {
+	for page, want := range map[string]string{"docs/reference/cli.md": reference(t), "docs/reference/json.md": jsonReference()} {
+		if *update {
+			if err := os.WriteFile("../../"+page, []byte(want), 0o644); err != nil {
+				t.Fatal(err)
+			}
+		}
+		got, err := os.ReadFile("../../" + page)
+		if err != nil {
 			t.Fatal(err)
 		}
-	}
-	got, err := os.ReadFile(referenceFile)
-	if err != nil {
-		t.Fatal(err)
-	}
-	if string(got) != want {
-		t.Errorf("docs/reference/cli.md is out of date; run go test ./cmd/concordat -run TestReference -update")
+		if string(got) != want {
+			t.Errorf("%s is out of date; run go test ./cmd/concordat -run TestReference -update", page)
+		}
 	}
 }
 
 const referenceHead = `# The command line
 
-This page lists the commands, their flags and the fields of their JSON. It is generated; do not edit.
+This page lists the commands and their flags. It is generated; do not edit.
 **For what a command does in detail, and for examples, run ` + "`concordat COMMAND --help`" + `.**
 
-Results go to stdout, everything else to stderr. Tables are for people and may change; the [fields](#fields) of JSON are stable.
+Results go to stdout, everything else to stderr. Tables are for people and may change; the [fields](json.md) of JSON are stable.
 A flag that has an environment variable can also be set in a [configuration file](../operate/configuration.md).
 
 | exit status | meaning |
@@ -88,8 +87,19 @@ func reference(t *testing.T) string {
 			writeFlags(&b, own)
 		}
 	}
+	return b.String()
+}
 
-	b.WriteString("\n## Fields\n\nFields that can be absent are marked optional. Integers that may need more than 53 bits are decimal strings.\n")
+const jsonHead = `# JSON output
+
+This page lists the fields of the JSON that [the commands](cli.md#commands) print. It is generated; do not edit.
+
+Fields that can be absent are marked optional. Integers that may need more than 53 bits are decimal strings.
+`
+
+func jsonReference() string {
+	var b strings.Builder
+	b.WriteString(jsonHead)
 	for _, s := range shapes() {
 		writeShape(&b, s)
 	}
@@ -211,14 +221,14 @@ func outputLinks(t *testing.T, cmd *cobra.Command) string {
 		t.Errorf("%s prints JSON that is not documented: add it to outputs and shapes", cmd.CommandPath())
 		return ""
 	case p.lines == "":
-		return link(p.shape)
+		return linkFromCommands(p.shape)
 	}
-	return link(p.shape) + ", " + link(p.lines)
+	return linkFromCommands(p.shape) + ", " + linkFromCommands(p.lines)
 }
 
 // writeShape lists the fields of a shape. Fields without a description share a line if they have the same type.
 func writeShape(b *strings.Builder, s shape) {
-	fmt.Fprintf(b, "\n### %s\n\n%s\n\n", s.name, s.about)
+	fmt.Fprintf(b, "\n## %s\n\n%s\n\n", s.name, s.about)
 	var lines []field
 	for _, f := range s.fields {
 		f.name = "`" + f.name + "`"
@@ -245,6 +255,8 @@ func writeShape(b *strings.Builder, s shape) {
 func inCell(text string) string { return strings.ReplaceAll(text, "|", "\\|") }
 
 func link(name string) string { return "[" + name + "](#" + anchor(name) + ")" }
+
+func linkFromCommands(name string) string { return "[" + name + "](json.md#" + anchor(name) + ")" }
 
 func anchor(heading string) string { return strings.ReplaceAll(strings.ToLower(heading), " ", "-") }
 

@@ -22,6 +22,7 @@ theme:
 # Only syntax that GitHub also renders, and the same anchors.
 markdown_extensions:
   - tables
+  - md_in_html
   - toc:
       permalink: true
       slugify: !!python/object/apply:pymdownx.slugs.slugify { kwds: { case: lower } }

@@ -1,26 +1,27 @@
 """Prepare the input of the site generator. `make docs` runs this from the root of the repository.
 
-The pages keep their paths, so the links between them work as they do on GitHub. Links to anything else, such as
-source code, are pointed at the repository. The navigation follows the index, docs/README.md.
+The index, docs/README.md, determines the site's pages and its navigation. The pages keep their paths, so the links
+between them work as they do on GitHub. Links to anything else, such as source code or the design, are pointed at the
+repository.
 """
 
 import json
 import os
 import re
 import shutil
-import subprocess
 import sys
 from pathlib import Path
 
 REPOSITORY = "https://github.com/concordat-tx/concordat/blob/main"
-CONTENT = ["README.md", "CHANGELOG.md", "sdk/README.md", "sdk/*/README.md", "docs/**/*.md", "docs/**/*.png", "docs/**/*.svg"]
 ERRORS = Path("docs/reference/errors.md")
 INDEX = Path("docs/README.md")
+UNPUBLISHED = "\n## In the repository\n"
 MERMAID = Path(".tools/site/node_modules/@mermaid-js/tiny")
 OUTPUT = Path("bin/site-source")
 
 # Code is matched too, so that text in it is never taken for a link.
 CODE_OR_LINK = re.compile(r"^ *```.*?^ *```$|`[^`\n]+`|\]\((?P<path>[^)\s:#]+)(?P<anchor>#[^)\s]+)?\)", re.MULTILINE | re.DOTALL)
+LINKED_FILE = re.compile(r"\]\(([^)#]+)")
 NUMBERED_ITEM = re.compile(r"^\d\. .*(?:\n+ {3}.*)+", re.MULTILINE)
 TABLE_ROW = re.compile(r"^\|.*", re.MULTILINE)
 CODE_SPAN = re.compile(r"`[^`]+`")
@@ -50,24 +51,32 @@ def rewrite_links(page: Path, content: set[Path]) -> str:
 def convert_dialect(text: str) -> str:
     """Convert GitHub's Markdown to that of the generator, Python-Markdown.
 
-    There, the body of a numbered item is indented by four spaces, and code in a table does not escape its pipes.
+    There, the body of a numbered item is indented by four spaces, code in a table does not escape its pipes, and
+    Markdown in an HTML element needs an attribute.
     """
 
     def unescape_pipes(row: re.Match[str]) -> str:
         return CODE_SPAN.sub(lambda code: code[0].replace(r"\|", "|"), row[0])
 
     text = NUMBERED_ITEM.sub(lambda item: item[0].replace("\n ", "\n  "), text)
+    text = text.replace("<details>", '<details markdown="1">')
     return TABLE_ROW.sub(unescape_pipes, text)
 
 
+def published_index() -> str:
+    """Return the part of the index that lists the pages of the site."""
+    published, _ = INDEX.read_text().split(UNPUBLISHED)
+    return published
+
+
 def navigation() -> list[dict[str, list[str]]]:
-    """Return one tab for each section of the index, with the pages in the first column of its table."""
-    tabs = [{"Home": ["README.md", str(INDEX), "CHANGELOG.md", "docs/CONTRIBUTING.md", "docs/SECURITY.md"]}]
-    for section in INDEX.read_text().split("\n## ")[1:]:
+    """Return one tab for each table of the index, with the pages in its first column."""
+    tabs = [{"Home": ["README.md", str(INDEX)]}]
+    for section in published_index().split("\n## ")[1:]:
         title, *lines = section.splitlines()
         first_column = " ".join(line.split("|")[1] for line in lines if line.startswith("|"))
-        links = re.findall(r"\]\(([^)]+)\)", first_column)
-        tabs.append({title: [str(resolve(INDEX, link)) for link in links]})
+        if links := LINKED_FILE.findall(first_column):
+            tabs.append({title: [str(resolve(INDEX, link)) for link in links]})
     return tabs
 
 
@@ -86,10 +95,8 @@ def error_messages() -> list[dict]:
 
 
 def main() -> None:
-    # Git leaves out the dependencies that an example may have installed.
-    patterns = [f":(glob){pattern}" for pattern in CONTENT]
-    files = subprocess.check_output(["git", "ls-files", "--cached", "--others", "--exclude-standard", *patterns], text=True)
-    content = {Path(name) for name in files.splitlines() if os.path.exists(name)}
+    pages = {resolve(INDEX, link) for link in LINKED_FILE.findall(published_index())}
+    content = {INDEX, *pages, *Path("docs/images").iterdir()}
 
     shutil.rmtree(OUTPUT, ignore_errors=True)
     for file in sorted(content):

@@ -277,9 +277,9 @@ func FuzzParse(f *testing.F) {
 	})
 }
 
-// The examples in docs/guides/kv.md parse and cover every kind of operation.
+// The examples in docs/guides/http.md parse and cover every kind of operation.
 func TestDocumentedOperations(t *testing.T) {
-	text, err := os.ReadFile("../../docs/guides/kv.md")
+	text, err := os.ReadFile("../../docs/guides/http.md")
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -11,7 +11,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// Operations is a Work that runs the JSON operations of docs/guides/kv.md, as 'concordat agent kv' does. With it, every
+// Operations is a Work that runs the JSON operations of docs/guides/http.md, as 'concordat agent kv' does. With it, every
 // caller that may use the participant can read and change every key.
 //
 // The participant has the kind "kv", to which the commands send operations, only if Options.Work is Operations itself.

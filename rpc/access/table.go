@@ -29,7 +29,7 @@ type row struct {
 	CreatesLog bool
 }
 
-// table has a row for every method. After a change, run 'go test ./rpc/access -update' for docs/operate/security.md.
+// table has a row for every method. After a change, run 'go test ./rpc/access -update' for docs/design/threats.md.
 var table = []row{
 	{Method: pb.Coordinator_Submit_FullMethodName, Client: grantedBranches, Operator: yes},
 	{Method: pb.Coordinator_Release_FullMethodName, Client: grantedID, Operator: yes},

@@ -13,7 +13,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/auth"
 )
 
-var update = flag.Bool("update", false, "rewrite the generated table of docs/operate/security.md")
+var update = flag.Bool("update", false, "rewrite the generated table of docs/design/threats.md")
 
 func TestEveryMethodHasARow(t *testing.T) {
 	methods := 0
@@ -70,7 +70,7 @@ func markdownTable() string {
 
 func TestTableInDocs(t *testing.T) {
 	const (
-		path  = "../../docs/operate/security.md"
+		path  = "../../docs/design/threats.md"
 		begin = "<!-- generated from rpc/access/table.go: go test ./rpc/access -update -->\n"
 		end   = "<!-- end of the generated table -->\n"
 	)

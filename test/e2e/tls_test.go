@@ -31,13 +31,13 @@ func TestSeveralMachines(t *testing.T) {
 	expectAll(t, output, `"cluster_id"`)
 }
 
-// TestOwnCA runs the commands of docs/operate/own-ca.md.
+// TestOwnCA runs the commands of docs/operate/security.md.
 func TestOwnCA(t *testing.T) {
 	t.Parallel()
 	output := runShell(t, t.TempDir(), []string{
 		"127.0.0.1:7", cluster.Network(t) + "1:7",
 		"mkdir pki", "cd; PATH=" + cluster.Program("") + ":$PATH; mkdir pki",
-	}, "docs/operate/own-ca.md")
+	}, "docs/operate/security.md")
 	expectAll(t, output, "of operator/bob is revoked; check")
 }
 

@@ -14,7 +14,7 @@ import (
 	"github.com/concordat-tx/concordat/test/support/seed"
 )
 
-const isolationGuide = "docs/guides/isolation.md"
+const isolationGuide = "docs/design/anomalies.md"
 
 // isolationSetups are the databases in the guide's table.
 var isolationSetups = []struct {

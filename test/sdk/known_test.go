@@ -35,8 +35,8 @@ const (
 )
 
 const (
-	unsupported      = "docs/reference/differences.md#unsupported-operations"
-	minorDifferences = "docs/reference/differences.md#minor-differences"
+	unsupported      = "docs/reference/unsupported.md"
+	minorDifferences = "docs/reference/differences.md"
 	postgresGuide    = "docs/guides/postgres.md#before-you-enable-a-route"
 	behavioural      = "docs/guides/existing-code.md#behavioural-differences"
 )
@@ -47,7 +47,7 @@ var knownDifferences = map[feature]struct {
 	// refusal is a regular expression for the error in lower case, so that a feature excuses no other failure.
 	// Without it, the handler must not be refused, and the test computes the result to expect.
 	refusal string
-	// The manual admits the difference in this section, with these words.
+	// The manual admits the difference in this page or section, with these words.
 	section, sentence string
 }{
 	overlappingWriters: {"uncommitted writes", unsupported, "Two local transactions are open at the same time, and both write"},
@@ -84,8 +84,11 @@ func TestManualAdmitsKnownDifferences(t *testing.T) {
 		page, err := os.ReadFile("../../" + path)
 		must(t, err)
 
-		_, section, _ := strings.Cut(strings.ToLower(string(page)), "\n## "+strings.ReplaceAll(anchor, "-", " ")+"\n")
-		section, _, _ = strings.Cut(section, "\n## ")
+		section := strings.ToLower(string(page))
+		if anchor != "" {
+			_, section, _ = strings.Cut(section, "\n## "+strings.ReplaceAll(anchor, "-", " ")+"\n")
+			section, _, _ = strings.Cut(section, "\n## ")
+		}
 		if !strings.Contains(section, strings.ToLower(known.sentence)) {
 			t.Errorf("the test tolerates %s, but %s does not say %q", f, known.section, known.sentence)
 		}

@@ -25,8 +25,11 @@ func TestJobQueueGuide(t *testing.T) {
 		return string(text)
 	}
 
+	// The package messages tests the rest of the page.
+	queues, _, _ := strings.Cut(read("docs/guides/job-queues.md"), "\n## Message brokers")
+
 	shown := map[string]bool{}
-	for _, block := range regexp.MustCompile("(?s)```(\\w+)\n(.*?)\n```").FindAllStringSubmatch(read("docs/guides/job-queues.md"), -1) {
+	for _, block := range regexp.MustCompile("(?s)```(\\w+)\n(.*?)\n```").FindAllStringSubmatch(queues, -1) {
 		tag := block[1]
 		code := strings.TrimPrefix(block[2], "python manage.py ")
 		var tested string

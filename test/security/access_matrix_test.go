@@ -88,7 +88,7 @@ func TestAccessMatrix(t *testing.T) {
 	m := &matrix{table: map[string][]string{}, counts: map[string]int{}, env: newEnv(t, localcluster.Config{
 		Participants: []string{"seats"}, ServerArgs: []string{"--pprof", "--wan"}, ParticipantArgs: []string{"--metrics-listen", metrics},
 	})}
-	text, err := os.ReadFile("../../docs/operate/security.md")
+	text, err := os.ReadFile("../../docs/design/threats.md")
 	m.must(text, err)
 	for line := range strings.Lines(string(text)) {
 		if cells := strings.Split(line, " | "); len(cells) == len(auth.Roles)+2 {

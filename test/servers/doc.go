@@ -4,7 +4,7 @@
 //
 // TestMatrix crosses kinds of table, schema changes, and the moments at which a change can meet a branch. It compares
 // the rows and indexes with what the branch's decision requires. The cases that are known to fail are listed in
-// testdata, so the test fails when a server gains or loses a bug. docs/operate/server-bugs.md describes them.
+// testdata, so the test fails when a server gains or loses a bug. docs/design/server-bugs.md describes them.
 //
 //	make soak PARTS=server-bugs
 //	PATH=$(.ci/deps mariadb-11.8):$PATH go test -tags soak ./test/servers -server mariadb-11.8 -cases partitioned/

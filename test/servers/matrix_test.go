@@ -298,7 +298,7 @@ func TestMatrix(t *testing.T) {
 	compareWithKnownFaults(t, found, selected)
 }
 
-// documented matches the faults that docs/operate/server-bugs.md describes. Everything else is advised as safe, so not even
+// documented matches the faults that docs/design/server-bugs.md describes. Everything else is advised as safe, so not even
 // -update accepts a fault there.
 var documented = regexp.MustCompile(`^(` + strings.Join([]string{
 	`(mariadb-10.11 partitioned|mariadb-11.8 \S+)/(optimize|optimize-partition|(rebuild|index)(-inplace)?|unique|not-null|primary-key)/`,

@@ -12,7 +12,7 @@ import (
 	"github.com/concordat-tx/concordat/test/support/ramdisk"
 )
 
-// TestXARecoverWhileSessionsEnd forces the race that docs/operate/server-bugs.md describes under "Crash in XA RECOVER".
+// TestXARecoverWhileSessionsEnd forces the race that docs/design/server-bugs.md describes under "Crash in XA RECOVER".
 // The statement lists all XA transactions, and then reads each one without a lock, even if its session has ended and
 // freed it. The test stalls the statement between the two steps, by not reading a result that exceeds the socket's buffer.
 func TestXARecoverWhileSessionsEnd(t *testing.T) {
@@ -65,6 +65,6 @@ func TestXARecoverWhileSessionsEnd(t *testing.T) {
 	}
 	survived := rows.Err() == nil && len(admin.query("XA RECOVER")) == branches
 	if isFixed := db.series() == "9.7"; survived != isFixed {
-		t.Errorf("MySQL %s has survived: %t. Correct this test and docs/operate/server-bugs.md", db.version.Version, survived)
+		t.Errorf("MySQL %s has survived: %t. Correct this test and docs/design/server-bugs.md", db.version.Version, survived)
 	}
 }

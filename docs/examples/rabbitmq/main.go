@@ -1,5 +1,5 @@
 // Command rabbitmq takes orders from a queue, applies each to two databases exactly once, and publishes an event for
-// it. README.md shows how to run it, and docs/guides/message-brokers.md explains the design.
+// it. README.md shows how to run it, and docs/guides/job-queues.md explains the design.
 package main
 
 import (

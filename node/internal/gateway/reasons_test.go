@@ -72,7 +72,7 @@ const errorsIntroduction = `
 This section is for applications that call the cluster's HTTP or gRPC API directly. The libraries resend and retry for you, and include the reason in their own error when they give up.
 
 Every failed API call returns a stable *reason*: in ` + "`details.reason`" + ` of the HTTP body, or in a ` + "`google.rpc.ErrorInfo`" + ` over gRPC.
-An aborted transaction is not an API error. It is a successful response that carries [an abort code](participant-protocol.md#reason).
+An aborted transaction is not an API error. It is a successful response that carries [an abort code](#aborted).
 
 HTTP errors have two more fields:
 

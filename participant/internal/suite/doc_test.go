@@ -19,6 +19,15 @@ func TestProtocolPageIsComplete(t *testing.T) {
 		t.Fatal(err)
 	}
 
+	// The page links to the table of reasons, which users need too.
+	errors, err := os.ReadFile("../../../docs/reference/errors.md")
+	if err != nil {
+		t.Fatal(err)
+	}
+	_, reasons, _ := strings.Cut(string(errors), "\n### Aborted\n")
+	reasons, _, _ = strings.Cut(reasons, "\n#")
+	page = append(page, reasons...)
+
 	var names []protoreflect.Name
 	methods := pb.File_concordat_v1_participant_proto.Services().ByName("Participant").Methods()
 	for i := range methods.Len() {

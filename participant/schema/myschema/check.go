@@ -122,7 +122,7 @@ func (s Server) checkBinlogReaders(ctx context.Context, db Querier, f *sqlbranch
 	readers, err := column(ctx, db, "SELECT CONCAT(user, '@', host) FROM "+s.SQLProcesslist()+" WHERE command LIKE 'Binlog Dump%' ORDER BY 1")
 	f.Check(len(readers) == 0, pb.Finding_ADVICE, "readers of the binary log", "none is connected",
 		strings.Join(readers, ", ")+": the log has a branch's rows from its prepare on, and tools such as gh-ost and Debezium apply or publish them even if it is rolled back",
-		"keep such tools away from tables that distributed transactions write; Debezium can capture a two-table outbox instead (docs/guides/message-brokers.md). "+forReplicas+" (see "+schema.BugsPage+")")
+		"keep such tools away from tables that distributed transactions write; Debezium can capture a two-table outbox instead (docs/guides/job-queues.md#mysql-and-mariadb). "+forReplicas+" (see "+schema.BugsPage+")")
 	return err
 }
 

@@ -100,7 +100,7 @@ func TestDebezium(t *testing.T) {
 
 // guideBlocks returns the code blocks in a section of the guide.
 func guideBlocks(t *testing.T, heading string) (blocks []string) {
-	_, section, _ := strings.Cut(readFile(t, root, "docs/guides/message-brokers.md"), "# "+heading+"\n")
+	_, section, _ := strings.Cut(readFile(t, root, "docs/guides/job-queues.md"), "# "+heading+"\n")
 	section, _, _ = strings.Cut(section, "\n#")
 	for _, match := range regexp.MustCompile("(?s)```\\w+\n(.*?)\n```").FindAllStringSubmatch(section, -1) {
 		blocks = append(blocks, match[1])
