@@ -32,7 +32,7 @@ from ..log import logger
 from ..wire.errors import ConflictError, Error, SecondCallError
 from ..wire.failure import EXHAUSTED, LOCK_TIMEOUT, SAME_DATABASE, TWO_ENGINES, Failure, lost_hold
 from ..wire.names import PARTICIPANT, milliseconds
-from .driver import Lease, PoolTimeoutError, query
+from .driver import Lease, PoolTimeoutError
 from .isolation import Isolation, parse_level, strictest
 from .pool import Database
 from .sqlerror import (
@@ -114,6 +114,7 @@ class Branch(ABC):
         # True if the application has set its own lock timeout, and therefore expects lock timeout errors.
         self._limits_own_waits = False
         self._looked_like_write = False  # a statement in this request looked like a write
+        self._changed_rows = False  # an INSERT, UPDATE or DELETE has succeeded
         self._made_query = False  # some call sent a statement other than INSERT, UPDATE, DELETE or REPLACE
         # True if the application declared that this branch shares no rows with the run's other branches.
         self._independent = False
@@ -409,6 +410,7 @@ class Branch(ABC):
     @contextmanager
     def executing(self, statement: Statement) -> Iterator[None]:
         """Wrap the execution of an application statement, recording its effects and errors."""
+        self._before_statement(statement)
         self._looked_like_write |= "write" in statement.traits
         self.state.write_statements += "write" in statement.traits
         self.is_writer |= self._looked_like_write
@@ -438,6 +440,7 @@ class Branch(ABC):
             with self.state.mutex:
                 self._interrupt = None
         self._limits_own_waits |= "own-wait" in statement.traits and statement.changes_settings
+        self._changed_rows |= statement.is_dml
 
     def notice(self, error: Exception) -> None:
         """Fail the run if a database error requires it. The application might otherwise catch and hide the error."""
@@ -570,6 +573,9 @@ class Branch(ABC):
         """Reset the connection for its next user, and return whether it is safe to reuse."""
         return True
 
+    def _before_statement(self, statement: Statement) -> None:
+        return None
+
     def _end_call(self, wrote: bool) -> None:
         """Prevent one call's settings from leaking into the next call."""
         return None
@@ -599,17 +605,12 @@ class Branch(ABC):
 
     # Helpers shared by all subclasses.
 
-    def _send(self, sql: str) -> list[tuple[Any, ...]]:
-        with self._sending():
-            return query(self.lease.connection, sql)
-
-    @contextmanager
-    def _sending(self) -> Iterator[None]:
-        """Wrap the library's own SQL. Fail the run if a routine rejects the application's use of a lock or setting."""
+    def _send(self, sql: str, is_batch: bool = False) -> list[tuple[Any, ...]]:
+        """Send the library's own SQL. Fail the run if a routine rejects the application's use of a lock or setting."""
         if self._broken:
             raise self._lost()
         try:
-            yield
+            return self.lease.send(sql, is_batch)
         except BaseException as error:
             if not isinstance(error, Exception):  # a cancellation
                 self._broken = error
@@ -617,16 +618,13 @@ class Branch(ABC):
                 raise self.state.forbid(str(error), error) from error
             raise
 
-    def _batch(self, *statements: str) -> list[tuple[Any, ...]]:
-        """Send statements in order. Return the last statement's rows, which asyncio drivers may omit."""
+    def _batch(self, *statements: str) -> None:
+        """Send statements in order, in a single round trip if the driver allows."""
         if len(statements) > 1 and self.lease.takes_batches:
-            with self._sending():
-                return self.lease.send_batch("; ".join(statements))
-
-        rows = []
-        for sql in statements:
-            rows = self._send(sql)
-        return rows
+            self._send("; ".join(statements), is_batch=True)
+        else:
+            for sql in statements:
+                self._send(sql)
 
     def fail(self, failure: Failure) -> None:
         """Fail the run, and remember that this database was the cause, so that the report can name it."""

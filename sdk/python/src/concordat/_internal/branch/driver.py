@@ -19,18 +19,11 @@ class PoolTimeoutError(Exception):
 
 
 def query(connection: Any, sql: str) -> list[tuple[Any, ...]]:
-    return _read_rows(_execute(connection, sql))
-
-
-def _execute(connection: Any, sql: str) -> Any:
     cursor = connection.cursor()
     if hasattr(cursor, "pgresult"):  # psycopg 3, whose connection may be set to return rows of any type
         cursor.row_factory = lambda cursor: tuple
     cursor.execute(sql)
-    return cursor
 
-
-def _read_rows(cursor: Any) -> list[tuple[Any, ...]]:
     rows = list(cursor.fetchall()) if cursor.description else []
     cursor.close()
     return [tuple(row.values() if isinstance(row, dict) else row) for row in rows]
@@ -58,21 +51,16 @@ class Lease:
 
     @property
     def takes_batches(self) -> bool:
-        """Whether the driver supports ``send_batch``. False if psycopg is set to prepare every statement."""
+        """Whether the driver accepts several statements at once. False if psycopg is set to prepare every statement."""
         is_psycopg = "psycopg" in type(self.driver).__module__
         return self._is_asyncpg or (is_psycopg and getattr(self.driver, "prepare_threshold", None) != 0)
 
-    def send_batch(self, sql: str) -> list[tuple[Any, ...]]:
-        """Send several statements in one round trip. Only blocking drivers return the last statement's rows."""
-        if self._is_asyncpg:  # bypass SQLAlchemy's cursor, which would use a prepared statement
+    def send(self, sql: str, is_batch: bool) -> list[tuple[Any, ...]]:
+        """Send a statement and return its rows, or send several in one round trip. Do not rely on a batch's rows."""
+        if is_batch and self._is_asyncpg:  # bypass SQLAlchemy's cursor, which would use a prepared statement
             self.connection.run_async(lambda driver: driver.execute(sql))
             return []
-
-        cursor = _execute(self.connection, sql)
-        starts_at_first_result = hasattr(cursor, "pgresult")  # psycopg 3; psycopg2 keeps only the last result
-        while starts_at_first_result and cursor.nextset():
-            pass
-        return _read_rows(cursor)
+        return query(self.connection, sql)
 
     @property
     def _is_asyncpg(self) -> bool:

@@ -13,8 +13,7 @@ MySQL runs /*!80000 ... */.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from typing import Final
 
 from ..log import logger
@@ -79,8 +78,7 @@ class MySQLBranch(Branch):
     # True once the branch has been prepared, committed in one phase, or ended as read-only.
     _succeeded = False
 
-    @contextmanager
-    def executing(self, statement: Statement) -> Iterator[None]:
+    def _before_statement(self, statement: Statement) -> None:
         # A change to the session cannot be undone. Record it, so that if the branch stays open in a hold, the next call
         # fails instead of inheriting the change.
         if "session" in statement.traits:
@@ -96,8 +94,6 @@ class MySQLBranch(Branch):
             self._first_counters = self.write_counters()
 
         self._counters = None
-        with super().executing(statement):
-            yield
 
     def release_savepoint(self, name: str) -> None:
         """Do nothing. RELEASE would cost a round trip, and the next savepoint with this name replaces the old one."""

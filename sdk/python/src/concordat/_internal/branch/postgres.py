@@ -15,8 +15,8 @@ from __future__ import annotations
 
 import hashlib
 import secrets
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
 from typing import Any, Final
 
 from ..wire.errors import ConflictError
@@ -93,7 +93,6 @@ class PostgresBranch(Branch):
     # The driver's autocommit mode before the branch took the connection.
     _had_autocommit = True
 
-    _changed_rows = False  # an INSERT, UPDATE or DELETE has succeeded
     _lost_locks = False  # in a hold, an earlier call's local rollback released its row locks (see _end_call)
 
     _uses_session_locks = False  # a statement has explicitly acquired or released a session lock
@@ -115,12 +114,8 @@ class PostgresBranch(Branch):
         if changes_rows and self._lost_locks:
             raise self.state.forbid(_WRITE_WITHOUT_LOCK)
 
-    @contextmanager
-    def executing(self, statement: Statement) -> Iterator[None]:
+    def _before_statement(self, statement: Statement) -> None:
         self._uses_session_locks |= statement.names_session_lock
-        with super().executing(statement):
-            yield
-        self._changed_rows |= statement.is_dml
 
     def keep_locks(self, statement: Statement) -> None:
         """Call the keep_locks routine before and after each statement that acquires or releases a session lock."""

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import functools
 import random
-import string
 import sys
 import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
@@ -224,7 +223,7 @@ class Transaction:
             if self._chosen_id and not self._chosen_id.startswith(prefix):
                 raise ValueError(f"the id {self._chosen_id!r} must start with {prefix!r}, the prefix of this client")
 
-            id = self._chosen_id or prefix + random_name(20, string.ascii_lowercase + string.digits)
+            id = self._chosen_id or prefix + random_name(20)
             result = await once(id, since)
             permit.committed = True
             return result

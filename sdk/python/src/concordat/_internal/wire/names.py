@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 import secrets
-import string
 from typing import Final
 
 # A name that matches one of these patterns is safe to embed in a SQL literal.
@@ -23,13 +22,9 @@ MAX_TICKETS: Final = 32
 MAX_TIMEOUT: Final = 60.0
 
 
-def random_name(length: int, alphabet: str = string.ascii_letters + string.digits) -> str:
-    number = secrets.randbelow(len(alphabet) ** length)  # a system call for each character would be slow
-    characters = []
-    for _ in range(length):
-        number, digit = divmod(number, len(alphabet))
-        characters.append(alphabet[digit])
-    return "".join(characters)
+def random_name(length: int) -> str:
+    """Return a random string of lowercase letters and digits, with 5 bits of entropy per character."""
+    return secrets.token_bytes(length).translate(b"0123456789abcdefghijklmnopqrstuv" * 8).decode()
 
 
 def participant_of(receipt: str) -> str:
