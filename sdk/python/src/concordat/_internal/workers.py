@@ -1,7 +1,7 @@
-"""A bounded thread pool without a queue: it accepts work only if a thread is free.
+"""The library's long-lived threads, which save each request the cost of starting its own.
 
-The library uses it to prepare or commit in several databases at once. If no worker is free, the calling thread does the
-work itself.
+A pool of workers is bounded and has no queue: it accepts work only if a thread is free. One pool prepares or commits in
+several databases at once. Another sends requests to the cluster, so that a slow cluster cannot occupy the first.
 
 ThreadPoolExecutor is unsuitable because it queues work. It also acquires shared locks in Python code, where an
 exception raised by a signal handler can leave them locked. Here, such an exception can at worst leak one thread.
@@ -12,15 +12,19 @@ from __future__ import annotations
 import contextvars
 import functools
 import itertools
+import math
 import os
 import sys
 import threading
-from collections.abc import Callable
+import time
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from typing import Literal
 
-MAX_WORKERS = 32  # per process
+MAX_WORKERS = 32  # per pool
 
 
-def offer(function: Callable[[], None]) -> bool:
+def offer(function: Callable[[], None], pool: Literal["databases", "cluster"] = "databases") -> bool:
     """Start a function on a worker thread, or return False if no worker is free.
 
     The function runs in a copy of the current context, and must not raise.
@@ -28,10 +32,29 @@ def offer(function: Callable[[], None]) -> bool:
     if _sockets_are_bound_to_thread():
         return False
 
-    worker = _pool(os.getpid()).take()
-    if worker:
-        worker.give(functools.partial(contextvars.copy_context().run, function))
-    return worker is not None
+    idle, started = _pool(_process(), pool)
+    try:
+        worker = idle.pop()
+    except IndexError:
+        if next(started) >= MAX_WORKERS:
+            return False
+        try:
+            worker = _Worker(idle)
+        except RuntimeError:  # the system is out of threads, or the interpreter is shutting down
+            return False
+
+    worker.give(functools.partial(contextvars.copy_context().run, function))
+    return True
+
+
+def call_later(seconds: float, function: Callable[[], object]) -> Callable[[], object]:
+    """Call a function on a new thread after a delay. Return a function that cancels this timer."""
+    return _timers(_process()).add(seconds, function)
+
+
+def _process() -> object:
+    """Return a cache key that changes when the existing threads become unusable: after a fork or gevent's patches."""
+    return os.getpid(), threading.Lock
 
 
 def _sockets_are_bound_to_thread() -> bool:
@@ -45,57 +68,66 @@ def _sockets_are_bound_to_thread() -> bool:
 
 
 @functools.cache
-def _pool(process: int) -> _Pool:
-    """Return the pool for a process id. Each process needs its own, because threads do not survive a fork."""
-    return _Pool()
+def _pool(process: object, name: str) -> tuple[list[_Worker], Iterator[int]]:
+    """Return a pool's idle workers, and a counter of the workers that it has started."""
+    return [], itertools.count()
 
 
-class _Pool:
+@functools.cache
+def _timers(process: object) -> _Timers:
+    return _Timers()
+
+
+class _Timers:
+    """One thread that waits for all timers. Every request has a timer, but few expire."""
+
     def __init__(self) -> None:
-        self._idle: list[_Worker] = []
-        self._started = itertools.count()
+        self._pending: dict[Callable[[], object], float] = {}  # each function, and when it is due
+        self._next_check = math.inf
+        self._wake_up = threading.Lock()
+        threading.Thread(target=self._serve, name="concordat-timers", daemon=True).start()
 
-    def take(self) -> _Worker | None:
-        try:
-            return self._idle.pop()
-        except IndexError:
-            return self._start()
+    def add(self, seconds: float, function: Callable[[], object]) -> Callable[[], object]:
+        now = time.monotonic()
+        self._pending[function] = now + seconds
+        is_checked_in_time = now < self._next_check <= now + seconds
+        if not is_checked_in_time:
+            with suppress(RuntimeError):  # the lock has already been released
+                self._wake_up.release()
+        return lambda: self._pending.pop(function, None)
 
-    def _start(self) -> _Worker | None:
-        if next(self._started) >= MAX_WORKERS:
-            return None
-
-        worker = _Worker()
-        try:
-            # An idle worker must not delay interpreter exit. A daemon thread is safe here, because another thread
-            # always waits for a busy worker's result.
-            threading.Thread(target=self._serve, args=[worker], name="concordat-worker", daemon=True).start()
-        except RuntimeError:  # the system is out of threads, or the interpreter is shutting down
-            return None
-        return worker
-
-    def _serve(self, worker: _Worker) -> None:
+    def _serve(self) -> None:
         while True:
-            worker.run_next()
-            self._idle.append(worker)
+            self._next_check = math.inf  # this check may miss a timer that is being added, so ``add`` must wake us
+            for function, due in self._pending.copy().items():
+                if due <= time.monotonic():
+                    with suppress(RuntimeError):  # the system is out of threads, so leave the timer for the next check
+                        threading.Thread(target=function, name="concordat", daemon=True).start()
+                        self._pending.pop(function, None)
+
+            self._next_check = min(self._pending.copy().values(), default=math.inf)
+            self._wake_up.acquire(timeout=min(max(self._next_check - time.monotonic(), 0.01), 3600))
 
 
 class _Worker:
-    """The mailbox of one worker thread, which sleeps in ``run_next`` until ``give`` hands it a function."""
+    """A thread that sleeps until ``give`` hands it a function, and adds itself to ``idle`` after running it."""
 
-    def __init__(self) -> None:
-        self._function: Callable[[], None] | None = None
+    _function: Callable[[], None]
 
+    def __init__(self, idle: list[_Worker]) -> None:
         # A plain lock is the cheapest way to wake a thread, and gevent patches locks whenever it patches threads.
         self._wake_up = threading.Lock()
         self._wake_up.acquire()
+
+        # An idle worker must not delay interpreter exit. Whoever needs a busy worker's result waits for it.
+        threading.Thread(target=self._serve, args=[idle], name="concordat-worker", daemon=True).start()
 
     def give(self, function: Callable[[], None]) -> None:
         self._function = function
         self._wake_up.release()
 
-    def run_next(self) -> None:
-        self._wake_up.acquire()
-        function, self._function = self._function, None
-        assert function
-        function()
+    def _serve(self, idle: list[_Worker]) -> None:
+        while self._wake_up.acquire():
+            self._function()
+            del self._function  # an idle worker must not keep the request alive
+            idle.append(self)

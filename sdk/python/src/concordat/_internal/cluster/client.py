@@ -161,9 +161,7 @@ class Cluster:
         """Send the request once, and wait until it completes or the failure detector abandons it."""
         process = os.getpid()  # the detector contains a lock, so it cannot be shared across a fork (see _find)
         detector = self._detectors.get(process) or self._detectors.setdefault(process, FailureDetector(self.nodes))
-        answer = detector.wait(status, in_background(functools.partial(status.send, path, content, timeout)))
-        detector.succeeded()
-        return answer
+        return detector.wait(status, in_background(functools.partial(status.send, path, content, timeout)))
 
     def _fresh(self) -> Status | None:
         """Return the cached Status, unless it is more than 10 s old or has been invalidated."""

@@ -42,27 +42,23 @@ class FailureDetector:
         self._running = False
         self._last_probe = self._last_success = -math.inf
 
-    def succeeded(self) -> None:
-        """Record that the cluster has answered a request."""
-        self._last_success = time.monotonic()
-
     def wait(self, status: Status, response: Future[Json]) -> Json:
         """Wait for the response to a request sent with ``status``. Raise TryError if it fails or is abandoned."""
-        if futures.wait([response], _SLOW_AFTER).done:
-            return response.result()
+        if not futures.wait([response], _SLOW_AFTER).done:
+            given_up: Future[str] = Future()
+            try:
+                self._join(given_up, status)
+                either: list[Future[Any]] = [response, given_up]
+                futures.wait(either, return_when=futures.FIRST_COMPLETED)
+            finally:
+                with self._mutex:
+                    self._waiting.pop(given_up, None)
+            if not response.done():
+                raise TryError(f"{status.node.url}: {given_up.result()}")
 
-        given_up: Future[str] = Future()
-        try:
-            self._join(given_up, status)
-            either: list[Future[Any]] = [response, given_up]
-            futures.wait(either, return_when=futures.FIRST_COMPLETED)
-        finally:
-            with self._mutex:
-                self._waiting.pop(given_up, None)
-
-        if response.done():
-            return response.result()
-        raise TryError(f"{status.node.url}: {given_up.result()}")
+        answer = response.result()
+        self._last_success = time.monotonic()
+        return answer
 
     def _join(self, given_up: Future[str], status: Status) -> None:
         """Register a slow request, and start the polling thread if it is not running."""

@@ -24,6 +24,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 from urllib.parse import urlsplit
 
+from .. import workers
 from ..wire.trace import missing_trace_headers
 
 T = TypeVar("T")
@@ -216,7 +217,7 @@ def _verify_role(sock: socket.socket) -> None:
 
 
 def in_background(send: Callable[[], T]) -> Future[T]:
-    """Send a request on its own thread, so that the caller can stop waiting: http.client cannot be interrupted."""
+    """Send a request on another thread, so that the caller can stop waiting: http.client cannot be interrupted."""
     future: Future[T] = Future()
 
     def run() -> None:
@@ -225,5 +226,6 @@ def in_background(send: Callable[[], T]) -> Future[T]:
         except BaseException as error:
             future.set_exception(error)
 
-    threading.Thread(target=contextvars.copy_context().run, args=[run], name="concordat", daemon=True).start()
+    if not workers.offer(run, "cluster"):
+        threading.Thread(target=contextvars.copy_context().run, args=[run], name="concordat", daemon=True).start()
     return future
