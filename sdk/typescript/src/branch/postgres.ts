@@ -8,8 +8,8 @@
 //
 // docs/design/libraries/branch.md specifies the SQL, and the Protocol interface in dialect.ts documents the methods.
 
-import { createHash, randomBytes } from "node:crypto";
-import { millis } from "../wire/names.js";
+import { createHash } from "node:crypto";
+import { millis, randomName } from "../wire/names.js";
 import type { BranchState, Dialect, Protocol } from "./dialect.js";
 import type { IsolationLevel } from "./isolation.js";
 import { PostgresSavepoints } from "./postgres-savepoints.js";
@@ -199,7 +199,7 @@ class PostgresProtocol implements Protocol {
     // A receipt has the form PARTICIPANT=ID:RUN:OWNER:TIMEOUT:NONCE.
     const [participant, _id, _run, owner] = previous.split(/[=:]/);
     const timeout = millis(timeLeft(scope));
-    const nonce = randomBytes(6).toString("hex");
+    const nonce = randomName(12, 16);
     return `${participant}=${scope.run}:${owner}:${timeout}:${nonce}`;
   }
 

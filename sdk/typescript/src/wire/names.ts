@@ -1,6 +1,6 @@
 // The syntax of names, and shared limits. A name that passes these checks is safe to embed in a SQL literal.
 
-import { randomBytes } from "node:crypto";
+import { randomInt } from "node:crypto";
 
 export const DEFAULT_TIMEOUT = 10_000;
 export const MAX_TIMEOUT = 60_000;
@@ -27,7 +27,8 @@ export function checkId(id: string): void {
     throw new TypeError(`id must be 1 to 48 characters from [A-Za-z0-9._-], not only dots; got "${id.slice(0, 64)}"`);
 }
 
-/** Returns a random string of lowercase letters and digits, with 5 bits of entropy per character. */
-export function randomName(length: number): string {
-  return Array.from(randomBytes(length), (byte) => (byte % 32).toString(32)).join("");
+/** Returns a random string of digits and lowercase letters. `radix` is the size of the alphabet. */
+export function randomName(length: number, radix = 32): string {
+  // Unlike randomBytes, randomInt fetches its entropy in large batches.
+  return Array.from({ length }, () => randomInt(radix).toString(radix)).join("");
 }
