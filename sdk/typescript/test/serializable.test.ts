@@ -49,12 +49,12 @@ test("a branch whose validation fails is rolled back without waiting for the oth
   const query = connection.query.bind(connection) as (...args: unknown[]) => Promise<unknown>;
   let sentMeanwhile = "";
   Object.assign(connection, {
-    async query(config: { text?: string }, ...rest: unknown[]) {
-      if (config.text?.includes("validate_branch")) {
+    async query(text: string, ...rest: unknown[]) {
+      if (text.includes("validate_branch")) {
         for (let turn = 0; turn < 10; turn++) await new Promise(setImmediate); // one iteration per round trip
         sentMeanwhile = stale.log.join("\n");
       }
-      return query(config, ...rest);
+      return query(text, ...rest);
     },
   });
   connection.release();

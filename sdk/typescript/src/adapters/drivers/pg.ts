@@ -41,9 +41,10 @@ export const pgDriver: Driver<Client> = {
   dialect: POSTGRES,
 
   async query(client, text) {
-    const results: QueryResult | QueryResult[] = await client.query({ text, rowMode: "array" });
-    const rows = [results].flat().at(-1)?.rows ?? [];
-    return rows.map((row) => String(row.at(-1) ?? ""));
+    // pg takes a string faster than an options object, which it would copy.
+    const results: QueryResult | QueryResult[] = await client.query(text);
+    const { rows }: QueryResult = Array.isArray(results) ? results.at(-1) : results;
+    return rows.map((row) => String(Object.values(row).at(-1) ?? ""));
   },
 
   methods(session, client) {
