@@ -26,7 +26,7 @@
 // docs/design/libraries/branch.md.
 
 import type { EventEmitter } from "node:events";
-import { race, within } from "../support/time.js";
+import { race } from "../support/time.js";
 import { messageOf } from "../wire/errors.js";
 import { MAX_TIMEOUT, millis, qualifierOf } from "../wire/names.js";
 import type { BranchState, Dialect, Protocol } from "./dialect.js";
@@ -40,6 +40,8 @@ const SCHEMA_VERSION = 1;
 
 /** How long the library's own statements may take before the connection is considered dead, in milliseconds. */
 export const STEP_TIMEOUT = 5000;
+
+const EXHAUSTED = Symbol("exhausted");
 
 /** The outcome of a one-phase commit. If it is unknown, `cause` is the error that the commit returned. */
 export interface OnePhase {
@@ -171,14 +173,16 @@ export class Branch implements BranchState {
   async connect(mayDeadlock: boolean): Promise<void> {
     const { scope, pool } = this;
     const limit = scope.poolTimeout;
-    const conflict = new AbortController();
-    const timer = setInterval(() => mayDeadlock && pool.exhausted() && conflict.abort(), limit);
     const waitingSince = performance.now();
+    let timer: NodeJS.Timeout | undefined;
+    const exhaustion = new Promise<never>((_, reject) => {
+      if (mayDeadlock) timer = setInterval(() => pool.exhausted() && reject(EXHAUSTED), limit);
+    });
 
     try {
-      await this.acquire(MAX_TIMEOUT, AbortSignal.any([scope.signal, conflict.signal]));
+      await this.acquire(MAX_TIMEOUT, scope.signal, exhaustion);
     } catch (error) {
-      if (!conflict.signal.aborted) {
+      if (error !== EXHAUSTED) {
         scope.failures.unavailable ||= !scope.signal.aborted;
         throw error;
       }
@@ -189,11 +193,11 @@ export class Branch implements BranchState {
     }
   }
 
-  /** Takes a connection from the pool, waiting at most `timeout` ms. */
-  async acquire(timeout: number, signal?: AbortSignal): Promise<void> {
+  /** Takes a connection from the pool, waiting at most `timeout` ms, or until `signal` or `giveUp` ends the wait. */
+  async acquire(timeout: number, signal?: AbortSignal, giveUp?: Promise<never>): Promise<void> {
     const acquired = this.pool.acquire();
     try {
-      this.connection = await within(timeout, signal, (signal) => race(acquired, signal));
+      this.connection = await race(giveUp ? Promise.race([acquired, giveUp]) : acquired, signal, timeout);
       this.connection.on("error", this.disconnect);
     } catch (error) {
       // Pools cannot cancel a checkout, so release the connection if it arrives later.
@@ -259,7 +263,7 @@ export class Branch implements BranchState {
     const { pool } = this;
     const connection = await pool.acquire();
     const sent = pool.query(connection, statement);
-    await within(1000, undefined, (signal) => race(sent, signal)).then(
+    await race(sent, undefined, 1000).then(
       () => pool.release(connection, false),
       (error) => pool.release(connection, !isFromDatabase(error)),
     );

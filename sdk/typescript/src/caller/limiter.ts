@@ -5,7 +5,7 @@
 // before it takes any locks. See docs/design/libraries/caller.md for the reasons behind each adjustment of the limit.
 
 import { isEnclosed } from "../support/storage.js";
-import { race, within } from "../support/time.js";
+import { race } from "../support/time.js";
 import { ConcordatError } from "../wire/errors.js";
 
 /** The name that all submitted transactions share. */
@@ -79,7 +79,7 @@ export class Limiter {
     // The limit grows even if no run arrives or ends.
     const growthCheck = setInterval(() => limit.grantWaiting(performance.now()), GROWTH_STEP);
     try {
-      await within(maxWait, signal, (signal) => race(granted, signal));
+      await race(granted, signal, maxWait);
       return permit;
     } catch {
       this.release(permit);

@@ -133,13 +133,8 @@ export class Cluster {
       if (status instanceof TryError) return;
 
       const { node, cluster_id, timeline } = status;
-      await this.transport.send(
-        `${node}/v1/transactions${path}`,
-        1000,
-        signal,
-        `${cluster_id}/${timeline}`,
-        JSON.stringify(body),
-      );
+      const url = `${node}/v1/transactions${path}`;
+      await this.transport.send(url, 1000, signal, `${cluster_id}/${timeline}`, JSON.stringify(body)).answer;
     });
   }
 
@@ -166,9 +161,8 @@ export class Cluster {
         if (now.cluster_id === status.cluster_id) timeline = now.timeline;
         const url = `${now.node}/v1/transactions${path}`;
         const cluster = `${status.cluster_id}/${timeline}`;
-        const answer = await this.#detector.watch(now, signal, (signal) =>
-          this.transport.send<T>(url, TRY_TIMEOUT, signal, cluster, content),
-        );
+        const sending = this.transport.send<T>(url, TRY_TIMEOUT, signal, cluster, content);
+        const answer = await this.#detector.watch(now, sending);
         if (!(answer instanceof TryError)) return answer;
 
         // A try that was sent and not explicitly rejected may have committed, regardless of later responses.

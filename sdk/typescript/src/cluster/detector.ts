@@ -8,9 +8,8 @@
 // The detector abandons the request if another node has become the leader, or if the target node is silent while others
 // respond. The client can then resend the request elsewhere.
 
-import { withAlarm } from "../support/time.js";
 import { type Status, statusAt } from "./nodes.js";
-import { type Transport, TryError } from "./try.js";
+import { type Transport, type Try, TryError } from "./try.js";
 
 /** The detector starts to monitor a request after this many milliseconds. */
 const SLOW_AFTER = 500;
@@ -24,7 +23,7 @@ const SILENT_AFTER = 10;
 /** Polls every node's Status for as long as any of the client's requests is slow. */
 export class FailureDetector {
   /** The slow requests, and the Status that each was sent with. */
-  readonly #waiting = new Set<{ status: Status; controller: AbortController }>();
+  readonly #waiting = new Set<{ status: Status; abandon(reason: Error): void }>();
   /** The number of probes sent to each URL since its last response. */
   readonly #unanswered = new Map<string, number>();
   #running = false;
@@ -37,25 +36,19 @@ export class FailureDetector {
     private readonly forget: (status: Status) => boolean,
   ) {}
 
-  /** Calls `send` with a signal that also aborts if the request should be resent to another node. */
-  async watch<T>(status: Status, signal: AbortSignal, send: (signal: AbortSignal) => Promise<T>): Promise<T> {
-    let leave: (() => void) | undefined;
-
-    // Called only if the request is still waiting after SLOW_AFTER.
-    const join = (controller: AbortController) => {
-      const slowTry = { status, controller };
+  /** Waits for the answer to a try, and abandons the try if the request should be resent to another node. */
+  async watch<T>(status: Status, sending: Try<T>): Promise<T | TryError> {
+    const slowTry = { status, abandon: sending.abandon };
+    const timer = setTimeout(() => {
       this.#waiting.add(slowTry);
-      leave = () => this.#waiting.delete(slowTry);
       if (!this.#running) this.#probeAll();
-    };
+    }, SLOW_AFTER);
 
-    try {
-      const answer = await withAlarm(SLOW_AFTER, join, signal, send);
-      if (!(answer instanceof TryError)) this.#lastSuccess = performance.now();
-      return answer;
-    } finally {
-      leave?.();
-    }
+    const answer = await sending.answer;
+    clearTimeout(timer);
+    this.#waiting.delete(slowTry);
+    if (!(answer instanceof TryError)) this.#lastSuccess = performance.now();
+    return answer;
   }
 
   /**
@@ -92,14 +85,14 @@ export class FailureDetector {
     if (responded) this.#unanswered.delete(node);
     if (news instanceof TryError) return;
 
-    for (const { status, controller } of this.#waiting) {
+    for (const { status, abandon } of this.#waiting) {
       const silent = (this.#unanswered.get(status.node) ?? 0) >= SILENT_AFTER;
       const reason = reasonToGiveUp(status, news, silent);
       if (!reason) continue;
 
       // Behind a load balancer, idle connections may lead to the dead machine too.
       if (this.forget(status)) this.transport.closeIdleConnections();
-      controller.abort(new Error(reason));
+      abandon(new Error(reason));
     }
   }
 }

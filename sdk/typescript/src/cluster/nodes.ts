@@ -35,7 +35,7 @@ function withAdviceOnPort(node: string, error: TryError): TryError {
 /** Fetches the Status from one URL. Returns an error unless the node is the leader or can forward requests to one. */
 export async function statusAt(transport: Transport, node: string): Promise<Status | TryError> {
   const at = performance.now();
-  const status = await transport.send<Status>(`${node}/v1/cluster`, 1000);
+  const status = await transport.send<Status>(`${node}/v1/cluster`, 1000).answer;
   if (status instanceof TryError) return withAdviceOnPort(node, status);
 
   if (!status.leader && !status.ready) return new TryError(`${node} has no known leader`, 503, { reason: "NO_LEADER" });

@@ -53,6 +53,6 @@ export function submit(
 export async function release(cluster: Cluster, status: Status, id: string, body: object): Promise<string | undefined> {
   // Keep trying in the background after the wait ends, or the locks would be held until the run times out.
   const tries = within(10_000, undefined, (signal) => cluster.call(status, signal, `/${id}:release`, body));
-  const answer = await within(1000, undefined, (signal) => race(tries, signal)).catch(() => undefined);
+  const answer = await race(tries, undefined, 1000).catch(() => undefined);
   return answer instanceof TryError ? undefined : answer?.outcome;
 }

@@ -7,10 +7,9 @@
 import * as http from "node:http";
 import * as https from "node:https";
 import * as net from "node:net";
-import { json, text } from "node:stream/consumers";
 import * as tls from "node:tls";
 import { withoutContext } from "../support/storage.js";
-import { race, within } from "../support/time.js";
+import { race } from "../support/time.js";
 import { ConcordatError, type ErrorKind, messageOf } from "../wire/errors.js";
 import { traceHeaders } from "../wire/trace.js";
 import { type ClusterOptions, tlsOptions } from "./credentials.js";
@@ -63,6 +62,13 @@ export class TryError extends Error {
     const message = prefix + this.message + (reason ? ` (${reason})` : "");
     return new ConcordatError(kind, message, { id, reason, participant });
   }
+}
+
+/** A request on its way to a node. */
+export interface Try<T> {
+  /** Never rejects. */
+  answer: Promise<T | TryError>;
+  abandon(reason: Error): void;
 }
 
 /** Manages the connections to the nodes. The constructor validates the options, but does not connect. */
@@ -122,18 +128,12 @@ export class Transport {
   }
 
   /**
-   * Sends one request: a POST if it has a body, and a GET otherwise. Errors are returned, not thrown.
+   * Sends one request: a POST if it has a body, and a GET otherwise.
    *
    * `timeout` is in milliseconds. `cluster` is the expected CLUSTER_ID/TIMELINE; a cluster with a different identity
    * rejects the request.
    */
-  async send<T>(
-    url: string,
-    timeout: number,
-    signal?: AbortSignal,
-    cluster?: string,
-    body?: string,
-  ): Promise<T | TryError> {
+  send<T>(url: string, timeout: number, signal?: AbortSignal, cluster?: string, body?: string): Try<T> {
     const headers = {
       // The node gets slightly less time, so that its own timeout error can still reach us.
       "request-timeout": `${Math.ceil(timeout * 0.9)}ms`,
@@ -144,37 +144,40 @@ export class Transport {
       ...(this.#token && { authorization: `Bearer ${this.#token}` }),
     };
     const { protocol } = new URL(url);
+    const options = { method: body ? "POST" : "GET", agent: this.#agents[protocol], headers };
+    let request: http.ClientRequest | undefined;
     let sent = false;
-    const exchange = async (signal: AbortSignal) => {
-      signal.throwIfAborted();
-      const options = { method: body ? "POST" : "GET", agent: this.#agents[protocol], headers, signal };
-      const response = await new Promise<http.IncomingMessage>((resolve, reject) => {
-        const request = (protocol === "http:" ? http : https).request(url, options, resolve);
-        request.once("socket", () => {
-          sent = true;
-        });
-        request.on("error", reject).end(body);
-      });
-      if (response.statusCode === 200) return Object(await json(response)) as T;
+    let abandon!: Try<T>["abandon"];
 
-      // A node's errors are JSON, but a proxy's may be anything.
-      const content = await text(response);
-      const { message, details } = await (async () => Object(JSON.parse(content)))().catch(() => ({}));
-      return new TryError(
-        message || `${url}: ${response.statusCode}: ${content.slice(0, 200)}`,
-        response.statusCode,
-        details ?? {},
-      );
+    const exchange = (resolve: (response: [status: number, content: string]) => void, reject: typeof abandon) => {
+      abandon = reject;
+      signal?.throwIfAborted();
+      request = (protocol === "http:" ? http : https).request(url, options, (response) => {
+        const chunks: Buffer[] = [];
+        response.on("data", (chunk) => chunks.push(chunk)).on("error", reject);
+        response.on("end", () => resolve([response.statusCode ?? 0, Buffer.concat(chunks).toString()]));
+      });
+      request.on("socket", () => {
+        sent = true;
+      });
+      request.on("error", reject).end(body);
     };
-    try {
-      return await within(timeout, signal, (signal) =>
-        race(
-          withoutContext(() => exchange(signal)),
-          signal,
-        ),
-      );
-    } catch (error) {
-      return new TryError(`${url}: ${messageOf(error)}`, 0, { code: String(Object(error).code) }, sent);
-    }
+
+    const received = withoutContext(() => new Promise(exchange));
+    const answer = race(received, signal, timeout)
+      .then(([status, content]) => parse<T>(url, status, content))
+      .catch((error) => {
+        request?.destroy(); // a request that is still waiting for its socket must never be sent
+        return new TryError(`${url}: ${messageOf(error)}`, 0, { code: String(Object(error).code) }, sent);
+      });
+    return { answer, abandon };
   }
+}
+
+async function parse<T>(url: string, status: number, content: string): Promise<T | TryError> {
+  if (status === 200) return Object(JSON.parse(content));
+
+  // A node's errors are JSON, but a proxy's may be anything.
+  const { message, details } = await (async () => Object(JSON.parse(content)))().catch(() => ({}));
+  return new TryError(message || `${url}: ${status}: ${content.slice(0, 200)}`, status, details ?? {});
 }

@@ -3,7 +3,7 @@
 // continue the same hold. Holds exist only in memory, so a graceful shutdown must give them time to finish.
 
 import { processWide } from "../support/globals.js";
-import { race, within } from "../support/time.js";
+import { race } from "../support/time.js";
 import { randomName } from "../wire/names.js";
 import { isServiceName } from "../wire/ticket.js";
 import type { Hold, Registry } from "./hold.js";
@@ -52,7 +52,7 @@ export async function finishHolds(timeout = 5000): Promise<void> {
 
   const holds = holders.flatMap((holder) => [...holder.holds]);
   const finished = Promise.all(holds.map((hold) => hold.finished));
-  await within(timeout, undefined, (signal) => race(finished, signal)).catch(() => {});
+  await race(finished, undefined, timeout).catch(() => {});
 
   await Promise.all(holds.map((hold) => hold.drop()));
 }

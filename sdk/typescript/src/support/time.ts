@@ -1,4 +1,5 @@
-// Helpers for timeouts and cancellation, built on AbortSignal.
+// Helpers for timeouts and cancellation, built on AbortSignal. A signal is expensive to create, so prefer `race` to
+// `within` if the work cannot be cancelled anyway.
 
 import { setTimeout as delay } from "node:timers/promises";
 
@@ -7,40 +8,37 @@ export function sleep(ms: number, signal: AbortSignal): Promise<boolean> {
   return delay(ms, true, { signal }).catch(() => false);
 }
 
-/** Resolves or rejects when `promise` does, but rejects as soon as the signal aborts. */
-export function race<T>(promise: Promise<T>, signal: AbortSignal): Promise<T> {
+const timedOut = (ms: number) => new DOMException(`${ms} ms have passed`, "TimeoutError");
+
+/** Settles when `promise` does, but rejects as soon as the signal aborts or `ms` milliseconds have passed. */
+export function race<T>(promise: Promise<T>, signal: AbortSignal | undefined, ms?: number): Promise<T> {
   return new Promise((resolve, reject) => {
-    const abort = () => reject(signal.reason);
-    if (signal.aborted) abort();
-    signal.addEventListener("abort", abort);
-    promise.then(resolve, reject).finally(() => signal.removeEventListener("abort", abort));
+    const settle = <V>(how: (value: V) => void, value: V) => {
+      clearTimeout(timer);
+      signal?.removeEventListener("abort", abort);
+      how(value);
+    };
+    const abort = () => settle(reject, signal?.reason);
+    const timer = ms === undefined ? undefined : setTimeout(() => settle(reject, timedOut(ms)), ms);
+
+    signal?.addEventListener("abort", abort);
+    if (signal?.aborted) abort();
+    promise.then(
+      (value) => settle(resolve, value),
+      (error) => settle(reject, error),
+    );
   });
 }
 
 /** Calls `work` with a signal that aborts after `ms` milliseconds, or when `parent` aborts. */
-export function within<T>(
+export async function within<T>(
   ms: number,
-  parent: AbortSignal | undefined,
-  work: (signal: AbortSignal) => Promise<T>,
-): Promise<T> {
-  const expire = (controller: AbortController) =>
-    controller.abort(new DOMException(`${ms} ms have passed`, "TimeoutError"));
-  return withAlarm(ms, expire, parent, work);
-}
-
-/**
- * Calls `work` with a signal that aborts when `parent` does. If the work is still running after `ms` milliseconds,
- * `alarm` is called with the signal's controller.
- */
-export async function withAlarm<T>(
-  ms: number,
-  alarm: (controller: AbortController) => void,
   parent: AbortSignal | undefined,
   work: (signal: AbortSignal) => Promise<T>,
 ): Promise<T> {
   const controller = new AbortController();
   const abort = () => controller.abort(parent?.reason);
-  const timer = setTimeout(() => alarm(controller), ms);
+  const timer = setTimeout(() => controller.abort(timedOut(ms)), ms);
   if (parent?.aborted) abort();
   parent?.addEventListener("abort", abort);
   try {
