@@ -1,0 +1,152 @@
+package arch
+
+import (
+	"path"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+)
+
+// A newcomer must be able to finish the manual. Words are counted as by wc -w, so code and the markup of tables count too.
+const (
+	readmeBudget    = 850 // outside its code
+	developerBudget = 10_000
+	operatorBudget  = 5_000
+	siteBudget      = 110_000 // without comments and the folded variants of messages
+)
+
+const indexPage = "docs/README.md"
+
+var (
+	languages = []string{"Go", "Java", "Python", "TypeScript"}
+	databases = []string{"PostgreSQL", "MySQL"}
+
+	foldedVariants = regexp.MustCompile(`(?s)<details><summary>Variants</summary>.*?</details>`)
+	htmlComment    = regexp.MustCompile(`<!--.*?-->`)
+	numberedStep   = regexp.MustCompile(`(?m)^\d+\. .*$`)
+	labeledLink    = regexp.MustCompile(`\[([^\]]+)\]\(([^)\s]+)\)`)
+)
+
+// manual has the text of each page, by its path.
+type manual map[string]string
+
+func readManual(t *testing.T) manual {
+	m := manual{}
+	for _, s := range sources(t) {
+		if path.Ext(s.path) == ".md" {
+			m[s.path] = s.text
+		}
+	}
+	return m
+}
+
+// part returns the page that a link leads to or, if the link has an anchor, that section with its subsections.
+func (m manual) part(t *testing.T, target string) *source {
+	page, anchor, _ := strings.Cut(target, "#")
+	text := m[page]
+	if anchor == "" {
+		return &source{path: page, text: text}
+	}
+
+	// A comment in a block of code can look like a heading.
+	withoutCode := codeBlock.ReplaceAllStringFunc(text, func(code string) string { return strings.Repeat(" ", len(code)) })
+	headings := heading.FindAllStringIndex(withoutCode, -1)
+	level := func(position []int) int { return strings.Index(text[position[0]:], " ") }
+
+	i := slices.Index(anchors(text), anchor)
+	if i < 0 {
+		t.Fatalf("%s does not exist", target)
+	}
+	end := len(text)
+	for _, next := range headings[i+1:] {
+		if level(next) <= level(headings[i]) {
+			end = next[0]
+			break
+		}
+	}
+	return &source{path: page, text: text[headings[i][0]:end]}
+}
+
+// steps returns the target of each step in a path of the index. Where a step has several links, it takes the chosen one.
+func (m manual) steps(t *testing.T, section *source, choices ...string) (targets []string) {
+	for _, step := range numberedStep.FindAllString(section.text, -1) {
+		offered := labeledLink.FindAllStringSubmatch(step, -1)
+		if len(offered) > 1 {
+			offered = slices.DeleteFunc(offered, func(link []string) bool { return !slices.Contains(choices, link[1]) })
+		}
+		if len(offered) != 1 {
+			t.Fatalf("this step needs exactly one link for %q: %s", choices, step)
+		}
+		targets = append(targets, path.Join(path.Dir(indexPage), offered[0][2]))
+	}
+	if len(targets) == 0 {
+		t.Fatalf("this path has no steps:\n%s", section.text)
+	}
+	return targets
+}
+
+// followPath returns the words on a path, including its own list of steps. Each step must link to the next one.
+func (m manual) followPath(t *testing.T, anchor string, choices ...string) int {
+	section := m.part(t, indexPage+anchor)
+	total := countWords(section.text)
+
+	targets := m.steps(t, section, choices...)
+	for i, target := range targets {
+		step := m.part(t, target)
+		total += countWords(step.text)
+		if i+1 < len(targets) && !slices.Contains(links(step), targets[i+1]) {
+			t.Errorf("%s does not link to the next step, %s", target, targets[i+1])
+		}
+	}
+	return total
+}
+
+// siteWords returns the words on the pages that docs/site/stage.py publishes.
+func (m manual) siteWords(t *testing.T) (total int) {
+	published, _, found := strings.Cut(m[indexPage], "\n## In the repository\n")
+	if !found {
+		t.Fatalf("%s lacks the section for the pages that are not published", indexPage)
+	}
+
+	pages := map[string]bool{indexPage: true}
+	for _, target := range links(&source{path: indexPage, text: published}) {
+		page, _, _ := strings.Cut(target, "#")
+		pages[page] = true
+	}
+	for page := range pages {
+		shown := foldedVariants.ReplaceAllString(m[page], "")
+		total += countWords(htmlComment.ReplaceAllString(shown, ""))
+	}
+	return total
+}
+
+func countWords(text string) int { return len(strings.Fields(text)) }
+
+// With -v, this test prints the counts.
+func TestWordBudgets(t *testing.T) {
+	m := readManual(t)
+	check := func(name string, words, budget int) {
+		t.Logf("%-40s %7d of %d", name, words, budget)
+		if words > budget {
+			t.Errorf("%s has %d words, but may have only %d: delete or move some text, without compressing the rest", name, words, budget)
+		}
+	}
+
+	check("the README", countWords(codeBlock.ReplaceAllString(m["README.md"], "")), readmeBudget)
+	for _, language := range languages {
+		for _, database := range databases {
+			check("the path for "+language+" and "+database, m.followPath(t, "#path-for-developers", language, database), developerBudget)
+		}
+	}
+	check("the path for operators", m.followPath(t, "#path-for-operators"), operatorBudget)
+	check("the site", m.siteWords(t), siteBudget)
+}
+
+// The error reference shows one message for each error. The others are folded, where the search still finds them.
+func TestVariantsAreFolded(t *testing.T) {
+	shown := foldedVariants.ReplaceAllString(readManual(t)[errorsPage], "")
+	for _, messages := range regexp.MustCompile(`(?m)(^    \S.*\n){2,}`).FindAllString(shown, -1) {
+		t.Errorf("%s shows several messages for one error; move all but one to its variants:\n%s", errorsPage, messages)
+	}
+}
