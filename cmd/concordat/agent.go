@@ -29,7 +29,7 @@ import (
 const (
 	backupHelp = `To make a backup, stop the participant and copy the whole --data-dir.
 After restoring a backup, start the participant once with --new-incarnation, then run
-'concordat participants add NAME --accept-incarnation'. Until then it does not vote.`
+'concordat participants accept NAME --accept-loss'. Until then it does not vote.`
 	failoverHelp = `After a restart, failover or restore of the database, the cluster checks whether it has
 lost commits. If none are lost, transactions resume automatically. Otherwise see
 'concordat participants lost-commits --help'.`
@@ -83,7 +83,7 @@ func newAgentFlags(a *app, cmd *cobra.Command) *agentFlags {
 // dataDirFlag adds the required flag --data-dir, and --new-incarnation for its backups.
 func (f *agentFlags) dataDirFlag(cmd *cobra.Command) {
 	f.dataDir = cmd.Flags().String("data-dir", "", "directory for the participant's data")
-	cmd.Flags().BoolVar(&f.spec.NewIncarnation, "new-incarnation", false, "mark the data as restored from a backup; it cannot vote until 'participants add --accept-incarnation'")
+	cmd.Flags().BoolVar(&f.spec.NewIncarnation, "new-incarnation", false, "mark the data as restored from a backup; it cannot vote until you run 'participants accept'")
 	config.CommandLineOnly(cmd.Flags(), "new-incarnation")
 }
 

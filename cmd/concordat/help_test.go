@@ -200,7 +200,9 @@ var badUsage = map[string]string{
 	"participants remove a --yes":      "--yes",
 	"participants remove a --give-up":  "--yes",
 	"participants lost-commits":        "accepts 1 arg",
-	"participants accept-instance":     "accepts 1 arg",
+	"participants accept":              "accepts 1 arg",
+
+	"participants accept a --instance 7-1 --endpoint h:1": "cannot be combined",
 
 	"server":                     "--id",
 	"server --id a":              "--data-dir",

@@ -18,7 +18,7 @@ func newParticipantsCommand(a *app) *cobra.Command {
 		Example: `  concordat participants list
   concordat participants add seats --endpoint 127.0.0.1:7301`,
 	}, newParticipantsListCommand(a), newParticipantsAddCommand(a), newParticipantsRemoveCommand(a), newParticipantsAcknowledgeCommand(a),
-		newParticipantsPreparedCommand(a), newParticipantsLostCommitsCommand(a), newParticipantsAcceptInstanceCommand(a))
+		newParticipantsPreparedCommand(a), newParticipantsLostCommitsCommand(a), newParticipantsAcceptCommand(a))
 }
 
 func newParticipantsListCommand(a *app) *cobra.Command {
@@ -56,30 +56,18 @@ each endpoint, so all must be running and serve the same data. The endpoints rep
 the registered ones, unless --join is set.
 
 A participant that restarts with different data (restored or wiped) does not vote until
-an operator accepts the data with --accept-incarnation. In that case, omit --endpoint to
-keep the registered endpoints.`,
+an operator accepts the data with 'concordat participants accept'.`,
 		Example: `  concordat participants add seats --endpoint 127.0.0.1:7301
-  concordat participants add payments --endpoint 127.0.0.1:7312 --join
-  concordat participants add seats --accept-incarnation`,
+  concordat participants add payments --endpoint 127.0.0.1:7312 --join`,
 		Args: cobra.ExactArgs(1),
 	})
 	endpoints := cmd.Flags().StringSlice("endpoint", nil, "address of the participant: host:port, or NODE@host:port for the agent inside a node (may be repeated)")
-	accept := cmd.Flags().Bool("accept-incarnation", false, "accept the participant's data even though it was restored or wiped since it registered")
 	join := cmd.Flags().Bool("join", false, "add --endpoint to the registered endpoints instead of replacing them")
 	return a.query(cmd, func(ctx context.Context, c *client.Client, args []string) (*output, error) {
-		if len(*endpoints) == 0 && !*accept {
+		if len(*endpoints) == 0 {
 			return nil, usageErrorf("--endpoint is required: specify the address of participant %s as host:port", args[0])
 		}
-		if len(*endpoints) == 0 {
-			p, err := registry.Find(ctx, c, args[0])
-			if err != nil {
-				return nil, err
-			}
-			if *endpoints = p.GetEndpoints(); len(*endpoints) == 0 {
-				return nil, usageErrorf("--endpoint is required, because the restored cluster has no address for participant %s; specify it as host:port", args[0])
-			}
-		}
-		p, err := c.AddParticipant(ctx, &pb.AddParticipantRequest{Name: args[0], Endpoints: *endpoints, AcceptIncarnation: *accept, Join: *join})
+		p, err := c.AddParticipant(ctx, &pb.AddParticipantRequest{Name: args[0], Endpoints: *endpoints, Join: *join})
 		return show(p, participantsText(p)), err
 	})
 }

@@ -20,7 +20,7 @@ lagging standby was promoted or a backup was restored. COMMITTED IN shows the pa
 that still have their changes. The list holds up to 100000 transactions.
 
 The database rejects new branches until a server with all commits is back, or until you
-run 'concordat participants accept-instance NAME --accept-loss'. Then repair the data, and
+run 'concordat participants accept NAME --accept-loss'. Then repair the data, and
 run this command with --acknowledge, which prints the list one last time, empties it and
 clears the alert.`,
 		Example: `  concordat participants lost-commits payments
@@ -70,7 +70,7 @@ func lossAdvice(name string, d *pb.DatabaseInfo) *text {
 		t.line("Repair the data, then run: concordat participants lost-commits %s --acknowledge", name)
 	case hasLoss:
 		t.line("%s takes no new branches. Bring back a server that has all commits, or continue without them:\n"+
-			"  concordat participants accept-instance %[1]s --instance %s --accept-loss", name, d.GetInstance())
+			"  concordat participants accept %[1]s --instance %s --accept-loss", name, d.GetInstance())
 	case !d.GetAdmitted():
 		t.line("The cluster has not checked the current server of %s yet. If that lasts, run: concordat doctor", name)
 	}

@@ -93,8 +93,8 @@ var outputs = map[string]outputShape{
 	"cert renew":     {"Certificates", "Certificate"},
 	"cert rotate-ca": {"Certificates", "Certificate"},
 
-	"participants accept-instance": {"Participant", ""},
-	"participants lost-commits":    {"LostCommits", "LostCommit"},
+	"participants accept":       {"Participant", ""},
+	"participants lost-commits": {"LostCommits", "LostCommit"},
 }
 
 const (

@@ -190,7 +190,7 @@ groups:
         annotations:
           summary: Cluster {{ $labels.cluster }} cannot tell which server of a database is the primary.
           description: The agents reach several writable servers, or a restored dump.
-          action: Run 'concordat alerts list' for the servers. Stop the wrong one, or choose with 'concordat participants accept-instance NAME --instance INSTANCE'.
+          action: Run 'concordat alerts list' for the servers. Stop the wrong one, or choose with 'concordat participants accept NAME --instance INSTANCE'.
           runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#ambiguous_primary
       # The second condition spares short-lived certificates that are renewed in time.
       - alert: concordat_certificate_expiring

@@ -361,7 +361,7 @@ func (e *Explanation) adviseUnfinished(t *pb.TransactionResponse, registry map[s
 		switch p := registry[m.Participant]; {
 		case p == nil:
 		case p.GetPendingIncarnation() != "":
-			e.advise("concordat participants add "+m.Participant+" --accept-incarnation",
+			e.advise("concordat participants accept "+m.Participant+" --accept-loss",
 				"%s restarted with different data (%s) and is excluded from transactions. Check that its data is complete, then run:", m.Participant, p.GetPendingIncarnation())
 		case len(p.GetEndpoints()) == 0:
 			e.advise("concordat participants add "+m.Participant+" --endpoint HOST:PORT",
@@ -435,7 +435,7 @@ func (e *Explanation) adviseFinished(t *pb.TransactionResponse) {
 	default:
 		command := ""
 		if t.GetReason().GetCode() == pb.Reason_INCARNATION {
-			command = "concordat participants add " + t.GetReason().GetParticipant() + " --accept-incarnation"
+			command = "concordat participants accept " + t.GetReason().GetParticipant() // no --accept-loss: by now it may have another loss
 		}
 		if text, ok := abortAdvice[t.GetReason().GetCode()]; ok {
 			e.advise(command, "%s", text)

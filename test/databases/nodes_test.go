@@ -413,7 +413,8 @@ func TestNodesFollowANewIncarnation(t *testing.T) {
 
 	for _, kind := range databases {
 		h.awaitEndpoints(kind, 3, 0)
-		h.awaitOutput("participants add "+kind+" --accept-incarnation", "active")
+		h.awaitOutput("participants accept "+kind, "has different data .* --accept-loss")
+		h.awaitOutput("participants accept "+kind+" --accept-loss", kind+" continues with its new data")
 	}
 	h.awaitAll()
 	h.commitBothKinds()
@@ -473,8 +474,8 @@ func TestNodeThatListsACopyIsAvoided(t *testing.T) {
 	}
 	for _, kind := range databases {
 		h.awaitOutput("alerts list", "ambiguous_primary .* participant "+kind+": its agents reach a logical copy")
-		h.awaitOutput("participants accept-instance "+kind, "is chosen, but it may lack commits")
-		h.awaitOutput("participants accept-instance "+kind+" --accept-loss", kind+" continues")
+		h.awaitOutput("participants accept "+kind, "is chosen, but it may lack commits")
+		h.awaitOutput("participants accept "+kind+" --accept-loss", kind+" continues")
 	}
 	h.awaitAll()
 }

@@ -469,7 +469,7 @@ func twoPrimaries(s *system) {
 	if len(named) == 0 {
 		s.t.Fatalf("the alert names no instance but %s: %v", former, alert)
 	}
-	if out, err := s.try("participants", "accept-instance", bank, "--instance", named[0]); err != nil && !strings.Contains(out, "may lack commits") {
+	if out, err := s.try("participants", "accept", bank, "--instance", named[0]); err != nil && !strings.Contains(out, "may lack commits") {
 		s.t.Fatal(err)
 	}
 	s.awaitCheck()

@@ -109,7 +109,7 @@ func restoreWholeDump(s *system, server *soleServer) {
 	if s.kind() == "postgres" {
 		s.awaitAlert(ambiguousPrimary)
 		for range 2 {
-			if _, err := s.try("participants", "accept-instance", bank); err == nil {
+			if _, err := s.try("participants", "accept", bank); err == nil {
 				s.t.Fatal("the choice of a server has accepted its loss too")
 			}
 		}
@@ -133,7 +133,10 @@ func restoreDumpWithoutConcordat(s *system, server *soleServer) {
 		s.Restart(agent.Process)
 	}
 	eventually.True(s.t, "the alert stale_endpoint fires", func() bool { return s.alert("stale_endpoint") != nil })
-	s.run("participants", "add", bank, "--accept-incarnation")
+	if _, err := s.try("participants", "accept", bank); err == nil {
+		s.t.Fatal("a new incarnation was accepted without --accept-loss")
+	}
+	s.run("participants", "accept", bank, "--accept-loss")
 
 	s.startLoad()
 	s.awaitCommits()

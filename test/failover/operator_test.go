@@ -70,7 +70,7 @@ func (s *system) wantWorking() {
 // accept is the operator's command that lets bank continue.
 func (s *system) accept() {
 	s.t.Helper()
-	s.run("participants", "accept-instance", bank, "--accept-loss", "--reason", "a test")
+	s.run("participants", "accept", bank, "--accept-loss", "--reason", "a test")
 }
 
 // tryDatabase returns what the leader knows about the servers of bank.

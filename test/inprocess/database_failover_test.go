@@ -226,7 +226,7 @@ func TestLostCommitsAreNamed(t *testing.T) {
 		restore()
 
 		env.step("the alert, the list and the record", func() {
-			if a := env.awaitAlert("lost_commits", "bank"); a.GetCount() != 2 || !strings.Contains(a.GetAction(), "accept-instance bank") {
+			if a := env.awaitAlert("lost_commits", "bank"); a.GetCount() != 2 || !strings.Contains(a.GetAction(), "accept bank") {
 				t.Errorf("the alert is %v", a)
 			}
 			if c := env.wantLost("bank", "lost-1", "lost-2").GetCommits()[0]; !slices.Equal(c.GetCommittedIn(), []string{"shop"}) || c.GetDecidedAt() == nil {
@@ -243,7 +243,7 @@ func TestLostCommitsAreNamed(t *testing.T) {
 			env.wantBlocked("bank")
 			env.wantLost("bank", "lost-1", "lost-2")
 			_, err := env.client.AcknowledgeLostCommits(env.ctx(), &pb.AcknowledgeLostCommitsRequest{Name: "bank", Epoch: env.info("bank").GetDatabase().GetEpoch()})
-			env.wantError(err, rpc.ReasonConflictingState, "accept-instance")
+			env.wantError(err, rpc.ReasonConflictingState, "accept")
 		})
 		env.step("an accepted loss stays listed, and blocks no later server", func() {
 			env.accept("bank", "")

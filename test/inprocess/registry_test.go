@@ -134,7 +134,7 @@ func TestOtherIncarnation(t *testing.T) {
 		wantRejected := func(at *testParticipant) {
 			env.t.Helper()
 			_, err := env.client.AddParticipant(env.ctx(), &pb.AddParticipantRequest{Name: "p", Endpoints: []string{at.address}})
-			env.wantError(err, rpc.ReasonWrongIncarnation, "--accept-incarnation")
+			env.wantError(err, rpc.ReasonWrongIncarnation, "participants accept p --accept-loss")
 			if now := env.info("p"); now.GetIncarnation() != before.GetIncarnation() || !slices.Equal(now.GetEndpoints(), before.GetEndpoints()) || now.GetPendingIncarnation() == "" {
 				t.Errorf("it is %v, was %v", now, before)
 			}
@@ -252,7 +252,7 @@ func TestStaleEndpoint(t *testing.T) {
 				env.register("p", p, true)
 				stranger.start()
 				env.waitUntil("an alert says why", func() bool { return strings.Contains(env.alert("stale_endpoint", "p").GetSummary(), problem) })
-				if action := env.alert("stale_endpoint", "p").GetAction(); strings.Contains(action, "--accept-incarnation") != (problem == "has other data") {
+				if action := env.alert("stale_endpoint", "p").GetAction(); strings.Contains(action, "--accept-loss") != (problem == "has other data") {
 					t.Errorf("only other data can be accepted, but the advice is %q", action)
 				}
 				env.mustCommit(request("b", pb.Wait_COMPLETED, branch("p", add("x", 1))))

@@ -113,7 +113,7 @@ func (o *operator) readAlerts() (asksFor string, ambiguous bool) {
 
 	alerts, _ := o.sim.client.ListAlerts(o.sim.within(5 * time.Second)) // it waits for a silent agent
 	for _, a := range alerts.GetAlerts() {
-		_, rest, found := strings.Cut(a.GetAction(), "accept-instance "+o.name+" --instance ")
+		_, rest, found := strings.Cut(a.GetAction(), "accept "+o.name+" --instance ")
 		switch {
 		case found && a.GetName() == "lost_commits":
 			asksFor = strings.TrimSuffix(rest, " --accept-loss'")

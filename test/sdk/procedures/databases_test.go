@@ -325,6 +325,6 @@ func (d *deployment) restoreParticipant(kind string) {
 
 	d.spawn("miles", agent+" --data-dir copy --new-incarnation")
 	withMiles.WantDiagnosis(t, "miles, incarnation")
-	d.run("concordat participants add miles --accept-incarnation")
+	d.run("concordat participants accept miles --accept-loss")
 	withMiles.WantWorking(t)
 }

@@ -64,7 +64,7 @@ func examineParticipant(ctx context.Context, c *client.Client, p *pb.Participant
 	}
 	if p.GetPendingIncarnation() != "" {
 		list = append(list, Finding{about, Broken, "incarnation", "restarted with different data (" + p.GetPendingIncarnation() + ") and is excluded from transactions",
-			"check that its data is complete, then run: concordat participants add " + p.GetName() + " --accept-incarnation"})
+			"check that its data is complete, then run: concordat participants accept " + p.GetName() + " --accept-loss"})
 	}
 	list = append(list, examineLosses(p)...)
 	if p.GetUndelivered() > 0 {
@@ -83,8 +83,7 @@ func examineParticipant(ctx context.Context, c *client.Client, p *pb.Participant
 			return append(list, alertFinding(alert))
 		}
 	}
-	answers := func(e *pb.EndpointState) bool { return e.GetProblem() == "" }
-	awaitsAdmission := registry.NotAdmitted(p) && slices.ContainsFunc(p.GetEndpointStates(), answers)
+	awaitsAdmission := registry.NotAdmitted(p) && registry.HasHealthyEndpoint(p)
 	if awaitsAdmission && examineLosses(p) == nil {
 		list = append(list, Finding{about, Broken, "admission", "the cluster has not admitted a server of its database yet", "that usually takes a second; if it persists, run: concordat alerts list"})
 	}

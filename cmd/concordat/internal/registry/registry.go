@@ -36,6 +36,19 @@ func Find(ctx context.Context, c *client.Client, name string) (*pb.ParticipantIn
 	return nil, rpc.Errorf(rpc.ReasonParticipantUnknown, "participant %q is not registered; add it with --endpoint host:port", name)
 }
 
+// MayHaveNewIncarnation reports whether a participant may have other data than it registered with. For one without a
+// database, nothing else can need an acceptance, so it does not rely on the leader's probes, which may be seconds old.
+func MayHaveNewIncarnation(p *pb.ParticipantInfo) bool {
+	// An agent that does not register itself leaves no pending incarnation. Only the probes have seen its data.
+	hasOtherData := func(e *pb.EndpointState) bool { return strings.Contains(e.GetProblem(), "has other data") }
+	return p.GetDatabase() == nil || p.GetPendingIncarnation() != "" || slices.ContainsFunc(p.GetEndpointStates(), hasOtherData)
+}
+
+// HasHealthyEndpoint reports whether the leader's last probes have found the registered data at some endpoint.
+func HasHealthyEndpoint(p *pb.ParticipantInfo) bool {
+	return slices.ContainsFunc(p.GetEndpointStates(), func(e *pb.EndpointState) bool { return e.GetProblem() == "" })
+}
+
 // ChooseInstance makes an instance the primary, which is admitted only if it has lost nothing. instance may be empty if
 // the agents reach only one.
 func ChooseInstance(ctx context.Context, c *client.Client, name, instance string) (*pb.ParticipantInfo, error) {

@@ -52,7 +52,7 @@ func lossAlert(m *fsm.Machine, participant string) *pb.Alert {
 	action := "repair the data of the transactions that " + list + "' lists, then run " + list + " --acknowledge'"
 	if m.AwaitsAcceptance(participant) {
 		summary += ", and takes no new branches"
-		action = fmt.Sprintf("see %s'; then bring back a server that has all commits, or continue without them: 'concordat participants accept-instance %s --instance %s --accept-loss'",
+		action = fmt.Sprintf("see %s'; then bring back a server that has all commits, or continue without them: 'concordat participants accept %s --instance %s --accept-loss'",
 			list, participant, info.GetInstance())
 	}
 
@@ -73,7 +73,7 @@ func ambiguityAlert(participant, problem string, s survey, inUse *sighting) *pb.
 	}
 	return alert.New(alert.AmbiguousPrimary, participant,
 		fmt.Sprintf("participant %s: %s (%s); %s", participant, problem, s, consequence),
-		"stop the server that must not be used, or correct the addresses of the agents; or choose a server with 'concordat participants accept-instance "+
+		"stop the server that must not be used, or correct the addresses of the agents; or choose a server with 'concordat participants accept "+
 			participant+" --instance INSTANCE'")
 }
 
@@ -83,7 +83,7 @@ func copyAlert(participant string, d *fsm.Disagreement, s survey) *pb.Alert {
 	return alert.New(alert.AmbiguousPrimary, participant,
 		fmt.Sprintf("participant %s: its agents previously reached different servers, and the only one that they reach now may be a copy (%s); it takes no new branches", participant, s),
 		fmt.Sprintf("bring back the server that was in use and an agent that reaches it (these did: %s), or correct the addresses of the other agents; "+
-			"only if the listed server has replaced it as the primary, run 'concordat participants accept-instance %s --instance INSTANCE'",
+			"only if the listed server has replaced it as the primary, run 'concordat participants accept %s --instance INSTANCE'",
 			fsm.Truncate(strings.Join(d.Witnesses, ", "), maxListBytes), participant))
 }
 
@@ -92,5 +92,5 @@ func stampAlert(participant string, found *sighting) *pb.Alert {
 	return alert.New(alert.AmbiguousPrimary, participant,
 		fmt.Sprintf("participant %s: its server %q has the stamp %.32q of a restore point; it takes no new branches", participant, found.GetName(), found.GetStamp()),
 		"if you have recovered the databases to that point, stop all nodes and agents, and run 'concordat restore-point restore'; if this server has only restarted or "+
-			"failed over while the point was created, run 'concordat participants accept-instance "+participant+" --instance "+found.GetName()+"'")
+			"failed over while the point was created, run 'concordat participants accept "+participant+" --instance "+found.GetName()+"'")
 }

@@ -73,7 +73,7 @@ func (p *Client) alerts() (alerts []*pb.Alert) {
 			summary := fmt.Sprintf("endpoint %s of participant %s is skipped: %.200q", e.Address, p.Name, rpc.FromError(e.Problem).Message)
 			action := "if the participant has moved, replace its endpoints with 'concordat participants add " + p.Name + " --endpoint HOST:PORT'"
 			if rpc.ReasonOf(e.Problem) == rpc.ReasonWrongIncarnation {
-				action += "; if its data were restored, check that they are complete, then run 'concordat participants add " + p.Name + " --accept-incarnation'"
+				action += "; if its data were restored, check that they are complete, then run 'concordat participants accept " + p.Name + " --accept-loss'"
 			}
 			return append(alerts, alert.New(alert.StaleEndpoint, p.Name, summary, action))
 		}

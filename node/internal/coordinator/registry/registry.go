@@ -92,7 +92,7 @@ func (reg *Registry) Add(ctx context.Context, req *pb.AddParticipantRequest) (*p
 	if err != nil {
 		e := rpc.FromError(err)
 		if e.Reason == rpc.ReasonWrongIncarnation {
-			e.Message += "; check that its data is complete, then run 'concordat participants add " + name + " --accept-incarnation'"
+			e.Message += "; check that its data is complete, then run 'concordat participants accept " + name + " --accept-loss'"
 		}
 		e.Participant = name
 		return nil, e

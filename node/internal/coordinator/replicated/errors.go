@@ -62,7 +62,7 @@ func RejectionError(r *fsm.Rejection, id string) *rpc.Error {
 		return OldEpoch(id, r.Detail)
 	case fsm.KindLossNotAccepted:
 		return rpc.ParticipantErrorf(r.Detail, rpc.ReasonConflictingState,
-			"the loss is not accepted yet, so the next check would list it again; first run 'concordat participants accept-instance %s --accept-loss'", r.Detail)
+			"the loss is not accepted yet, so the next check would list it again; first run 'concordat participants accept %s --accept-loss'", r.Detail)
 	case fsm.KindQuarantined:
 		return rpc.ParticipantErrorf(r.Detail, rpc.ReasonConflictingState, "%s", rpc.QuarantinedError(r.Detail).Message)
 	}
