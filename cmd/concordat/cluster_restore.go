@@ -29,7 +29,7 @@ node's id or certificate (--credentials) is revoked in the backup.
 The restored cluster does not contact a participant until that participant registers with
 it. Branches whose outcome is not in the backup stay prepared until an operator resolves
 them: see
-https://github.com/concordat-tx/concordat/blob/main/docs/operate/backup.md`,
+https://github.com/concordat-tx/concordat/blob/main/docs/operate/after-restore.md`,
 		Example: `  concordat cluster restore monday.backup --id n1 --data-dir data/n1
   concordat cluster restore - --config node-n1.yaml --data-dir data/n1 < monday.backup`,
 		Args: cobra.ExactArgs(1),

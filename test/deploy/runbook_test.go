@@ -67,6 +67,7 @@ func TestGuideCommands(t *testing.T) {
 	t.Parallel()
 	for _, page := range []string{
 		"runbook.md", "backup.md", "consistent-backups.md", "membership.md", "failover.md", "deploy.md", "kubernetes.md", "upgrade.md", "monitoring.md",
+		"quorum-loss.md", "restore-cluster.md", "new-cluster.md", "after-restore.md", "restore-database.md", "restore-store.md",
 	} {
 		commands := set{}
 		for _, m := range guideCommand.FindAllStringSubmatch(readFile(t, "docs/operate/"+page), -1) {

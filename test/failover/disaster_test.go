@@ -22,8 +22,8 @@ import (
 	"github.com/concordat-tx/concordat/test/support/skip"
 )
 
-// TestDisaster follows the procedures of docs/operate/backup.md that an operator needs when there is no proper backup.
-// The numbers of the steps are those of the page.
+// TestDisaster follows docs/operate/new-cluster.md and restore-database.md, which an operator needs when there is no
+// proper backup. The numbers of the steps are those of the pages.
 func TestDisaster(t *testing.T) {
 	procedures := []struct {
 		name string

@@ -17,6 +17,6 @@
 // TestOneMoment uses the same transfers to test reports, dumps and restore points (docs/design/pause.md). Beyond the
 // gate it needs the programs of '.ci/deps backups'.
 //
-// TestMaintenance runs the procedures of docs/operate/maintenance.md under these transfers, and TestDisaster two of
-// docs/operate/backup.md. TestVendorTools runs routine maintenance. All three have the build tag soak.
+// TestMaintenance runs the procedures of docs/operate/maintenance.md under these transfers, and TestDisaster those of
+// new-cluster.md and restore-database.md. TestVendorTools runs routine maintenance. All three have the build tag soak.
 package failover

@@ -38,7 +38,7 @@ var advice = map[rpc.ErrorReason]string{
 	rpc.ReasonInternal:               "Look up the transaction by its id before you run the work again, and [report the bug](../CONTRIBUTING.md).",
 	rpc.ReasonInvalidArgument:        "Correct the request; see the [limits](limits.md).",
 	rpc.ReasonLocked:                 "Read again. If the error persists, run `concordat tx explain` for that transaction.",
-	rpc.ReasonMayHaveCommitted:       "Ask an operator to run `concordat tx explain ID`; see [the effects on clients](../operate/backup.md#effects-on-clients).",
+	rpc.ReasonMayHaveCommitted:       "Ask an operator to run `concordat tx explain ID`; see [the effects on clients](../operate/after-restore.md#effects-on-clients).",
 	rpc.ReasonNoLeader:               retryAtNode + " If the error persists, see the [runbook](../operate/runbook.md#no_leader).",
 	rpc.ReasonNotDecided:             "Wait for the decision, or run `concordat tx abort ID`.",
 	rpc.ReasonNotFound:               "Check the id. To make sure that the transaction never begins, [abort it](../guides/http.md#submit-get-list-abort).",
@@ -58,8 +58,8 @@ var advice = map[rpc.ErrorReason]string{
 	rpc.ReasonUnimplemented:          "Compare the releases of client and server, and [upgrade](../operate/upgrade.md) the older one.",
 	rpc.ReasonUnreachable:            retryAtNode + " If the error persists, check the addresses.",
 	rpc.ReasonWrongCluster:           "Correct the addresses of the nodes or of the participant.",
-	rpc.ReasonWrongGeneration:        "The cluster was restored or has lost history. If an earlier request received no response, the outcome is unknown; see [the effects on clients](../operate/backup.md#effects-on-clients).",
-	rpc.ReasonWrongIncarnation:       "Start the participant with its original data, or [accept the restored data](../operate/backup.md#restoring-a-store-or-an-http-agent).",
+	rpc.ReasonWrongGeneration:        "The cluster was restored or has lost history. If an earlier request received no response, the outcome is unknown; see [the effects on clients](../operate/after-restore.md#effects-on-clients).",
+	rpc.ReasonWrongIncarnation:       "Start the participant with its original data, or [accept the restored data](../operate/restore-store.md).",
 	rpc.ReasonWrongParticipant:       "[Register the current addresses](../operate/runbook.md#stale_endpoint) of the participant.",
 }
 
