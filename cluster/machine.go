@@ -112,7 +112,7 @@ func (m *machine) StoreConfiguration(index uint64, c raft.Configuration) {
 	}
 	m.mu.Unlock()
 	if m.replica.raft.Load() != nil {
-		m.replica.trans.DropStrangers()
+		m.replica.trans.CloseUnauthorized()
 	}
 }
 

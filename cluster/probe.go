@@ -31,7 +31,7 @@ func (r *Replica) probeLoop() {
 		if force {
 			reported = time.Now()
 		}
-		r.trans.DropStrangers()
+		r.trans.CloseUnauthorized()
 		if r.probeAll(force) {
 			if err := r.dir.PruneStarts(); err != nil {
 				r.fail.report(err)

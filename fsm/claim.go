@@ -41,7 +41,7 @@ func (m *Machine) applyClaim(index, term uint64, c *fsmpb.Claim) Result {
 	return Result{Participant: &next}
 }
 
-// applyAcknowledgeClaim clears a participant's claims. Lifting a quarantine means that its claim is believed, so a
+// applyAcknowledgeClaim clears a participant's claims. Lifting a quarantine means that its claim is accepted, so a
 // generation starts unless one has started since. The cluster cannot wait for the participant to repeat the claim,
 // because the participant's term is no longer evidence of a loss once the cluster has reached a later term.
 func (m *Machine) applyAcknowledgeClaim(index uint64, c *fsmpb.AcknowledgeClaim) Result {

@@ -227,7 +227,7 @@ func (l *streamLayer) check(h hello, expected string) *refusal {
 		return &refusal{UnknownNode, fmt.Sprintf("node %q does not know %q, and a node can join only while the cluster has a leader", self.ID, h.Node)}
 	case h.Waits:
 		return l.refuseWaiting(h, self)
-	case !l.admits(id):
+	case !l.isAuthorized(id):
 		// Do not answer Removed, which stops the peer: it may be a member that this node's log does not show yet.
 		return &refusal{UnknownNode, fmt.Sprintf("node %q does not know %s as a member, and no member names it", self.ID, id)}
 	case h.MaxVersion < l.Version():
@@ -235,7 +235,7 @@ func (l *streamLayer) check(h hello, expected string) *refusal {
 			l.Version(), h.Node, h.MaxVersion, fsm.ErrUnsupportedVersion)}
 	case !l.isMember(id):
 		return nil // it is recorded once the log shows that it is a member
-	case l.believes(h) && l.lostEntries(h):
+	case l.isVerifiedMember(h) && l.lostEntries(h):
 		return &refusal{NotReady, fmt.Sprintf("the data directory of node %q is an older copy", self.ID)}
 	}
 	return l.recordPeer(h)
@@ -382,7 +382,7 @@ func (l *streamLayer) refuse(r *refusal, peer hello, address string) error {
 func (l *streamLayer) reportRefusal(ours, by hello, address string) error {
 	e := refusedBy(by, address)
 	// The bootstrap may have completed since this node said that it was empty. That refusal must not stop the new member.
-	if !ours.Waits && l.believes(by) {
+	if !ours.Waits && l.isVerifiedMember(by) {
 		l.OnRefused(e)
 	}
 	return l.noteRefusal(e, by, address)

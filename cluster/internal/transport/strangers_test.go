@@ -48,7 +48,7 @@ func awaitClose(t *testing.T, conn net.Conn) {
 }
 
 // A peer has three ways to tell a node to stop: its verdict, its answer, and its record of the node's log.
-func TestOnlyAMemberIsBelieved(t *testing.T) {
+func TestOnlyAMemberCanStopANode(t *testing.T) {
 	for name, change := range map[string]func(*hello){
 		"member":          func(*hello) {},
 		"invented member": func(h *hello) { h.Joined = 999999 },
@@ -89,7 +89,7 @@ func TestOnlyAMemberIsBelieved(t *testing.T) {
 				t.Error("the probe has succeeded")
 			}
 			if got, want := len(e.refused), map[string]int{"member": 3}[name]; got != want {
-				t.Errorf("%d refusals are believed, want %d", got, want)
+				t.Errorf("%d refusals took effect, want %d", got, want)
 			}
 		})
 	}
@@ -97,21 +97,21 @@ func TestOnlyAMemberIsBelieved(t *testing.T) {
 
 func TestAdmissionOfUnknownNodes(t *testing.T) {
 	for _, tc := range []struct {
-		node, leader     string
-		vouched, refused bool
+		node, leader            string
+		listedByMember, refused bool
 	}{
 		{node: "n4"},
 		{node: "n4", leader: "n4#7"},
 		{node: "n4", leader: "n2", refused: true},
-		{node: "n4", leader: "n2", vouched: true},
+		{node: "n4", leader: "n2", listedByMember: true},
 		{node: "revoked", refused: true},
-		{node: "revoked", vouched: true},
+		{node: "revoked", listedByMember: true},
 	} {
 		e := newMember(t)
 		h := helloOf(tc.node, 7)
 		h.Members = []string{h.memberID()}
 		e.leader.Store(tc.leader)
-		if tc.vouched {
+		if tc.listedByMember {
 			member := helloOf("n2", 0)
 			member.Members = h.Members
 			e.record(t, member)
@@ -126,7 +126,7 @@ func TestAdmissionOfUnknownNodes(t *testing.T) {
 }
 
 // A connection that a node has opened as a member does not outlast its removal.
-func TestDropStrangers(t *testing.T) {
+func TestCloseUnauthorized(t *testing.T) {
 	e := newMember(t)
 	e.members.Store([]string{"n1", "revoked"})
 	peer := newEndpoint(t, "revoked")
@@ -138,7 +138,7 @@ func TestDropStrangers(t *testing.T) {
 	e.respond(func(any) any { return &raft.RequestVoteResponse{} })
 	check(t, request())
 	e.members.Store([]string{"n1"})
-	e.DropStrangers()
+	e.CloseUnauthorized()
 	failed := make(chan error, 1)
 	go func() { failed <- request() }() // on the pooled connection
 	select {

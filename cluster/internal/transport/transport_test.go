@@ -277,7 +277,7 @@ func TestRefusals(t *testing.T) {
 			}
 			if tc.code == OtherCluster {
 				if len(peer.refused) > 0 {
-					t.Error("a node of another cluster is believed")
+					t.Error("a node of another cluster has stopped this one")
 				}
 			} else if r := receive(t, peer.refused); r.Code != tc.code || r.Message == "" {
 				t.Errorf("OnRefused got %+v, want code %s", r, tc.code)

@@ -85,16 +85,38 @@ func (b *Branch) callSucceeded() { b.inFlight, b.Err, b.RetryAt = false, nil, 0 
 // Driver runs one transaction during one leadership. All times are offsets from an arbitrary fixed point on the
 // leader's monotonic clock. A Driver is not safe for concurrent use.
 type Driver struct {
-	cfg       *Config
-	rec       *fsm.Txn
-	branches  []Branch
-	deadline  time.Duration // end of the prepare budget
-	decision  *Decision     // made but not yet applied
-	retryAt   time.Duration // when to retry a failed proposal
+	cfg *Config
+
+	// rec is the replicated record, as last applied. Only OnApplied replaces it, and never with an earlier attempt.
+	rec *fsm.Txn
+
+	// branches has the progress of each branch. While rec is PREPARING, it holds the votes of the current attempt. It is
+	// cleared when the decision is applied, and then holds the acknowledgements.
+	//
+	// Invariant: branches[i] belongs to rec.Branches[i].
+	branches []Branch
+
+	// deadline is the end of the prepare budget. It matters only while rec is PREPARING, and a restart renews it.
+	deadline time.Duration
+
+	// decision has been made, but not yet applied. No branch is prepared while it is set. No Commit is sent because of
+	// it either: only the decision in rec is final.
+	//
+	// Invariant: decision is nil unless rec is PREPARING.
+	decision *Decision
+
+	// proposed means that a Decide, Restart or Finish is in flight. There is at most one, and OnApplied or OnNotApplied
+	// ends it.
+	proposed bool
+
+	// retryAt is when to repeat a proposal that has failed, or 0.
+	//
+	// Invariant: retryAt is 0 while proposed is set.
+	retryAt time.Duration
+
 	conflicts conflicts
-	inOrder   bool // branches are prepared sequentially
-	proposed  bool // a Decide, Restart or Finish is in flight
-	done      bool // Completed was emitted
+	inOrder   bool // the branches of this attempt are prepared sequentially
+	done      bool // Completed was emitted; never cleared
 }
 
 // Decision is a decision to propose. It is final only once the log has applied it.

@@ -22,10 +22,14 @@ const maxClusterIDBytes = 64
 // fence caches the Binding and rejects requests that contradict it (P14). Reads are lock-free.
 type fence struct {
 	cfg      Config
-	identity resource.Identity                // as read by Open
-	binding  atomic.Pointer[resource.Binding] // the durable binding
+	identity resource.Identity // as read by Open
+	// binding is never nil. It is replaced only after the resource manager has stored the new value, so it is never
+	// ahead of the durable one.
+	binding atomic.Pointer[resource.Binding]
 	// floor is the highest floor received, possibly above the durable one. Losing it in a restart is safe: the
 	// next request carries it again, and Forget stores the floor atomically with the deletions.
+	//
+	// Invariant: floor and finishedBelow never decrease; see storeMax.
 	floor atomic.Pointer[rpc.Attempt]
 	// finishedBelow is the highest FinishedBelow received (P8), or zero. It stays valid under later leaders.
 	finishedBelow atomic.Pointer[rpc.Attempt]

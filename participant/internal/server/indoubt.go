@@ -15,7 +15,10 @@ import (
 type inDoubtSet struct {
 	stale atomic.Bool // a prepared branch may be missing, so the next rescan comes early
 
-	mu       sync.Mutex // guards all below, and the fields of the branches
+	mu sync.Mutex // guards all below, and the fields of the branches
+	// branches is keyed by transaction id.
+	//
+	// Invariant: branches[id].ref.ID == id, so the set has at most one attempt of a transaction.
 	branches map[string]*inDoubtBranch
 	// changed has the branches that were prepared or settled during the current rescan. It is nil outside a rescan.
 	changed map[resource.Ref]bool

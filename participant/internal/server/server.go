@@ -51,16 +51,27 @@ type Server struct {
 	settledSince atomic.Int64                      // branches settled since the last round of forgetLoop
 	forgetNow    chan struct{}                     // capacity 1; starts a round early
 	rescanNow    chan struct{}                     // capacity 1; see rescanSoon
-	retrySlots   *semaphore.Weighted               // see maxSettling
-	batchSlots   *semaphore.Weighted               // see maxBatchWorkers
+
+	// retrySlots has maxSettling slots. Every retry of a decision holds one, whether it comes from settleLater or from
+	// the leader. A first try needs none.
+	retrySlots *semaphore.Weighted
+	// batchSlots has maxBatchWorkers slots. A worker of SettleBatch holds one until it ends, even after the response.
+	batchSlots *semaphore.Weighted
 
 	lifetime context.Context
 	stop     context.CancelFunc // ends lifetime
 	tasks    sync.WaitGroup
 	closing  sync.Once
 
-	mu       sync.Mutex            // guards settling, and keeps tasks from starting after stop
-	settling map[resource.Ref]bool // see settleLater
+	// mu guards settling. It is also held while a task is started and while stop is called, so that no task starts
+	// once Close waits for tasks.
+	mu sync.Mutex
+
+	// settling has the branches whose decision is known, and is being applied in the background. It is not durable:
+	// after a restart, the leader's retries and the inquiries bring the decisions back.
+	//
+	// Invariant: each entry has exactly one goroutine in keepSettling, and len(settling) <= maxRetried.
+	settling map[resource.Ref]bool
 }
 
 // timeouts limit the calls to the resource manager that belong to no single loop. Each grows when it expires

@@ -17,6 +17,10 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
+// This file applies decisions to submitted branches. A decision arrives in a Commit, a Rollback or a SettleBatch of the
+// leader, or as the answer to an inquiry. All of them end in settle. If that fails, the leader gets no acknowledgement
+// and retries, and settleLater retries too, so that the branch releases its locks even if the leader is gone.
+
 type decision bool
 
 const (
@@ -49,6 +53,8 @@ func (s *Server) settleRequest(ctx context.Context, f *pb.Fence, b *pb.BranchRef
 	if err := s.fence.verify(ctx, f, false); err != nil {
 		return nil, err
 	}
+
+	// If the database has failed over during the call, the result is that of a former server (F2).
 	st, err := s.applyDecision(ctx, ref, d)
 	if err = cmp.Or(err, s.fence.epoch.check(f)); err != nil {
 		return nil, err
@@ -60,6 +66,7 @@ func (s *Server) settleRequest(ctx context.Context, f *pb.Fence, b *pb.BranchRef
 func (s *Server) applyDecision(ctx context.Context, ref resource.Ref, d decision) (st resource.Settlement, err error) {
 	start := time.Now()
 	s.activity.markCalled()
+
 	// The leader may retry more calls at once than a slow database can finish within their timeout. Each would be cancelled
 	// halfway, lose its connection, and slow settleLater down. So these retries share settleLater's concurrency limit.
 	if s.isSettling(ref) {
@@ -68,12 +75,14 @@ func (s *Server) applyDecision(ctx context.Context, ref resource.Ref, d decision
 		}
 		defer s.retrySlots.Release(1)
 	}
+
 	if st, err = s.settle(ctx, ref, d); err != nil {
 		if rpc.ReasonOf(err) != rpc.ReasonOtherHeld {
 			s.settleLater(ref, d, firstSettleDelay)
 		}
 		return st, err
 	}
+
 	s.metrics.settling.Observe(time.Since(start).Seconds())
 	s.reach.settledAt.Store(new(time.Now()))
 	return st, nil
@@ -90,20 +99,23 @@ func (s *Server) settle(ctx context.Context, ref resource.Ref, d decision) (reso
 		return resource.Settlement{}, fmt.Errorf("waiting for another request of transaction %s: %w", ref.ID, err)
 	}
 	defer unlock()
+
 	st, err := s.callSettle(ctx, ref, d)
 	if err != nil {
 		s.warnUnlessDown("cannot settle a decided branch, retrying", "txn", ref.ID, "attempt", ref.Attempt,
 			"decision", d.String(), "error", err)
 		return resource.Settlement{}, rpc.Errorf(rpc.ReasonOutcomeUnknown, "the %s failed and will be retried: %w", d, err)
 	}
+
 	found := st.Settled.String()
 	switch st.Settled {
 	case pb.Settled_SETTLED_DONE:
-	case pb.Settled_SETTLED_UNSPECIFIED:
+	case pb.Settled_SETTLED_UNSPECIFIED: // another attempt of the id is prepared
 		s.doubt.attemptConflict(ref)
 		return resource.Settlement{}, rpc.Errorf(rpc.ReasonOtherHeld, "the %s of attempt %s of %s must wait: %s", d, ref.Attempt, ref.ID, st.Message)
 	case pb.Settled_HEURISTIC_COMMIT, pb.Settled_HEURISTIC_ROLLBACK, pb.Settled_HEURISTIC_HAZARD:
-		if d == commit && st.Settled == pb.Settled_HEURISTIC_HAZARD && s.fence.mayBeForgotten(ctx, ref) {
+		commitFoundNoBranch := d == commit && st.Settled == pb.Settled_HEURISTIC_HAZARD
+		if commitFoundNoBranch && s.fence.mayBeForgotten(ctx, ref) {
 			found = belowFloor
 			st.Message = fsm.Truncate("the branch is below the floor, so it was either forgotten after finishing or lost: "+st.Message, fsm.MaxReasonBytes)
 			s.log.Warn("commit for an unknown branch below the floor: a late duplicate, unless the cluster also reports the branch",
@@ -115,6 +127,7 @@ func (s *Server) settle(ctx context.Context, ref resource.Ref, d decision) (reso
 	default:
 		return resource.Settlement{}, rpc.Errorf(rpc.ReasonInternal, "the resource manager answered a %s with %v", d, st.Settled)
 	}
+
 	if s.doubt.remove(ref) {
 		s.alerts.resolve(ref, branchAlerts...)
 	}
@@ -158,12 +171,48 @@ const batchWait = 250 * time.Millisecond
 
 // SettleBatch applies many decisions. It responds after batchWait at the latest, so that a slow branch does not hold up
 // the others. The leader sends the unacknowledged ones again, each in its own request, and gets their errors and heuristic outcomes then.
-func (s *Server) SettleBatch(ctx context.Context, req *pb.SettleBatchRequest) (_ *pb.SettleBatchResponse, err error) {
+func (s *Server) SettleBatch(ctx context.Context, req *pb.SettleBatchRequest) (*pb.SettleBatchResponse, error) {
+	refs, err := s.parseBatch(req)
+	if err != nil {
+		return nil, err
+	}
+	if err := s.fence.verify(ctx, req.GetFence(), false); err != nil {
+		return nil, err
+	}
+
+	waiting, respond := context.WithTimeout(ctx, batchWait)
+	defer respond()
+	decisions := req.GetDecisions()
+	done := make([]atomic.Bool, len(refs))
+	s.spawn(func(ctx context.Context) {
+		defer respond()
+
+		// A branch that has started outlives the request: cancelling it would cost a database its connection.
+		ctx, cancel := context.WithTimeout(ctx, s.timeouts.settle.Get(settleTimeout))
+		defer cancel()
+
+		s.forEachInBatch(waiting, len(refs), func(i int) {
+			st, err := s.applyDecision(ctx, refs[i], decisions[i].GetOutcome() == pb.Outcome_COMMIT)
+			done[i].Store(err == nil && st.Settled == pb.Settled_SETTLED_DONE)
+		})
+	})
+	<-waiting.Done()
+
+	resp := &pb.SettleBatchResponse{Done: make([]bool, len(done))}
+	for i := range done {
+		resp.Done[i] = done[i].Load()
+	}
+	return resp, s.fence.epoch.check(req.GetFence())
+}
+
+// parseBatch validates the decisions of a batch, and returns their branches in the same order.
+func (s *Server) parseBatch(req *pb.SettleBatchRequest) (refs []resource.Ref, err error) {
 	decisions := req.GetDecisions()
 	if len(decisions) > maxBatch {
 		return nil, rpc.FieldErrorf("decisions", fmt.Sprint("at most ", maxBatch), "%d", len(decisions))
 	}
-	refs := make([]resource.Ref, len(decisions))
+
+	refs = make([]resource.Ref, len(decisions))
 	for i, d := range decisions {
 		if o := d.GetOutcome(); o != pb.Outcome_COMMIT && o != pb.Outcome_ABORT {
 			return nil, rpc.FieldErrorf("decisions.outcome", "COMMIT or ABORT", "%s", o)
@@ -172,39 +221,29 @@ func (s *Server) SettleBatch(ctx context.Context, req *pb.SettleBatchRequest) (_
 			return nil, err
 		}
 	}
-	if err := s.fence.verify(ctx, req.GetFence(), false); err != nil {
-		return nil, err
+	return refs, nil
+}
+
+// forEachInBatch calls apply concurrently for the indexes below n, and waits for those calls. It starts no further call
+// once waiting is done.
+func (s *Server) forEachInBatch(waiting context.Context, n int, apply func(i int)) {
+	var taken atomic.Int64
+	next := func() int { return int(taken.Add(1)) - 1 }
+
+	var workers sync.WaitGroup
+	for range min(n, maxSettling) {
+		workers.Go(func() {
+			if s.batchSlots.Acquire(waiting, 1) != nil {
+				return
+			}
+			defer s.batchSlots.Release(1)
+
+			for i := next(); i < n && waiting.Err() == nil; i = next() {
+				apply(i)
+			}
+		})
 	}
-	waiting, respond := context.WithTimeout(ctx, batchWait)
-	defer respond()
-	done := make([]atomic.Bool, len(refs))
-	s.spawn(func(ctx context.Context) {
-		defer respond()
-		// A branch that has started outlives the request: cancelling it would cost a database its connection.
-		ctx, cancel := context.WithTimeout(ctx, s.timeouts.settle.Get(settleTimeout))
-		defer cancel()
-		var taken atomic.Int64
-		var workers sync.WaitGroup
-		for range min(len(refs), maxSettling) {
-			workers.Go(func() {
-				if s.batchSlots.Acquire(waiting, 1) != nil {
-					return
-				}
-				defer s.batchSlots.Release(1)
-				for i := taken.Add(1) - 1; int(i) < len(refs) && waiting.Err() == nil; i = taken.Add(1) - 1 {
-					st, err := s.applyDecision(ctx, refs[i], decisions[i].GetOutcome() == pb.Outcome_COMMIT)
-					done[i].Store(err == nil && st.Settled == pb.Settled_SETTLED_DONE)
-				}
-			})
-		}
-		workers.Wait()
-	})
-	<-waiting.Done()
-	resp := &pb.SettleBatchResponse{Done: make([]bool, len(done))}
-	for i := range done {
-		resp.Done[i] = done[i].Load()
-	}
-	return resp, s.fence.epoch.check(req.GetFence())
+	workers.Wait()
 }
 
 // isSettling reports whether the decision about ref is known and not settled yet.
@@ -219,9 +258,12 @@ func (s *Server) isSettling(ref resource.Ref) bool {
 func (s *Server) settleLater(ref resource.Ref, d decision, delay time.Duration) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.settling[ref] || s.lifetime.Err() != nil || len(s.settling) >= maxRetried {
+	isClosed := s.lifetime.Err() != nil
+	isFull := len(s.settling) >= maxRetried
+	if s.settling[ref] || isClosed || isFull {
 		return
 	}
+
 	s.settling[ref] = true
 	s.tasks.Go(func() {
 		s.keepSettling(ref, d, delay)
@@ -231,11 +273,16 @@ func (s *Server) settleLater(ref resource.Ref, d decision, delay time.Duration) 
 	})
 }
 
+// keepSettling retries a decision until it is applied, another attempt of the id is in its way, or the server closes.
 func (s *Server) keepSettling(ref resource.Ref, d decision, delay time.Duration) {
 	start := time.Now()
 	s.alerts.resolve(ref, alertInDoubt) // its decision is known now
 	delays := retry.Backoff(firstSettleDelay, lastSettleDelay)
-	for failed := uint64(1); retry.Sleep(s.lifetime, delay) == nil && s.retrySlots.Acquire(s.lifetime, 1) == nil; failed++ {
+	for failed := uint64(1); ; failed++ {
+		if retry.Sleep(s.lifetime, delay) != nil || s.retrySlots.Acquire(s.lifetime, 1) != nil {
+			return // the server is closing
+		}
+
 		ctx, done := s.timeouts.settle.Start(s.lifetime, settleTimeout)
 		_, err := s.settle(ctx, ref, d)
 		done()
@@ -244,6 +291,7 @@ func (s *Server) keepSettling(ref resource.Ref, d decision, delay time.Duration)
 			s.alerts.resolve(ref, alertSettle)
 			return
 		}
+
 		err = cmp.Or(errors.Unwrap(err), err) // strip the wrapper that settle adds for the leader
 		if time.Since(start) >= s.cfg.AlertAfter {
 			s.alerts.raise(cannotSettle, ref, "decision", d.String(), "elapsed", time.Since(start), "error", err)

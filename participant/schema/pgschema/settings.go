@@ -242,7 +242,7 @@ func (p *planner) planSettings(ctx context.Context) error {
 	}
 
 	scopes := map[string]string{}
-	if p.From > 0 {
+	if p.schemaExists() {
 		if scopes, err = readScopes(ctx, p.conn); err != nil {
 			return fmt.Errorf("read the table concordat.setting: %w", err)
 		}

@@ -20,11 +20,19 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
+// This file implements 'concordat database setup' for PostgreSQL. Plan only reads: it compares the database with what is
+// needed, and collects the missing statements and every reason why they could not run. Apply then runs the statements
+// in one transaction.
+//
+// Four kinds of roles are involved. The administrator runs the setup. The owner owns the schema and its routines, and
+// normally cannot log in. The agent logs in to settle branches, and the applications prepare them.
+
 // admin implements schema.Admin. Between two calls, conn has no transaction and the database's own search path, so each
 // method must use read, write or exec.
 type admin struct {
-	conn   *pgx.Conn
-	locker *pgx.Conn // see lock; nil before that
+	conn *pgx.Conn
+	// locker is nil until lock succeeds. From then until Close, it has an open transaction that holds the lock of setups.
+	locker *pgx.Conn
 	source schema.Source
 }
 
@@ -102,11 +110,16 @@ func (a *admin) lock(ctx context.Context) error {
 
 // role is what a plan needs to know about a role.
 type role struct {
-	name                            string
-	exists, superuser, createsRoles bool
-	usable                          bool // the administrator has its privileges
-	grantable                       bool // the administrator may grant it
-	trustsAdmin                     bool // see sqlCanBecome
+	name string
+
+	// exists is false for a role that the plan must create. All fields below are then false too.
+	exists bool
+
+	superuser    bool
+	createsRoles bool // it is a superuser, or has CREATEROLE
+	usable       bool // the administrator has its privileges
+	grantable    bool // the administrator may grant it
+	trustsAdmin  bool // see sqlCanBecome
 }
 
 func (r role) String() string { return quoteName(r.name) }
@@ -127,7 +140,10 @@ FROM pg_roles t, pg_roles r WHERE t.rolname = $1 AND r.rolname = current_user`, 
 type planner struct {
 	*schema.Plan
 	*admin
-	options            schema.Options
+	options schema.Options
+
+	// These are the administrator, the agent and the schema's owner. readRoles sets them before any other step, and they
+	// describe the roles as they are before the plan is applied. Two or all three may be the same role.
 	self, agent, owner role
 }
 
@@ -139,11 +155,18 @@ func (a *admin) Plan(ctx context.Context, options schema.Options) (*schema.Plan,
 	p := &planner{Plan: &schema.Plan{To: a.source.Version()}, admin: a, options: options}
 	p.Add(sqlBeginWriting)
 	p.Add(sqlLocalSettings)
-	for _, step := range []func(context.Context) error{p.readRoles, p.planAgent, p.planApplications, p.planSchema, p.planSettings, p.noteAdvisoryLocks, p.checkOwner, p.planAccess, p.checkServer} {
+
+	// The statements run in the order of these steps. Those after planSchema also rely on it to set p.From.
+	steps := []func(context.Context) error{
+		p.readRoles, p.planAgent, p.planApplications,
+		p.planSchema, p.planSettings, p.noteAdvisoryLocks, p.checkOwner, p.planAccess, p.checkServer,
+	}
+	for _, step := range steps {
 		if err := read(ctx, a.conn, func() error { return step(ctx) }); err != nil {
 			return nil, err
 		}
 	}
+
 	p.Add("SELECT setval('concordat.closed_instance', 0, false)") // reopens the server; last, because a rollback would not undo it
 	p.Add("COMMIT")
 
@@ -153,6 +176,7 @@ func (a *admin) Plan(ctx context.Context, options schema.Options) (*schema.Plan,
 	return p.Plan, nil
 }
 
+// readRoles finds the administrator, the agent and the owner.
 func (p *planner) readRoles(ctx context.Context) (err error) {
 	var self, owner string
 	err = p.conn.QueryRow(ctx, `SELECT current_database(), current_user,
@@ -168,15 +192,17 @@ func (p *planner) readRoles(ctx context.Context) (err error) {
 	}
 
 	// A developer who has only one ordinary role can use it for everything.
-	if owner == "" && p.agent.name == self && !p.self.superuser {
+	hasOnlyOneRole := p.agent.name == self && !p.self.superuser
+	if owner == "" && hasOnlyOneRole {
 		owner = self
 	}
 	p.owner, err = p.readRole(ctx, cmp.Or(owner, ownerRole))
 	return err
 }
 
+// planAgent creates the agent's role or checks the existing one, and lets it connect to the database.
 func (p *planner) planAgent(ctx context.Context) error {
-	holder := p.agent.name // of the privilege to connect
+	connectsAs := p.agent.name
 	if p.agent.exists {
 		remedy := "Use a superuser's DSN"
 		if p.self.createsRoles && !p.agent.superuser {
@@ -194,12 +220,12 @@ func (p *planner) planAgent(ctx context.Context) error {
 			return err
 		}
 		p.Add("CREATE ROLE %s LOGIN NOINHERIT PASSWORD '%s'", p.agent, verifier)
-		holder = "public"
+		connectsAs = "public" // a new role has only the privileges of PUBLIC
 	}
 
 	var connects, grantable bool
 	err := p.conn.QueryRow(ctx, `SELECT has_database_privilege($1, current_database(), 'CONNECT'),
-	has_database_privilege(current_database(), 'CONNECT WITH GRANT OPTION')`, holder).Scan(&connects, &grantable)
+	has_database_privilege(current_database(), 'CONNECT WITH GRANT OPTION')`, connectsAs).Scan(&connects, &grantable)
 	p.Require(connects || grantable, "%s may not let %s connect: use the DSN of a superuser, or of the database's owner", p.self, p.agent)
 	if grantable && p.agent.name != p.self.name {
 		p.Add("GRANT CONNECT ON DATABASE %s TO %s", quoteName(p.Database), p.agent)
@@ -228,7 +254,8 @@ func (p *planner) planApplications(ctx context.Context) error {
 			return err
 		}
 		if !granted {
-			p.Require(!app.superuser && name != p.self.name, "--app-user: %s is an administrator, and the agent would become one. "+
+			isAdministrator := app.superuser || name == p.self.name
+			p.Require(!isAdministrator, "--app-user: %s is an administrator, and the agent would become one. "+
 				"Give the application a role of its own, or accept that with --agent-user %s", app, name)
 			p.Require(app.grantable, "--app-user: %s may not grant the role %s: use the DSN of a superuser, or of a role with its ADMIN OPTION", p.self, app)
 			p.Add("GRANT %s TO %s", app, p.agent)
@@ -263,7 +290,7 @@ WHERE pg_has_role($1::name, g.oid, 'MEMBER') AND g.rolname <> $1 AND NOT starts_
 	AND pg_has_role((SELECT oid FROM pg_roles WHERE rolname = $2), g.oid, 'MEMBER') IS NOT TRUE ORDER BY 1)`, app.name, p.agent.name).Scan(&groups)
 
 	for _, group := range groups {
-		if p.agent.exists && slices.Contains(loginGroups, group) {
+		if locksAgentOut := p.agent.exists && slices.Contains(loginGroups, group); locksAgentOut {
 			p.Require(false, "--app-user: through %[1]s, the agent %[2]s would join %[3]s, and could no longer log in with its password, in any database of this server. "+
 				"Give this database an agent of its own with --agent-user NAME. If all agents that use %[2]s are ready to log in as members of %[3]s, "+
 				"run GRANT %[3]s TO %[2]s; and repeat this command", app, p.agent, group)
@@ -275,6 +302,7 @@ WHERE pg_has_role($1::name, g.oid, 'MEMBER') AND g.rolname <> $1 AND NOT starts_
 	return err
 }
 
+// planSchema creates or upgrades the schema as its owner, and gives the agent access to it.
 func (p *planner) planSchema(ctx context.Context) error {
 	state, err := p.Inspect(ctx)
 	p.Require(err == nil, "%w", err)
@@ -288,12 +316,12 @@ func (p *planner) planSchema(ctx context.Context) error {
 		// Roles belong to the server, so the setup of another database may create it first.
 		p.Add("DO $$ BEGIN CREATE ROLE %s NOLOGIN; EXCEPTION WHEN duplicate_object OR unique_violation THEN NULL; END $$", p.owner)
 	}
-	if !p.owner.usable && !p.self.superuser {
+	if actsAsOwner := p.owner.usable || p.self.superuser; !actsAsOwner {
 		p.Require(p.owner.grantable || !p.owner.exists, "%s may not act as the schema's owner %s: use the DSN of a superuser, or of the role that ran the first setup", p.self, p.owner)
 		p.Add("GRANT %s TO %s", p.owner, p.self)
 	}
 
-	if p.From == 0 {
+	if !p.schemaExists() {
 		var mayCreate bool
 		if err := p.conn.QueryRow(ctx, `SELECT has_database_privilege(current_database(), 'CREATE')`).Scan(&mayCreate); err != nil {
 			return err
@@ -318,10 +346,13 @@ func (p *planner) planSchema(ctx context.Context) error {
 	return nil
 }
 
+// schemaExists reports whether an earlier setup has created the schema.
+func (p *planner) schemaExists() bool { return p.From > 0 }
+
 // checkOwner applies the rule of sqlWeakerOwners to a schema that does not exist yet. Roles belong to the server, so its
 // owner may already have members.
 func (p *planner) checkOwner(ctx context.Context) error {
-	if p.From > 0 || !p.owner.exists {
+	if p.schemaExists() || !p.owner.exists {
 		return nil
 	}
 
@@ -344,7 +375,7 @@ WHERE pg_has_role(r.oid, $1::name, 'MEMBER') AND (r.rolcanlogin OR r.rolname <> 
 // planAccess lets the applications call the routines of an existing schema. The first setup allows that to every role,
 // but an administrator may have revoked it, and pg_restore --no-acl leaves it out.
 func (p *planner) planAccess(ctx context.Context) error {
-	if p.From == 0 {
+	if !p.schemaExists() {
 		return nil
 	}
 
@@ -363,6 +394,7 @@ func (p *planner) planAccess(ctx context.Context) error {
 	return err
 }
 
+// checkServer adds the problems and warnings about the server's settings and publications.
 func (p *planner) checkServer(ctx context.Context) error {
 	problems, err := CheckServer(ctx, p.conn, p.agent.name, p.owner.name)
 	if err != nil {
@@ -373,7 +405,7 @@ func (p *planner) checkServer(ctx context.Context) error {
 	// Only a change of the tables can stop a subscriber that works now.
 	level := pb.Finding_BROKEN
 	then := "; then run setup here with --allow-published"
-	if p.options.AllowPublished || p.From == p.To {
+	if changesTables := p.From != p.To; p.options.AllowPublished || !changesTables {
 		level = pb.Finding_ADVICE
 		then = ""
 	}

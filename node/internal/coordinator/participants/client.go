@@ -36,13 +36,29 @@ type Client struct {
 	sent               atomic.Bool              // this leadership has sent it a Prepare, Commit or Rollback
 	lostBranches       atomic.Pointer[pb.Alert] // its alert about prepared branches that the log does not know, as last probed
 
-	mu        sync.Mutex // guards the fields below
-	endpoints []Endpoint // from the registry, as of the last Refresh
-	inUse     string     // address of a healthy endpoint; empty if there is none
-	conn      *rpc.Conn  // connection to inUse; nil until first needed
-	problem   error      // why inUse is empty
+	mu sync.Mutex // guards the fields below, down to spare
+
+	// endpoints are those of the registry, as of the last Refresh. A change that can affect the choice of an endpoint
+	// must be followed by update, which restores the invariants of inUse, conn and problem.
+	endpoints []Endpoint
+
+	// inUse is the address that gets all calls: the result of bestEndpoint as of the last update. It is empty if no
+	// endpoint is usable.
+	inUse string
+
+	// conn is the connection to inUse. It is nil until it is first needed. When inUse changes, it is closed, which
+	// fails the calls in flight.
+	conn *rpc.Conn
+
+	// problem says why the participant cannot be called.
+	//
+	// Invariant: problem is nil if and only if inUse is not empty.
+	problem error
+
 	// spare holds the connections of earlier probes, by address. If each probe dialed again, a slow link or a busy
 	// machine would never finish a TLS handshake within probeTimeout.
+	//
+	// Invariant: every key is the address of one of endpoints. A connection is taken out of spare while it is used.
 	spare map[string]*rpc.Conn
 
 	probeNow chan struct{} // holds at most one probe request

@@ -13,11 +13,21 @@ import (
 
 // Endpoint is a registered address of a participant and the result of its last probe.
 type Endpoint struct {
-	Address  string
-	Problem  error         // nil if the endpoint may be called
-	since    time.Time     // when the problem was first found
-	timedOut bool          // the last probe timed out
-	timeout  time.Duration // of the next probe
+	Address string
+
+	// Problem is nil if the endpoint may be called. A new endpoint starts with errNotProbed, so it gets no call until a
+	// probe has checked its identity (P14).
+	Problem error
+	// since is when the current problem was first found. It has no meaning while the endpoint is healthy.
+	since time.Time
+
+	// timedOut means that the last probe timed out. A first timeout sets it without changing Problem.
+	timedOut bool
+	// timeout is that of the next probe.
+	//
+	// Invariant: probeTimeout <= timeout <= maxProbeTimeout.
+	timeout time.Duration
+
 	// noDatabase means that the process answers, but does not reach its database. The leader still calls it if no
 	// endpoint is better: the database may only be slow, and then all its agents say this.
 	noDatabase bool

@@ -14,6 +14,13 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
+// This file is the leader's health check. A probe is a Describe call to one endpoint. It shows whether the endpoint
+// answers, whether it serves the registered participant and data, and whether it reaches its database. One goroutine
+// for each participant probes all endpoints in rounds, and Client.update then chooses the endpoint to use.
+//
+// Only one endpoint is in use. The other agents of a database are standbys, and learn that from their probes.
+
+// The timeouts of a probe.
 const (
 	// probeTimeout bounds one probe, and probePause is the interval between probes of a participant that is down. A
 	// restart is thus detected within 150 ms, and a healed partition within a second.
@@ -23,6 +30,10 @@ const (
 	FirstProbeWait = 2 * probeTimeout
 	// maxProbeTimeout bounds the probes of an endpoint that is slow; see adaptTimeout.
 	maxProbeTimeout = 4 * time.Second
+)
+
+// The intervals between rounds while a participant is reachable; see probeInterval.
+const (
 	// checkEvery is the probe interval for a reachable participant.
 	checkEvery = 5 * time.Second
 	// checkBusyEvery and checkIdleEvery replace it for a database. Only a probe reveals that an agent has lost its database.
@@ -31,6 +42,10 @@ const (
 	// idleStandbyRest is how long probes skip a standby endpoint of an idle database. Its sum with checkIdleEvery must
 	// stay below 5 s, after which an agent stops relying on DescribeRequest.standby.
 	idleStandbyRest = 3500 * time.Millisecond
+)
+
+// When a participant counts as busy.
+const (
 	// busyFor is how long a participant counts as busy after a call about a branch.
 	busyFor = 2 * time.Second
 	// wakeStandbysAfter is how long such calls must continue before the standbys are told. They then open sessions for
@@ -132,7 +147,9 @@ func (p *Client) ProbeAll(ctx context.Context, requested bool) {
 func (p *Client) mayRest(e Endpoint) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return !p.Busy() && e.healthy() && e.Address != p.inUse && time.Since(e.toldStandby) < idleStandbyRest
+	isHealthyStandby := e.healthy() && e.Address != p.inUse
+	toldRecently := time.Since(e.toldStandby) < idleStandbyRest
+	return !p.Busy() && isHealthyStandby && toldRecently
 }
 
 // probe returns an error unless the registered participant answers at an endpoint.
@@ -140,6 +157,8 @@ func (p *Client) probe(ctx context.Context, e Endpoint) (err error) {
 	address := e.Address
 	start := time.Now()
 	isDatabase := p.isDatabase()
+
+	// The endpoint in use is probed over the connection that its calls use, and any other over its spare one.
 	p.mu.Lock()
 	standby := isDatabase && p.inUse != "" && p.inUse != address
 	if registered := p.endpoint(address); registered != nil && standby {
@@ -154,17 +173,25 @@ func (p *Client) probe(ctx context.Context, e Endpoint) (err error) {
 	if err != nil {
 		return err
 	}
-	connecting := conn.GetState() != connectivity.Ready
+
+	wasConnecting := conn.GetState() != connectivity.Ready
 	ctx, cancel := context.WithTimeout(ctx, e.timeout)
 	defer cancel()
 	busy := isDatabase && p.Busy() && (!standby || p.needsStandbys())
 	d, err := p.owner.describe(ctx, conn, &pb.DescribeRequest{Standby: standby, Busy: busy})
-	if err == nil || e.Problem != nil && conn.GetState() == connectivity.Ready {
+
+	downButConnected := e.Problem != nil && conn.GetState() == connectivity.Ready
+	if err == nil || downButConnected {
 		p.adaptTimeout(address, time.Since(start))
 	}
+
 	if !shared {
-		defer p.release(address, conn, !IsUnreachable(err) || connecting && rpc.ReasonOf(err) == rpc.ReasonDeadline)
+		// A handshake that takes longer than one probe must be able to finish during the next.
+		handshakeTimedOut := wasConnecting && rpc.ReasonOf(err) == rpc.ReasonDeadline
+		keep := !IsUnreachable(err) || handshakeTimedOut
+		defer p.release(address, conn, keep)
 	}
+
 	switch {
 	case err == nil:
 		if err := p.identify(d); err != nil {
@@ -226,7 +253,8 @@ func (p *Client) recordDatabase(address string, d *pb.DescribeResponse) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if e := p.endpoint(address); e != nil {
-		if (unreachable || d.GetCannotConnect()) && e.healthy() {
+		hasProblem := unreachable || d.GetCannotConnect()
+		if hasProblem && e.healthy() { // the problem is new
 			e.since = time.Now()
 		}
 		if unreachable && address == p.inUse {
@@ -253,11 +281,14 @@ func (p *Client) recordProbe(address string, err error) {
 		// Tolerate a first timeout, and any timeout while calls still succeed. Timeouts are common on a busy
 		// machine, and reconnecting fails every call in flight.
 		last := time.Duration(p.lastResponse.Load())
-		if timedOut && (!e.timedOut || last > 0 && p.state.Now()-last < slowCall) {
+		callsSucceed := last > 0 && p.state.Now()-last < slowCall
+		isFirstTimeout := !e.timedOut
+		if timedOut && (isFirstTimeout || callsSucceed) {
 			e.timedOut = true
 			p.RequestProbe()
 			return
 		}
+
 		if err != nil && e.Problem == nil {
 			e.since = time.Now()
 		}

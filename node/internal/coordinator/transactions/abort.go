@@ -24,15 +24,17 @@ func (rn *Runner) Abort(ctx context.Context, req *pb.AbortRequest) (View, error)
 	for ctx.Err() == nil && rn.State.Ctx.Err() == nil {
 		if t := rn.transaction(id); t != nil {
 			view, err := rn.abort(ctx, t, req.GetMessage())
-			if rec, _, _ := t.state(); err == nil || rec != nil || !rpc.FromError(err).Definite() {
+			if !t.beginWasRejected(err) {
 				return view, err
 			}
-			retry.Sleep(ctx, time.Millisecond) // its Begin was rejected; wait for its removal
+			retry.Sleep(ctx, time.Millisecond) // the id is unknown again once t is removed
 			continue
 		}
+
 		if err := rn.checkRefuse(ctx, req); err != nil {
 			return View{}, err
 		}
+
 		r, err := rn.State.Replica.Propose(ctx, &fsmpb.Command{Kind: &fsmpb.Command_Refuse{Refuse: &fsmpb.Refuse{
 			Id: id, Since: req.GetSince(), HasSince: req.Since != nil, Message: req.GetMessage(), Submitter: access.CallerOf(ctx).String(),
 		}}})
@@ -49,6 +51,13 @@ func (rn *Runner) Abort(ctx context.Context, req *pb.AbortRequest) (View, error)
 	return View{}, cmp.Or(ctx.Err(), replicated.NotLeader(rn.State.Replica))
 }
 
+// beginWasRejected reports whether err, the result of waiting for t, means that t never reached the log. An error
+// that is not definite proves nothing, because the Begin may still be applied.
+func (t *transaction) beginWasRejected(err error) bool {
+	rec, _, _ := t.state()
+	return err != nil && rec == nil && rpc.FromError(err).Definite()
+}
+
 // checkRefuse returns an error if the id is unknown and may have committed. It needs no Verify, because no leader
 // can recover an outcome that was forgotten or lost.
 func (rn *Runner) checkRefuse(ctx context.Context, req *pb.AbortRequest) error {
@@ -57,26 +66,31 @@ func (rn *Runner) checkRefuse(ctx context.Context, req *pb.AbortRequest) error {
 		known = m.TxnOrOutcome(req.GetId()) != nil
 		tooOld = req.Since != nil && m.Expired(req.GetSince())
 	})
-	switch full := rn.Retention.CheckShareOfIDs(access.CallerOf(ctx).String(), req.Since != nil); {
+	overQuota := rn.Retention.CheckShareOfIDs(access.CallerOf(ctx).String(), req.Since != nil)
+	sinceProvesNewID := fsm.ProvesNewID(req.Since != nil, req.GetSince())
+
+	switch {
 	case known:
-		return nil
-	case full != nil:
-		return full
+		return nil // the Refuse will return its record
+	case overQuota != nil:
+		return overQuota
 	case tooOld:
 		return replicated.Expired(req.GetId())
 	case rn.History.Unchecked():
 		return history.NotReady(req.GetId())
-	case fsm.ProvesNewID(req.Since != nil, req.GetSince()) && !rn.History.LossClaimed(ctx):
+	case sinceProvesNewID && !rn.History.LossClaimed(ctx):
 		return nil
 	}
 	return rn.Census.CheckUnknown(ctx, req.GetId())
 }
 
+// abort asks the driver of t to abort, and waits for the decision. That is COMMIT if the driver has already chosen it.
 func (rn *Runner) abort(ctx context.Context, t *transaction, message string) (View, error) {
 	if rec, _, _ := t.state(); rn.State.DecisionLost(rec) {
 		return View{}, rn.Census.Locate(ctx, rpc.TxnErrorf(t.id, rpc.ReasonMayHaveCommitted,
 			"transaction %s may have committed in a history that the cluster has lost; an operator must %s", t.id, alert.DecideByHand(t.id)))
 	}
+
 	message = cmp.Or(message, "a client asked for the abort")
 	t.post(func(now time.Duration) []twophase.Effect {
 		return t.shared.driver.OnAbort(now, &fsm.Reason{Code: fsm.ReasonRequested, Message: message})

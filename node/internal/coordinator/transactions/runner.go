@@ -66,9 +66,16 @@ type Runner struct {
 	backlog   backlog
 
 	// A driver runs with its transaction's shared.mu held, and must not take mu.
-	mu           sync.Mutex // guards the fields below
+	mu sync.Mutex // guards the fields below
+
+	// transactions has the unfinished transactions by id, except those that still wait in backlog. A new one is added
+	// before its Begin is proposed, so that a second Submit of the id waits for the same transaction.
+	//
+	// Invariant: each entry counts once in quotas.unfinished, under its submitter.
 	transactions map[string]*transaction
-	closed       bool
+
+	// closed is set when the leadership has ended, and is never cleared. No Submit begins a transaction after that.
+	closed bool
 }
 
 // New returns a Runner. Call Resume before any other method.
