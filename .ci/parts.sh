@@ -1,4 +1,4 @@
-# Runs the parts of .ci/check, .ci/soak and .ci/bench-targets, which source this file. A failed part does not stop the
+# Runs the parts of .ci/check, .ci/soak and .ci/bench, which source this file. A failed part does not stop the
 # others, so that one failure does not hide the next. Nothing is retried.
 
 minutes() { printf '%dm%02ds' $(($1 / 60)) $(($1 % 60)); }

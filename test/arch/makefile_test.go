@@ -28,7 +28,7 @@ func TestQuotedTargetsExist(t *testing.T) {
 	all := sources(t)
 	var definitions string
 	for _, s := range all {
-		if filepath.Base(s.path) == "Makefile" || s.path == ".ci/soak" || s.path == ".ci/bench-targets" {
+		if filepath.Base(s.path) == "Makefile" || s.path == ".ci/soak" || s.path == ".ci/bench" {
 			definitions += s.text
 		}
 	}
@@ -40,8 +40,9 @@ func TestQuotedTargetsExist(t *testing.T) {
 			if !strings.Contains(definitions, "\n"+target+":") {
 				t.Errorf("%s: there is no target %s", s.path, target)
 			}
-			if part != "" && !strings.Contains(definitions, "\npart_"+part+"()") {
-				t.Errorf("%s: the soak has no part %s", s.path, part)
+			isGroup := strings.Contains(definitions, "\n"+part+"=")
+			if part != "" && !isGroup && !strings.Contains(definitions, "\npart_"+part+"()") {
+				t.Errorf("%s: make %s has no part %s", s.path, target, part)
 			}
 		}
 	}

@@ -35,7 +35,7 @@ const (
 // finished and unfinished transactions.
 func TestCost(t *testing.T) {
 	if *window == 0 {
-		t.Skip("run make bench-targets PARTS=console-cost")
+		t.Skip("run make bench PARTS=console-cost")
 	}
 	f := start(t, localcluster.Config{})
 	leader := f.MustLead()

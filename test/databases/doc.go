@@ -3,5 +3,5 @@
 // databases.
 //
 //	go test ./test/databases -run TestKilled -rounds 10
-//	make bench-targets PARTS=settlement   # also how soon branches are settled after a kill
+//	make bench PARTS=settlement   # also how soon branches are settled after a kill
 package databases

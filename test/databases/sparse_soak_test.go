@@ -46,7 +46,7 @@ func median(times []time.Duration) time.Duration {
 // One transaction every 15 s takes at most twice as long as one of twenty a second.
 func TestSparseTraffic(t *testing.T) {
 	if *sparseRounds == 0 {
-		t.Skip("run make bench-targets PARTS=sparse")
+		t.Skip("run make bench PARTS=sparse")
 	}
 	const steadyEvery, sparseEvery = 50 * time.Millisecond, 15 * time.Second
 

@@ -353,7 +353,7 @@ func TestCheckRollbackInCI(t *testing.T) {
 
 func TestCheckRollbackOfAMillionRows(t *testing.T) {
 	if *checkLimit == 0 {
-		t.Skip("a measurement of 'make bench-targets'")
+		t.Skip("a measurement of 'make bench PARTS=check-rollback'")
 	}
 	var alone sync.Mutex
 	eachShop(t, func(t *testing.T, s shop) {

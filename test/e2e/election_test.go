@@ -17,7 +17,7 @@ var kills = flag.Int("kills", 0, "how many leaders TestElectionsWithALateFollowe
 // only one election. The test logs the pauses, from the kill to the next commit.
 func TestElectionsWithALateFollower(t *testing.T) {
 	if *kills == 0 {
-		t.Skip("needs an idle machine; run 'make bench-targets PARTS=elections'")
+		t.Skip("needs an idle machine; run 'make bench PARTS=elections'")
 	}
 	c := cluster.Start(t, localcluster.Config{Participants: []string{"seats"}})
 	term := func() uint64 {

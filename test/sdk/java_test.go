@@ -16,7 +16,7 @@ var javaOverhead = flag.Bool("java-overhead", false, "measure what the Spring Bo
 // neither. They share a process, because the JIT compiler makes two processes differ by more than the limit.
 func TestJavaOverhead(t *testing.T) {
 	if !*javaOverhead {
-		t.Skip("make bench-targets PARTS=overhead runs this")
+		t.Skip("make bench PARTS=overhead runs this")
 	}
 	const warmUp, rounds, length, clients = 100, 51, 200 * time.Millisecond, 8
 	db := StartServer(t, Postgres).NewDatabase(t, "a")

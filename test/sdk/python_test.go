@@ -13,7 +13,7 @@ var pythonOverhead = flag.Bool("python-overhead", false, "measure what the Pytho
 
 func TestPythonOverhead(t *testing.T) {
 	if !*pythonOverhead {
-		t.Skip("run make bench-targets PARTS=overhead")
+		t.Skip("run make bench PARTS=overhead")
 	}
 	command, err := build("python")
 	must(t, err)

@@ -15,7 +15,7 @@ var benchTypeScript = flag.Bool("typescript-overhead", false, "measure what the 
 
 func TestTypeScriptOverhead(t *testing.T) {
 	if !*benchTypeScript {
-		t.Skip("run 'make bench-targets PARTS=overhead'")
+		t.Skip("run 'make bench PARTS=overhead'")
 	}
 	database := StartServer(t, Postgres).NewDatabase(t, "bench")
 	Start(t, localcluster.Config{Nodes: 1}, database)

@@ -244,7 +244,7 @@ func memory(n *localcluster.Node, field string) int {
 	return must(strconv.Atoi(string(regexp.MustCompile(field + `:\s*(\d+)`).FindSubmatch(text)[1]))) >> 10
 }
 
-// TestFloods attacks all three nodes at once from a process at nice 19. It needs an idle machine: 'make bench-targets PARTS=floods'.
+// TestFloods attacks all three nodes at once from a process at nice 19. It needs an idle machine: 'make bench PARTS=floods'.
 // A single round varies too much for a verdict, so the limits apply to the medians.
 func TestFloods(t *testing.T) {
 	if *window == 0 {

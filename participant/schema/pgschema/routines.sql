@@ -19,7 +19,7 @@
 -- branch checks what its statements name, and the settings that setup has listed. It does not search for more.
 -- PL/pgSQL initializes an expression anew in every transaction, including the parts that it then skips. Their
 -- expressions are therefore few and small, and leave rare cases to other functions.
--- 'make bench-branch' shows what a change costs.
+-- 'make bench PARTS=branch' shows what a change costs.
 --
 -- Privileges: applications can read the names of the participants and the table concordat.setting, and have no other
 -- access to the tables of the schema concordat. The routines with SECURITY DEFINER use those tables for them. Each builds

@@ -1,5 +1,5 @@
 // Measures the overhead of the middleware and a wrapped pool, for non-transactional requests that run one query. The
-// PG* variables must point to a database that has an agent. `make bench-targets PARTS=overhead` starts one.
+// PG* variables must point to a database that has an agent. `make bench PARTS=overhead` starts one.
 
 import assert from "node:assert/strict";
 import { fork } from "node:child_process";
