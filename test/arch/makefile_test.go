@@ -4,8 +4,10 @@ import (
 	"fmt"
 	"os"
 	"os/exec"
+	"path"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
 )
@@ -44,6 +46,83 @@ func TestQuotedTargetsExist(t *testing.T) {
 			if part != "" && !isGroup && !strings.Contains(definitions, "\npart_"+part+"()") {
 				t.Errorf("%s: make %s has no part %s", s.path, target, part)
 			}
+		}
+	}
+}
+
+// go test ignores a name in -run or -skip that matches nothing, so a renamed test would silently leave its list.
+func TestListedTestsExist(t *testing.T) {
+	all := sources(t)
+	packages := map[string][]string{} // by the name of a test
+	for _, s := range all {
+		if s.test() {
+			for _, m := range testFunction.FindAllStringSubmatch(s.text, -1) {
+				packages[m[1]] = append(packages[m[1]], path.Dir(s.path))
+			}
+		}
+	}
+
+	for _, s := range all {
+		if s.path == "Makefile" || path.Dir(s.path) == ".ci" {
+			for _, name := range missingTests(s.text, packages) {
+				t.Errorf("%s: %s is not the full name of a test in a package that its paragraph names", s.path, name)
+			}
+		}
+	}
+
+	for script, want := range map[string]int{
+		"gotest . ./test/arch -run TestLinks":                        0,
+		"gotest . ./test/arch -run 'TestLinks|TestRenamed'":          1,
+		"gotest . ./test/arch -run TestLink":                         1,
+		"gotest . ./test/arch -run 'Test(Links|Indexes)'":            1,
+		"gotest . ./test/arch\n\ngotest . ./test/e2e -run TestLinks": 1,
+	} {
+		if got := missingTests(script, packages); len(got) != want {
+			t.Errorf("in %q the check finds %v, want %d names", script, got, want)
+		}
+	}
+}
+
+var (
+	testFunction = regexp.MustCompile(`(?m)^func (Test\w+)\(`)
+	listedTest   = regexp.MustCompile(`\bTest[A-Z(]\w*`)
+	// comment matches the comments of a script, which may mention any test.
+	comment = regexp.MustCompile(`(?m)^#.*$`)
+)
+
+// missingTests returns the names in a script that select no test. Some names occur in several packages, so the test must
+// be in a package that the same paragraph names. Only SLOW_TESTS applies to every package.
+func missingTests(script string, packages map[string][]string) (missing []string) {
+	for paragraph := range strings.SplitSeq(script, "\n\n") {
+		isNamed := func(dir string) bool {
+			namedWithinModule := strings.Contains(paragraph, path.Dir(dir)+" ") && strings.Contains(paragraph, " ./"+path.Base(dir))
+			return strings.Contains(paragraph, dir) || namedWithinModule || strings.Contains(paragraph, "SLOW_TESTS :=")
+		}
+		for _, name := range listedTest.FindAllString(comment.ReplaceAllString(paragraph, ""), -1) {
+			if !slices.ContainsFunc(packages[name], isNamed) {
+				missing = append(missing, name)
+			}
+		}
+	}
+	return missing
+}
+
+// Subtests have no declaration, so only their run can show that a pattern has stopped selecting them.
+func TestEmptySelectionFails(t *testing.T) {
+	for pattern, wantPass := range map[string]bool{"TestA/kept": true, "TestA/renamed": false} {
+		dir := t.TempDir()
+		for name, text := range map[string]string{
+			"go.mod":    "module a",
+			"a_test.go": `package a; import "testing"; func TestA(t *testing.T) { t.Run("kept", func(*testing.T) {}) }`,
+		} {
+			if err := os.WriteFile(filepath.Join(dir, name), []byte(text), 0o644); err != nil {
+				t.Fatal(err)
+			}
+		}
+
+		out, err := exec.Command(root+"/.ci/selected", "go", "test", "-C", dir, "-vet=off", "-run", pattern, ".").CombinedOutput()
+		if passed := err == nil; passed != wantPass {
+			t.Errorf("-run %s: %v\n%s", pattern, err, out)
 		}
 	}
 }
