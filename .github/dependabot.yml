@@ -3,7 +3,7 @@ version: 2
 updates:
   # The modules in sdk/go are left out: they require the oldest versions that work, so that they force no upgrade on users.
   - package-ecosystem: gomod
-    directories: [/, /test/*, /docs/examples/*]
+    directories: [/, /test/*, /test/support/workload, /docs/examples/*]
     schedule: { interval: monthly }
     groups:
       gomod:

@@ -122,8 +122,8 @@ func TestSeveralAgents(t *testing.T) {
 		t.Logf("%v, settled by the other agents %v after the kill", outcome, time.Since(killed).Round(time.Millisecond))
 		w.nothingPrepared(*settleLimit)
 		for i, kind := range databases {
-			if found := w.contents(kind); found.marks[id] != (outcome == pb.Outcome_COMMIT) {
-				t.Errorf("%s: the mark of %s: %v", kind, id, found.marks)
+			if found := w.hasMark(kind, id); found != (outcome == pb.Outcome_COMMIT) {
+				t.Errorf("%s: the mark of %s: %v", kind, id, found)
 			}
 			w.Restart(w.Participants[kind].Process)
 			if err := others[i].Stop(*settleLimit); err != nil { // deregisters its endpoint

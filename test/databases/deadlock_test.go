@@ -10,6 +10,7 @@ import (
 
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/branchtest"
+	"github.com/concordat-tx/concordat/test/support/workload"
 )
 
 // Clients lock two rows of both databases in opposite order. Neither database detects these deadlocks, but the
@@ -17,22 +18,21 @@ import (
 func TestOppositeOrder(t *testing.T) {
 	const clients, enough = 32, 20
 	w := newFixture(t)
-	l := newLoad(w)
+	l := newLoad(w, databases...)
 	start := time.Now()
 	var wg sync.WaitGroup
 	for client := range clients {
 		wg.Go(func() {
-			for n := 0; l.commits.Load() < enough && time.Since(start) < branchtest.Patience; n++ {
-				id := fmt.Sprintf("opposite-%d-%d", client, n)
-				var postings []posting
+			for l.commits(workload.Submitted) < enough && time.Since(start) < branchtest.Patience {
+				number := l.NextNumber()
+				id := fmt.Sprint("opposite-", number)
 				var branches []*pb.Branch
 				for i, kind := range databases {
-					postings = append(postings, posting{kind, 0, 1}, posting{kind, 1, -1})
 					first, second := change(kind, 0, 1), change(kind, 1, -1)
 					if (client>>i)%2 == 1 { // covers all four combinations of orders
 						first, second = second, first
 					}
-					branches = append(branches, sqlBranch(kind, first, second, marking(kind, id)))
+					branches = append(branches, l.branch(kind, number, first, second, change(kind, 0, -1), change(kind, 1, 1))) // the audit expects only the transfer
 				}
 				r, err := w.Client.Submit(within(t), &pb.SubmitRequest{
 					Id: &id, Branches: branches, Timeout: durationpb.New(time.Second), Wait: pb.Wait_COMPLETED,
@@ -40,18 +40,19 @@ func TestOppositeOrder(t *testing.T) {
 				if err != nil {
 					t.Errorf("%s has not ended: %v", id, err)
 				}
-				l.record(id, postings, r, err)
+				if r.GetReason().GetCode() == pb.Reason_EXHAUSTED {
+					t.Errorf("a lock conflict of %s was reported as EXHAUSTED", id)
+				}
+				l.record(number, id, r.GetOutcome())
 			}
 		})
 	}
 	wg.Wait()
 	w.nothingPrepared(*settleLimit)
-	t.Logf("%d clients for %v: %d commits, aborted by reason %v", clients, time.Since(start).Round(time.Millisecond), l.commits.Load(), l.aborts)
-	l.compare()
-	if n := l.aborts[pb.Reason_EXHAUSTED]; n > 0 {
-		t.Errorf("%d lock conflicts were reported as EXHAUSTED", n)
-	}
-	if l.commits.Load() < enough {
-		t.Errorf("%d commits, want %d", l.commits.Load(), enough)
+	commits := l.commits(workload.Submitted)
+	t.Logf("%d clients for %v: %d commits", clients, time.Since(start).Round(time.Millisecond), commits)
+	must(t, l.Audit(l.contents()))
+	if commits < enough {
+		t.Errorf("%d commits, want %d", commits, enough)
 	}
 }

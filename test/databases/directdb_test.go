@@ -14,6 +14,7 @@ import (
 	"github.com/jackc/pgx/v5/stdlib"
 
 	"github.com/concordat-tx/concordat/test/support/eventually"
+	"github.com/concordat-tx/concordat/test/support/workload"
 )
 
 // directDB accesses a database without an agent.
@@ -24,9 +25,8 @@ type directDB struct {
 	prepared func(context.Context) ([]string, error)
 }
 
-// schema creates accounts, one mark per committed transaction, and a counter.
+// schema has the tables beside those of the workload: marks, which transactions write under their ids, and a counter.
 var schema = []string{
-	"CREATE TABLE acct (id INT PRIMARY KEY, balance BIGINT NOT NULL)",
 	"CREATE TABLE mark (id VARCHAR(64) PRIMARY KEY)",
 	"CREATE TABLE counter (id INT PRIMARY KEY, n BIGINT NOT NULL)",
 	"INSERT INTO counter VALUES (0, 0)",
@@ -49,11 +49,7 @@ func newDirectDB(t testing.TB, kind string, accounts int) (v *directDB) {
 		v = connect(t, maria, dsn)
 		v.prepared = xaRecover
 	}
-	var rows []string
-	for a := range accounts {
-		rows = append(rows, fmt.Sprintf("(%d, 0)", a))
-	}
-	v.execute(t, append(slices.Clip(schema), "INSERT INTO acct VALUES "+strings.Join(rows, ", "))...)
+	v.execute(t, slices.Concat(schema, workload.Tables(accounts))...)
 	return v
 }
 
@@ -127,6 +123,14 @@ func (v *directDB) text(ctx context.Context, query string) (list []string, err e
 		list = append(list, s)
 	}
 	return list, rows.Err()
+}
+
+// hasMark reports whether a transaction has committed its mark in one database.
+func (w *fixture) hasMark(kind, id string) bool {
+	w.T.Helper()
+	marks, err := dbs[kind].text(within(w.T), "SELECT id FROM mark")
+	must(w.T, err)
+	return slices.Contains(marks, id)
 }
 
 // preparedOf returns the prepared branches of a transaction in one database.

@@ -71,27 +71,10 @@ func (w *fixture) wantCommitted(r *pb.TransactionResponse) {
 		w.T.Errorf("want a clean COMMIT, got %v", r)
 	}
 	for _, kind := range databases {
-		if !w.contents(kind).marks[r.GetId()] {
+		if !w.hasMark(kind, r.GetId()) {
 			w.T.Errorf("%s lacks the work of %s", kind, r.GetId())
 		}
 	}
-}
-
-// interact runs an interactive transaction of the load. It locks no account, so that a run which a kill interrupts
-// does not hold up the transfers until its timeout.
-func (l *load) interact(c *client.Client) {
-	const timeout = 5 * time.Second
-	ctx, cancel := context.WithTimeout(context.Background(), timeout)
-	defer cancel()
-
-	mark := fmt.Sprint("interactive-", l.next.Add(1))
-	var r *pb.TransactionResponse
-	req, err := prepareRun(ctx, c, mark, timeout)
-	if err == nil {
-		r, err = submit(c, req)
-	}
-
-	l.record(mark, []posting{{kind: pg}, {kind: maria}}, r, err)
 }
 
 // prepareRun does the work of an application and its library: in each database it prepares a branch that stores the

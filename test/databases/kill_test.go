@@ -6,12 +6,12 @@ import (
 	"fmt"
 	"net"
 	"slices"
-	"sync"
 	"testing"
 	"time"
 
 	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/test/support/eventually"
+	"github.com/concordat-tx/concordat/test/support/workload"
 )
 
 // victim is a process that a test kills and restarts.
@@ -67,31 +67,25 @@ func (w *fixture) victims() []*victim {
 // outcome holds, no update is lost, no uncommitted data is read, sums are always exact, and no branch stays prepared.
 func TestKilled(t *testing.T) {
 	w := newFixture(t)
-	l := newLoad(w)
-	ctx, stop := context.WithCancel(context.Background())
-	var wg sync.WaitGroup
-	wg.Go(func() { l.run(ctx, 12) })
-	defer func() { // also when it fails
-		stop()
-		wg.Wait()
-	}()
+	l := newLoad(w, kv, pg, maria)
+	defer l.logProgress()
+	stop := l.start()
+	defer stop() // also when it fails
+
 	victims := w.victims()
 	for range *rounds {
 		for _, v := range victims {
-			commits := l.commits.Load()
-			runs := l.runs.Load()
-			eventually.True(t, "the load commits, before the kill of the "+v.name, func() bool {
-				return l.commits.Load() >= commits+8 && l.runs.Load() >= runs+2
-			})
+			l.AwaitCommits(t, workload.Submitted, workload.Interactive)
 			w.killAndRestart(v)
 		}
 	}
-	before := l.commits.Load()
+
+	l.AwaitCommits(t, workload.Submitted, workload.Interactive)
 	eventually.True(t, "the load has done enough work for the audit", func() bool {
-		return l.commits.Load() >= max(before+8, 100) && l.bumps.Load() >= 10 && l.audits.Load() >= 3 && l.reads.Load() >= 50 || t.Failed()
+		testedIsolation := l.refusals.Load() >= 10 && l.bumps.Load() >= 10 && l.sums.Load() >= 3 && l.reads.Load() >= 50
+		return l.commits(workload.Submitted) >= 100 && testedIsolation || t.Failed()
 	})
 	stop()
-	wg.Wait()
 	l.audit()
 	for _, v := range victims {
 		slices.Sort(v.settled)

@@ -2,179 +2,171 @@ package databases
 
 import (
 	"context"
+	"database/sql"
 	"encoding/json"
 	"errors"
 	"fmt"
-	"sync"
+	"os"
+	"path/filepath"
+	"slices"
 	"sync/atomic"
 	"time"
 
-	"google.golang.org/protobuf/types/known/durationpb"
-
-	"github.com/concordat-tx/concordat/rpc"
-	"github.com/concordat-tx/concordat/rpc/client"
+	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
+	concordat "github.com/concordat-tx/concordat/sdk/go"
+	"github.com/concordat-tx/concordat/test/support/certs"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 	"github.com/concordat-tx/concordat/test/support/seed"
+	"github.com/concordat-tx/concordat/test/support/workload"
 )
 
 const (
-	accounts = 16 // per participant, initially 0
+	accounts = 32 // per participant, initially 0
+	// contended is the number of accounts that submitted transfers and sums compete for. Interactive transfers use the
+	// others, so that a run which a kill interrupts does not hold up all clients until its timeout.
+	contended = accounts / 2
 	// poison is an amount that only aborting transactions write. Reading a balance near it is a dirty read.
 	poison = 1_000_000_000_000
+
+	// budget limits lock waits to a quarter of its value, which resolves deadlocks across the databases.
+	budget = 2 * time.Second
+	// sumBudget is longer, so that a sum, which locks many accounts, outlasts the transfers it deadlocks with.
+	sumBudget = 4 * budget
 )
 
-// posting is one branch's part of a transfer.
-type posting struct {
-	kind           string
-	account, delta int
-}
-
-// load transfers money between the three participants and records every outcome for audit.
+// load is the shared workload over the fixture's participants, with further clients that test isolation.
 type load struct {
-	w       *fixture
-	before  map[string]contents // of each participant
-	next    atomic.Int64
-	commits atomic.Int64 // of submitted transfers
-	runs    atomic.Int64 // committed interactive transactions
-	audits  atomic.Int64 // sums read by transactions
-	reads   atomic.Int64 // direct reads of the databases
-	bumps   atomic.Int64 // of the counter
+	workload.Load
+	w     *fixture
+	total int // of the contended accounts, which no transfer changes
 
-	mu       sync.Mutex // guards the fields below
-	postings map[string][]posting
-	outcomes map[string]pb.Outcome          // by mark; UNSPECIFIED: unknown
-	unknown  map[string]*rpc.UnknownOutcome // by mark
-	aborts   map[pb.Reason_Code]int
+	refusals atomic.Int64 // transactions that wrote poison
+	sums     atomic.Int64 // sums read by transactions
+	reads    atomic.Int64 // direct reads of the databases
+	bumps    atomic.Int64 // of the counter
 }
 
-func newLoad(w *fixture) *load {
-	return &load{
-		w: w, before: map[string]contents{pg: w.contents(pg), maria: w.contents(maria), kv: w.contents(kv)},
-		postings: map[string][]posting{}, outcomes: map[string]pb.Outcome{},
-		unknown: map[string]*rpc.UnknownOutcome{}, aborts: map[pb.Reason_Code]int{},
+func newLoad(w *fixture, participants ...string) *load {
+	l := &load{w: w, Load: workload.Load{Participants: participants, Store: kv, Accounts: accounts}}
+	before := l.contents()
+	l.ContinueFrom(before)
+
+	for _, contents := range before {
+		for account := range contended {
+			l.total += contents.Balances[account]
+		}
 	}
+	return l
 }
 
-// run generates load until ctx is done.
-func (l *load) run(ctx context.Context, clients int) {
-	var wg sync.WaitGroup
-	loop := func(do func(*client.Client)) {
-		wg.Go(func() {
-			c, err := l.w.Cluster.Cluster.Client()
-			if err != nil {
-				l.w.T.Error(err)
-				return
+// start runs all clients through the Go library, until stop is called.
+func (l *load) start() (stop func()) {
+	t := l.w.T
+	l.Client = l.w.newLibraryClient()
+	pools := map[string]*sql.DB{}
+	for _, kind := range databases {
+		pool := concordat.WrapDB(connect(t, kind, dbs[kind].dsn).DB)
+		t.Cleanup(func() { _ = pool.Close() })
+		pools[kind] = pool
+	}
+
+	// A random account makes the transfers meet in every order.
+	transfer := func(kind string) func() {
+		return func() {
+			ctx, cancel := withRetries(budget)
+			defer cancel()
+			account := seed.Rand.IntN(contended)
+			if kind == workload.Interactive {
+				account += contended
 			}
-			defer c.Close()
-			for ctx.Err() == nil {
-				do(c)
-			}
-		})
+			l.Transfer(ctx, kind, l.NextNumber()*accounts+account, pools, concordat.WithTimeout(budget))
+		}
 	}
-	for range clients {
-		loop(l.transfer)
-	}
-	for range 2 {
-		loop(every(ctx, 20*time.Millisecond, l.bump))
-		loop(every(ctx, 50*time.Millisecond, l.interact))
-	}
-	// Rate-limit sums, which lock all accounts, and reads, which would spin.
-	loop(every(ctx, time.Second, l.sum))
-	for _, v := range dbs {
-		loop(every(ctx, 10*time.Millisecond, func(*client.Client) { l.checkNoDirtyRead(ctx, v) }))
-	}
-	wg.Wait()
-}
 
-// every limits do to one call per interval.
-func every(ctx context.Context, interval time.Duration, do func(*client.Client)) func(*client.Client) {
-	tick := time.NewTicker(interval)
-	context.AfterFunc(ctx, tick.Stop)
-	return func(c *client.Client) {
-		select {
-		case <-tick.C:
-			do(c)
-		case <-ctx.Done():
+	ctx := t.Context()
+	stops := []func(){
+		workload.Repeat(ctx, 0, slices.Repeat([]func(){transfer(workload.Submitted)}, 10)...),
+		workload.Repeat(ctx, 50*time.Millisecond, transfer(workload.Interactive), transfer(workload.Interactive), l.writePoison),
+		workload.Repeat(ctx, 20*time.Millisecond, l.bump, l.bump),
+		workload.Repeat(ctx, 10*time.Millisecond, func() { l.checkNoDirtyRead(pg) }, func() { l.checkNoDirtyRead(maria) }),
+		workload.Repeat(ctx, time.Second, l.sum), // it locks all contended accounts
+	}
+	return func() {
+		for _, stop := range stops {
+			stop()
 		}
 	}
 }
 
-// transfer moves money between two or three participants. Every eighth transfer writes poison and must abort.
-func (l *load) transfer(c *client.Client) {
-	n := l.next.Add(1)
-	mark := fmt.Sprintf("t-%d", n)
-	kinds := []string{pg, maria, kv}
-	seed.Rand.Shuffle(len(kinds), func(i, j int) { kinds[i], kinds[j] = kinds[j], kinds[i] })
-	poisoned := n%8 == 0
-	if n%3 == 0 && !poisoned {
-		kinds = kinds[:2]
+// newLibraryClient returns a client of an application that may use all participants.
+func (w *fixture) newLibraryClient() *concordat.Client {
+	identity := auth.Client.Named("teller")
+	_, err := w.Client.SetGrant(within(w.T), &pb.Grant{Identity: identity.String(), Participants: []string{kv, pg, maria}})
+	must(w.T, err)
+
+	config := concordat.Config{Credentials: filepath.Join(w.T.TempDir(), "teller.pem")}
+	must(w.T, os.WriteFile(config.Credentials, certs.For(identity).PEM(), 0o600))
+	for _, n := range w.Nodes {
+		config.Nodes = append(config.Nodes, w.URL(n))
 	}
-	amount := 1 + seed.Rand.IntN(100)
-	if poisoned {
-		amount = poison
-	}
-	var postings []posting
-	var branches []*pb.Branch
-	for i, kind := range kinds {
-		p := posting{kind, seed.Rand.IntN(accounts), amount}
-		if i == 0 {
-			p.delta = -amount * (len(kinds) - 1)
-		}
-		postings = append(postings, p)
-		if poisoned && i == 0 {
-			branches = append(branches, refused(kind, mark, p.account, p.delta))
-			continue
-		}
-		branches = append(branches, entry(kind, mark, p.account, p.delta))
-	}
-	r, err := submit(c, &pb.SubmitRequest{Id: &mark, Branches: branches})
-	if err == nil && poisoned && r.GetOutcome() != pb.Outcome_ABORT {
-		l.w.T.Errorf("%s: got %v, want ABORT", mark, r)
-	}
-	l.record(mark, postings, r, err)
+
+	client, err := concordat.NewClient(config)
+	must(w.T, err)
+	w.T.Cleanup(func() { client.Close() })
+	return client
 }
 
-// budget limits lock waits to a quarter of its value, which resolves deadlocks across the databases.
-const budget = 2 * time.Second
+// withRetries returns a context that lasts for five budgets, so that a transaction can be retried after conflicts.
+func withRetries(budget time.Duration) (context.Context, context.CancelFunc) {
+	return context.WithTimeout(context.Background(), 5*budget)
+}
 
-// sumBudget is longer, so that a sum, which locks every account, outlasts the transfers it deadlocks with.
-const sumBudget = 4 * budget
-
-// submit waits for five budgets, so that the cluster can retry after conflicts.
-func submit(c *client.Client, req *pb.SubmitRequest) (*pb.TransactionResponse, error) {
-	if req.Timeout == nil {
-		req.Timeout = durationpb.New(budget)
+func (l *load) submit(budget time.Duration, branches ...*pb.Branch) (concordat.Result, error) {
+	var payloads []concordat.Branch
+	for _, b := range branches {
+		payloads = append(payloads, concordat.Branch{Participant: b.GetParticipant(), Payload: json.RawMessage(b.GetPayload())})
 	}
-	ctx, cancel := context.WithTimeout(context.Background(), 5*req.GetTimeout().AsDuration())
+
+	ctx, cancel := withRetries(budget)
 	defer cancel()
-	return c.Submit(ctx, req)
+	return l.Client.Submit(ctx, payloads, concordat.WithTimeout(budget))
 }
 
-func (l *load) record(mark string, postings []posting, r *pb.TransactionResponse, err error) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	l.postings[mark] = postings
-	switch unknown, isUnknown := errors.AsType[*rpc.UnknownOutcome](err); {
-	case isUnknown:
-		l.unknown[mark] = unknown
-	case err != nil:
-		l.outcomes[mark] = pb.Outcome_ABORT // rejected before it began
-	default:
-		l.outcomes[mark] = r.GetOutcome()
-		switch {
-		case r.GetOutcome() != pb.Outcome_COMMIT:
-			l.aborts[r.GetReason().GetCode()]++
-		case r.GetRun() != "":
-			l.runs.Add(1)
-		default:
-			l.commits.Add(1)
+// commits returns the number of committed transfers of a kind.
+func (l *load) commits(kind string) int {
+	return len(l.Matching(func(r workload.Request) bool { return r.Kind == kind && r.Err == nil }))
+}
+
+// logProgress logs what each kind of client has achieved.
+func (l *load) logProgress() {
+	failed := l.Matching(func(r workload.Request) bool { return r.Err != nil })
+	l.w.T.Logf("%d submitted and %d interactive transfers committed, and %d failed; %d refusals, %d sums, %d plain reads, %d increments",
+		l.commits(workload.Submitted), l.commits(workload.Interactive), len(failed), l.refusals.Load(), l.sums.Load(), l.reads.Load(), l.bumps.Load())
+}
+
+// writePoison submits a transaction that changes an account everywhere, and that one participant refuses.
+func (l *load) writePoison() {
+	n := int(l.refusals.Add(1))
+	mark := fmt.Sprint("poison-", n)
+
+	var branches []*pb.Branch
+	for i, kind := range l.Participants {
+		write := entry
+		if i == n%len(l.Participants) {
+			write = refused
 		}
+		branches = append(branches, write(kind, mark, seed.Rand.IntN(contended), poison))
+	}
+
+	if _, err := l.submit(budget, branches...); err == nil {
+		l.w.T.Errorf("%s has committed", mark)
 	}
 }
 
 // bump reads the counters of both databases directly and increments them by compare-and-swap.
-func (l *load) bump(c *client.Client) {
-	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
+func (l *load) bump() {
+	ctx, cancel := withRetries(budget)
 	defer cancel()
 	var branches []*pb.Branch
 	for kind, v := range dbs {
@@ -184,44 +176,37 @@ func (l *load) bump(c *client.Client) {
 		}
 		branches = append(branches, sqlBranch(kind, one(kind, "UPDATE counter SET n = ? WHERE n = ?", n+1, n)))
 	}
-	r, err := submit(c, &pb.SubmitRequest{Branches: branches})
-	var unknown *rpc.UnknownOutcome
-	if errors.As(err, &unknown) {
-		r, err = l.resolveUnknown(unknown)
-		if err != nil {
-			l.w.T.Error(err)
-		}
-	}
-	if err == nil && r.GetOutcome() == pb.Outcome_COMMIT {
+
+	result, err := l.submit(budget, branches...)
+	if err == nil || errors.Is(err, concordat.ErrUnknownOutcome) && l.w.resolveUnknown(result.ID) == pb.Outcome_COMMIT {
 		l.bumps.Add(1)
 	}
 }
 
-// sum reads all accounts with locks in one transaction and checks that they add up to 0.
-func (l *load) sum(c *client.Client) {
-	all := statement{SQL: "SELECT balance FROM acct ORDER BY id FOR UPDATE"}
+// sum reads the contended accounts with locks in one transaction, and checks their total.
+func (l *load) sum() {
+	all := statement{SQL: fmt.Sprintf("SELECT balance FROM account WHERE id < %d ORDER BY id FOR UPDATE", contended)}
 	var gets []operation
-	for a := range accounts {
-		gets = append(gets, operation{"op": "get", "key": fmt.Sprintf("acct/%d", a)})
+	for a := range contended {
+		gets = append(gets, operation{"op": "get", "key": workload.AccountKey(a)})
 	}
-	r, err := submit(c, &pb.SubmitRequest{Timeout: durationpb.New(sumBudget), Branches: []*pb.Branch{
-		sqlBranch(pg, all), sqlBranch(maria, all), ops(gets...),
-	}})
-	if err != nil || r.GetOutcome() != pb.Outcome_COMMIT || r.GetResults() != pb.Results_RESULTS_COMPLETE {
+	r, err := l.submit(sumBudget, sqlBranch(pg, all), sqlBranch(maria, all), ops(gets...))
+	if err != nil || len(r.Results) < len(l.Participants) { // a new leader does not have the results
 		return
 	}
+
 	total := 0
-	for _, b := range r.GetBranches() {
-		n, err := addUp(b.GetResult())
+	for participant, result := range r.Results {
+		n, err := addUp(result)
 		if err != nil {
-			l.w.T.Errorf("the result of %s: %v: %s", b.GetParticipant(), err, b.GetResult())
+			l.w.T.Errorf("the result of %s: %v: %s", participant, err, result)
 		}
 		total += n
 	}
-	if total != 0 {
-		l.w.T.Errorf("the accounts add up to %d, want 0: %v", total, r)
+	if total != l.total {
+		l.w.T.Errorf("the accounts add up to %d, want %d: %s", total, l.total, r.Results)
 	}
-	l.audits.Add(1)
+	l.sums.Add(1)
 }
 
 // addUp returns the sum of all numbers in a branch's result.
@@ -243,10 +228,10 @@ func addUp(result []byte) (sum int, err error) {
 }
 
 // checkNoDirtyRead reads the database directly and fails if it sees poison.
-func (l *load) checkNoDirtyRead(ctx context.Context, v *directDB) {
-	ctx, cancel := context.WithTimeout(ctx, 5*time.Second)
+func (l *load) checkNoDirtyRead(kind string) {
+	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
 	defer cancel()
-	most, err := v.number(ctx, "SELECT MAX(ABS(balance)) FROM acct")
+	most, err := dbs[kind].number(ctx, "SELECT MAX(ABS(balance)) FROM account")
 	if err != nil {
 		return // the server is down
 	}
@@ -256,7 +241,79 @@ func (l *load) checkNoDirtyRead(ctx context.Context, v *directDB) {
 	l.reads.Add(1)
 }
 
-// resolveUnknown aborts the transaction if it is undecided, and returns its outcome.
-func (l *load) resolveUnknown(u *rpc.UnknownOutcome) (*pb.TransactionResponse, error) {
-	return l.w.Client.Abort(within(l.w.T), &pb.AbortRequest{Id: u.ID, Since: &u.Since})
+// resolveUnknown aborts a transaction if it is undecided, and returns its outcome.
+func (w *fixture) resolveUnknown(id string) pb.Outcome {
+	r, err := w.Client.Abort(within(w.T), &pb.AbortRequest{Id: id})
+	if err != nil {
+		w.T.Errorf("get the outcome of %s: %v", id, err)
+	}
+	return r.GetOutcome()
+}
+
+// record adds a transfer that the test has submitted itself.
+func (l *load) record(number int, id string, outcome pb.Outcome) {
+	r := workload.Request{Kind: workload.Submitted, Number: number, ID: id}
+	if outcome != pb.Outcome_COMMIT {
+		r.Err = concordat.ErrAborted
+	}
+	l.Record(r)
+}
+
+// branch returns a participant's part of such a transfer. In a database, it begins with the given statements.
+func (l *load) branch(kind string, number int, first ...statement) *pb.Branch {
+	if kind == kv {
+		payload, err := json.Marshal(l.Branch(kv, number).Payload)
+		must(l.w.T, err)
+		return &pb.Branch{Participant: kv, Payload: payload}
+	}
+
+	for _, text := range l.Statements(kind, number) {
+		first = append(first, one(kind, text))
+	}
+	return sqlBranch(kind, first...)
+}
+
+// contents reads the committed data of the load's participants.
+func (l *load) contents() map[string]workload.Contents {
+	l.w.T.Helper()
+	found := map[string]workload.Contents{}
+	for _, kind := range l.Participants {
+		if kind == kv {
+			found[kind] = workload.ParseStore(l.w.T, l.w.Scan(kv, ""))
+		} else {
+			found[kind] = workload.ReadDatabase(l.w.T, dbs[kind].DB)
+		}
+	}
+	return found
+}
+
+// audit ends a load that start has run. Beyond the shared audit, it checks the outcomes that the cluster reports later,
+// the locks of the store, and the counters.
+func (l *load) audit() {
+	t := l.w.T
+	t.Helper()
+	l.w.nothingPrepared(*settleLimit)
+
+	lateOutcomes := map[int]pb.Outcome{}
+	for _, r := range l.Matching(func(r workload.Request) bool { return errors.Is(r.Err, concordat.ErrUnknownOutcome) }) {
+		lateOutcomes[r.Number] = l.w.resolveUnknown(r.ID)
+	}
+	l.w.nothingPrepared(*settleLimit)
+	eventually.Within(t, *settleLimit, "no lock is left in the KV", func() bool {
+		r, err := l.w.Client.ScanKV(within(t), kv, &pb.ScanRequest{Limit: 1})
+		return err == nil && r.GetLocks() == 0
+	})
+
+	found := l.contents()
+	must(t, l.Audit(found))
+	for number, outcome := range lateOutcomes {
+		if applied := found[pg].Ledger[number]; applied != (outcome == pb.Outcome_COMMIT) {
+			t.Errorf("transfer %d has the outcome %v, but in the ledger: %v", number, outcome, applied)
+		}
+	}
+	for _, kind := range databases {
+		if n, err := dbs[kind].number(within(t), "SELECT n FROM counter"); err != nil || n != l.bumps.Load() {
+			t.Errorf("%s: the counter is %d, %v; want %d", kind, n, err, l.bumps.Load())
+		}
+	}
 }

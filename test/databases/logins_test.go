@@ -99,7 +99,7 @@ func TestOpenSessionsSettleWhileNoAgentCanLogIn(t *testing.T) {
 					return int(d.GetPrepared()) < len(prepared)
 				})
 			})
-			h.contents(maria) // opens the test's own connection
+			h.hasMark(maria, "") // opens the test's own connection
 
 			inject(h)
 			start := time.Now()

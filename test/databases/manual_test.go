@@ -76,8 +76,8 @@ func (w *fixture) contradictDecision(id string, decided pb.Outcome, kind string)
 	if r := s.wait(w.T); r.GetOutcome() != decided {
 		w.T.Fatalf("unexpected outcome: %v", r)
 	}
-	if found := w.contents(kind); found.marks[id] != (verb == "COMMIT") {
-		w.T.Errorf("%s: after a manual %s, the mark of %s exists: %v", kind, verb, id, found.marks[id])
+	if found := w.hasMark(kind, id); found != (verb == "COMMIT") {
+		w.T.Errorf("%s: after a manual %s, the mark of %s exists: %v", kind, verb, id, found)
 	}
 }
 

@@ -6,13 +6,14 @@ import (
 
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/workload"
 )
 
 // HTTP clients that update the same row all commit. test/http covers the KV store alone.
 func TestOneRow(t *testing.T) {
 	w := newFixture(t)
 	account := map[string]*pb.Branch{
-		kv: ops(operation{"op": "add", "key": "acct/0", "delta": 1}),
+		kv: ops(operation{"op": "add", "key": workload.AccountKey(0), "delta": 1}),
 		pg: sqlBranch(pg, change(pg, 0, 1)), maria: sqlBranch(maria, change(maria, 0, 1)),
 	}
 	for name, branches := range map[string][]*pb.Branch{

@@ -126,7 +126,7 @@ func TestSameMistakeSameReason(t *testing.T) {
 func TestSameConflictSameReason(t *testing.T) {
 	pause := map[string]statement{pg: {SQL: "SELECT pg_sleep(0.2)"}, maria: {SQL: "SELECT SLEEP(0.2)"}}
 	for kind, s := range newServers(t) {
-		s.execute(t, "INSERT INTO acct VALUES (1, 0)")
+		s.execute(t, "INSERT INTO account VALUES (1, 0)")
 		first, second := change(kind, 0, 1), change(kind, 1, 1)
 		works := []participant.Work{branchtest.Next(first, pause[kind], second), branchtest.Next(second, pause[kind], first)}
 		votes := make(chan resource.Vote, len(works))

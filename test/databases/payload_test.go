@@ -7,6 +7,7 @@ import (
 
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/branchtest"
+	"github.com/concordat-tx/concordat/test/support/workload"
 )
 
 type statement = branchtest.Statement
@@ -33,7 +34,7 @@ func ops(list ...operation) *pb.Branch {
 // entry returns a branch that changes an account and stores the transaction's mark.
 func entry(kind, mark string, account, delta int) *pb.Branch {
 	if kind == kv {
-		return ops(operation{"op": "add", "key": fmt.Sprintf("acct/%d", account), "delta": delta}, operation{"op": "put", "key": "mark/" + mark, "value": 1})
+		return ops(operation{"op": "add", "key": workload.AccountKey(account), "delta": delta}, operation{"op": "put", "key": "mark/" + mark, "value": 1})
 	}
 	return sqlBranch(kind, change(kind, account, delta), marking(kind, mark))
 }
@@ -41,13 +42,13 @@ func entry(kind, mark string, account, delta int) *pb.Branch {
 // refused is like entry, but its last condition always fails.
 func refused(kind, mark string, account, delta int) *pb.Branch {
 	if kind == kv {
-		return ops(operation{"op": "add", "key": fmt.Sprintf("acct/%d", account), "delta": delta}, operation{"op": "check", "key": "never", "exists": true})
+		return ops(operation{"op": "add", "key": workload.AccountKey(account), "delta": delta}, operation{"op": "check", "key": "never", "exists": true})
 	}
 	return sqlBranch(kind, change(kind, account, delta), marking(kind, mark), change(kind, -1, 0))
 }
 
 func change(kind string, account, delta int) statement {
-	return one(kind, "UPDATE acct SET balance = balance + ? WHERE id = ?", delta, account)
+	return one(kind, "UPDATE account SET balance = balance + ? WHERE id = ?", delta, account)
 }
 
 func marking(kind, mark string) statement { return one(kind, "INSERT INTO mark VALUES (?)", mark) }

@@ -101,7 +101,7 @@ func TestWindows(t *testing.T) {
 	other, err := w.Cluster.Cluster.Client()
 	must(t, err)
 	t.Cleanup(func() { _ = other.Close() })
-	l := newLoad(w)
+	l := newLoad(w, kv, pg, maria)
 	settled := map[string][]time.Duration{}
 	for _, win := range windows {
 		for _, victims := range []string{"server", "agent", "leader"} {
@@ -125,15 +125,16 @@ func TestWindows(t *testing.T) {
 func (l *load) killIn(win window, kind string, clients []*client.Client) time.Duration {
 	w := l.w
 	w.T.Helper()
-	ids := []string{fmt.Sprintf("first-%03d", len(l.postings)), fmt.Sprintf("second-%03d", len(l.postings))}
+	numbers := []int{l.NextNumber(), l.NextNumber()} // of different accounts
+	ids := []string{fmt.Sprintf("first-%06d", numbers[0]), fmt.Sprintf("second-%06d", numbers[1])}
 	start := time.Now()
-	first, afterKill, open := win.reach(w, ids[0], l.entries(ids[0], 0))
+	first, afterKill, open := win.reach(w, ids[0], l.markedBranches(ids[0], numbers[0]))
 	for _, database := range databases {
 		if found := len(w.preparedOf(database, ids[0])) == 1; found != win.listed {
 			w.T.Errorf("in the window the branch in %s is listed: %v", database, found)
 		}
 	}
-	second := w.submit(clients[1], ids[1], l.entries(ids[1], 1)...)
+	second := w.submit(clients[1], ids[1], l.markedBranches(ids[1], numbers[1])...)
 	victims := slices.DeleteFunc(w.victims(), func(v *victim) bool { return !strings.HasPrefix(v.name, kind) })
 	for _, v := range victims {
 		must(w.T, v.kill())
@@ -152,47 +153,45 @@ func (l *load) killIn(win window, kind string, clients []*client.Client) time.Du
 	}
 	back := time.Now()
 	w.nothingPrepared(*settleLimit)
+	var outcomes [2]pb.Outcome
 	for i, s := range []*submission{first, second} {
-		l.outcomes[ids[i]] = l.outcomeOf(ids[i], s)
+		outcomes[i] = w.outcomeOf(ids[i], s)
+		l.record(numbers[i], ids[i], outcomes[i])
 		eventually.Within(w.T, *settleLimit-time.Since(back), ids[i]+" is settled", func() bool {
 			r, err := clients[1-i].Get(within(w.T), &pb.GetRequest{Id: ids[i]})
 			return err == nil && (r.GetState() == pb.State_STATE_COMMITTED || r.GetState() == pb.State_STATE_ABORTED) &&
-				len(r.GetPending()) == 0 && r.GetOutcome() == l.outcomes[ids[i]] && !r.GetNeedsOperator()
+				len(r.GetPending()) == 0 && r.GetOutcome() == outcomes[i] && !r.GetNeedsOperator()
 		})
 	}
 	w.nothingPrepared(*settleLimit - time.Since(back))
 	took := time.Since(back).Round(time.Millisecond)
-	w.T.Logf("%v and %v, settled %v after the restart; %v in all", l.outcomes[ids[0]], l.outcomes[ids[1]], took, time.Since(start).Round(time.Millisecond))
+	w.T.Logf("%v and %v, settled %v after the restart; %v in all", outcomes[0], outcomes[1], took, time.Since(start).Round(time.Millisecond))
 	// The cluster may notice the restart before it decides. The votes from before are then conflicts (F2).
 	votesExpired := kind == "server" && win.awaitsKV && first.r.GetReason().GetCode() == pb.Reason_CONFLICT
-	if o := l.outcomes[ids[0]]; (win.decided || kind == "leader") && o != pb.Outcome_COMMIT && !votesExpired {
+	if o := outcomes[0]; (win.decided || kind == "leader") && o != pb.Outcome_COMMIT && !votesExpired {
 		w.T.Errorf("%s: outcome %v, want COMMIT", ids[0], o)
 	}
-	l.compare()
+	must(w.T, l.Audit(l.contents()))
 	w.Reachable(3)
 	return took
 }
 
-// entries returns branches that move 1 from the KV store to each database.
-func (l *load) entries(id string, account int) (branches []*pb.Branch) {
-	l.postings[id] = []posting{{pg, account, 1}, {maria, account, 1}, {kv, account, -2}}
-	for _, p := range l.postings[id] {
-		branches = append(branches, entry(p.kind, id, p.account, p.delta))
-	}
-	return branches
+// markedBranches returns the branches of a transfer that also writes a mark, by which slowTrigger recognizes it.
+func (l *load) markedBranches(id string, number int) []*pb.Branch {
+	return []*pb.Branch{l.branch(pg, number, marking(pg, id)), l.branch(maria, number, marking(maria, id)), l.branch(kv, number)}
 }
 
 // outcomeOf waits for s and returns its outcome, resolving it by id if it is unknown.
-func (l *load) outcomeOf(id string, s *submission) pb.Outcome {
-	l.w.T.Helper()
+func (w *fixture) outcomeOf(id string, s *submission) pb.Outcome {
+	w.T.Helper()
 	<-s.done
 	r := s.r
 	err := s.err
 	if u, ok := errors.AsType[*rpc.UnknownOutcome](err); ok {
-		r, err = l.resolveUnknown(u)
+		r, err = w.Client.Abort(within(w.T), &pb.AbortRequest{Id: u.ID, Since: &u.Since})
 	}
 	if err != nil || r.GetOutcome() == pb.Outcome_OUTCOME_UNSPECIFIED {
-		l.w.T.Fatalf("%s has no outcome: %v, %v", id, r, err)
+		w.T.Fatalf("%s has no outcome: %v, %v", id, r, err)
 	}
 	return r.GetOutcome()
 }

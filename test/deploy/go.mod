@@ -21,6 +21,7 @@ require (
 	github.com/cenkalti/backoff/v5 v5.0.3 // indirect
 	github.com/cespare/xxhash/v2 v2.3.0 // indirect
 	github.com/concordat-tx/concordat/sdk/go v0.0.0
+	github.com/concordat-tx/concordat/test/support/workload v0.0.0
 	github.com/dennwc/varint v1.0.0 // indirect
 	github.com/fatih/color v1.19.0 // indirect
 	github.com/go-sql-driver/mysql v1.11.0 // indirect
@@ -52,3 +53,5 @@ require (
 replace github.com/concordat-tx/concordat => ../..
 
 replace github.com/concordat-tx/concordat/sdk/go => ../../sdk/go
+
+replace github.com/concordat-tx/concordat/test/support/workload => ../support/workload

@@ -15,6 +15,7 @@ import (
 	concordat "github.com/concordat-tx/concordat/sdk/go"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/eventually"
+	"github.com/concordat-tx/concordat/test/support/workload"
 )
 
 // A planned switchover loses nothing.
@@ -238,7 +239,7 @@ func idle(s *system) {
 	s.promote()
 	s.followLikeDNS()
 
-	eventually.NoError(s.t, func() error { return s.request(interactive, s.bank).err })
+	eventually.NoError(s.t, func() error { return s.request(interactive, s.bank).Err })
 	s.t.Logf("the first transfer has committed %.1f s after the address moved", time.Since(s.moved).Seconds())
 	s.startLoad()
 	s.wantAllTransfers()
@@ -274,7 +275,7 @@ func longOutage(s *system) {
 func (s *system) outliveRetention() {
 	s.t.Helper()
 	commit := func() (id string, err error) {
-		result, err := s.client.Submit(within(s.t), []concordat.Branch{branch(books, []string{fmt.Sprint("UPDATE account SET balance = balance + 1 WHERE id = ", accounts)})})
+		result, err := s.client.Submit(within(s.t), []concordat.Branch{workload.SQLBranch(books, fmt.Sprint("UPDATE account SET balance = balance + 1 WHERE id = ", accounts))})
 		return result.ID, err
 	}
 	var id string
@@ -301,7 +302,7 @@ func cannotTell(s *system) {
 	s.startLoad()
 	s.awaitCommits()
 	s.settle()
-	s.awaitForgotten(s.matching(func(r request) bool { return r.kind == submitted && r.err == nil && r.begun.After(taken) })[0].id)
+	s.awaitForgotten(s.work.Matching(func(r request) bool { return r.Kind == submitted && r.Err == nil && r.Begun.After(taken) })[0].ID)
 	restore()
 
 	d := s.awaitCheck()
@@ -496,7 +497,7 @@ func prepareWaits(s *system) {
 		})
 		must(s.t, standby.Resume())
 		eventually.True(s.t, "the transfer ends", func() bool { return ended.Load() != nil })
-		must(s.t, ended.Load().err)
+		must(s.t, ended.Load().Err)
 	}
 
 	s.startLoad()

@@ -14,6 +14,7 @@ require (
 	github.com/beorn7/perks v1.0.1 // indirect
 	github.com/cenkalti/backoff/v5 v5.0.3 // indirect
 	github.com/cespare/xxhash/v2 v2.3.0 // indirect
+	github.com/concordat-tx/concordat/test/support/workload v0.0.0
 	github.com/fatih/color v1.19.0 // indirect
 	github.com/go-json-experiment/json v1.27.2 // indirect
 	github.com/gofrs/flock v0.13.2 // indirect
@@ -44,3 +45,5 @@ require (
 replace github.com/concordat-tx/concordat => ../..
 
 replace github.com/concordat-tx/concordat/sdk/go => ../../sdk/go
+
+replace github.com/concordat-tx/concordat/test/support/workload => ../support/workload

@@ -35,7 +35,7 @@ func copyingAlters(s *system) {
 
 		altered := time.Now()
 		eventually.True(s.t, "transfers commit", func() bool {
-			return len(s.matching(func(r request) bool { return r.kind != plainSQL && r.err == nil && r.ended.After(altered) })) >= commitsBetween
+			return len(s.work.Matching(func(r request) bool { return r.Kind != plainSQL && r.Err == nil && r.Ended.After(altered) })) >= commitsBetween
 		})
 	}
 	s.wantChangedLedger()

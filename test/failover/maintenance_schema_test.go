@@ -62,7 +62,7 @@ func schemaChange(s *system) {
 		s.awaitCommits()
 
 		// The copy also locks the row that follows its last one. That must not be a stuck one, for which it would wait.
-		eventually.NoError(s.t, func() error { return s.requestWithNumber(s.highestNumber(), interactive, s.bank).err })
+		eventually.NoError(s.t, func() error { return s.requestWithNumber(s.highestNumber(), interactive, s.bank).Err })
 		during := s.keepPrepared()
 		must(s.t, holdsUpCopy.Rollback())
 		eventually.True(s.t, "the tool has swapped the tables, or waits to do so", func() bool {
@@ -103,8 +103,8 @@ func schemaChangeWithoutDrain(s *system) {
 	// The audit would fail for the balances, whose table has kept its part of those transfers.
 	inBank := s.ledger(open(s.t, s.kind(), s.dsn(s.primary())))
 	var lost []string
-	for _, r := range s.matching(func(r request) bool { return r.kind != plainSQL && r.err == nil && !inBank[r.number] }) {
-		lost = append(lost, r.id)
+	for _, r := range s.work.Matching(func(r request) bool { return r.Kind != plainSQL && r.Err == nil && !inBank[r.Number] }) {
+		lost = append(lost, r.ID)
 	}
 	s.t.Log("bank has lost these acknowledged transfers:", lost)
 	for _, id := range transfers.ids {

@@ -138,7 +138,7 @@ type stuck struct {
 // highestNumber returns the number for a transfer that is above all earlier ones, and far above those of the load. Its
 // account is one that the load has just passed, so that its lock is in nobody's way.
 func (s *system) highestNumber() int {
-	next := int(s.numbers.Add(1))
+	next := s.work.NextNumber()
 	return next*accounts*1000 + (next+accounts-20)%accounts
 }
 
@@ -162,7 +162,7 @@ func (s *system) keepPrepared() stuck {
 			s.requestWithNumber(numbers[i], kind, s.bank, concordat.WithID(ids[i]), concordat.WithTimeout(cluster.Patience))
 		})
 		eventually.True(s.t, "books has the "+kind+" transfer", func() bool {
-			if failed := s.matching(func(r request) bool { return r.number == numbers[i] && r.err != nil }); len(failed) > 0 {
+			if failed := s.work.Matching(func(r request) bool { return r.Number == numbers[i] && r.Err != nil }); len(failed) > 0 {
 				s.t.Fatalf("the %v has failed", failed[0])
 			}
 			return s.ledger(s.directBooks)[numbers[i]]
@@ -201,7 +201,7 @@ func (s *system) wantNothingLost() {
 	s.t.Helper()
 	s.wantAllTransfers()
 
-	acknowledged := len(s.matching(func(r request) bool { return r.kind == plainSQL && r.err == nil }))
+	acknowledged := len(s.work.Matching(func(r request) bool { return r.Kind == plainSQL && r.Err == nil }))
 	present, err := strconv.Atoi(value(s.t, open(s.t, s.kind(), s.dsn(s.primary())), fmt.Sprint("SELECT balance FROM account WHERE id = ", accounts)))
 	must(s.t, err)
 	if present < acknowledged {
@@ -232,19 +232,19 @@ func (s *system) reportOutage(start time.Time) {
 		var longest time.Duration
 		var failures []request
 		lastSuccess := start
-		for _, r := range s.matching(func(r request) bool { return r.kind == kind && r.ended.After(start) }) {
-			if r.err != nil {
+		for _, r := range s.work.Matching(func(r request) bool { return r.Kind == kind && r.Ended.After(start) }) {
+			if r.Err != nil {
 				failures = append(failures, r)
 				continue
 			}
-			longest = max(longest, r.ended.Sub(lastSuccess))
-			lastSuccess = r.ended
+			longest = max(longest, r.Ended.Sub(lastSuccess))
+			lastSuccess = r.Ended
 		}
 
-		conflicts := len(slices.DeleteFunc(slices.Clone(failures), func(r request) bool { return !errors.Is(r.err, concordat.ErrConflict) }))
+		conflicts := len(slices.DeleteFunc(slices.Clone(failures), func(r request) bool { return !errors.Is(r.Err, concordat.ErrConflict) }))
 		s.t.Logf("%s: no success for %.1f s; %d requests have failed, %d of them with a conflict", kind, longest.Seconds(), len(failures), conflicts)
 		if len(failures) > 0 {
-			s.t.Logf("  the first: %.300v\n  the last: %.300v", failures[0].err, failures[len(failures)-1].err)
+			s.t.Logf("  the first: %.300v\n  the last: %.300v", failures[0].Err, failures[len(failures)-1].Err)
 		}
 	}
 }

@@ -126,7 +126,7 @@ func (b *blueAndGreen) wantGreenAlone() {
 	b.wantNothingPrepared(blueAdmin)
 
 	b.wantNothingLost()
-	if repeated := b.matching(func(r request) bool { return strings.Contains(fmt.Sprint(r.err), "duplicate key") }); len(repeated) > 0 {
+	if repeated := b.work.Matching(func(r request) bool { return strings.Contains(fmt.Sprint(r.Err), "duplicate key") }); len(repeated) > 0 {
 		b.t.Errorf("a sequence has gone back: %v", repeated[0])
 	}
 }

@@ -294,10 +294,10 @@ func (s *system) wantFailure(kind string, bankPool *sql.DB, expected func(error)
 	s.t.Helper()
 	eventually.NoError(s.t, func() error {
 		r := s.request(kind, bankPool, concordat.WithMaxRetries(0))
-		if r.err == nil {
+		if r.Err == nil {
 			s.t.Fatalf("the %v has committed", r)
 		}
-		if !expected(r.err) {
+		if !expected(r.Err) {
 			return fmt.Errorf("the %v has failed for another reason", r)
 		}
 		return nil
@@ -323,10 +323,10 @@ func (s *system) wantExactly(list []lostCommit) {
 		for _, c := range list {
 			r := lost[c.ID]
 			// A request whose outcome is unknown may be decided after its end.
-			inTime := !c.DecidedAt.Before(r.begun.Truncate(time.Millisecond)) && (r.err != nil || !c.DecidedAt.After(r.ended))
+			inTime := !c.DecidedAt.Before(r.Begun.Truncate(time.Millisecond)) && (r.Err != nil || !c.DecidedAt.After(r.Ended))
 			named := c.Name == interactive // the libraries send no name with a Submit
-			if named != (r.kind == interactive) || !inTime || !slices.Equal(c.CommittedIn, []string{books}) {
-				s.t.Errorf("the %v, from %s to %s, is listed as %+v", r, r.begun, r.ended, c)
+			if named != (r.Kind == interactive) || !inTime || !slices.Equal(c.CommittedIn, []string{books}) {
+				s.t.Errorf("the %v, from %s to %s, is listed as %+v", r, r.Begun, r.Ended, c)
 			}
 		}
 	}

@@ -259,7 +259,7 @@ func (m *moments) testDumps() (dir string) {
 		}
 	}
 	dump := func(file string) error {
-		dir = filepath.Join(parent, fmt.Sprint("dump-", m.numbers.Add(1), "-"))
+		dir = filepath.Join(parent, fmt.Sprint("dump-", m.work.NextNumber(), "-"))
 		_, err := m.try("dump", dir, "--databases-file", file, "--credentials", m.job, "--limit", "5s")
 		if err != nil {
 			wantNothingLeft()
@@ -391,11 +391,11 @@ type point struct {
 }
 
 func (m *moments) createPoint() (p point, _ error) {
-	p.earlier = m.matching(func(r request) bool { return r.kind != plainSQL && r.err == nil })
+	p.earlier = m.work.Matching(func(r request) bool { return r.Kind != plainSQL && r.Err == nil })
 	p.file = filepath.Join(m.t.TempDir(), "point.json")
 	p.targets = map[string]string{}
 	out, err := m.try("restore-point", "create", p.file, "--credentials", m.job, "--limit", "5s")
-	p.firstLate = int(m.numbers.Load()) + 1
+	p.firstLate = m.work.NextNumber()
 
 	for line := range strings.Lines(out) {
 		if fields := strings.Fields(line); fields[0] == bank || fields[0] == books {
@@ -483,7 +483,7 @@ func (m *moments) returnTo(p, other point) {
 		m.t.Fatalf("after the return, the databases differ, or %d branches are prepared", prepared())
 	}
 	for _, r := range p.earlier {
-		if !transfers[r.number] {
+		if !transfers[r.Number] {
 			m.t.Errorf("the point lacks the earlier %v", r)
 		}
 	}

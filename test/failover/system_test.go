@@ -123,6 +123,9 @@ func (s *system) startApplication(bankDSN, booksDSN string) {
 	s.booksDSN = booksDSN
 	s.client, err = concordat.NewClient(config)
 	must(s.t, err)
+	s.work.Client = s.client
+	s.work.Participants = []string{bank, books}
+	s.work.Accounts = accounts
 
 	s.bank, s.books = s.wrapped(s.kind(), bankDSN), s.wrapped("postgres", booksDSN)
 	s.plain = open(s.t, s.kind(), bankDSN)

@@ -22,6 +22,7 @@ import (
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/eventually"
 	"github.com/concordat-tx/concordat/test/support/seed"
+	"github.com/concordat-tx/concordat/test/support/workload"
 )
 
 // TestVendorTools runs the vendors' maintenance tools over whole databases, under load, and kills callers and leaders
@@ -194,7 +195,7 @@ func (s *system) leaveOrphan() {
 // statement arrives, unless it is the commit. If a lock makes the transfer fail earlier, the caller exits by itself.
 func (s *system) killCallerAt(statement *regexp.Regexp) (id string) {
 	own := newAddress(s.t, s.target)
-	number := int(s.numbers.Add(1))
+	number := s.work.NextNumber()
 	id = fmt.Sprint("teller-killed-", number)
 	job, err := json.Marshal(callerJob{
 		Nodes: s.config.Nodes, Credentials: s.config.Credentials,
@@ -255,13 +256,7 @@ func (j callerJob) run() error {
 		return err
 	}
 
-	bankPool = concordat.WrapDB(bankPool)
-	booksPool = concordat.WrapDB(booksPool)
-	_, err = client.Transaction(context.Background(), func(ctx context.Context) error {
-		if err := executeAll(ctx, bankPool, entry(j.Number, -1)); err != nil {
-			return err
-		}
-		return executeAll(ctx, booksPool, entry(j.Number, 1))
-	}, concordat.WithID(j.ID), concordat.WithTimeout(runTimeout))
-	return err
+	work := &workload.Load{Client: client, Participants: []string{bank, books}, Accounts: accounts}
+	pools := map[string]*sql.DB{bank: concordat.WrapDB(bankPool), books: concordat.WrapDB(booksPool)}
+	return work.Transfer(context.Background(), interactive, j.Number, pools, concordat.WithID(j.ID), concordat.WithTimeout(runTimeout)).Err
 }
