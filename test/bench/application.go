@@ -16,7 +16,7 @@ import (
 	"github.com/concordat-tx/concordat/test/support/skip"
 )
 
-const withPython = "python-concordat"
+const withPython, withTypeScript = "python-concordat", "typescript-concordat"
 
 // pythonCost measures the application in the folder python.
 func pythonCost(ctx context.Context, b *bench) {
@@ -40,7 +40,7 @@ func (b *bench) pythonCommand(ctx context.Context, script string) []string {
 
 // typeScriptCost is pythonCost for the folder typescript.
 func typeScriptCost(ctx context.Context, b *bench) {
-	b.measureScript(ctx, "typescript-concordat", b.typeScriptCommand(ctx, "transfer.mjs")...)
+	b.measureScript(ctx, withTypeScript, b.typeScriptCommand(ctx, "transfer.mjs")...)
 }
 
 // typeScriptCommand is pythonCommand for the folder typescript.
@@ -88,7 +88,7 @@ const applicationHost = "127.0.0.2"
 // transferRequest asks for one UPDATE of an account in each of the first databases: a withdrawal and a deposit in turn.
 type transferRequest struct {
 	account   uint64
-	databases int // Go, TypeScript and the floors always use two
+	databases int // Go and the floors always use two
 	reads     int // before each UPDATE; only in Spring
 }
 

@@ -109,6 +109,7 @@ func (l *networkLedgers) startClients(ctx context.Context) []networkClient {
 		clients = append(clients, networkClient{name, a.transfer})
 	}
 	start(withPython, append(l.bed.pythonCommand(ctx, "transfer.py"), l.dsns...))
+	start(withTypeScript, append(l.bed.typeScriptCommand(ctx, "transfer.mjs"), l.dsns...))
 
 	spring := l.bed.newSpring(ctx, hotRowCallers)
 	start(withConcordat, spring.command(l.dsns, quickStart(concordatProfile)...))
@@ -251,7 +252,7 @@ func (r *results) networkTable() string {
 	table := "| load | system | p50 ms | worst ms | commits per second | speed relative to the tuned JDBC store (95 % confidence) |\n|---|---|---:|---:|---:|---:|\n"
 	for _, load := range networkLoads {
 		group := "**" + load.name + "** "
-		for _, system := range []string{withTunedJDBCStore, withReplicatedStore, withJDBCStore, withTunedFileStore, withConcordat, withGo, withPython} {
+		for _, system := range []string{withTunedJDBCStore, withReplicatedStore, withJDBCStore, withTunedFileStore, withConcordat, withGo, withPython, withTypeScript} {
 			values := func(name string) []float64 { return r.values(system, load.name, name) }
 			speed := "1"
 			if system != withTunedJDBCStore {

@@ -41,7 +41,8 @@ async function serveClient(transfer) {
 
 async function answer(transfer, request) {
   try {
-    await transfer(Number(request.split(" ")[0]));
+    const [account, databases] = request.split(" ").map(Number);
+    await transfer(account, databases);
     return "committed";
   } catch (error) {
     return String(error).replaceAll("\n", " ");

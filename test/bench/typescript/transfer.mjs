@@ -1,6 +1,6 @@
-// Transfers between two databases, with the driver pg. As a service, it uses Express.
+// Transfers between databases, with the driver pg. As a service, it uses Express.
 //
-// Usage: transfer.mjs LIBRARY_DIRECTORY FROM_URL TO_URL
+// Usage: transfer.mjs LIBRARY_DIRECTORY DATABASE_URL...
 
 import { accountOf, DEPOSIT, ledgers, require, serve, WITHDRAW } from "./application.mjs";
 
@@ -8,12 +8,13 @@ const { Client } = require("concordat");
 const { wrap } = require("concordat/pg");
 
 const concordat = new Client();
-const [from, to] = ledgers.map((pool) => wrap(pool));
+const pools = ledgers.map((pool) => wrap(pool));
 
-function transfer(account) {
+function transfer(account, databases) {
   return concordat.transaction(async function transfer() {
-    await from.query(WITHDRAW, [account]);
-    await to.query(DEPOSIT, [account]);
+    for (let i = 0; i < databases; i++) {
+      await pools[i].query(i % 2 ? DEPOSIT : WITHDRAW, [account]);
+    }
   });
 }
 
@@ -21,7 +22,7 @@ function createService() {
   const app = require("express")();
   app.use(require("concordat/express").middleware({ routes: { "POST /deposit": { incoming: "accept" } } }));
   app.post("/deposit", async (req, res) => {
-    await to.query(DEPOSIT, [accountOf(req)]);
+    await pools[1].query(DEPOSIT, [accountOf(req)]);
     res.end();
   });
   return app;
