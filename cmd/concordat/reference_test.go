@@ -254,8 +254,6 @@ func writeShape(b *strings.Builder, s shape) {
 
 func inCell(text string) string { return strings.ReplaceAll(text, "|", "\\|") }
 
-func link(name string) string { return "[" + name + "](#" + anchor(name) + ")" }
-
 func linkFromCommands(name string) string { return "[" + name + "](json.md#" + anchor(name) + ")" }
 
 func anchor(heading string) string { return strings.ReplaceAll(strings.ToLower(heading), " ", "-") }
