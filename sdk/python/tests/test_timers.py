@@ -1,6 +1,7 @@
 """Tests of the thread that all timers of synchronous code share."""
 
 import threading
+import time
 from queue import SimpleQueue
 
 import pytest
@@ -56,6 +57,11 @@ def test_a_timer_expires_once_a_thread_can_start_again(monkeypatch: pytest.Monke
     monkeypatch.setattr(threading.Thread, "start", refuse_once)
     assert expires()
     assert not refused.empty()
+
+
+def test_a_timer_ignores_a_frozen_clock(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(time, "monotonic", lambda: 1e9)
+    assert expires()
 
 
 def test_only_the_first_request_starts_a_thread(monkeypatch: pytest.MonkeyPatch) -> None:

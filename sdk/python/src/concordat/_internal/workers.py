@@ -52,6 +52,11 @@ def call_later(seconds: float, function: Callable[[], object]) -> Callable[[], o
     return _timers(_process()).add(seconds, function)
 
 
+def _now() -> float:
+    """Read a clock that freezegun leaves alone. It fakes ``time.monotonic`` for some threads, but not for others."""
+    return time.monotonic() if sys.platform == "win32" else time.clock_gettime(time.CLOCK_MONOTONIC)
+
+
 def _process() -> object:
     """Return a cache key that changes when the existing threads become unusable: after a fork or gevent's patches."""
     return os.getpid(), threading.Lock
@@ -88,7 +93,7 @@ class _Timers:
         threading.Thread(target=self._serve, name="concordat-timers", daemon=True).start()
 
     def add(self, seconds: float, function: Callable[[], object]) -> Callable[[], object]:
-        now = time.monotonic()
+        now = _now()
         self._pending[function] = now + seconds
         is_checked_in_time = now < self._next_check <= now + seconds
         if not is_checked_in_time:
@@ -100,13 +105,13 @@ class _Timers:
         while True:
             self._next_check = math.inf  # this check may miss a timer that is being added, so ``add`` must wake us
             for function, due in self._pending.copy().items():
-                if due <= time.monotonic():
+                if due <= _now():
                     with suppress(RuntimeError):  # the system is out of threads, so leave the timer for the next check
                         threading.Thread(target=function, name="concordat", daemon=True).start()
                         self._pending.pop(function, None)
 
             self._next_check = min(self._pending.copy().values(), default=math.inf)
-            self._wake_up.acquire(timeout=min(max(self._next_check - time.monotonic(), 0.01), 3600))
+            self._wake_up.acquire(timeout=min(max(self._next_check - _now(), 0.01), 3600))
 
 
 class _Worker:
