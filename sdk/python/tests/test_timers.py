@@ -85,3 +85,21 @@ def test_timers_work_after_a_fork_and_after_the_patches_of_gevent(change: str) -
     print(expired.wait({PATIENCE}))
     """
     assert output_of(script) == "True\n"
+
+
+def test_a_native_thread_of_gevent_does_not_strand_timers_and_workers() -> None:
+    script = f"""
+    import gevent.monkey
+    gevent.monkey.patch_all(ssl=False)
+    import threading
+    from concordat._internal import workers
+
+    def both_run():
+        expired, ran = threading.Event(), threading.Event()
+        workers.call_later(0, expired.set)
+        workers.offer(ran.set, "cluster")
+        return expired.wait({PATIENCE}) and ran.wait({PATIENCE})
+
+    print(gevent.get_hub().threadpool.apply(both_run), both_run())
+    """
+    assert output_of(script) == "True True\n"

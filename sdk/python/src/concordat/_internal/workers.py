@@ -59,7 +59,10 @@ def _now() -> float:
 
 def _process() -> object:
     """Return a cache key that changes when the existing threads become unusable: after a fork or gevent's patches."""
-    return os.getpid(), threading.Lock
+    # gevent turns threads into greenlets, which run only while the native thread that started them is in its hub.
+    monkey = sys.modules.get("gevent.monkey")
+    hub = sys.modules["gevent"].get_hub() if monkey and monkey.is_module_patched("threading") else None
+    return os.getpid(), threading.Lock, hub
 
 
 def _sockets_are_bound_to_thread() -> bool:
