@@ -28,7 +28,7 @@ urlpatterns = [django.urls.path("", lambda request: rejected())]
 
 
 def run_guide() -> dict[str, Any]:
-    code = GUIDE.read_text().split("### Responding to overload")[1].split("```")[1].removeprefix("python")
+    code = GUIDE.read_text().split("## Responding to overload")[1].split("```")[1].removeprefix("python")
     names = {**globals(), "fastapi_app": fastapi.FastAPI(), "flask_app": flask.Flask(__name__)}
     exec(code, names)
     return names
