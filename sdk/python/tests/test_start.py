@@ -139,6 +139,13 @@ def test_django_checks_the_options_of_an_unused_database(monkeypatch: pytest.Mon
         WSGIHandler()
 
 
+@concordat.testing.enable()
+def test_django_rejects_strict_beside_engine(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(connections.settings, "other", {**connections.settings["default"], "STRICT": True})
+    with pytest.raises(ImproperlyConfigured, match=r"'other'.*STRICT.*CONCORDAT dictionary"):
+        WSGIHandler()
+
+
 def test_a_caller_with_django_needs_the_installed_app() -> None:
     run_python("""
 import concordat.testing, django.conf, pytest

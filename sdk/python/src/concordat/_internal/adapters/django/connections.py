@@ -137,7 +137,10 @@ def _watch_atomic_blocks() -> None:
 def _extend(wrapper: Any) -> Any:
     """Add the mixin to a wrapper, unless its database is configured to stay outside all transactions."""
     options = wrapper.settings_dict.get("CONCORDAT", {})
-    if unknown := options.keys() - {"PARTICIPANT", "STRICT", "OUTSIDE"}:
+    known = {"PARTICIPANT", "STRICT", "OUTSIDE"}
+    if misplaced := sorted(wrapper.settings_dict.keys() & known):
+        raise ImproperlyConfigured(f"database {wrapper.alias!r}: move {misplaced} into its CONCORDAT dictionary")
+    if unknown := options.keys() - known:
         raise ImproperlyConfigured(f"database {wrapper.alias!r}: CONCORDAT has the unknown keys {sorted(unknown)}")
     if options.get("OUTSIDE"):
         return wrapper
