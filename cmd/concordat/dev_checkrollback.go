@@ -175,6 +175,7 @@ No transaction tried to commit. The usual causes:
 
 	causesWithoutBranch = `
 No rolled-back transaction included %s. The usual causes:
+  - The command called the service directly, so its request carried no transaction.
   - The call to the service went through a client that is not wrapped, or was made on another thread.
   - The service's pool or data source is not wrapped, or the service writes on another thread.
   - The request enqueued a job outside the database, and a worker ran it.
