@@ -303,6 +303,23 @@ def test_no_native_thread_gets_a_socket_of_gevent() -> None:
     assert output_of(script) == "False\n"
 
 
+def test_a_native_thread_of_gevent_does_not_strand_the_workers() -> None:
+    script = f"""
+    import gevent.monkey
+    gevent.monkey.patch_all(ssl=False)
+    import threading
+    from concordat._internal import workers
+
+    def worker_runs():
+        ran = threading.Event()
+        workers.offer(ran.set, "cluster")
+        return ran.wait({PATIENCE})
+
+    print(gevent.get_hub().threadpool.apply(worker_runs), worker_runs())
+    """
+    assert output_of(script) == "True True\n"
+
+
 def output_of(script: str) -> str:
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)}
     command = [sys.executable, "-c", textwrap.dedent(script)]

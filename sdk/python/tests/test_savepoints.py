@@ -2,6 +2,7 @@
 
 import random
 import sqlite3
+import threading
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
 from typing import Any
@@ -14,7 +15,7 @@ from concordat._internal.branch.driver import Lease
 from concordat._internal.branch.pool import Database
 from concordat._internal.branch.postgres import POSTGRES
 from concordat._internal.request.request import Request
-from concordat._internal.runtime import Callback, Threads, drive
+from concordat._internal.runtime import Threads, drive
 from concordat._internal.wire.signing import TransactionHeader
 
 
@@ -61,8 +62,8 @@ class Pool(Database):
 
 
 class Timeless(Threads):
-    def later(self, seconds: float, step: object) -> Callback:
-        return lambda: None
+    def later(self, seconds: float, step: object) -> threading.Timer:
+        return threading.Timer(seconds, int)  # never started
 
 
 @contextmanager

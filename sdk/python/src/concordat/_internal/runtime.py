@@ -19,8 +19,6 @@ from concurrent import futures
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any, TypeVar, cast
 
-from . import workers
-
 T = TypeVar("T")
 # A coroutine that does all its waiting through a Runtime.
 Step = Coroutine[Any, Any, T]
@@ -159,9 +157,12 @@ class Threads:
         """Run a coroutine on a background thread, which the interpreter waits for before exiting."""
         threading.Thread(target=_then_clean_up, args=[lambda: drive(step)], name="concordat", daemon=False).start()
 
-    def later(self, seconds: float, step: Callable[[], Step[None]]) -> Callback:
-        """Schedule a coroutine function to run after ``seconds``. Return a function that cancels this timer."""
-        return workers.call_later(seconds, lambda: drive(step()))
+    def later(self, seconds: float, step: Callable[[], Step[None]]) -> threading.Timer:
+        """Schedule a coroutine function to run after ``seconds``. The result has a ``cancel`` method."""
+        timer = threading.Timer(seconds, lambda: drive(step()))
+        timer.daemon = True
+        timer.start()
+        return timer
 
 
 class Asyncio:
@@ -224,8 +225,8 @@ class Asyncio:
         task.add_done_callback(_tasks.discard)
         return task
 
-    def later(self, seconds: float, step: Callable[[], Step[None]]) -> Callback:
-        return self.loop.call_later(seconds, lambda: self.spawn(step())).cancel
+    def later(self, seconds: float, step: Callable[[], Step[None]]) -> asyncio.TimerHandle:
+        return self.loop.call_later(seconds, lambda: self.spawn(step()))
 
 
 Runtime = Threads | Asyncio

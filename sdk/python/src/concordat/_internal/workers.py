@@ -12,13 +12,10 @@ from __future__ import annotations
 import contextvars
 import functools
 import itertools
-import math
 import os
 import sys
 import threading
-import time
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 from typing import Literal
 
 MAX_WORKERS = 32  # per pool
@@ -47,16 +44,6 @@ def offer(function: Callable[[], None], pool: Literal["databases", "cluster"] = 
     return True
 
 
-def call_later(seconds: float, function: Callable[[], object]) -> Callable[[], object]:
-    """Call a function on a new thread after a delay. Return a function that cancels this timer."""
-    return _timers(_process()).add(seconds, function)
-
-
-def _now() -> float:
-    """Read a clock that freezegun leaves alone. It fakes ``time.monotonic`` for some threads, but not for others."""
-    return time.monotonic() if sys.platform == "win32" else time.clock_gettime(time.CLOCK_MONOTONIC)
-
-
 def _process() -> object:
     """Return a cache key that changes when the existing threads become unusable: after a fork or gevent's patches."""
     # gevent turns threads into greenlets, which run only while the native thread that started them is in its hub.
@@ -79,42 +66,6 @@ def _sockets_are_bound_to_thread() -> bool:
 def _pool(process: object, name: str) -> tuple[list[_Worker], Iterator[int]]:
     """Return a pool's idle workers, and a counter of the workers that it has started."""
     return [], itertools.count()
-
-
-@functools.cache
-def _timers(process: object) -> _Timers:
-    return _Timers()
-
-
-class _Timers:
-    """One thread that waits for all timers. Every request has a timer, but few expire."""
-
-    def __init__(self) -> None:
-        self._pending: dict[Callable[[], object], float] = {}  # each function, and when it is due
-        self._next_check = math.inf
-        self._wake_up = threading.Lock()
-        threading.Thread(target=self._serve, name="concordat-timers", daemon=True).start()
-
-    def add(self, seconds: float, function: Callable[[], object]) -> Callable[[], object]:
-        now = _now()
-        self._pending[function] = now + seconds
-        is_checked_in_time = now < self._next_check <= now + seconds
-        if not is_checked_in_time:
-            with suppress(RuntimeError):  # the lock has already been released
-                self._wake_up.release()
-        return lambda: self._pending.pop(function, None)
-
-    def _serve(self) -> None:
-        while True:
-            self._next_check = math.inf  # this check may miss a timer that is being added, so ``add`` must wake us
-            for function, due in self._pending.copy().items():
-                if due <= _now():
-                    with suppress(RuntimeError):  # the system is out of threads, so leave the timer for the next check
-                        threading.Thread(target=function, name="concordat", daemon=True).start()
-                        self._pending.pop(function, None)
-
-            self._next_check = min(self._pending.copy().values(), default=math.inf)
-            self._wake_up.acquire(timeout=min(max(self._next_check - _now(), 0.01), 3600))
 
 
 class _Worker:

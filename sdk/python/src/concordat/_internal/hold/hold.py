@@ -272,7 +272,7 @@ class Hold:
         """Roll back everything that is not prepared, without waiting for a running handler, which may be stuck."""
         with self._mutex:
             self._ended = True
-        self._cancel_timer()
+        self._timer.cancel()
 
         if abandon := self._abandon:
             await abandon(lost_hold(_ENDED))
@@ -283,7 +283,7 @@ class Hold:
         await self.forget(0)
 
     def _schedule_check(self) -> None:
-        self._cancel_timer = self.first.runtime.later(min(_CHECK_INTERVAL, self.first.remaining()), self._check)
+        self._timer = self.first.runtime.later(min(_CHECK_INTERVAL, self.first.remaining()), self._check)
 
     async def _check(self) -> None:
         """Periodically check whether the hold has timed out or lost a connection, and end it if so.

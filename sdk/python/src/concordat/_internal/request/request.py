@@ -120,7 +120,7 @@ class Request:
         self.after_response: list[Callable[[], object]] = []  # in a service; called when the request has ended
         self.retry_obstacle = ""  # why a retry would behave differently from this run, or ""
 
-        self._cancel_timer = runtime.later(header.timeout_ms / 1000, lambda: self.abandon(self.state.timeout))
+        self._timer = runtime.later(header.timeout_ms / 1000, lambda: self.abandon(self.state.timeout))
 
     @property
     def branches(self) -> list[Branch]:
@@ -390,7 +390,7 @@ class Request:
         if not succeeded:
             await self.close(commit=False)
             self.state.voted = True
-        self._cancel_timer()
+        self._timer.cancel()
 
         await drop_holds(self.state, self.unwanted_holds + self.begun_holds)
         return succeeded
