@@ -7,6 +7,8 @@ It fails if a service loses 5 % of its throughput or more.
 import http.client
 import logging
 import multiprocessing
+import os
+import secrets
 import socket
 import statistics
 import sys
@@ -127,6 +129,7 @@ def compare(url, serve):
     return changes[0]
 
 
+os.environ["CONCORDAT_SIGNING_KEYS"] = secrets.token_hex(32)  # a service does not start without a key
 logging.getLogger("waitress").setLevel(logging.ERROR)
 print(
     f"medians of {PAIRS * ROUNDS} rounds: without the library, with it, change between neighbouring rounds", flush=True
