@@ -4177,7 +4177,7 @@ type AcknowledgeClaimRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The participant.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// Believe the claim for which the participant is quarantined, and start a generation. Without this, the call
+	// Accept the claim for which the participant is quarantined, and start a generation. Without this, the call
 	// fails for a quarantined participant.
 	LiftQuarantine bool `protobuf:"varint,2,opt,name=lift_quarantine,json=liftQuarantine,proto3" json:"lift_quarantine,omitempty"`
 	unknownFields  protoimpl.UnknownFields
