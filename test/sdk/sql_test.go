@@ -145,20 +145,29 @@ var sqlCases = []Case{
 		c.Eventually("the row is committed", func() bool { return len(c.A.Column(c, "SELECT n FROM "+table)) == 1 })
 	}},
 	{Name: "SQL/a foreign table is refused with the server's reason", Layer: DatabaseRule, On: onPostgres, BothRoles: true, Run: func(c *C) {
-		server, table := Unique("loopback"), Unique("t")
-		// The case runs in both roles at once, and IF NOT EXISTS does not wait for a concurrent CREATE EXTENSION.
-		c.A.Do(c, "LOCK pg_extension IN SHARE ROW EXCLUSIVE MODE; CREATE EXTENSION IF NOT EXISTS postgres_fdw")
-		c.A.Do(c, fmt.Sprintf(`CREATE SERVER %[1]s FOREIGN DATA WRAPPER postgres_fdw OPTIONS (host '127.0.0.1', port '%[2]d', dbname '%[3]s');
-CREATE USER MAPPING FOR %[3]s SERVER %[1]s OPTIONS (user '%[3]s', password '%[4]s');
-GRANT USAGE ON FOREIGN SERVER %[1]s TO %[3]s`, server, c.A.Server.Process.Port(), c.A.Name, c.A.Server.Process.Password()))
-		c.A.Define(c, "CREATE TABLE "+table+"_remote (n int)",
-			fmt.Sprintf("CREATE FOREIGN TABLE %s (n int) SERVER %s OPTIONS (table_name '%[1]s_remote')", table, server))
+		table, _ := foreignTable(c)
 
-		const reason = "has operated on postgres_fdw foreign tables"
 		x, y := c.Rows()
-		result := c.Request(y.Add(1), x.Add(1), Exec("a", "INSERT INTO "+table+" VALUES (7)")).Fails(Any, reason, "foreign tables and cursors")
-		lead, _, _ := strings.Cut(result.Error.Message, reason)
+		result := c.Request(y.Add(1), x.Add(1), Exec("a", "INSERT INTO "+table+" VALUES (7)")).Fails(Any, usedForeignTable, "foreign tables and cursors")
+		lead, _, _ := strings.Cut(result.Error.Message, usedForeignTable)
 		c.Check(!strings.Contains(lead, "session lock"), "a wrong cause precedes the server's reason: %s", result.Error.Message)
+	}},
+	{Name: "SQL/a request that writes only to a foreign table is not read-only", Layer: DatabaseRule, On: onPostgres, BothRoles: true, Run: func(c *C) {
+		table, remote := foreignTable(c)
+		insert, function := "INSERT INTO "+table+" VALUES (7)", Unique("f")
+		c.A.Define(c, fmt.Sprintf("CREATE FUNCTION %s() RETURNS text LANGUAGE sql AS '%s RETURNING n::text'", function, insert))
+		c.A.Do(c, "INSERT INTO "+remote+" VALUES (1)")
+
+		hiddenWrite := Query("a", "SELECT "+function+"()")
+		for _, step := range []Step{hiddenWrite, Begin("a", hiddenWrite), Exec("a", insert), Query("a", "SELECT n::text FROM "+table+" FOR UPDATE")} {
+			y := c.Row("b")
+			c.Request(y.Add(1), step).Fails(Any, usedForeignTable)
+			y.Is(100)
+		}
+		c.Holding(c.Call(hiddenWrite), c.Call(c.Row("a").Read())).Fails(Any)
+		c.Check(len(c.A.Column(c, "SELECT n FROM "+remote)) == 1, "a write to the foreign table has committed")
+
+		c.Request(Query("a", "SELECT n::text FROM "+table)).OK()
 	}},
 	{Name: "SQL/a notification is not lost silently in a request that only read", Layer: DatabaseRule, On: onPostgres, BothRoles: true, Run: func(c *C) {
 		for _, step := range []Step{Exec("a", "NOTIFY orders"), Exec("a", "listen orders"), Query("a", "SELECT pg_notify('orders', '7')::text")} {
@@ -212,4 +221,22 @@ GRANT USAGE ON FOREIGN SERVER %[1]s TO %[3]s`, server, c.A.Server.Process.Port()
 			c.Check(r.Runs == 1 && strings.Contains(r.Error.Message, words), "pool %s: want an error with %q, got %v", pool, words, r.Message)
 		}
 	}},
+}
+
+// usedForeignTable is the reason that postgres_fdw gives for refusing a prepare.
+const usedForeignTable = "has operated on postgres_fdw foreign tables"
+
+// foreignTable creates a foreign table in database A, and the remote table behind it, which is in the same database.
+func foreignTable(c *C) (table, remote string) {
+	server, table, remote := Unique("loopback"), Unique("t"), Unique("remote")
+
+	// Several cases run at once, and IF NOT EXISTS does not wait for a concurrent CREATE EXTENSION.
+	c.A.Do(c, "LOCK pg_extension IN SHARE ROW EXCLUSIVE MODE; CREATE EXTENSION IF NOT EXISTS postgres_fdw")
+	c.A.Do(c, fmt.Sprintf(`CREATE SERVER %[1]s FOREIGN DATA WRAPPER postgres_fdw OPTIONS (host '127.0.0.1', port '%[2]d', dbname '%[3]s');
+CREATE USER MAPPING FOR %[3]s SERVER %[1]s OPTIONS (user '%[3]s', password '%[4]s');
+GRANT USAGE ON FOREIGN SERVER %[1]s TO %[3]s`, server, c.A.Server.Process.Port(), c.A.Name, c.A.Server.Process.Password()))
+
+	c.A.Define(c, "CREATE TABLE "+remote+" (n int)",
+		fmt.Sprintf("CREATE FOREIGN TABLE %s (n int) SERVER %s OPTIONS (table_name '%s')", table, server, remote))
+	return table, remote
 }

@@ -443,10 +443,24 @@ BEGIN
 END
 $$;
 
+-- Whether this transaction has changed or locked rows of a foreign table. It then has no transaction id, although its
+-- COMMIT would commit those changes on the remote server. Only a database with foreign tables pays for reading pg_locks.
+CREATE OR REPLACE FUNCTION concordat.has_foreign_writes()
+RETURNS boolean SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
+BEGIN
+	IF NOT EXISTS (SELECT FROM pg_foreign_table) THEN
+		RETURN false;
+	END IF;
+	RETURN EXISTS (SELECT FROM pg_locks JOIN pg_foreign_table ON ftrelid = relation
+		WHERE pid = pg_backend_pid() AND mode <> 'AccessShareLock');
+END
+$$;
+
 -- Returns the receipt PARTICIPANT=ID:RUN:OWNER:TIMEOUT:NONCE, whose second half is the name for PREPARE TRANSACTION.
 -- Returns NULL if the branch only read, unless it is watched, which means that the application will ask for its outcome,
 -- or has an advisory lock, which must last until the global commit.
--- may_lock is true if a statement's text has named one or has looked like a write. Only then does it read pg_locks.
+-- may_lock is true if a statement's text has named one or has looked like a write. Only then does it look for one.
+-- A branch that wrote only to a foreign table gets a receipt too, so that postgres_fdw can refuse its prepare.
 CREATE OR REPLACE FUNCTION concordat.name_branch(watched boolean, may_lock boolean DEFAULT true)
 RETURNS text SECURITY DEFINER SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 DECLARE
@@ -457,7 +471,7 @@ DECLARE
 	elapsed integer;
 BEGIN
 	IF state <> '' AND pg_current_xact_id_if_assigned() IS NULL AND watched IS NOT TRUE THEN
-		IF NOT may_lock OR concordat.advisory_locks() = '{}' THEN
+		IF (NOT may_lock OR concordat.advisory_locks() = '{}') AND NOT concordat.has_foreign_writes() THEN
 			RETURN NULL;
 		END IF;
 	END IF;
