@@ -154,12 +154,10 @@ var sqlCases = []Case{
 	}},
 	{Name: "SQL/a request that writes only to a foreign table is not read-only", Layer: DatabaseRule, On: onPostgres, BothRoles: true, Run: func(c *C) {
 		table, remote := foreignTable(c)
-		insert, function := "INSERT INTO "+table+" VALUES (7)", Unique("f")
-		c.A.Define(c, fmt.Sprintf("CREATE FUNCTION %s() RETURNS text LANGUAGE sql AS '%s RETURNING n::text'", function, insert))
 		c.A.Do(c, "INSERT INTO "+remote+" VALUES (1)")
 
-		hiddenWrite := Query("a", "SELECT "+function+"()")
-		for _, step := range []Step{hiddenWrite, Begin("a", hiddenWrite), Exec("a", insert), Query("a", "SELECT n::text FROM "+table+" FOR UPDATE")} {
+		hiddenWrite := insertByFunction(c, table)
+		for _, step := range []Step{hiddenWrite, Begin("a", hiddenWrite), Exec("a", "INSERT INTO "+table+" VALUES (7)"), Query("a", "SELECT n::text FROM "+table+" FOR UPDATE")} {
 			y := c.Row("b")
 			c.Request(y.Add(1), step).Fails(Any, usedForeignTable)
 			y.Is(100)
@@ -168,6 +166,13 @@ var sqlCases = []Case{
 		c.Check(len(c.A.Column(c, "SELECT n FROM "+remote)) == 1, "a write to the foreign table has committed")
 
 		c.Request(Query("a", "SELECT n::text FROM "+table)).OK()
+	}},
+	{Name: "SQL/a write to a foreign table is not rolled back silently", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {
+		table, _ := foreignTable(c)
+		hiddenWrite := insertByFunction(c, table)
+
+		c.Transaction(Begin("a", hiddenWrite).With("end", "nothing")).Fails("rollback-only")
+		c.Transaction(Try(c.Call(hiddenWrite, Op("throw")))).Fails("rollback-only", "400 or more")
 	}},
 	{Name: "SQL/a notification is not lost silently in a request that only read", Layer: DatabaseRule, On: onPostgres, BothRoles: true, Run: func(c *C) {
 		for _, step := range []Step{Exec("a", "NOTIFY orders"), Exec("a", "listen orders"), Query("a", "SELECT pg_notify('orders', '7')::text")} {
@@ -239,4 +244,11 @@ GRANT USAGE ON FOREIGN SERVER %[1]s TO %[3]s`, server, c.A.Server.Process.Port()
 	c.A.Define(c, "CREATE TABLE "+remote+" (n int)",
 		fmt.Sprintf("CREATE FOREIGN TABLE %s (n int) SERVER %s OPTIONS (table_name '%s')", table, server, remote))
 	return table, remote
+}
+
+// insertByFunction returns a step that inserts a row into a table of database A, although its text looks like a read.
+func insertByFunction(c *C, table string) Step {
+	function := Unique("f")
+	c.A.Define(c, fmt.Sprintf("CREATE FUNCTION %s() RETURNS text LANGUAGE sql AS 'INSERT INTO %s VALUES (7) RETURNING n::text'", function, table))
+	return Query("a", "SELECT "+function+"()")
 }

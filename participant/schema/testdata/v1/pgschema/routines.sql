@@ -443,8 +443,9 @@ BEGIN
 END
 $$;
 
--- Whether this transaction has changed or locked rows of a foreign table. It then has no transaction id, although its
--- COMMIT would commit those changes on the remote server. Only a database with foreign tables pays for reading pg_locks.
+-- Whether this transaction may have changed or locked rows of a foreign table. That assigns no transaction id, although
+-- COMMIT would commit the changes on the remote server. The only local trace is a table lock stronger than a plain read's.
+-- A database without foreign tables does not pay for reading pg_locks.
 CREATE OR REPLACE FUNCTION concordat.has_foreign_writes()
 RETURNS boolean SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 BEGIN
@@ -700,11 +701,12 @@ $$;
 
 -- Whether anything has written or locked a row since the open savepoint at this depth; 0 is the branch itself.
 -- With its first write, a savepoint and all around it get transaction ids, and each locks its id while it is open.
+-- A write to a foreign table cannot be traced to one savepoint, so it counts at every depth.
 CREATE OR REPLACE FUNCTION concordat.savepoint_has_written(depth integer DEFAULT 1)
 RETURNS boolean SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 BEGIN
 	IF pg_current_xact_id_if_assigned() IS NULL THEN
-		RETURN false;
+		RETURN concordat.has_foreign_writes();
 	ELSIF depth = 0 THEN
 		RETURN true;
 	END IF;

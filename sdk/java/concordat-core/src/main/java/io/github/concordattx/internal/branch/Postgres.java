@@ -392,7 +392,13 @@ final class Postgres extends Dialect {
 
     @Override
     public boolean hasWritten() throws SQLException {
-        return changedRows || query("SELECT pg_catalog.pg_current_xact_id_if_assigned()") != null;
+        return changedRows || savepointHasWritten(0);
+    }
+
+    /** Asks the database about the open savepoint at this nesting depth. Depth 0 is the whole branch. */
+    private boolean savepointHasWritten(int depth) throws SQLException {
+        return query("SELECT concordat.savepoint_has_written(" + depth + ")::pg_catalog.text")
+                .equals("true");
     }
 
     @Override
@@ -458,8 +464,7 @@ final class Postgres extends Dialect {
     public Work<Boolean, SQLException> watchWrites() {
         // In a hold, each call adds one savepoint level. The savepoint to watch will be one level deeper.
         int depth = callDepth + 1;
-        return () -> query("SELECT concordat.savepoint_has_written(" + depth + ")::pg_catalog.text")
-                .equals("true");
+        return () -> savepointHasWritten(depth);
     }
 
     @Override
