@@ -193,15 +193,22 @@ func (r installation) wantWorking() {
 	r.shop.wantWorking(r.t, func() (string, error) { return r.try(r.connected("concordat doctor")) })
 }
 
-const (
-	// keepOperator puts the operator's credentials back, as if nobody had deleted them.
-	keepOperator = "kubectl create secret generic concordat-bootstrap --from-file=credentials/operator-admin.pem\n"
-	loseVolumes  = "kubectl delete pvc data-concordat-{0,1,2} --wait=false; kubectl delete pod concordat-{0,1,2} --now\n"
-)
+// keepOperator puts the operator's credentials back, as if nobody had deleted them.
+const keepOperator = "kubectl create secret generic concordat-bootstrap --from-file=credentials/operator-admin.pem\n"
+
+// loseVolumes deletes all volumes and pods at once, and waits until the old pods are gone. kubectl must not do the
+// waiting: with several pods, it can mistake a replacement for the deleted pod, and hang (kubernetes/kubernetes#135562).
+func (r installation) loseVolumes() {
+	r.t.Helper()
+	old := strings.Fields(r.shell("kubectl get pods concordat-{0,1,2} -o jsonpath={.items[*].metadata.uid}"))
+	r.shell("kubectl delete pvc data-concordat-{0,1,2} --wait=false; kubectl delete pod concordat-{0,1,2} --now --wait=false")
+	r.await("kubectl get pods -o jsonpath={.items[*].metadata.uid} >uids; ! grep -E '"+strings.Join(old, "|")+"' uids", "")
+}
 
 // After a repair, all volumes are lost. Neither an upgrade nor a rollback to the repair creates another cluster.
 func (r installation) checkLostVolumesAreNotBootstrapped() {
-	r.shell(keepOperator + loseVolumes)
+	r.shell(keepOperator)
+	r.loseVolumes()
 	r.checkUpgradeHasNoJob()
 
 	r.shell("helm rollback concordat 2")
@@ -220,7 +227,7 @@ func (r installation) checkKeptVolumesAreNotBootstrapped() {
 	wantText(r.t, r.shell("kubectl logs job/concordat-bootstrap"), "exists already")
 	r.shop.during(r.t, func() {})
 
-	r.shell(loseVolumes)
+	r.loseVolumes()
 	r.checkUpgradeHasNoJob()
 }
 
