@@ -23,6 +23,10 @@ var exceptionCases = []Case{
 			}
 		}
 	}},
+	{Name: "L2/a handled exception fails the run if the request wrote to a foreign table", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {
+		table, _ := foreignTable(c)
+		c.Transaction(Try(c.Call(insertByFunction(c, table), Op("throw")))).Fails("rollback-only", "400 or more")
+	}},
 	{Name: "L2/a handled exception fails the run if the request has a callback", Layer: AdapterRule, Run: func(c *C) {
 		c.Transaction(Try(c.Call(c.Row("a").Read(), AfterCommit(c.Never("the callback runs")), Op("throw")))).Fails("rollback-only", "400 or more")
 	}},

@@ -169,10 +169,7 @@ var sqlCases = []Case{
 	}},
 	{Name: "SQL/a write to a foreign table is not rolled back silently", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {
 		table, _ := foreignTable(c)
-		hiddenWrite := insertByFunction(c, table)
-
-		c.Transaction(Begin("a", hiddenWrite).With("end", "nothing")).Fails("rollback-only")
-		c.Transaction(Try(c.Call(hiddenWrite, Op("throw")))).Fails("rollback-only", "400 or more")
+		c.Transaction(Begin("a", insertByFunction(c, table)).With("end", "nothing")).Fails("rollback-only")
 	}},
 	{Name: "SQL/a notification is not lost silently in a request that only read", Layer: DatabaseRule, On: onPostgres, BothRoles: true, Run: func(c *C) {
 		for _, step := range []Step{Exec("a", "NOTIFY orders"), Exec("a", "listen orders"), Query("a", "SELECT pg_notify('orders', '7')::text")} {
