@@ -193,7 +193,7 @@ func (r installation) wantWorking() {
 	r.shop.wantWorking(r.t, func() (string, error) { return r.try(r.connected("concordat doctor")) })
 }
 
-// keepOperator puts the operator's credentials back, as if nobody had deleted them.
+// keepOperator recreates the bootstrap Secret, to simulate an operator who did not delete it after the installation.
 const keepOperator = "kubectl create secret generic concordat-bootstrap --from-file=credentials/operator-admin.pem\n"
 
 // loseVolumes deletes all volumes and pods at once, and waits until the old pods are gone. kubectl must not do the

@@ -162,7 +162,7 @@ var sqlCases = []Case{
 			c.Request(y.Add(1), step).Fails(Any, usedForeignTable)
 			y.Is(100)
 		}
-		c.Holding(c.Call(hiddenWrite), c.Call(c.Row("a").Read())).Fails(Any)
+		c.Holding(c.Call(hiddenWrite), c.Call(c.Row("a").Read())).Fails(Any, usedForeignTable)
 		c.Check(len(c.A.Column(c, "SELECT n FROM "+remote)) == 1, "a write to the foreign table has committed")
 
 		c.Request(Query("a", "SELECT n::text FROM "+table)).OK()

@@ -443,8 +443,9 @@ BEGIN
 END
 $$;
 
--- Whether this transaction may have changed or locked rows of a foreign table. That assigns no transaction id, although
--- COMMIT would commit the changes on the remote server. The only local trace is a table lock stronger than a plain read's.
+-- Whether this transaction may have changed or locked rows of a foreign table. PostgreSQL assigns no transaction id for
+-- such a change, although COMMIT would commit it on the remote server. The routine therefore looks for a table lock that
+-- is stronger than ACCESS SHARE.
 -- A database without foreign tables does not pay for reading pg_locks.
 CREATE OR REPLACE FUNCTION concordat.has_foreign_writes()
 RETURNS boolean SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
@@ -460,7 +461,7 @@ $$;
 -- Returns the receipt PARTICIPANT=ID:RUN:OWNER:TIMEOUT:NONCE, whose second half is the name for PREPARE TRANSACTION.
 -- Returns NULL if the branch only read, unless it is watched, which means that the application will ask for its outcome,
 -- or has an advisory lock, which must last until the global commit.
--- may_lock is true if a statement's text has named one or has looked like a write. Only then does it look for one.
+-- The routine looks for advisory locks only if may_lock is true: a statement's text has named one, or has looked like a write.
 -- A branch that wrote only to a foreign table gets a receipt too, so that postgres_fdw can refuse its prepare.
 CREATE OR REPLACE FUNCTION concordat.name_branch(watched boolean, may_lock boolean DEFAULT true)
 RETURNS text SECURITY DEFINER SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
@@ -701,7 +702,7 @@ $$;
 
 -- Whether anything has written or locked a row since the open savepoint at this depth; 0 is the branch itself.
 -- With its first write, a savepoint and all around it get transaction ids, and each locks its id while it is open.
--- A write to a foreign table cannot be traced to one savepoint, so it counts at every depth.
+-- If the branch has written only to a foreign table, the savepoint is unknown, so the result is true at every depth.
 CREATE OR REPLACE FUNCTION concordat.savepoint_has_written(depth integer DEFAULT 1)
 RETURNS boolean SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 BEGIN
