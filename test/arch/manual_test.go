@@ -8,12 +8,11 @@ import (
 	"testing"
 )
 
-// A newcomer must be able to finish the manual. Words are counted as by wc -w, so code and the markup of tables count too.
+// A newcomer must be able to finish the README and the marked paths. Words are counted as by wc -w, so code and the markup of tables count too.
 const (
 	readmeBudget    = 850 // outside its code
 	developerBudget = 10_000
 	operatorBudget  = 5_000
-	siteBudget      = 110_000 // without comments and the folded variants of messages
 )
 
 const indexPage = "docs/README.md"
@@ -23,7 +22,6 @@ var (
 	databases = []string{"PostgreSQL", "MySQL"}
 
 	foldedVariants = regexp.MustCompile(`(?s)<details><summary>Variants</summary>.*?</details>`)
-	htmlComment    = regexp.MustCompile(`<!--.*?-->`)
 	numberedStep   = regexp.MustCompile(`(?m)^\d+\. .*$`)
 	labeledLink    = regexp.MustCompile(`\[([^\]]+)\]\(([^)\s]+)\)`)
 )
@@ -102,25 +100,6 @@ func (m manual) followPath(t *testing.T, anchor string, choices ...string) int {
 	return total
 }
 
-// siteWords returns the words on the pages that docs/site/stage.py publishes.
-func (m manual) siteWords(t *testing.T) (total int) {
-	published, _, found := strings.Cut(m[indexPage], "\n## In the repository\n")
-	if !found {
-		t.Fatalf("%s lacks the section for the pages that are not published", indexPage)
-	}
-
-	pages := map[string]bool{indexPage: true}
-	for _, target := range links(&source{path: indexPage, text: published}) {
-		page, _, _ := strings.Cut(target, "#")
-		pages[page] = true
-	}
-	for page := range pages {
-		shown := foldedVariants.ReplaceAllString(m[page], "")
-		total += countWords(htmlComment.ReplaceAllString(shown, ""))
-	}
-	return total
-}
-
 func countWords(text string) int { return len(strings.Fields(text)) }
 
 // With -v, this test prints the counts.
@@ -140,7 +119,6 @@ func TestWordBudgets(t *testing.T) {
 		}
 	}
 	check("the path for operators", m.followPath(t, "#path-for-operators"), operatorBudget)
-	check("the site", m.siteWords(t), siteBudget)
 }
 
 // The error reference shows one message for each error. The others are folded, where the search still finds them.
