@@ -481,3 +481,26 @@ func TestOnlySetupReplacesFunctions(t *testing.T) {
 		mustDecide(t, s, commitOf(a.begin("k").prepare()), done)
 	}
 }
+
+// Reading pg_locks is slow on a server with many locks. Here it fails instead, which shows whether a branch has read it.
+func TestOnlyWritableForeignTablesNeedLockList(t *testing.T) {
+	t.Parallel()
+	b, _ := openStore(t, Options{})
+	a, _ := b.newApp(true)
+	admin := connect(t, server.AdminDSN(b.name))
+	createTable := func(wrapper, options string) {
+		t.Helper()
+		do(t, admin, fmt.Sprintf("CREATE SERVER %[1]s FOREIGN DATA WRAPPER %[1]s; CREATE FOREIGN TABLE %[1]s (n int) SERVER %[1]s %[2]s", wrapper, options))
+	}
+	do(t, admin, "REVOKE SELECT ON pg_catalog.pg_locks FROM PUBLIC",
+		"CREATE EXTENSION file_fdw", "CREATE EXTENSION postgres_fdw", "CREATE FOREIGN DATA WRAPPER without_handler")
+	const nameReadOnlyBranch = "SELECT concordat.name_branch(false, false) IS NULL"
+
+	createTable("file_fdw", "OPTIONS (filename '/dev/null')")
+	createTable("without_handler", "")
+	a.do("BEGIN", sqlBegin(newRun(), false))
+	a.want("SELECT ("+nameReadOnlyBranch+")::text", "true")
+
+	createTable("postgres_fdw", "")
+	a.fails(nameReadOnlyBranch, "42501", "pg_locks")
+}

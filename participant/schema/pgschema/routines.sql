@@ -446,11 +446,19 @@ $$;
 -- Whether this transaction may have changed or locked rows of a foreign table. PostgreSQL assigns no transaction id for
 -- such a change, although COMMIT would commit it on the remote server. The routine therefore looks for a table lock that
 -- is stronger than ACCESS SHARE.
--- A database without foreign tables does not pay for reading pg_locks.
+-- Reading pg_locks takes longer with every lock on the server, so the routine first asks whether any foreign table
+-- could be written. Those of file_fdw cannot, and neither can those of a wrapper without a handler.
 CREATE OR REPLACE FUNCTION concordat.has_foreign_writes()
 RETURNS boolean SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 BEGIN
-	IF NOT EXISTS (SELECT FROM pg_foreign_table) THEN
+	IF NOT EXISTS (SELECT FROM pg_foreign_table) THEN -- the usual case, which this query answers faster than the next
+		RETURN false;
+	END IF;
+	IF NOT EXISTS (SELECT FROM pg_foreign_table
+		JOIN pg_foreign_server s ON s.oid = ftserver
+		JOIN pg_foreign_data_wrapper w ON w.oid = srvfdw
+		WHERE fdwname <> 'file_fdw' AND fdwhandler <> 0)
+	THEN
 		RETURN false;
 	END IF;
 	RETURN EXISTS (SELECT FROM pg_locks JOIN pg_foreign_table ON ftrelid = relation
