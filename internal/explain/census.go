@@ -65,6 +65,7 @@ func (c *Census) addPrepared(branches []*pb.PreparedBranch) {
 		application, _ := receipt.ParseBranch(b.GetApplication())
 		if k := (key{ref.GetId(), application.Run}); len(listed[k]) > 0 {
 			listed[k][0].NeedsOperator = b.GetNeedsOperator()
+			listed[k][0].AgeSeconds = max(listed[k][0].GetAgeSeconds(), b.GetAgeSeconds()) // MySQL's counts from its first listing
 			listed[k] = listed[k][1:]
 		} else if !c.Database || b.GetNeedsOperator() { // a database has the newer list, but limits its length
 			c.Found = cmp.Or(c.Found, &pb.CensusResponse{})

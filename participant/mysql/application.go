@@ -51,8 +51,12 @@ func (m *manager) publishAtStart(ctx context.Context) error {
 	return m.write(ctx, func(tx *sql.Tx) error { return m.publish(ctx, tx) })
 }
 
-// PreparedApplications lists the prepared application branches. On MySQL it may include those that are about to be prepared.
-func (m *manager) PreparedApplications(ctx context.Context) (list []receipt.Branch, err error) {
+// maxListingAge is how long PreparedApplications reuses a result of XA RECOVER while MySQL's markers cannot be scanned.
+const maxListingAge = 2 * time.Second
+
+// PreparedApplications lists the prepared application branches. On MySQL it may include those that are about to be
+// prepared, and may find a branch only after maxListingAge.
+func (m *manager) PreparedApplications(ctx context.Context) ([]receipt.Branch, error) {
 	if m.owner.Load().Cluster == "" { // another process may have bound the data
 		id, err := m.Identity(ctx)
 		if err != nil || id.Binding.ClusterID == "" {
@@ -60,26 +64,56 @@ func (m *manager) PreparedApplications(ctx context.Context) (list []receipt.Bran
 		}
 		m.setOwner(id.Binding.ClusterID)
 	}
-	names, err := m.uncommittedBranches(ctx)
+
+	list, err := m.listApplications(ctx)
+	return list, wrap("list application branches", err)
+}
+
+func (m *manager) listApplications(ctx context.Context) ([]receipt.Branch, error) {
+	markers, scanned, err := m.scan(ctx, "concordat_marker", &m.markerScans)
+	names := slices.Collect(maps.Keys(markers.branches))
+	if err == nil && !scanned {
+		var all []xaBranch
+		all, err = m.sharedRecover(ctx, time.Now().Add(-maxListingAge))
+		names = applicationNames(all)
+	}
+	if err != nil {
+		return nil, err
+	}
+
+	var list []receipt.Branch
 	for _, name := range names {
 		if b, ok := receipt.ParseBranch(name); ok && m.owner.Load().Whose(b) == sqlbranch.Ours {
 			list = append(list, b)
 		}
 	}
+
+	// Both steps look markers up by their keys, which is fast even if a scan is not.
+	if mayBeOutdated := !scanned && !m.server.MariaDB; mayBeOutdated && len(list) > 0 {
+		list, err = m.withoutEnded(ctx, list)
+	}
 	if err == nil && len(list) > 0 {
 		err = m.expire(ctx, list)
 	}
-	return list, wrap("list application branches", err)
+	if errorNumber(err) == errLockTimeout { // the list is complete without them, and the timeouts in the names still apply
+		return list, nil
+	}
+	return list, err
+}
+
+// withoutEnded removes the branches that have committed or rolled back. After an error it removes none.
+func (m *manager) withoutEnded(ctx context.Context, branches []receipt.Branch) ([]receipt.Branch, error) {
+	markers, err := m.readUncommittedRows(ctx, "concordat_marker", among(branches))
+	if err != nil {
+		return branches, err
+	}
+	return slices.DeleteFunc(branches, func(b receipt.Branch) bool { return !markers.branches[b.Name] }), nil
 }
 
 // expire sets the Timeout of branches to 0 if their deadline has passed. A branch is named before its work starts, so
-// relying on the timeout in the name could let a slow handler's branch keep its locks twice as long. If the marker
-// table is locked, the deadlines cannot be read and that timeout still applies.
+// relying on the timeout in the name could let a slow handler's branch keep its locks twice as long.
 func (m *manager) expire(ctx context.Context, branches []receipt.Branch) error {
 	expired, err := m.readWrittenMarkers(ctx, m.control, among(branches)+" AND deadline < UTC_TIMESTAMP(3)")
-	if errorNumber(err) == errLockTimeout {
-		return nil
-	}
 	for i, b := range branches {
 		if expired[b.Name] {
 			branches[i].Timeout = 0
@@ -88,59 +122,14 @@ func (m *manager) expire(ctx context.Context, branches []receipt.Branch) error {
 	return err
 }
 
-// When both scans of the markers take slowMarkerScan, they are suspended for markerScanBreak.
-const (
-	slowMarkerScan  = 100 * time.Millisecond
-	markerScanBreak = time.Minute
-)
-
-// uncommittedBranches returns the names of the application branches that have not ended. Frequent XA RECOVER can crash
-// MySQL 9, so on MySQL it prefers to scan the markers. It stops doing so while that table is locked (P17), or full of
-// deleted rows that a long snapshot keeps.
-func (m *manager) uncommittedBranches(ctx context.Context) ([]string, error) {
-	if resume := m.scanMarkersAt.Load(); m.server.MariaDB || resume != nil && time.Now().Before(*resume) {
-		return m.recoverApplications(ctx)
-	}
-
-	names, fasterScan, err := m.scanUncommittedMarkers(ctx)
-	isLocked := errorNumber(err) == errLockTimeout
-	isBloated := fasterScan >= slowMarkerScan && !m.server.CrashesInXARecover() // overload looks the same
-	if isLocked || isBloated {
-		m.scanMarkersAt.Store(new(time.Now().Add(markerScanBreak)))
-		return m.recoverApplications(ctx)
-	}
-	return names, err
-}
-
-// scanUncommittedMarkers compares two scans of the markers, and also returns the time of the faster.
-func (m *manager) scanUncommittedMarkers(ctx context.Context) (names []string, fasterScan time.Duration, _ error) {
-	c, err := m.control.Conn(ctx) // so that no restart or failover comes between the two reads
-	if err != nil {
-		return nil, 0, err
-	}
-	defer c.Close()
-
-	start := time.Now()
-	committed, err := m.readMarkers(ctx, c, "participant = ?", m.options.Name)
-	if err != nil {
-		return nil, 0, err
-	}
-	between := time.Now()
-	written, err := m.readWrittenMarkers(ctx, c, "participant = ?", m.options.Name)
-
-	maps.DeleteFunc(written, func(name string, _ bool) bool { return committed[name] })
-	return slices.Collect(maps.Keys(written)), min(between.Sub(start), time.Since(between)), err
-}
-
-// recoverApplications returns the names of all application branches in XA RECOVER.
-func (m *manager) recoverApplications(ctx context.Context) (names []string, err error) {
-	all, err := m.xaRecover(ctx, m.owner.Load())
+// applicationNames returns the names of the application branches among all.
+func applicationNames(all []xaBranch) (names []string) {
 	for _, p := range all {
 		if p.application.Name != "" {
 			names = append(names, p.application.Name)
 		}
 	}
-	return names, err
+	return names
 }
 
 // readMarkers returns the markers that match a condition. It takes no locks.
@@ -315,7 +304,8 @@ func (m *manager) confirmHazards(ctx context.Context, decisions []sqldb.Applicat
 	if !slices.ContainsFunc(settlements, isHazard) {
 		return nil
 	}
-	prepared, err := m.recoverApplications(ctx)
+	all, err := m.xaRecover(ctx, m.owner.Load())
+	prepared := applicationNames(all)
 	for i, s := range settlements {
 		switch {
 		case !isHazard(s):

@@ -2,6 +2,7 @@ package mysql
 
 import (
 	"context"
+	"slices"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -54,7 +55,16 @@ func (s server) lockWaits() string {
 }
 
 // readBlockedSessions returns the result of lockWaits.
-func (m *manager) readBlockedSessions(ctx context.Context) (blocked []string, _ error) {
+func (m *manager) readBlockedSessions(ctx context.Context) ([]string, error) {
+	blocked, err := m.queryTransactions(ctx, m.server.lockWaits())
+	if errorNumber(err) != 0 {
+		return nil, nil // Diagnose reports the missing privilege
+	}
+	return blocked, err
+}
+
+// queryTransactions returns the only column of a query that reads innodb_trx.
+func (m *manager) queryTransactions(ctx context.Context, query string) (values []string, _ error) {
 	l := &m.transactions
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -63,15 +73,56 @@ func (m *manager) readBlockedSessions(ctx context.Context) (blocked []string, _ 
 	}
 	defer func() { l.read = time.Now() }()
 
-	var session string
-	err := each(ctx, m.control, m.server.lockWaits(), []any{&session}, func() error {
-		blocked = append(blocked, session)
+	var value string
+	err := each(ctx, m.control, query, []any{&value}, func() error {
+		values = append(values, value)
 		return nil
 	})
-	if errorNumber(err) != 0 {
-		return nil, nil // Diagnose reports the missing privilege
+	return values, err
+}
+
+// sqlIdleTransactions selects the transactions that may be prepared: those without a session, and those that have
+// written and run no statement.
+const sqlIdleTransactions = "SELECT trx_id FROM information_schema.innodb_trx" +
+	" WHERE trx_mysql_thread_id = 0 OR trx_rows_modified > 0 AND trx_query IS NULL"
+
+// idleCheckEvery is the shortest interval between two reads of sqlIdleTransactions. It is long because a server may have
+// hundreds of agents, and frequent reads keep it from refreshing that table (listAge).
+const idleCheckEvery = 30 * time.Second
+
+// idleTransactions is the state of censusForMetrics, which is never called concurrently.
+type idleTransactions struct {
+	checked time.Time
+	ids     []string // at that time
+	someOld bool     // one of them was idle at the previous check too
+}
+
+// censusForMetrics is Census for a scrape, which must not make the agent poll MySQL with XA RECOVER. It reports no
+// prepared transactions there, unless some transaction has been idle at two consecutive checks.
+func (m *manager) censusForMetrics(ctx context.Context) (*pb.CensusResponse, error) {
+	if m.server.MariaDB {
+		return m.Census(ctx)
 	}
-	return blocked, err
+
+	if idle := &m.idle; time.Since(idle.checked) >= idleCheckEvery {
+		ids, err := m.queryTransactions(ctx, sqlIdleTransactions)
+		if errorNumber(err) != 0 { // a failed query does not prove that there are none
+			return m.Census(ctx)
+		}
+		if err != nil {
+			return nil, wrap("census", err)
+		}
+
+		idle.someOld = slices.ContainsFunc(ids, func(id string) bool { return slices.Contains(idle.ids, id) })
+		idle.ids = ids
+		idle.checked = time.Now()
+	}
+
+	if m.idle.someOld {
+		return m.Census(ctx)
+	}
+	_, err := m.Identity(ctx) // a scrape also reports whether the database answers
+	return &pb.CensusResponse{}, err
 }
 
 // Collectors returns the manager's metrics. The caller adds the participant label.
@@ -95,6 +146,6 @@ func (m *manager) Collectors() []prometheus.Collector {
 		gauge("connections",
 			"Number of open connections in the pool that the agent uses to execute branches.",
 			func() int { return m.branches.Stats().OpenConnections }),
-		&sqldb.CensusCollector{Database: m},
+		&sqldb.CensusCollector{Census: m.censusForMetrics},
 	}
 }

@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"maps"
 	"strings"
+	"time"
 
 	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
 	"github.com/concordat-tx/concordat/participant/resource"
@@ -40,9 +41,10 @@ func (m *manager) settle(ctx context.Context, ref resource.Ref, d sqlbranch.Deci
 }
 
 func (m *manager) settleOnce(ctx context.Context, ref resource.Ref, d sqlbranch.Decision) (st resource.Settlement, err error) {
+	start := time.Now()
 	s, err := m.loadState(ctx, ref)
 	if errorNumber(err) == errLockTimeout {
-		return st, cmp.Or(m.settleWithoutEntry(ctx, ref, d), err)
+		return st, cmp.Or(m.settleWithoutEntry(ctx, ref, d, start), err)
 	}
 	if err != nil {
 		return st, err
@@ -61,9 +63,9 @@ func (m *manager) settleOnce(ctx context.Context, ref resource.Ref, d sqlbranch.
 
 // settleWithoutEntry applies a decision while the table of entries is locked, perhaps by a statement that waits for this
 // very branch (P17). The list of prepared branches and the overlay suffice to tell which attempt holds a branch (P6).
-// Only the entry proves the result, so the caller must read the state again.
-func (m *manager) settleWithoutEntry(ctx context.Context, ref resource.Ref, d sqlbranch.Decision) error {
-	list, err := m.ownBranches(ctx)
+// Only the entry proves the result, so the caller must read the state again. start is when the caller began its try.
+func (m *manager) settleWithoutEntry(ctx context.Context, ref resource.Ref, d sqlbranch.Decision, start time.Time) error {
+	list, err := m.recoverSubmitted(ctx, start)
 	if err != nil {
 		return err
 	}

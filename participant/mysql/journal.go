@@ -239,8 +239,7 @@ func (m *manager) readUncommitted(ctx context.Context, id string) (row dirtyRow,
 	if errors.Is(err, sql.ErrNoRows) {
 		return row, nil
 	}
-	at := min(len(name), sqlbranch.BqualBytes)
-	row.branch, _ = m.owner.Load().ParseXID(name[at:], name[:at])
+	row.branch = m.parseBranchName(name)
 	return row, err
 }
 
@@ -248,4 +247,11 @@ func (m *manager) readUncommitted(ctx context.Context, id string) (row dirtyRow,
 func (m *manager) branchName(ref resource.Ref) []byte {
 	global, branch := m.owner.Load().XID(ref)
 	return slices.Concat(branch, global)
+}
+
+// parseBranchName reverses branchName. The result is zero unless name is that of one of our branches.
+func (m *manager) parseBranchName(name []byte) resource.Ref {
+	at := min(len(name), sqlbranch.BqualBytes)
+	branch, _ := m.owner.Load().ParseXID(name[at:], name[:at])
+	return branch
 }

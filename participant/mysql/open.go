@@ -87,8 +87,7 @@ type manager struct {
 	expired       tickSearch  // of EndExpired
 	killDenied    atomic.Bool // EndExpired has lacked a privilege
 	longRunning   longRunning
-	scanMarkersAt atomic.Pointer[time.Time] // see uncommittedBranches
-	polledMarkers uint64                    // a checksum of the markers at the last Poll; 0 if there were none
+	polledMarkers uint64 // a checksum of the markers at the last Poll; 0 if there were none
 
 	// branches supplies a new connection for each branch. poller is for Poll, and control for everything else.
 	branches, poller, control *sql.DB
@@ -104,6 +103,12 @@ type manager struct {
 	// preparedHere has the branches that an XA PREPARE of this process has detached. Settling one needs no XA RECOVER,
 	// and no wait for the end of its session (I2).
 	preparedHere branchSet
+
+	// These let the agent do without XA RECOVER.
+	markerScans, entryScans scanSchedule
+	recoveredOn             atomic.Value // string: the instance that allPrepared has last asked for its branches
+	shared                  sharedListing
+	idle                    idleTransactions
 
 	limiter      *sqlbranch.Limiter
 	known        sqlbranch.PreparedSet // under their current attempts
@@ -151,6 +156,7 @@ func Open(ctx context.Context, options Options) (Store, error) {
 	}
 	options.DSN = "" // do not retain the password
 	m := &manager{options: options, sizes: sizes, limiter: sqlbranch.NewLimiter(options.MaxBranches, sizes.control, sqlbranch.PreparedLimit{})}
+	m.shared.turn = make(chan struct{}, 1)
 	if err := m.open(ctx, cfg); err != nil {
 		return nil, errors.Join(wrap("open", err), m.Close())
 	}

@@ -1,103 +1,142 @@
 package mysql
 
 import (
-	"cmp"
 	"context"
 	"database/sql"
 	"fmt"
 	"maps"
 	"slices"
-	"sync"
+	"strings"
 	"time"
 
-	"github.com/concordat-tx/concordat/internal/receipt"
+	"github.com/concordat-tx/concordat/internal/retry"
 	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
 	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/rpc"
-	"github.com/concordat-tx/concordat/rpc/pb"
 )
-
-// xaBranch is a row of XA RECOVER.
-type xaBranch struct {
-	name        string // the XID as an SQL literal
-	owner       pb.PreparedTransaction_Owner
-	application receipt.Branch // if it is one
-	ref         resource.Ref   // if it is a submitted branch of ours
-	since       time.Time      // when this process first saw it; the server reports no age
-}
-
-// xaRecover lists all prepared branches of the server, classified relative to owner.
-func (m *manager) xaRecover(ctx context.Context, owner *sqlbranch.Owner) (list []xaBranch, err error) {
-	var format int64
-	var global, branch int
-	var data []byte
-	err = each(ctx, m.control, "XA RECOVER", []any{&format, &global, &branch, &data}, func() error {
-		if global < 0 || branch < 0 || global+branch != len(data) {
-			return fmt.Errorf("XA RECOVER returned an XID of %d bytes with part lengths %d and %d", len(data), global, branch)
-		}
-		p := xaBranch{name: xidLiteral(data[:global], data[global:], format)}
-		p.ref, p.owner = owner.ParseXID(data[:global], data[global:])
-		if b, ok := receipt.ParseBranch(string(data[:global]) + ":" + string(data[global:])); ok && global == len(b.ID+":"+b.Run) {
-			p.application = b
-			p.owner = owner.Whose(b)
-			p.name = fmt.Sprintf("'%s','%s',%d", data[:global], data[global:], format)
-		}
-		m.checkFormat(p.name, format)
-		list = append(list, p)
-		return nil
-	})
-	if err == nil {
-		m.firstSeen.fill(list)
-	}
-	return list, err
-}
-
-// firstSeen remembers when this process first saw each prepared branch.
-type firstSeen struct {
-	mu sync.Mutex // guards at
-	at map[string]time.Time
-}
-
-func (f *firstSeen) fill(list []xaBranch) {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	next := make(map[string]time.Time, len(list))
-	now := time.Now()
-	for i, p := range list {
-		at := cmp.Or(f.at[p.name], now)
-		next[p.name] = at
-		list[i].since = at
-	}
-	f.at = next
-}
 
 // ownRefs returns this participant's prepared branches of a transaction id.
 func (m *manager) ownRefs(ctx context.Context, id string) ([]resource.Ref, error) {
-	// A prepared branch has written its entry row. So most rollbacks need no XA RECOVER, which can crash MySQL 9.
-	if row, err := m.readUncommitted(ctx, id); err != nil || row.branch == (resource.Ref{}) {
+	// A prepared branch has written its entry row, and has not committed it. So most calls need no XA RECOVER.
+	if unfinished, err := m.unfinishedBranches(ctx, []string{id}); err != nil || len(unfinished) == 0 {
 		return nil, err
 	}
-	list, err := m.ownBranches(ctx)
-	return sqlbranch.ByID(maps.Keys(list))[id], err
+
+	all, err := m.xaRecover(ctx, m.owner.Load())
+	return sqlbranch.ByID(maps.Keys(submitted(all)))[id], err
 }
 
-// ownBranches lists this participant's submitted branches.
-func (m *manager) ownBranches(ctx context.Context) (sqlbranch.Listing, error) {
+// submitted returns this participant's submitted branches among all.
+func submitted(all []xaBranch) sqlbranch.Listing {
 	list := sqlbranch.Listing{}
-	all, err := m.xaRecover(ctx, m.owner.Load())
 	for _, p := range all {
 		if p.ref.ID != "" {
 			list[p.ref] = p.since
 		}
 	}
-	return list, err
+	return list
+}
+
+// recoverSubmitted lists this participant's submitted branches with sharedRecover.
+func (m *manager) recoverSubmitted(ctx context.Context, since time.Time) (sqlbranch.Listing, error) {
+	all, err := m.sharedRecover(ctx, since)
+	return submitted(all), err
+}
+
+// unfinishedBranches returns the submitted branches of ids that are running or prepared, according to their entries.
+func (m *manager) unfinishedBranches(ctx context.Context, ids []string) ([]resource.Ref, error) {
+	if len(ids) == 0 {
+		return nil, nil
+	}
+
+	keys := make([]string, len(ids))
+	for i, id := range ids {
+		keys[i] = fmt.Sprintf("X'%x'", id)
+	}
+	rows, err := m.readUncommittedRows(ctx, "concordat_entry", "participant = ? AND id IN ("+strings.Join(keys, ",")+")", m.options.Name)
+	return m.branchesOfEntries(rows), err
+}
+
+func (m *manager) branchesOfEntries(rows uncommittedRows) (branches []resource.Ref) {
+	for name := range rows.branches {
+		if branch := m.parseBranchName([]byte(name)); branch.ID != "" {
+			branches = append(branches, branch)
+		}
+	}
+	return branches
+}
+
+// inDoubtAfter is how long preparedAmong waits for a branch to end.
+const inDoubtAfter = 500 * time.Millisecond
+
+// preparedAmong lists those of the unfinished branches that are prepared, and perhaps other prepared branches.
+//
+// An entry does not tell whether its branch is running or prepared. Unless this process has prepared the branch, only
+// XA RECOVER does. But a healthy branch ends within moments, and then need not be listed, so this waits for that first.
+func (m *manager) preparedAmong(ctx context.Context, unfinished []resource.Ref) (sqlbranch.Listing, error) {
+	waiting, cancel := context.WithTimeout(ctx, inDoubtAfter)
+	defer cancel()
+
+	for try := range retry.Tries(waiting, 5*time.Millisecond, 100*time.Millisecond) {
+		if try > 1 {
+			latest, err := m.unfinishedBranches(ctx, slices.Collect(maps.Keys(sqlbranch.ByID(slices.Values(unfinished)))))
+			if errorNumber(err) == errLockTimeout {
+				break
+			}
+			if err != nil {
+				return nil, err
+			}
+			unfinished = slices.DeleteFunc(unfinished, func(branch resource.Ref) bool { return !slices.Contains(latest, branch) })
+		}
+
+		if list := m.preparedHere.among(unfinished); len(list) == len(unfinished) {
+			return list, nil
+		}
+	}
+	return m.recoverSubmitted(ctx, time.Now())
+}
+
+// allPrepared lists this participant's prepared submitted branches. It may omit one that is prepared, or ends, during
+// the call.
+func (m *manager) allPrepared(ctx context.Context) (sqlbranch.Listing, error) {
+	start := time.Now()
+	rows, scanned, err := m.scan(ctx, "concordat_entry", &m.entryScans)
+	if err != nil {
+		return nil, err
+	}
+	if !scanned {
+		return m.recoverSubmitted(ctx, start)
+	}
+
+	// After a start, a restart or a failover, recovery asks the server itself. A damaged copy may have a branch without its row.
+	if m.recoveredOn.Load() != rows.instance {
+		list, err := m.recoverSubmitted(ctx, time.Now())
+		if err == nil {
+			m.recoveredOn.Store(rows.instance)
+		}
+		return list, err
+	}
+	return m.preparedAmong(ctx, m.branchesOfEntries(rows))
+}
+
+// preparedOf is like allPrepared, but needs to list only the branches of ids.
+func (m *manager) preparedOf(ctx context.Context, ids []string) (sqlbranch.Listing, error) {
+	if m.server.MariaDB {
+		return m.recoverSubmitted(ctx, time.Now())
+	}
+
+	unfinished, err := m.unfinishedBranches(ctx, ids)
+	if err != nil {
+		return nil, err
+	}
+	return m.preparedAmong(ctx, unfinished)
 }
 
 // Held lists the prepared branches under their current attempts, oldest attempt first.
 func (m *manager) Held(ctx context.Context) (held []resource.PreparedBranch, err error) {
 	preparedHere := m.preparedHere.list()
 	err = m.known.Refresh(func(add func(sqlbranch.Prepared)) error {
-		list, err := m.ownBranches(ctx)
+		list, err := m.allPrepared(ctx)
 		if err != nil {
 			return err
 		}
@@ -135,7 +174,7 @@ func (m *manager) Finished(ctx context.Context, limit int) ([]resource.Ref, erro
 // Forget drops finished references below floor and raises the floor, in one write.
 func (m *manager) Forget(ctx context.Context, floor rpc.Attempt, refs []resource.Ref) error {
 	byID := sqlbranch.ByID(slices.Values(refs))
-	list, err := m.ownBranches(ctx)
+	list, err := m.preparedOf(ctx, slices.Collect(maps.Keys(byID)))
 	if err != nil {
 		return wrap("forget", err)
 	}

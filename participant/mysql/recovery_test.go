@@ -12,6 +12,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 
@@ -130,10 +131,12 @@ func TestForeignBranchesAreNotTouched(t *testing.T) {
 	}
 	mustPrepare(t, m, mine)
 	mustHold(t, m, mine)
-	shown := gauges(t, m)
-	for try := 1; try < 5 && shown["concordat_database_up"] == 0; try++ { // a scrape gives up after 2 s
+	var shown map[string]float64
+	eventually.True(t, "a scrape lists the branches", func() bool { // it gives up after 2 s, and on MySQL needs two checks
+		m.idle.checked = time.Time{}
 		shown = gauges(t, m)
-	}
+		return shown["concordat_database_prepared ours"] > 0
+	})
 	for name, want := range map[string]float64{
 		"concordat_database_prepared ours": 1, "concordat_database_prepared foreign": 1, "concordat_database_up": 1,
 		"concordat_database_prepared other_participant": 1, "concordat_database_prepared other_cluster": 1,
@@ -356,7 +359,7 @@ func TestCensusReportsBlockedSessions(t *testing.T) {
 	eventually.NoError(t, check)
 }
 
-// XA RECOVER has crashed MySQL 9.6 under load, so a transaction that runs at one process does not cause it.
+// XA RECOVER can crash MySQL, so a transaction that runs at one process does not cause it.
 func TestTransactionsNeedNoXARecover(t *testing.T) {
 	dsn, _ := newDatabase(t)
 	m := open(t, Options{DSN: dsn, Work: count})

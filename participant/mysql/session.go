@@ -10,6 +10,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
 	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/participant/schema/myschema"
 )
@@ -145,23 +146,23 @@ func (s *session) close() {
 // branchSet is a set of branches that is safe for concurrent use.
 type branchSet struct {
 	mu  sync.Mutex // guards all
-	all map[resource.Ref]bool
+	all sqlbranch.Listing
 }
 
 func (s *branchSet) add(branch resource.Ref) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.all == nil {
-		s.all = map[resource.Ref]bool{}
+		s.all = sqlbranch.Listing{}
 	}
-	s.all[branch] = true
+	s.all[branch] = time.Now()
 }
 
 // remove reports whether the set had branch.
 func (s *branchSet) remove(branch resource.Ref) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	had := s.all[branch]
+	_, had := s.all[branch]
 	delete(s.all, branch)
 	return had
 }
@@ -169,7 +170,21 @@ func (s *branchSet) remove(branch resource.Ref) bool {
 func (s *branchSet) has(branch resource.Ref) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.all[branch]
+	_, has := s.all[branch]
+	return has
+}
+
+// among returns those of branches that the set has, each with the time when it was added.
+func (s *branchSet) among(branches []resource.Ref) sqlbranch.Listing {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	list := sqlbranch.Listing{}
+	for _, branch := range branches {
+		if added, has := s.all[branch]; has {
+			list[branch] = added
+		}
+	}
+	return list
 }
 
 func (s *branchSet) list() []resource.Ref {

@@ -69,11 +69,12 @@ func TestOtherFormatIDIsReported(t *testing.T) {
 	defer conn.Close()
 	defer rotateBinaryLog(t) // later tests crash the server
 
-	// adviceAfter runs a foreign branch, which the agent's periodic listing sees, and returns the advice of Diagnose.
+	// adviceAfter runs a foreign branch, which a census sees, and returns the advice of Diagnose.
 	adviceAfter := func(format int) string {
 		xid := fmt.Sprintf("'other','program',%d", format)
 		mustExec(t, conn, "XA START "+xid, "INSERT INTO counts VALUES ('other', 1)", "XA END "+xid, "XA PREPARE "+xid)
-		mustHold(t, m)
+		_, err := m.Census(t.Context())
+		must(t, err)
 		mustExec(t, conn, "XA ROLLBACK "+xid)
 
 		findings, err := m.Diagnose(t.Context())

@@ -58,5 +58,5 @@ func (s *store) Census(ctx context.Context) (*pb.CensusResponse, error) {
 
 // Collectors returns metrics that take a census at every scrape. The caller adds the participant label.
 func (s *store) Collectors() []prometheus.Collector {
-	return []prometheus.Collector{&sqldb.CensusCollector{Database: s}}
+	return []prometheus.Collector{&sqldb.CensusCollector{Census: s.Census}}
 }

@@ -59,7 +59,7 @@ concordat_database_blocked_sessions{whose="foreign"} 0
 concordat_database_blocked_sessions{whose="other_cluster"} 0
 concordat_database_blocked_sessions{whose="other_participant"} 0
 concordat_database_blocked_sessions{whose="ours"} 1
-# HELP concordat_database_prepared Number of prepared transactions on the database server, by owner.
+# HELP concordat_database_prepared Number of prepared transactions on the database server, by owner. For MySQL, this metric and the related ones are 0 until some transaction has been prepared or idle for about a minute.
 # TYPE concordat_database_prepared gauge
 concordat_database_prepared{whose="foreign"} 1
 concordat_database_prepared{whose="other_cluster"} 1

@@ -17,7 +17,8 @@ var (
 		pb.PreparedTransaction_OTHER_CLUSTER: "other_cluster", pb.PreparedTransaction_FOREIGN: "foreign",
 	}
 	describePrepared = prometheus.NewDesc("concordat_database_prepared",
-		"Number of prepared transactions on the database server, by owner.", []string{"whose"}, nil)
+		"Number of prepared transactions on the database server, by owner. For MySQL, this metric and the related ones "+
+			"are 0 until some transaction has been prepared or idle for about a minute.", []string{"whose"}, nil)
 	describeOldest = prometheus.NewDesc("concordat_database_prepared_oldest_seconds",
 		"Age of the oldest prepared transaction on the database server, by owner, or 0 if there is none. For "+
 			"MySQL and MariaDB, the age is measured from when the agent first saw the transaction.",
@@ -40,7 +41,7 @@ const scrapeTimeout = 2 * time.Second
 // CensusCollector is a prometheus.Collector that calls Census on every scrape. A census keeps running after its scrape
 // has timed out, and scrapes that arrive meanwhile share its result.
 type CensusCollector struct {
-	Database Database
+	Census func(context.Context) (*pb.CensusResponse, error) // never called concurrently
 
 	running singleflight.Group
 	timeout retry.Timeout
@@ -51,7 +52,7 @@ func (c *CensusCollector) census() *pb.CensusResponse {
 	result := c.running.DoChan("", func() (any, error) {
 		ctx, done := c.timeout.Start(context.Background(), scrapeTimeout)
 		defer done()
-		return c.Database.Census(ctx)
+		return c.Census(ctx)
 	})
 
 	select {

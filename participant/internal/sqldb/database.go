@@ -33,6 +33,7 @@ type ApplicationDatabase interface {
 	// PreparedApplications returns the prepared application branches of this cluster and participant, of any
 	// generation and epoch. While the database is busy, the Server calls it five times a second. It counts each Timeout
 	// from its first sight of the branch. A database that knows that the timeout has passed may set it to 0.
+	// A database that is slow or locked may report a branch a few seconds late.
 	PreparedApplications(ctx context.Context) ([]receipt.Branch, error)
 	// SettleApplications applies decisions and returns one Settlement for each, in the same order. It settles nothing
 	// on an instance that is neither admitted nor that of FailoverDatabase.Use, and presumes nothing unless it is admitted.

@@ -158,7 +158,7 @@ func checkMySQLVersion(version string, f *sqlbranch.Findings) {
 	case !s.atLeast(8, 0, 30):
 		f.Check(false, pb.Finding_BROKEN, "version", "", "MySQL "+version+" can lose prepared branches in a crash, as can all releases before 8.0.30",
 			fmt.Sprintf("upgrade to the latest release of a tested series (%s)", schema.MySQL))
-	case s.CrashesInXARecover() && !s.atLeast(9, 7):
+	case s.atLeast(9) && !s.atLeast(9, 7):
 		schema.MySQL.WarnIfUntested(f, s.Series(), version, "XA RECOVER, which the agent runs, has crashed MySQL 9.6.0 under load")
 	default:
 		schema.MySQL.WarnIfUntested(f, s.Series(), version, "its XA may have unknown bugs")

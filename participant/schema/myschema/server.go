@@ -22,10 +22,6 @@ type Server struct {
 	numbers  [3]int
 }
 
-// CrashesInXARecover reports whether frequent XA RECOVER under load is known to crash this major version. 9.7.4 has
-// a fix, which the first releases of 9.7 lack.
-func (s Server) CrashesInXARecover() bool { return !s.MariaDB && s.atLeast(9) }
-
 // ForgetsPrivilegesAtSetRole reports whether SET ROLE may drop the user's own privileges on the current database, until
 // the next USE. MySQL 8.0.33 does that, and 8.4.2 does not.
 func (s Server) ForgetsPrivilegesAtSetRole() bool { return !s.MariaDB && !s.atLeast(8, 4, 2) }
