@@ -291,6 +291,21 @@ func TestDrainThatEndsEarlyReopens(t *testing.T) {
 	})
 }
 
+func TestDrainOutlastsTransactionTimeout(t *testing.T) {
+	d := newPostgres(t)
+	if d.text(d.root, "SELECT count(*) FROM pg_settings WHERE name = 'transaction_timeout'") == "0" {
+		t.Skip("the setting is new in PostgreSQL 17")
+	}
+	d.setUpAndServe()
+	d.do(d.root, "ALTER ROLE "+d.adminUser+" IN DATABASE $DB SET transaction_timeout = '2s'")
+
+	must(t, d.drain(d.Context(), schema.Drain{Task: func(context.Context, schema.Drained) error {
+		d.mentions(d.try(d.connect(d.adminUser), "SELECT pg_sleep(600)"), "transaction timeout") // it began after the drain's
+		d.prepareFails(drained)
+		return nil
+	}}))
+}
+
 func TestDrainFailsIfItHasLostItsSession(t *testing.T) {
 	onBothAndSettle(t, func(d *database) {
 		d.setUpAndServe()

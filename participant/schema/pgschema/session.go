@@ -25,6 +25,10 @@ const safePath = "pg_catalog, pg_temp"
 // LocalSafePath makes the search path safe until the end of the transaction, as a connection of Dial requires.
 const LocalSafePath = "SET LOCAL search_path = " + safePath
 
+// LocalNoTransactionTimeout exempts a transaction that must last from transaction_timeout, a setting that servers
+// before PostgreSQL 17 do not have. It follows LocalSafePath.
+const LocalNoTransactionTimeout = "SELECT set_config(name, '0', true) FROM pg_settings WHERE name = 'transaction_timeout'"
+
 // sqlLocalSettings follows every BEGIN of this package. Applications queue behind a statement that waits for a lock, so it
 // must not wait long.
 const sqlLocalSettings = LocalSafePath + `; SET LOCAL client_encoding = 'UTF8'; SET LOCAL standard_conforming_strings = on;

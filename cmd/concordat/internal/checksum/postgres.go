@@ -28,7 +28,7 @@ ORDER BY nspname, relname`
 // sqlPostgresBegin begins the session's only transaction. Its settings are local, so that none stays behind in a pooler.
 // With row_security off, a policy causes an error instead of hiding rows.
 const sqlPostgresBegin = `BEGIN ISOLATION LEVEL READ COMMITTED, READ ONLY; ` + pgschema.LocalSafePath + `;
-SET LOCAL row_security = off; SET LOCAL extra_float_digits = 3;
+SET LOCAL row_security = off; SET LOCAL extra_float_digits = 3; ` + pgschema.LocalNoTransactionTimeout + `;
 SET LOCAL statement_timeout = 0; SET LOCAL idle_in_transaction_session_timeout = 0; SET LOCAL lock_timeout = %d`
 
 // sqlPostgresUndo releases the locks that were taken since the savepoint, and makes the transaction usable after an error.

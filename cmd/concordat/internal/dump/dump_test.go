@@ -4,7 +4,10 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/jackc/pgx/v5"
+
 	"github.com/concordat-tx/concordat/participant/schema/myschema"
+	"github.com/concordat-tx/concordat/participant/schema/pgschema"
 	"github.com/concordat-tx/concordat/test/support/dbserver"
 	"github.com/concordat-tx/concordat/test/support/skip"
 )
@@ -67,5 +70,33 @@ func TestSelectLimitOfTheServerIsRefused(t *testing.T) {
 	}
 	if err := identifyAfter(advice); err != nil {
 		t.Errorf("after following the advice: %v", err)
+	}
+}
+
+func TestSnapshotOutlastsTransactionTimeout(t *testing.T) {
+	server, err := dbserver.StartPostgres(nil)
+	skip.IfMissing(t, err)
+	defer server.Close()
+	config, err := pgx.ParseConfig(server.AdminDSN("postgres"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	config.RuntimeParams["transaction_timeout"] = "1h"
+
+	conn, err := pgschema.Dial(t.Context(), config)
+	if err != nil && strings.Contains(err.Error(), "unrecognized configuration parameter") {
+		t.Skip("the setting is new in PostgreSQL 17")
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer conn.Close(t.Context())
+
+	if err := (&postgres{conn: conn}).openSnapshot(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+	var timeout string
+	if err := conn.QueryRow(t.Context(), "SHOW transaction_timeout").Scan(&timeout); err != nil || timeout != "0" {
+		t.Errorf("the snapshot's transaction has the timeout %q, %v", timeout, err)
 	}
 }

@@ -51,7 +51,10 @@ func connectPostgres(ctx context.Context, db Database, j *job) error {
 }
 
 func (p *postgres) openSnapshot(wait context.Context) error {
-	if _, err := p.conn.Exec(wait, "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SET LOCAL idle_in_transaction_session_timeout = 0"); err != nil {
+	// The transaction must last until pg_dump has adopted its snapshot, whatever the server's timeouts are.
+	const begin = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SET LOCAL idle_in_transaction_session_timeout = 0; " +
+		pgschema.LocalSafePath + "; " + pgschema.LocalNoTransactionTimeout
+	if _, err := p.conn.Exec(wait, begin); err != nil {
 		return err
 	}
 	return p.conn.QueryRow(wait, "SELECT pg_catalog.pg_export_snapshot()").Scan(&p.snapshot)
