@@ -106,7 +106,7 @@ acknowledged. A ! after the state marks a transaction that needs an operator: se
 		page, err := c.List(ctx, req)
 		out := pageOutput(page)
 		if err == nil && !onlyLog && a.format == formatTable {
-			appendLatestInteractive(ctx, c, out.text, req.GetParticipant())
+			appendLatestInteractive(ctx, c, out.text, req.GetParticipant(), page)
 		}
 		if page.GetMore() && a.format != formatJSON {
 			out.note = line("Next page: --after %s", page.GetNext())
@@ -147,13 +147,24 @@ func listInteractive(ctx context.Context, c *client.Client, req *pb.ListReportsR
 
 // appendLatestInteractive adds a second table to a list, because a transaction that rolled back is not in the log. It
 // gives up quickly and silently: the first table must work without a leader.
-func appendLatestInteractive(ctx context.Context, c *client.Client, t *text, participant string) {
+func appendLatestInteractive(ctx context.Context, c *client.Client, t *text, participant string, first *pb.ListResponse) {
 	ctx, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
 
-	if list, _, _ := explain.ListInteractive(ctx, c, &pb.ListReportsRequest{Participant: participant, Limit: 10}); len(list) > 0 {
+	list, _, _ := explain.ListInteractive(ctx, c, &pb.ListReportsRequest{Participant: participant, Limit: 10})
+	if list = withoutUnfinished(list, first); len(list) > 0 {
 		appendInteractive(t.line("\nThe latest interactive transactions (more with --interactive or --failed)"), list)
 	}
+}
+
+// withoutUnfinished removes the transactions that page shows as unfinished. A report has only the outcome, so one id
+// would appear as both COMMITTING and COMMITTED.
+func withoutUnfinished(list []explain.Interactive, page *pb.ListResponse) []explain.Interactive {
+	unfinished := map[string]bool{}
+	for _, txn := range page.GetTransactions() {
+		unfinished[txn.GetId()] = slices.Contains(jsonform.States["unfinished"], txn.GetState())
+	}
+	return slices.DeleteFunc(list, func(i explain.Interactive) bool { return unfinished[i.ID] })
 }
 
 func appendInteractive(t *text, list []explain.Interactive) {
