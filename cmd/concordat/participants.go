@@ -7,6 +7,7 @@ import (
 
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/registry"
 	"github.com/concordat-tx/concordat/internal/explain"
+	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
@@ -56,7 +57,8 @@ each endpoint, so all must be running and serve the same data. The endpoints rep
 the registered ones, unless --join is set.
 
 A participant that restarts with different data (restored or wiped) does not vote until
-an operator accepts the data with 'concordat participants accept'.`,
+an operator accepts the data with 'concordat participants accept'. If it has been removed,
+this command accepts different data too, and warns that commits may be missing.`,
 		Example: `  concordat participants add seats --endpoint 127.0.0.1:7301
   concordat participants add payments --endpoint 127.0.0.1:7312 --join`,
 		Args: cobra.ExactArgs(1),
@@ -67,8 +69,18 @@ an operator accepts the data with 'concordat participants accept'.`,
 		if len(*endpoints) == 0 {
 			return nil, usageErrorf("--endpoint is required: specify the address of participant %s as host:port", args[0])
 		}
+
+		before, err := registry.Find(ctx, c, args[0])
+		if isNew := rpc.ReasonOf(err) == rpc.ReasonParticipantUnknown; err != nil && !isNew {
+			return nil, err
+		}
+
 		p, err := c.AddParticipant(ctx, &pb.AddParticipantRequest{Name: args[0], Endpoints: *endpoints, Join: *join})
-		return show(p, participantsText(p)), err
+		out := show(p, participantsText(p))
+		if before.GetIncarnation() != "" && before.GetIncarnation() != p.GetIncarnation() {
+			out.note = newDataWarning(args[0])
+		}
+		return out, err
 	})
 }
 

@@ -68,7 +68,8 @@ func (f acceptFlags) accept(ctx context.Context, c *client.Client, name string) 
 	}
 	if before.GetState() == registry.StateRemoved {
 		return nil, rpc.Errorf(rpc.ReasonConflictingState,
-			"participant %s was removed; to use it again, run 'concordat participants add %[1]s --endpoint HOST:PORT'", name)
+			"participant %s was removed; to use it again, run 'concordat participants add %[1]s --endpoint HOST:PORT'; "+
+				"if its data was restored or replaced, that command cannot check it for lost commits", name)
 	}
 
 	// An operator who names an instance accepts that server only, and never a different set of data.
@@ -88,12 +89,18 @@ func (f acceptFlags) accept(ctx context.Context, c *client.Client, name string) 
 		return nil, err
 	case p.GetIncarnation() != before.GetIncarnation():
 		out := show(p, line("%s continues with its new data.", name))
-		out.note = line("The cluster cannot list the commits that this data lacks. Compare it with the data of the other participants.")
+		out.note = newDataWarning(name)
 		return out, nil
 	case p.GetDatabase() == nil:
 		return show(p, line("%s has the incarnation that it registered with, so there is nothing to accept.", name)), nil
 	}
 	return f.acceptInstance(ctx, c, name)
+}
+
+// newDataWarning is for an operator who has given a participant a new incarnation.
+func newDataWarning(name string) *text {
+	return line("Commits may be missing: %s has different data than before, and the cluster cannot list the commits that this data lacks. "+
+		"Compare it with the data of the other participants.", name)
 }
 
 // register registers the participant again, which makes the leader read the incarnation at each endpoint.
