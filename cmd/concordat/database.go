@@ -22,9 +22,9 @@ import (
 func newDatabaseCommand(a *app) *cobra.Command {
 	return group(&cobra.Command{
 		Use:     "database",
-		Short:   "Set up, drain or detach a PostgreSQL, MySQL or MariaDB (experimental) database",
+		Short:   "Check, set up, drain or detach a PostgreSQL, MySQL or MariaDB (experimental) database",
 		Example: "  concordat database setup --admin-dsn postgres:///bank --app-user bank --agent-password-file agent.password",
-	}, newDatabaseSetupCommand(a), newDatabaseDrainCommand(a), newDatabaseRemoveCommand(a))
+	}, newDatabaseCheckCommand(a), newDatabaseSetupCommand(a), newDatabaseDrainCommand(a), newDatabaseRemoveCommand(a))
 }
 
 // asAdministrator adds --admin-dsn to cmd, makes it call run with a session, and returns it.
@@ -70,9 +70,9 @@ concordat_DATABASE (MariaDB and MySQL). Your own tables are not touched.
 A database has one participant, named by the first agent that connects. An agent with
 another name is refused, unless you have added that name with --participant.
 
-In PostgreSQL, setup also lists the settings that your functions, views and policies use,
-and reports which of them need --setting. It also reports code that takes advisory locks,
-which a branch cannot detect. Rerun it after any migration that adds such code.
+Setup runs the checks of 'concordat database check', and prints their findings. In
+PostgreSQL, it also stores the names of the settings that your functions, views and
+policies use. Rerun it after any migration that adds such code.
 
 Rerun the command to add another application, or to upgrade the schema before you upgrade
 agents and libraries. It never downgrades a schema, and never changes a password.`,

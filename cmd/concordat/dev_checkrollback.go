@@ -33,7 +33,8 @@ The result is FAILED if a table changed, or if more transactions tried to commit
 expected. It is INCONCLUSIVE if something could not be checked, such as a transaction that
 never reached its commit. The exit status is 0 only for PASSED. COMMAND's exit status is
 ignored, because its requests are expected to fail. Its output goes to standard error.
-Commits resume when the check ends or is killed.
+Commits resume when the check ends or is killed. The result repeats the findings of
+'concordat database check' that could hide an escaped write, such as dblink.
 
 For the limitations of this check, see
 https://github.com/concordat-tx/concordat/blob/main/docs/guides/testing.md`,
@@ -121,6 +122,11 @@ func rollbackCheckText(r *pb.RollbackCheck) *text {
 	if r.GetPassed() {
 		t.line(limitsOfAPass)
 	}
+	for _, db := range r.GetDatabases() {
+		for _, f := range db.GetBlindSpots() {
+			t.line("\nThis could hide an escaped write in %s, %s: %s.\n  Fix: %s", db.GetParticipant(), f.GetSubject(), f.GetMessage(), f.GetMend())
+		}
+	}
 	return t.line("\n%s.", verdictText(r))
 }
 
@@ -139,7 +145,8 @@ func changeText(c *pb.TableChange) string {
 const (
 	limitsOfAPass = `
 The check cannot see code that runs only after a successful commit, jobs that start too early to find the
-request's rows, jobs and transactions that end later than --wait, or changes to messages, files and caches.`
+request's rows, jobs and transactions that end later than --wait, or changes to messages, files, caches and
+databases that 'concordat dev' was not given.`
 
 	causesOfSharedID = `
 Two transactions seem to share the idempotency key %s: the attempts overlapped or had different
@@ -262,11 +269,17 @@ func verdictText(r *pb.RollbackCheck) string {
 	if expected := int(r.GetExpectedTransactions()); len(r.GetRolledBack()) != expected {
 		rolledBack += fmt.Sprintf(" (expected %d)", expected)
 	}
+	blindSpots := 0
+	for _, db := range r.GetDatabases() {
+		blindSpots += len(db.GetBlindSpots())
+	}
+
 	incomplete := len(r.GetFailed()) + len(withoutSnapshot(r))
 	return fmt.Sprintf("%s: %s, %s changed", verdict, rolledBack, counted(len(r.GetChanges()), "table")) +
 		when(incomplete > 0, ", "+counted(incomplete, "transaction")+" not checked to the end") +
 		when(len(r.GetSharedIds()) > 0, ", "+counted(len(r.GetSharedIds()), "idempotency key")+" shared") +
-		when(len(r.GetUnchecked()) > 0, ", "+counted(len(r.GetUnchecked()), "database")+" not checked")
+		when(len(r.GetUnchecked()) > 0, ", "+counted(len(r.GetUnchecked()), "database")+" not checked") +
+		when(blindSpots > 0, ", but "+counted(blindSpots, "finding")+" could hide an escaped write")
 }
 
 // counted returns "no table", "1 table" or "2 tables".

@@ -2,6 +2,7 @@ package main
 
 import (
 	"context"
+	"slices"
 
 	"github.com/spf13/cobra"
 
@@ -19,7 +20,8 @@ suggested fix. The command changes nothing.
 
 FINE means that a check passed (shown only with --all). ADVICE marks something that
 works but may fail later or under load. BROKEN marks something that fails or is unsafe,
-including every critical alert.
+including every critical alert. UNKNOWN marks what an agent may not read, such as the
+triggers of a MySQL database, or cannot analyze.
 
 A check that runs out of time is reported as ADVICE, with the words "was not checked".
 The checks of a database get a tenth of --deadline, and at least 3 s. A database with
@@ -46,7 +48,7 @@ Exit status: 0 nothing is BROKEN; 1 something is BROKEN; 4 no node responds.`,
 // findingsOutput lists the findings, most severe first. It omits FINE findings unless all is set.
 func findingsOutput(list []doctor.Finding, all bool) *output {
 	out := &output{lines: []any{}, text: new(text)}
-	for _, level := range []string{doctor.Broken, doctor.Advice, doctor.Fine} {
+	for _, level := range []string{doctor.Broken, doctor.Advice, doctor.Unknown, doctor.Fine} {
 		for _, f := range list {
 			if f.Level != level || level == doctor.Fine && !all {
 				continue
@@ -59,8 +61,10 @@ func findingsOutput(list []doctor.Finding, all bool) *output {
 			}
 		}
 	}
-	if len(out.lines) == 0 {
-		out.text.line("No problems found in %d checks.", len(list))
+
+	isProblem := func(f doctor.Finding) bool { return f.Level == doctor.Broken || f.Level == doctor.Advice }
+	if !all && !slices.ContainsFunc(list, isProblem) {
+		out.text.line("No problems found in %d checks.", len(list)-len(out.lines))
 	}
 	out.value = object{"findings": out.lines, "looked_at": len(list)}
 	return out

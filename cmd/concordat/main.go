@@ -154,6 +154,8 @@ const (
 	exitUsage       = 2
 	exitAborted     = 3 // the submitted transaction aborted
 	exitUnavailable = 4 // the cluster is unavailable, or the outcome is unknown
+	exitWarnings    = 5 // 'database check' has findings, but setup would accept the database
+	exitUnfit       = 6 // 'database check' has found something that setup would refuse
 )
 
 // errReported ends a command without a message, because its output already describes the failure.

@@ -26,6 +26,7 @@ import (
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/doctor"
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/dump"
 	"github.com/concordat-tx/concordat/internal/explain"
+	"github.com/concordat-tx/concordat/participant/schema"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -79,6 +80,7 @@ var outputs = map[string]outputShape{
 	"dev":                   {"Dev", ""},
 	"dev check-rollback":    {"RollbackCheck", ""},
 	"doctor":                {"Findings", "Finding"},
+	"database check":        {"DatabaseCheck", "DatabaseFinding"},
 
 	"access list":      {"Policy", ""},
 	"access grant":     {"Grant", ""},
@@ -183,6 +185,9 @@ var shapes = sync.OnceValue(func() []shape {
 			{"looked_at", "number", "The number of checks."},
 		}},
 		{"Finding", "The result of one check.", &doctor.Finding{}},
+		{"DatabaseCheck", "The result of a database check.", &databaseCheck{}},
+		{"DatabaseFinding", "A hazard in a database, or something that could not be checked.", &schema.Finding{}},
+		{"BlindSpot", "A finding that could hide an escaped write from a rollback check.", &pb.Finding{}},
 		{"Database", "The server that a participant's database is on.", &pb.DatabaseInfo{}},
 		{"LostCommits", "The commits that a database has lost.", &pb.ListLostCommitsResponse{}},
 		{"LostCommit", "A committed transaction of which a database lacks its part.", &pb.LostCommit{}},

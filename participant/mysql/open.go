@@ -19,6 +19,7 @@ import (
 	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
 	"github.com/concordat-tx/concordat/participant/internal/sqldb"
 	"github.com/concordat-tx/concordat/participant/resource"
+	"github.com/concordat-tx/concordat/participant/schema"
 	"github.com/concordat-tx/concordat/participant/schema/myschema"
 )
 
@@ -82,7 +83,8 @@ type manager struct {
 	server    server
 	owner     atomic.Pointer[sqlbranch.Owner]
 
-	incarnation string // as Open read it
+	incarnation string          // as Open read it
+	connection  schema.Findings // about the protection of the DSN, which is not retained
 
 	expired       tickSearch  // of EndExpired
 	killDenied    atomic.Bool // EndExpired has lacked a privilege
@@ -157,6 +159,7 @@ func Open(ctx context.Context, options Options) (Store, error) {
 	options.DSN = "" // do not retain the password
 	m := &manager{options: options, sizes: sizes, limiter: sqlbranch.NewLimiter(options.MaxBranches, sizes.control, sqlbranch.PreparedLimit{})}
 	m.shared.turn = make(chan struct{}, 1)
+	m.connection = myschema.CheckConnection(cfg)
 	if err := m.open(ctx, cfg); err != nil {
 		return nil, errors.Join(wrap("open", err), m.Close())
 	}

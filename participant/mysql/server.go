@@ -1,16 +1,12 @@
 package mysql
 
 import (
-	"cmp"
 	"context"
 	"database/sql"
 	"database/sql/driver"
 	"errors"
 	"fmt"
-	"maps"
 	"slices"
-	"strconv"
-	"strings"
 
 	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
 	"github.com/concordat-tx/concordat/participant/schema"
@@ -50,12 +46,15 @@ func (s server) setupAdvice() string {
 
 // checkServer returns the findings of Diagnose that prevent startup, and logs the others.
 func (m *manager) checkServer(ctx context.Context) error {
-	var findings sqlbranch.Findings
-	err := m.diagnoseServer(ctx, &findings)
-	if err == nil {
-		err = m.diagnoseWork(ctx, &findings)
-	}
+	variables, err := pairs(ctx, m.control, "SHOW GLOBAL VARIABLES")
 	if err != nil {
+		return err
+	}
+	findings := sqlbranch.Findings(m.server.CheckSettings(variables).Proto())
+	if err := m.diagnoseServer(ctx, &findings); err != nil {
+		return err
+	}
+	if err := m.diagnoseWork(ctx, &findings); err != nil {
 		return err
 	}
 
@@ -71,7 +70,7 @@ func (m *manager) checkServer(ctx context.Context) error {
 	return err
 }
 
-// Diagnose checks the server's version, settings and table engines, and the user's privileges.
+// Diagnose checks the agent's connection and privileges, and then runs the list of checks.
 func (m *manager) Diagnose(ctx context.Context) ([]*pb.Finding, error) {
 	d := sqlbranch.Diagnosis{IsServerTimeout: myschema.IsTimeout}
 	run := func(subject string, check func(context.Context, *sqlbranch.Findings) error) {
@@ -93,21 +92,29 @@ func (m *manager) Diagnose(ctx context.Context) ([]*pb.Finding, error) {
 		return d.Findings, nil
 	}
 
-	run("server settings and privileges", m.diagnoseServer)
+	run("connections and privileges", m.diagnoseServer)
 	run("sessions of expired branches", m.diagnoseKill)
 	m.diagnoseFormats(&d.Findings)
 	m.server.Diagnose(ctx, m.control, &d)
-	run("engines and privileges of submitted SQL", m.diagnoseWork)
-	return d.Findings, wrap("diagnose", d.Err)
+	run("privileges of submitted SQL", m.diagnoseWork)
+	if d.Err != nil {
+		return nil, wrap("diagnose", d.Err)
+	}
+
+	report := schema.Report{Findings: slices.Clone(m.connection)}
+	report.Run(ctx, m.server.AgentChecks(m.control))
+	return append(d.Findings, report.Findings.Proto()...), nil
 }
 
-// diagnoseServer checks the server's settings, and that the agent can read its transactions.
+// diagnoseServer checks that the server allows enough connections, and that the agent can read its transactions.
 func (m *manager) diagnoseServer(ctx context.Context, findings *sqlbranch.Findings) error {
-	v, err := pairs(ctx, m.control, "SHOW GLOBAL VARIABLES")
-	if err != nil {
+	var connections int
+	if err := m.control.QueryRowContext(ctx, "SELECT @@max_connections").Scan(&connections); err != nil {
 		return err
 	}
-	*findings = append(*findings, m.diagnoseSettings(v)...)
+	need := m.sizes.total() + reserve
+	findings.Check(connections >= need, pb.Finding_BROKEN, "max_connections", fmt.Sprint(connections), fmt.Sprintf("%d, but %d are needed", connections, need),
+		fmt.Sprintf("SET GLOBAL max_connections = %d, or lower the agent's max-connections (Options.MaxConnections)", need))
 
 	for _, p := range []struct {
 		level          pb.Finding_Level
@@ -130,7 +137,7 @@ func (m *manager) diagnoseServer(ctx context.Context, findings *sqlbranch.Findin
 	return nil
 }
 
-// diagnoseWork checks the tables and privileges of a session that runs a Work.
+// diagnoseWork checks that a session for a Work can start, and has no dangerous privileges.
 func (m *manager) diagnoseWork(ctx context.Context, findings *sqlbranch.Findings) error {
 	s, err := m.newSession(ctx)
 	if err != nil {
@@ -138,32 +145,9 @@ func (m *manager) diagnoseWork(ctx context.Context, findings *sqlbranch.Findings
 	}
 	defer s.destroy()
 
-	// Open runs this, and must not wait for a table that is being altered (P17). MariaDB leaves such a table out, so the
-	// list is good only for advice.
-	if err := cmp.Or(execOn(ctx, s.conn, "SET lock_wait_timeout = "+tableLockTimeout), s.useWorkRoles(ctx)); err != nil {
+	// Open runs this, and must not wait for a table that is being altered (P17).
+	if err := execOn(ctx, s.conn, "SET lock_wait_timeout = "+tableLockTimeout); err != nil || !m.allowsSQL {
 		return err
 	}
-	objects, err := readUnsafeObjects(ctx, s.conn, m.server.MariaDB)
-	if err != nil {
-		return err
-	}
-
-	if m.allowsSQL {
-		if err := m.diagnoseCallers(ctx, s, findings); err != nil {
-			return err
-		}
-	}
-	unsafe := objects.tables
-	findings.Check(len(unsafe) == 0, pb.Finding_ADVICE, "engines", "all tables are transactional",
-		strings.Join(slices.Compact(slices.Sorted(maps.Values(unsafe))), ", ")+": branches that touch them are refused", "ALTER TABLE … ENGINE=InnoDB")
-	return nil
-}
-
-func (m *manager) diagnoseSettings(v map[string]string) (f sqlbranch.Findings) {
-	f = m.server.CheckSettings(v)
-	connections, _ := strconv.Atoi(v["max_connections"]) // 0 if missing
-	need := m.sizes.total() + reserve
-	f.Check(connections >= need, pb.Finding_BROKEN, "max_connections", fmt.Sprint(connections), fmt.Sprintf("%d, but %d are needed", connections, need),
-		fmt.Sprintf("SET GLOBAL max_connections = %d, or lower the agent's max-connections (Options.MaxConnections)", need))
-	return f
+	return m.diagnoseCallers(ctx, s, findings)
 }

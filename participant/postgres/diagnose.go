@@ -12,6 +12,7 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
+	"github.com/concordat-tx/concordat/participant/schema"
 	"github.com/concordat-tx/concordat/participant/schema/pgschema"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
@@ -24,7 +25,7 @@ const (
 )
 
 const sqlServerSettings = `SELECT current_setting('max_prepared_transactions')::int, current_setting('max_connections')::int,
-	(SELECT reset_val FROM pg_catalog.pg_settings WHERE name = 'synchronous_commit'), pg_is_in_recovery(),
+	(SELECT reset_val FROM pg_catalog.pg_settings WHERE name = 'synchronous_commit'),
 	(SELECT reset_val::float8 / 1000 FROM pg_catalog.pg_settings WHERE name = 'idle_in_transaction_session_timeout'),
 	(SELECT rolsuper FROM pg_catalog.pg_roles WHERE rolname = current_user),
 	session_user = current_user OR pg_has_role('pg_signal_backend', 'USAGE')`
@@ -51,32 +52,6 @@ func (s *store) checkStandbys(ctx context.Context, conn *pgx.Conn, f *sqlbranch.
 	problem := fmt.Sprintf("synchronous_standby_names is %q, but only %d of %d standbys are connected: every prepare and commit blocks", names, connected, need)
 	hint := "start the standby, or stop requiring it: ALTER SYSTEM SET synchronous_standby_names = ''; SELECT pg_catalog.pg_reload_conf()"
 	f.Check(ok, pb.Finding_BROKEN, "synchronous standbys", "none is missing", problem, hint)
-	return nil
-}
-
-// sqlSubtransactions lists the connected physical standbys. Any role may see a WAL sender's name and database, and only
-// logical replication senders have a database. PostgreSQL's own backup tools read the log too, but serve no queries.
-const sqlSubtransactions = `SELECT current_setting('wal_level') = 'logical',
-	EXISTS (SELECT FROM pg_catalog.pg_replication_slots WHERE slot_type = 'logical'),
-	ARRAY(SELECT a.application_name FROM pg_catalog.pg_stat_replication JOIN pg_catalog.pg_stat_activity a USING (pid)
-		WHERE a.datid IS NULL AND a.application_name NOT IN ('pg_basebackup', 'pg_receivewal') ORDER BY 1)`
-
-// checkSubtransactions warns of slow reads on standbys. Branches write in savepoints, and with wal_level = logical
-// a single one can make a standby's snapshots overflow. See "Subtransactions" in docs/operate/databases.md.
-func checkSubtransactions(ctx context.Context, conn *pgx.Conn, f *sqlbranch.Findings) error {
-	var logical, hasLogicalSlots bool
-	var standbys []string
-	if err := conn.QueryRow(ctx, sqlSubtransactions).Scan(&logical, &hasLogicalSlots, &standbys); err != nil {
-		return fmt.Errorf("list the standbys: %w", err)
-	}
-
-	problem := fmt.Sprintf("wal_level is logical, and standbys are connected: %q. While a transaction that has written stays open here, "+
-		"the savepoints of applications' branches slow down the queries on them", standbys)
-	hint := "if a standby serves queries, keep the transactions that write on this server short; see https://github.com/concordat-tx/concordat/blob/main/docs/operate/databases.md#subtransactions"
-	if !hasLogicalSlots { // with such a slot, the server would refuse to start at a lower level
-		hint += ". Or, if nothing needs logical decoding: ALTER SYSTEM SET wal_level = replica, then restart the server"
-	}
-	f.Check(!logical || len(standbys) == 0, pb.Finding_ADVICE, "subtransactions", "wal_level is not logical, or no standby is connected", problem, hint)
 	return nil
 }
 
@@ -114,7 +89,6 @@ func (s *store) Diagnose(ctx context.Context) ([]*pb.Finding, error) {
 
 	run("server settings", s.checkServerSettings)
 	run("synchronous standbys", s.checkStandbys)
-	run("subtransactions", checkSubtransactions)
 	run("vacuum", checkVacuum)
 	d.Run(ctx, "prepared transactions", func(f *sqlbranch.Findings) error { return s.checkPrepared(ctx, f) })
 
@@ -124,37 +98,36 @@ func (s *store) Diagnose(ctx context.Context) ([]*pb.Finding, error) {
 		lacksRoutine = err == nil && !complete
 		return err
 	})
-	for _, check := range pgschema.QuickChecks {
-		run(check.Subject, check.Run)
-	}
+	run("drain and list of settings", pgschema.Diagnose)
 	if !lacksRoutine {
 		run("application branches", s.diagnoseApplications)
 	}
-
-	for _, check := range pgschema.Scans {
-		run(check.Subject, check.Run)
+	if d.Err != nil {
+		return nil, d.Err
 	}
-	return d.Findings, d.Err
+
+	var report schema.Report
+	report.Run(ctx, pgschema.AgentChecks(s.withControl))
+	return append(d.Findings, report.Findings.Proto()...), nil
 }
 
 // checkServerSettings checks the settings of the server and of the agent's role.
 func (s *store) checkServerSettings(ctx context.Context, conn *pgx.Conn, f *sqlbranch.Findings) error {
 	var durability string
 	var capacity, connections int
-	var standby, super, signals bool
+	var super, signals bool
 	var idle float64
-	if err := conn.QueryRow(ctx, sqlServerSettings).Scan(&capacity, &connections, &durability, &standby, &idle, &super, &signals); err != nil {
+	if err := conn.QueryRow(ctx, sqlServerSettings).Scan(&capacity, &connections, &durability, &idle, &super, &signals); err != nil {
 		return fmt.Errorf("read the server's settings: %w", err)
 	}
 
-	f.Check(!standby, pb.Finding_BROKEN, "role of the server", "it is a primary", "it is a standby and cannot prepare transactions",
-		"use the primary's address, or list several hosts with target_session_attrs=read-write")
+	*f = append(*f, pgschema.CheckConnection(&conn.Config().Config).Proto()...)
 	f.Check(durability != "off", pb.Finding_ADVICE, "synchronous_commit", durability, "off; this participant turns it on for its branches and its journal",
 		"ALTER SYSTEM SET synchronous_commit = on; SELECT pg_catalog.pg_reload_conf()")
 	f.Check(signals, pb.Finding_ADVICE, "pg_signal_backend", "not needed, or granted", "the role differs from the login user and may not terminate the sessions of earlier login users",
 		"GRANT pg_signal_backend TO the participant's role")
-	f.Check(capacity >= s.options.MaxBranches, pb.Finding_BROKEN, "max_prepared_transactions", fmt.Sprint(capacity),
-		fmt.Sprintf("%d, but up to %d branches execute concurrently", capacity, s.options.MaxBranches),
+	f.Check(capacity >= s.options.MaxBranches, pb.Finding_BROKEN, "concurrent branches", "within max_prepared_transactions",
+		fmt.Sprintf("max_prepared_transactions is %d, but up to %d branches execute concurrently", capacity, s.options.MaxBranches),
 		fmt.Sprintf("ALTER SYSTEM SET max_prepared_transactions = %d, then restart the server", max(2000, 4*s.options.MaxBranches)))
 	f.Check(!super, pb.Finding_ADVICE, "privileges", "the role is not a superuser", "the role is a superuser, so the statements of branches run as superuser",
 		"create a role for the participant with only the privileges it needs")

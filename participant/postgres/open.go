@@ -120,8 +120,8 @@ func (s *store) check(ctx context.Context, config *pgx.ConnConfig) (err error) {
 	if err := conn.QueryRow(ctx, `SELECT current_setting('max_prepared_transactions')::int, current_user`).Scan(&s.capacity, &role); err != nil {
 		return fmt.Errorf("read the server's settings: %w", err)
 	}
-	if problems, err := pgschema.CheckServer(ctx, conn, role); err != nil || len(problems) > 0 {
-		return errors.Join(append(problems, err)...)
+	if err := pgschema.CheckServer(ctx, conn, role); err != nil {
+		return err
 	}
 	if err := s.setJournalSettings(ctx, conn); err != nil {
 		return err

@@ -11,8 +11,6 @@ import (
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/internal/retry"
-	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
-	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
 // DefaultAgentUser is the user that setup creates unless it is given another. Removal drops no other user.
@@ -22,6 +20,9 @@ const DefaultAgentUser = "concordat_agent"
 type Admin interface {
 	// Inspect reads the database's state. The agent's user may call it too.
 	Inspect(ctx context.Context) (State, error)
+	// Check runs the dialect's list of checks in read-only transactions, which end on the server too when ctx expires.
+	// Any account may call it. The Admin is of no other use afterwards.
+	Check(ctx context.Context) Report
 	// Plan checks the database and returns what setup would do. It changes nothing, and keeps other setups out until Close.
 	Plan(ctx context.Context, options Options) (*Plan, error)
 	// Apply runs a plan, or returns its problems.
@@ -95,6 +96,7 @@ type Plan struct {
 	Clusters     map[string]string // as in State
 	Problems     []error           // each forbids the setup
 	Warnings     []string          // what the administrator should know
+	Findings     Findings          // the results of the list of checks, which Problems and Warnings include
 	Statements   []string
 	Script       string // Statements, for the database's command-line client
 }
@@ -116,14 +118,16 @@ func (p *Plan) Warn(format string, args ...any) {
 	p.Warnings = append(p.Warnings, fmt.Sprintf(format, args...))
 }
 
-// Note records the results of checks that setup shares with 'concordat doctor'.
-func (p *Plan) Note(findings sqlbranch.Findings) {
-	for _, f := range findings {
-		text := f.GetSubject() + ": " + f.GetMessage() + "; " + f.GetMend()
-		p.Require(f.GetLevel() != pb.Finding_BROKEN, "%s", text)
-		if f.GetLevel() == pb.Finding_ADVICE {
-			p.Warn("%s", text)
-		}
+// Note records the result of the list of checks.
+func (p *Plan) Note(report Report) {
+	p.Findings = report.Findings
+	p.Require(!report.LacksRequired, "a check that setup requires could not run: see the warnings")
+
+	for _, finding := range report.Findings.In(Blocker) {
+		p.Require(false, "%s", finding)
+	}
+	for _, finding := range report.Findings.In(WrongData, Refused, Other, NotRun, NotReadable, NotAnalyzed) {
+		p.Warn("%s", finding)
 	}
 }
 

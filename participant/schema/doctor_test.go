@@ -55,7 +55,8 @@ func TestSetupDoctorAndManualAgreeOnDurability(t *testing.T) {
 
 		must(d, plan.Err())
 		d.mentions(plan.Warnings, warning)
-		if _, advice, _ := strings.Cut(warning, "; "); !strings.Contains(manual, strings.ToLower(advice)) {
+		withoutLink, _, _ := strings.Cut(warning, " (see ")
+		if _, advice, _ := strings.Cut(withoutLink, "; "); !strings.Contains(manual, strings.ToLower(advice)) {
 			d.Errorf("the manual lacks the advice: %s", advice)
 		}
 	}

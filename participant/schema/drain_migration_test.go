@@ -148,7 +148,7 @@ func TestMigrationDrainNoticesAFailover(t *testing.T) {
 	defer admin.Close()
 
 	password := myServer.Password()
-	useOwnMariaDB(t)
+	useOwnServer(t)
 	d.do(d.connectTo(myServer.AdminDSN("mysql")), "CREATE DATABASE $DB", "SET PASSWORD = PASSWORD('"+password+"')")
 	d.mentions(migrateUntilStopped(func() { address.Store(myServer.Address()) }).Run(d.Context(), admin), "points to another server")
 }

@@ -34,6 +34,8 @@ var (
 	pgServer *dbserver.Postgres
 	myServer *dbserver.MariaDB
 
+	startMyServer = dbserver.StartMariaDB
+
 	must = branchtest.Must
 )
 
@@ -49,11 +51,10 @@ func run(m *testing.M) int {
 	}
 	defer pgServer.Close()
 
-	start := dbserver.StartMariaDB
 	if *useMySQL {
-		start = dbserver.StartMySQL
+		startMyServer = dbserver.StartMySQL
 	}
-	if myServer, err = start(context.Background()); err != nil {
+	if myServer, err = startMyServer(context.Background()); err != nil {
 		return skip.Status(err)
 	}
 	defer myServer.Close()
@@ -95,12 +96,23 @@ func newDatabase(t *testing.T, isPostgres bool) *database {
 	d.name, err = either(d, pgServer.NewEmptyDatabase, myServer.NewEmptyDatabase)(t.Context())
 	must(t, err)
 
+	d.logIn()
+	d.do(d.app, "CREATE TABLE item (n int)")
+	return d
+}
+
+// reopenMySQL returns a database that newMySQL has created on the server of which myServer is a clone.
+func reopenMySQL(t *testing.T, name string) *database {
+	d := &database{T: t, name: name}
+	d.logIn()
+	return d
+}
+
+func (d *database) logIn() {
 	d.adminUser, d.source = either(d, "admin", "root"), either(d, pgschema.Current, myschema.Current)
 	d.options = schema.Options{AgentUser: d.name + "_agent", AgentPassword: either(d, pgServer.Password(), myServer.Password()), AppUsers: []string{d.name}}
 	d.options.AllowExperimentalMariaDB = true
 	d.root, d.app = d.connect(d.adminUser), d.connect(d.name)
-	d.do(d.app, "CREATE TABLE item (n int)")
-	return d
 }
 
 func either[T any](d *database, forPostgres, forMySQL T) T {

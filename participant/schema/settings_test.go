@@ -87,7 +87,7 @@ func TestDoctorNamesCodeThatChangesRoleOrPath(t *testing.T) {
 	a := d.setUpAndServe()
 	d.do(d.root, function("become_clerk", "SET LOCAL ROLE clerk"), "CREATE VIEW enter AS SELECT set_config('search_path', 'a', false)")
 	d.mentions(d.finding(a, "setting role"), "ADVICE", "function public.become_clerk()", "only reads", "--setting role=transaction")
-	d.mentions(d.finding(a, "setting search_path"), "ADVICE", "of view public.enter", "only reads", "--setting search_path=session")
+	d.mentions(d.finding(a, "setting search_path"), "ADVICE", "view public.enter", "only reads", "--setting search_path=session")
 
 	d.options.Settings = map[string]string{"role": "transaction", "search_path": "session"}
 	must(d, d.setup())
@@ -109,7 +109,7 @@ func TestComputedSettingsAreNamed(t *testing.T) {
 		function("by_format", "EXECUTE format('SET LOCAL app.%s = 1', name)"),
 		function("by_operator", "EXECUTE 'SET ' || name || ' = 1'"),
 		"CREATE VIEW by_view AS SELECT set_config('app.' || n, '', true) FROM item")
-	const named = "function public.by_argument(), function public.by_format(), function public.by_operator(), view public.by_view seems"
+	const named = "function public.by_argument(), function public.by_format(), function public.by_operator(), view public.by_view: "
 	d.mentions(d.finding(a, "computed settings"), "ADVICE", named, "--setting NAME=transaction")
 	d.mentions(d.plan().Warnings, named)
 
@@ -230,29 +230,4 @@ func TestSetupLimitsTheSettings(t *testing.T) {
 	must(d, d.setup())
 	d.options.Settings = map[string]string{"app.login": "session"}
 	d.mentions(d.setup(), "501 settings")
-}
-
-// A branch does not see the advisory locks of the database's code, so setup and doctor name that code.
-func TestLockingCodeIsNamed(t *testing.T) {
-	const forSession, forTransaction = "session-level advisory locks", "transaction-level advisory locks"
-	d := newPostgres(t)
-	a := d.setUpAndServe()
-	d.findsNothing(a, forSession)
-	d.findsNothing(a, forTransaction)
-
-	d.do(d.root, function("take", "PERFORM PG_ADVISORY_LOCK(1)"), "CREATE VIEW locking AS SELECT pg_try_advisory_xact_lock(1)",
-		"CREATE POLICY shared ON item USING (pg_try_advisory_lock_shared(n))")
-	d.mentions(d.finding(a, forSession), "ADVICE", "of function public.take(), policy shared on table public.item seems", "pooled connection", "use pg_advisory_xact_lock")
-	d.mentions(d.finding(a, forTransaction), "ADVICE", "of view public.locking seems", "only reads", "as a statement")
-	d.mentions(d.plan().Warnings, "take()", "view public.locking")
-	must(d, d.setup())
-
-	d.do(d.root, "DROP FUNCTION take", function("take", "PERFORM pg_advisory_xact_lock(1)"), "DROP POLICY shared ON item")
-	d.findsNothing(a, forSession)
-	d.mentions(d.finding(a, forTransaction), "of function public.take(), view public.locking seems")
-
-	for i := range 23 {
-		d.do(d.root, function(fmt.Sprintf("take_%02d", i), "PERFORM pg_advisory_lock(1)"))
-	}
-	d.mentions(d.finding(a, forSession), "take_00()", "take_19() and 3 more")
 }

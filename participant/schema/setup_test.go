@@ -7,6 +7,7 @@ import (
 	"net"
 	"os"
 	"os/exec"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -43,9 +44,10 @@ func TestFromNothingToACommitAndBack(t *testing.T) {
 		findings, err := a.Diagnose(d.Context())
 		must(d, err)
 		for _, f := range findings {
-			// MariaDB always gets one of these warnings, and a release candidate the other.
-			isAboutTheRelease := (f.GetSubject() == "online DDL" || f.GetSubject() == "version") && f.GetLevel() == pb.Finding_ADVICE
-			if f.GetLevel() != pb.Finding_FINE && !isAboutTheRelease {
+			// MariaDB always gets the first two of these warnings, and a release candidate the third.
+			isAboutTheRelease := slices.Contains([]string{"online DDL", "trusted users", "version"}, f.GetSubject()) && f.GetLevel() == pb.Finding_ADVICE
+			isHiddenFromTheAgent := !d.isPostgres && f.GetLevel() == pb.Finding_UNKNOWN
+			if f.GetLevel() != pb.Finding_FINE && !isAboutTheRelease && !isHiddenFromTheAgent {
 				d.Errorf("doctor finds: %v", f)
 			}
 		}
@@ -222,6 +224,7 @@ func TestWithheldFunctionsAreNamed(t *testing.T) {
 	d.openFails("pg_control_system(), pg_postmaster_start_time()", "managed services")
 
 	_, advice, _ := strings.Cut(fmt.Sprint(d.setup()), "run: ")
+	advice, _, _ = strings.Cut(advice, " (see ")
 	d.do(d.root, advice)
 	d.commit(d.setUpAndServe(), d.prepare())
 }
@@ -283,8 +286,10 @@ func TestUsersOfMariaDBAreListed(t *testing.T) {
 	}
 	d := newMySQL(t)
 	d.do(d.root, "CREATE USER $DB_guest")
-	d.mentions(d.plan().Warnings, "must be trusted", "$DB_guest@%")
-	d.mentions(d.finding(d.setUpAndServe(), "trusted users"), "must be trusted", "$DB_guest@%")
+	users := d.find(d.checkAs("root"), "trusted users")
+	d.mentions(users.Objects, "$DB_guest@%")
+	d.mentions(d.plan().Warnings, users.String())
+	d.mentions(d.finding(d.setUpAndServe(), "trusted users"), "must be trusted", users.Objects[0])
 }
 
 func TestReadersOfTheBinaryLogAreNamed(t *testing.T) {

@@ -1,12 +1,10 @@
 package schema_test
 
 import (
-	"fmt"
 	"strings"
 	"testing"
 
 	"github.com/concordat-tx/concordat/test/support/branchtest"
-	"github.com/concordat-tx/concordat/test/support/dbserver"
 )
 
 func onlyMariaDB(t *testing.T) {
@@ -15,9 +13,9 @@ func onlyMariaDB(t *testing.T) {
 	}
 }
 
-// useOwnMariaDB replaces the shared server for one test, which must not be parallel.
-func useOwnMariaDB(t *testing.T, options ...string) {
-	own, err := dbserver.StartMariaDB(t.Context(), options...)
+// useOwnServer replaces the shared MariaDB or MySQL server for one test, which must not be parallel.
+func useOwnServer(t *testing.T, options ...string) {
+	own, err := startMyServer(t.Context(), options...)
 	must(t, err)
 	shared := myServer
 	myServer = own
@@ -25,53 +23,6 @@ func useOwnMariaDB(t *testing.T, options ...string) {
 		myServer = shared
 		_ = own.Close()
 	})
-}
-
-// wantRisk checks that setup and doctor name exactly these tables. The agent's user cannot read them.
-func (d *database) wantRisk(a agent, subject, tables string) {
-	d.Helper()
-	d.mentions(d.finding(a, subject), "ADVICE "+tables+":")
-	d.mentions(d.plan().Warnings, subject+": "+tables+":")
-}
-
-func TestRiskyTablesAreNamed(t *testing.T) {
-	onBoth(t, func(d *database) {
-		a := d.setUpAndServe()
-		if d.isPostgres {
-			d.mentions(d.finding(a, "unlogged tables"), "FINE")
-			d.do(d.app, "CREATE UNLOGGED TABLE cache (n serial PRIMARY KEY)")
-			d.wantRisk(a, "unlogged tables", "public.cache")
-			return
-		}
-
-		d.mentions(d.finding(a, "FULLTEXT indexes"), "FINE")
-		d.do(d.app, "CREATE TABLE article (id INT PRIMARY KEY, a TEXT, b TEXT, FULLTEXT (a, b))")
-		d.wantRisk(a, "FULLTEXT indexes", "article")
-
-		if myServer.IsMySQL() {
-			d.do(d.app, "CREATE TABLE events (id INT PRIMARY KEY) PARTITION BY HASH (id) PARTITIONS 2")
-		} else {
-			d.do(d.app, "CREATE TABLE by_time (id INT PRIMARY KEY) WITH SYSTEM VERSIONING",
-				"CREATE TABLE `by-ïd` (a BIGINT UNSIGNED AS ROW START, b BIGINT UNSIGNED AS ROW END, n INT, PERIOD FOR SYSTEM_TIME (a, b)) WITH SYSTEM VERSIONING")
-			d.wantRisk(a, "tables versioned by transaction id", "by-ïd")
-		}
-
-		// The shared MariaDB has no binary log, and so no replicas.
-		inapplicable := map[bool]string{true: "online DDL", false: "tables without a primary key"}[myServer.IsMySQL()]
-		if plan := d.plan(); plan.Err() != nil || strings.Contains(fmt.Sprint(plan.Warnings), inapplicable) || d.finding(a, inapplicable) != "" {
-			d.Errorf("this server should get no warning about %s: %v, %v", inapplicable, plan.Err(), plan.Warnings)
-		}
-	})
-}
-
-func TestReplicatedTablesNeedAKey(t *testing.T) {
-	if !myServer.IsMySQL() {
-		useOwnMariaDB(t, "--log-bin")
-	}
-	d := newMySQL(t)
-	d.do(d.app, "CREATE TABLE keyed (n INT PRIMARY KEY)", "CREATE TABLE as_good (n INT NOT NULL UNIQUE)",
-		"CREATE TABLE nullable (m INT NOT NULL, n INT, UNIQUE (m, n))", "CREATE VIEW v AS SELECT 1", "/*M! CREATE SEQUENCE s */ /*!80000 DO 0 */")
-	d.wantRisk(d.setUpAndServe(), "tables without a primary key", "item, nullable")
 }
 
 func TestUnsafeDDLNeedsConsent(t *testing.T) {
@@ -104,7 +55,7 @@ func TestUnsafeDDLNeedsConsent(t *testing.T) {
 
 func TestUntestedSeriesNeedsConsent(t *testing.T) {
 	onlyMariaDB(t)
-	useOwnMariaDB(t, "--version=11.1.3-MariaDB")
+	useOwnServer(t, "--version=11.1.3-MariaDB")
 	d := newMySQL(t)
 	d.mentions(d.setup(), "nothing was changed", "--allow-untested-mariadb 11.1")
 

@@ -136,7 +136,7 @@ func TestForeignObjectsInConcordatsDatabaseAreRefused(t *testing.T) {
 	must(d, d.setup())
 
 	d.do(d.root, "GRANT DROP, CREATE VIEW ON `%\\_$DB`.* TO $DB@'127.0.0.1'")
-	d.mentions(d.setup(), "`$DB`@`127.0.0.1` may change the objects")
+	d.mentions(d.setup(), "`$DB`@`127.0.0.1`: they may change the objects")
 
 	d.do(d.root, "CREATE TRIGGER $.spy BEFORE INSERT ON $.entry FOR EACH ROW SET NEW.body = ''",
 		"DROP TABLE $.marker", "CREATE SQL SECURITY INVOKER VIEW $.marker AS SELECT 1 AS branch")

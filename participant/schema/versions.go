@@ -4,9 +4,6 @@ import (
 	"fmt"
 	"slices"
 	"strings"
-
-	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
-	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
 // Product is a database server, and the versions of it that Concordat supports.
@@ -44,8 +41,18 @@ func (p Product) IsTooOld(series string) bool {
 
 // WarnIfUntested adds the finding about the version of a server that Concordat accepts. risk says what can go wrong on an
 // untested series.
-func (p Product) WarnIfUntested(f *sqlbranch.Findings, series, version, risk string) {
-	f.Check(p.IsTested(series), pb.Finding_ADVICE, "version", p.Name+" "+version,
-		fmt.Sprintf("Concordat has not been tested with %s %s, and %s", p.Name, series, risk),
-		fmt.Sprintf("prefer a tested series (%s), or a release of Concordat that is tested with this one", p))
+func (p Product) WarnIfUntested(f *Findings, series, version, risk string) {
+	f.Check(p.IsTested(series), p.Name+" "+version, Finding{
+		Category: Other, Subject: "version",
+		Consequence: fmt.Sprintf("Concordat has not been tested with %s %s, and %s", p.Name, series, risk),
+		Fix:         fmt.Sprintf("prefer a tested series (%s), or a release of Concordat that is tested with this one", p),
+		Page:        Manual(versionsPage),
+	})
 }
+
+// RefuseVersion adds the finding about a version that Concordat does not accept.
+func RefuseVersion(f *Findings, consequence, fix string) {
+	f.Add(Finding{Category: Blocker, Subject: "version", Consequence: consequence, Fix: fix, Page: Manual(versionsPage)})
+}
+
+const versionsPage = "operate/databases.md#server-versions"

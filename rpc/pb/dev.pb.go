@@ -392,7 +392,9 @@ type CheckedDatabase struct {
 	Tables uint32 `protobuf:"varint,3,opt,name=tables,proto3" json:"tables,omitempty"`
 	Rows   uint64 `protobuf:"varint,4,opt,name=rows,proto3" json:"rows,omitempty"`
 	// The tables that --ignore excluded.
-	Ignored       []string `protobuf:"bytes,5,rep,name=ignored,proto3" json:"ignored,omitempty"`
+	Ignored []string `protobuf:"bytes,5,rep,name=ignored,proto3" json:"ignored,omitempty"`
+	// The findings of 'concordat database check' that could hide an escaped write from this check.
+	BlindSpots    []*Finding `protobuf:"bytes,6,rep,name=blind_spots,json=blindSpots,proto3" json:"blind_spots,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -458,6 +460,13 @@ func (x *CheckedDatabase) GetRows() uint64 {
 func (x *CheckedDatabase) GetIgnored() []string {
 	if x != nil {
 		return x.Ignored
+	}
+	return nil
+}
+
+func (x *CheckedDatabase) GetBlindSpots() []*Finding {
+	if x != nil {
+		return x.BlindSpots
 	}
 	return nil
 }
@@ -644,7 +653,7 @@ var File_concordat_v1_dev_proto protoreflect.FileDescriptor
 
 const file_concordat_v1_dev_proto_rawDesc = "" +
 	"\n" +
-	"\x16concordat/v1/dev.proto\x12\fconcordat.v1\x1a\x1egoogle/protobuf/duration.proto\"\x81\x01\n" +
+	"\x16concordat/v1/dev.proto\x12\fconcordat.v1\x1a\x1econcordat/v1/participant.proto\x1a\x1egoogle/protobuf/duration.proto\"\x81\x01\n" +
 	"\x14CheckRollbackRequest\x12\x16\n" +
 	"\x06ignore\x18\x01 \x03(\tR\x06ignore\x12-\n" +
 	"\x04wait\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x04wait\x12\"\n" +
@@ -668,13 +677,15 @@ const file_concordat_v1_dev_proto_rawDesc = "" +
 	"\x15expected_transactions\x18\n" +
 	" \x01(\rR\x14expectedTransactions\x12\x1d\n" +
 	"\n" +
-	"shared_ids\x18\v \x03(\tR\tsharedIds\"\x93\x01\n" +
+	"shared_ids\x18\v \x03(\tR\tsharedIds\"\xcb\x01\n" +
 	"\x0fCheckedDatabase\x12 \n" +
 	"\vparticipant\x18\x01 \x01(\tR\vparticipant\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x16\n" +
 	"\x06tables\x18\x03 \x01(\rR\x06tables\x12\x12\n" +
 	"\x04rows\x18\x04 \x01(\x04R\x04rows\x12\x18\n" +
-	"\aignored\x18\x05 \x03(\tR\aignored\"\x83\x01\n" +
+	"\aignored\x18\x05 \x03(\tR\aignored\x126\n" +
+	"\vblind_spots\x18\x06 \x03(\v2\x15.concordat.v1.FindingR\n" +
+	"blindSpots\"\x83\x01\n" +
 	"\x12CheckedTransaction\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\"\n" +
@@ -725,6 +736,7 @@ var file_concordat_v1_dev_proto_goTypes = []any{
 	(*CheckedTransaction)(nil),   // 5: concordat.v1.CheckedTransaction
 	(*TableChange)(nil),          // 6: concordat.v1.TableChange
 	(*durationpb.Duration)(nil),  // 7: google.protobuf.Duration
+	(*Finding)(nil),              // 8: concordat.v1.Finding
 }
 var file_concordat_v1_dev_proto_depIdxs = []int32{
 	7, // 0: concordat.v1.CheckRollbackRequest.wait:type_name -> google.protobuf.Duration
@@ -733,14 +745,15 @@ var file_concordat_v1_dev_proto_depIdxs = []int32{
 	5, // 3: concordat.v1.RollbackCheck.rolled_back:type_name -> concordat.v1.CheckedTransaction
 	5, // 4: concordat.v1.RollbackCheck.failed:type_name -> concordat.v1.CheckedTransaction
 	6, // 5: concordat.v1.RollbackCheck.changes:type_name -> concordat.v1.TableChange
-	0, // 6: concordat.v1.TableChange.kind:type_name -> concordat.v1.TableChange.Kind
-	1, // 7: concordat.v1.Dev.CheckRollback:input_type -> concordat.v1.CheckRollbackRequest
-	2, // 8: concordat.v1.Dev.CheckRollback:output_type -> concordat.v1.CheckRollbackEvent
-	8, // [8:9] is the sub-list for method output_type
-	7, // [7:8] is the sub-list for method input_type
-	7, // [7:7] is the sub-list for extension type_name
-	7, // [7:7] is the sub-list for extension extendee
-	0, // [0:7] is the sub-list for field type_name
+	8, // 6: concordat.v1.CheckedDatabase.blind_spots:type_name -> concordat.v1.Finding
+	0, // 7: concordat.v1.TableChange.kind:type_name -> concordat.v1.TableChange.Kind
+	1, // 8: concordat.v1.Dev.CheckRollback:input_type -> concordat.v1.CheckRollbackRequest
+	2, // 9: concordat.v1.Dev.CheckRollback:output_type -> concordat.v1.CheckRollbackEvent
+	9, // [9:10] is the sub-list for method output_type
+	8, // [8:9] is the sub-list for method input_type
+	8, // [8:8] is the sub-list for extension type_name
+	8, // [8:8] is the sub-list for extension extendee
+	0, // [0:8] is the sub-list for field type_name
 }
 
 func init() { file_concordat_v1_dev_proto_init() }
@@ -748,6 +761,7 @@ func file_concordat_v1_dev_proto_init() {
 	if File_concordat_v1_dev_proto != nil {
 		return
 	}
+	file_concordat_v1_participant_proto_init()
 	file_concordat_v1_dev_proto_msgTypes[1].OneofWrappers = []any{
 		(*CheckRollbackEvent_Progress)(nil),
 		(*CheckRollbackEvent_Ready)(nil),

@@ -93,6 +93,8 @@ const (
 	Finding_ADVICE Finding_Level = 2
 	// Branches cannot be prepared, or not safely.
 	Finding_BROKEN Finding_Level = 3
+	// The agent may not read what the check needs, or the catalog does not reveal it.
+	Finding_UNKNOWN Finding_Level = 4
 )
 
 // Enum value maps for Finding_Level.
@@ -102,12 +104,14 @@ var (
 		1: "FINE",
 		2: "ADVICE",
 		3: "BROKEN",
+		4: "UNKNOWN",
 	}
 	Finding_Level_value = map[string]int32{
 		"LEVEL_UNSPECIFIED": 0,
 		"FINE":              1,
 		"ADVICE":            2,
 		"BROKEN":            3,
+		"UNKNOWN":           4,
 	}
 )
 
@@ -2797,19 +2801,20 @@ const file_concordat_v1_participant_proto_rawDesc = "" +
 	"\bprepared\x18\x01 \x03(\v2!.concordat.v1.PreparedTransactionR\bprepared\x12\x1a\n" +
 	"\bcapacity\x18\x02 \x01(\rR\bcapacity\x12\x18\n" +
 	"\ahorizon\x18\x03 \x01(\tR\ahorizon\"\x11\n" +
-	"\x0fDiagnoseRequest\"\xc6\x01\n" +
+	"\x0fDiagnoseRequest\"\xd3\x01\n" +
 	"\aFinding\x121\n" +
 	"\x05level\x18\x01 \x01(\x0e2\x1b.concordat.v1.Finding.LevelR\x05level\x12\x18\n" +
 	"\asubject\x18\x02 \x01(\tR\asubject\x12\x18\n" +
 	"\amessage\x18\x03 \x01(\tR\amessage\x12\x12\n" +
-	"\x04mend\x18\x04 \x01(\tR\x04mend\"@\n" +
+	"\x04mend\x18\x04 \x01(\tR\x04mend\"M\n" +
 	"\x05Level\x12\x15\n" +
 	"\x11LEVEL_UNSPECIFIED\x10\x00\x12\b\n" +
 	"\x04FINE\x10\x01\x12\n" +
 	"\n" +
 	"\x06ADVICE\x10\x02\x12\n" +
 	"\n" +
-	"\x06BROKEN\x10\x03\"\x92\x01\n" +
+	"\x06BROKEN\x10\x03\x12\v\n" +
+	"\aUNKNOWN\x10\x04\"\x92\x01\n" +
 	"\x10DiagnoseResponse\x121\n" +
 	"\bfindings\x18\x01 \x03(\v2\x15.concordat.v1.FindingR\bfindings\x12K\n" +
 	"\x11connection_limits\x18\x02 \x01(\v2\x1e.concordat.v1.ConnectionLimitsR\x10connectionLimits\"\x85\x01\n" +

@@ -70,6 +70,7 @@ func TestCheckRollback(t *testing.T) {
 		run("nothing checked", checkNeedsSomethingToCheck)
 		run("undone writes", checkFindsUndoneWrites)
 		run("maintenance", checkIgnoresMaintenance)
+		run("blind spots", checkNamesBlindSpots)
 		if s.driver == "mysql" {
 			run("caller gives up", checkNeedsAWaitingCaller)
 			run("tables", checkMySQLTables)
@@ -96,6 +97,25 @@ func checkPasses(t *testing.T, d *dev, s shop) {
 
 	out = d.check(0, s.leaky("unwrapped-pool", "UPDATE stock SET note = 'seen' WHERE item = 3"), "--ignore", "shop:sto*,typo")
 	expectAll(t, out, " 1 0 stock", "--ignore typo matches no table")
+}
+
+// The check cannot see a write to another database, so a pass must say that the schema allows one.
+func checkNamesBlindSpots(t *testing.T, d *dev, s shop) {
+	create, drop, want := []string{"CREATE EXTENSION dblink"}, "DROP EXTENSION dblink", "remote calls: extension dblink"
+	if s.driver == "mysql" {
+		logs := s.name + "_logs"
+		create = []string{
+			"CREATE DATABASE " + logs, "CREATE TABLE " + logs + ".audit (a int) ENGINE=MyISAM",
+			"CREATE TRIGGER audit AFTER DELETE ON stock FOR EACH ROW INSERT INTO " + logs + ".audit VALUES (1)",
+		}
+		drop = "DROP TRIGGER audit"
+		want = "the tables of " + logs // dev has the application's account
+	}
+	s.execute(t, create...)
+	defer s.execute(t, drop)
+
+	expectAll(t, d.check(0, s.leaky("transaction", "SELECT 1")), "This could hide an escaped write in shop", want,
+		"PASSED: 1 transaction rolled back, no table changed, but 1 finding could hide an escaped write.")
 }
 
 func checkFindsEscapes(t *testing.T, d *dev, s shop) {

@@ -37,8 +37,8 @@ func (s Server) readInstalled(ctx context.Context, db Querier) (installed schema
 		return installed, err
 	}
 	if foreign = append(foreign, triggers...); len(foreign) > 0 {
-		return installed, fmt.Errorf("the database %s has objects that are not Concordat's, and could run another user's code or lose writes: %s. "+
-			"Find out who has created them, and undo that", s.Journal(), strings.Join(foreign, ", "))
+		return installed, foreignObjects{fmt.Errorf("the database %s has objects that are not Concordat's, and could run another user's code or lose writes: %s. "+
+			"Find out who has created them, and undo that", s.Journal(), strings.Join(foreign, ", "))}
 	}
 
 	err = db.QueryRowContext(ctx, "SELECT COALESCE(MAX(version), 0), COALESCE(MAX(oldest_agent), 0) FROM "+s.Table("concordat_migration")).
@@ -49,6 +49,9 @@ func (s Server) readInstalled(ctx context.Context, db Querier) (installed schema
 	return installed, err
 }
 
+// foreignObjects is the error of readInstalled for views, triggers or other engines in Concordat's database.
+type foreignObjects struct{ error }
+
 // Verify returns an error unless an agent of this release can use the schema safely.
 func (s Server) Verify(ctx context.Context, db Querier) error {
 	installed, err := s.readInstalled(ctx, db)
@@ -58,7 +61,7 @@ func (s Server) Verify(ctx context.Context, db Querier) error {
 	return Current.Fits(installed)
 }
 
-// Diagnose checks the schema, the server's other users, and its known bugs.
+// Diagnose checks the schema, and looks for a drain.
 func (s Server) Diagnose(ctx context.Context, db *sql.DB, d *sqlbranch.Diagnosis) {
 	d.Run(ctx, "schema", func(f *sqlbranch.Findings) error { return s.diagnoseSchema(ctx, db, f) })
 	d.Run(ctx, "drain", func(f *sqlbranch.Findings) error {
@@ -68,24 +71,8 @@ func (s Server) Diagnose(ctx context.Context, db *sql.DB, d *sqlbranch.Diagnosis
 	})
 
 	if s.MariaDB {
-		d.Run(ctx, "trusted users", func(f *sqlbranch.Findings) error {
-			// No setting changes this, so it is reported as a fact rather than as advice.
-			trusted, err := trustedUsers(ctx, db)
-			f.Check(err == nil, pb.Finding_ADVICE, "trusted users", trusted, fmt.Sprint("cannot be listed: ", err), "run "+schema.SetupCommand)
-			return ctx.Err()
-		})
 		d.Run(ctx, restoreConnectionID, func(f *sqlbranch.Findings) error { return s.diagnoseDefiner(ctx, db, f) })
 	}
-
-	d.Run(ctx, "supported version", func(f *sqlbranch.Findings) error {
-		allowed, err := s.readAllowed(ctx, db)
-		if err != nil {
-			return err
-		}
-		return s.checkSupport(ctx, db, allowed, f)
-	})
-	d.Run(ctx, "readers of the binary log", func(f *sqlbranch.Findings) error { return s.checkBinlogReaders(ctx, db, f) })
-	d.Run(ctx, "tables with known risks", func(f *sqlbranch.Findings) error { return s.checkTables(ctx, db, f) })
 }
 
 func (s Server) diagnoseSchema(ctx context.Context, db *sql.DB, f *sqlbranch.Findings) error {
@@ -105,64 +92,3 @@ func (s Server) diagnoseSchema(ctx context.Context, db *sql.DB, f *sqlbranch.Fin
 		"a procedure is missing or was changed", "run "+schema.SetupCommand)
 	return nil
 }
-
-// trustedUsers says who can split a transaction on MariaDB.
-func trustedUsers(ctx context.Context, db Querier) (string, error) {
-	users, err := column(ctx, db, "SELECT CONCAT(User, '@', Host) FROM mysql.user WHERE Host <> '' AND User <> 'mariadb.sys' ORDER BY 1") // a role has no host
-	return "MariaDB lets every user of the server commit or roll back any prepared branch, so all of these must be trusted: " + strings.Join(users, ", "), err
-}
-
-// checkBinlogReaders names the sessions that stream the binary log. The server cannot tell a replica from another program.
-func (s Server) checkBinlogReaders(ctx context.Context, db Querier, f *sqlbranch.Findings) error {
-	forReplicas := "A replica must not filter out " + s.Journal()
-	if s.MariaDB {
-		forReplicas += ", and must be checked after each crash of its primary"
-	}
-
-	readers, err := column(ctx, db, "SELECT CONCAT(user, '@', host) FROM "+s.SQLProcesslist()+" WHERE command LIKE 'Binlog Dump%' ORDER BY 1")
-	f.Check(len(readers) == 0, pb.Finding_ADVICE, "readers of the binary log", "none is connected",
-		strings.Join(readers, ", ")+": the log has a branch's rows from its prepare on, and tools such as gh-ost and Debezium apply or publish them even if it is rolled back",
-		"keep such tools away from tables that distributed transactions write; Debezium can capture a two-table outbox instead (docs/guides/job-queues.md#mysql-and-mariadb). "+forReplicas+" (see "+schema.BugsPage+")")
-	return err
-}
-
-// CheckSettings checks the server's global variables. An agent does not start if a finding is BROKEN.
-func (s Server) CheckSettings(v map[string]string) (f sqlbranch.Findings) {
-	const broken, advice = pb.Finding_BROKEN, pb.Finding_ADVICE
-	flush := v["innodb_flush_log_at_trx_commit"]
-
-	if !s.MariaDB {
-		checkMySQLVersion(v["version"], &f)
-	}
-
-	f.Check(!isOn(v["wsrep_on"]), broken, "wsrep_on", "no Galera", "a Galera node, where XA is not allowed", "use a server without Galera")
-	f.Check(!isOn(v["read_only"]) && !isOn(v["super_read_only"]) && !isOn(v["innodb_read_only"]), broken, "read_only", "writable",
-		"the server is read-only (a replica?)", "use the DSN of the primary")
-	f.Check(flush == "1", broken, "innodb_flush_log_at_trx_commit", "1",
-		flush+": a machine crash may lose prepared branches", "SET GLOBAL innodb_flush_log_at_trx_commit = 1")
-	f.Check(!isOn(v["log_bin"]) || v["sync_binlog"] == "1", advice, "sync_binlog", "1, or no binary log",
-		v["sync_binlog"]+": after a machine crash, replicas and recovery may miss branches", "SET GLOBAL sync_binlog = 1")
-	f.Check(!isOn(v["log_bin"]) || v["binlog_format"] != "STATEMENT", broken, "binlog_format", "ROW, MIXED, or no binary log",
-		"STATEMENT: the agent cannot write under READ COMMITTED", "SET GLOBAL binlog_format = ROW")
-	if !s.MariaDB {
-		f.Check(isOn(v["xa_detach_on_prepare"]), advice, "xa_detach_on_prepare", "ON",
-			"OFF: only users with SESSION_VARIABLES_ADMIN can take part in interactive transactions, and submitted ones settle slowly",
-			"SET PERSIST xa_detach_on_prepare = ON")
-	}
-	return f
-}
-
-func checkMySQLVersion(version string, f *sqlbranch.Findings) {
-	s, _ := ParseVersion(version) // an unreadable version counts as too old
-	switch {
-	case !s.atLeast(8, 0, 30):
-		f.Check(false, pb.Finding_BROKEN, "version", "", "MySQL "+version+" can lose prepared branches in a crash, as can all releases before 8.0.30",
-			fmt.Sprintf("upgrade to the latest release of a tested series (%s)", schema.MySQL))
-	case s.atLeast(9) && !s.atLeast(9, 7):
-		schema.MySQL.WarnIfUntested(f, s.Series(), version, "XA RECOVER, which the agent runs, has crashed MySQL 9.6.0 under load")
-	default:
-		schema.MySQL.WarnIfUntested(f, s.Series(), version, "its XA may have unknown bugs")
-	}
-}
-
-func isOn(value string) bool { return value == "ON" || value == "1" }

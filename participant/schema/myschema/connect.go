@@ -62,6 +62,19 @@ func ParseDSN(dsn string, password func(context.Context) (string, error)) (*mysq
 	}))
 }
 
+// CheckConnection returns the finding about the protection of a DSN that ParseDSN has parsed.
+func CheckConnection(cfg *mysql.Config) (f schema.Findings) {
+	host, _, _ := net.SplitHostPort(cfg.Addr)
+	isLocal := cfg.Net == "unix" || schema.IsLocalHost(host)
+
+	// An application may register a configuration that does its own verification.
+	verifies := cfg.TLS != nil && (!cfg.TLS.InsecureSkipVerify || cfg.TLS.VerifyPeerCertificate != nil || cfg.TLS.VerifyConnection != nil)
+	isVerified := verifies && !cfg.AllowFallbackToPlaintext
+
+	f.Check(isLocal || isVerified, "the server is local or verified", schema.UnverifiedServer(caOption+"=CA_FILE"))
+	return f
+}
+
 // parseWithCA is the driver's ParseDSN, but allows slashes in the value of caOption. The driver treats the last slash
 // as the start of the database's name.
 func parseWithCA(dsn string) (*mysql.Config, error) {

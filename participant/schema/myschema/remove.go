@@ -30,7 +30,7 @@ func (a *admin) CheckRemoval(ctx context.Context) error {
 		return err
 	}
 
-	others, err := a.otherTables(ctx)
+	others, err := a.server.otherTables(ctx, a.conn)
 	if err != nil {
 		return err
 	}

@@ -87,9 +87,9 @@ func (s Server) SQLProcesslist() string {
 		" UNION ALL " + from + "information_schema.processlist WHERE NOT (" + isComplete + ")) AS processlist"
 }
 
-// SQLBinaryLogStatus returns MySQL's statement that shows the position of the binary log. Release 8.2 renamed it.
+// SQLBinaryLogStatus returns the statement that shows the position and the filters of the binary log. MySQL 8.2 renamed it.
 func (s Server) SQLBinaryLogStatus() string {
-	if s.atLeast(8, 2) {
+	if !s.MariaDB && s.atLeast(8, 2) {
 		return "SHOW BINARY LOG STATUS"
 	}
 	return "SHOW MASTER STATUS"
@@ -135,8 +135,10 @@ const (
 	errNoSuchDatabase   = 1049
 	errSyntax           = 1064
 	errTableDenied      = 1142
+	errColumnDenied     = 1143
 	errNoSuchTable      = 1146
 	errLockTimeout      = 1205
+	errPrivilegeNeeded  = 1227
 	errStatementTimeout = 1969 // MariaDB
 	errQueryTimeout     = 3024 // MySQL
 	errXARolledBack     = 1402

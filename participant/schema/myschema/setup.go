@@ -15,7 +15,6 @@ import (
 
 	"github.com/go-sql-driver/mysql"
 
-	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
 	"github.com/concordat-tx/concordat/participant/schema"
 )
 
@@ -160,10 +159,8 @@ type planner struct {
 
 func (a *admin) Plan(ctx context.Context, options schema.Options) (*schema.Plan, error) {
 	p := &planner{Plan: &schema.Plan{Database: a.server.Database, To: a.source.Version()}, admin: a, options: options}
-	if err := p.checkServer(ctx); err != nil {
-		return nil, err
-	}
-	if err := a.checkPrivileges(ctx); err != nil { // the other checks need them
+	p.runChecks(ctx)
+	if err := a.checkPrivileges(ctx); err != nil { // the other steps need them
 		p.Problems = append(p.Problems, err)
 		return p.Plan, nil
 	}
@@ -171,7 +168,7 @@ func (a *admin) Plan(ctx context.Context, options schema.Options) (*schema.Plan,
 	p.Require(len(options.Settings) == 0, "--setting is only for PostgreSQL: here, no setting ends with its transaction")
 
 	p.Add(sqlSession)
-	for _, step := range []func(context.Context) error{a.lock, p.findAgents, p.findApplications, p.checkOwners, p.planSchema, p.planRole, p.planGrants} {
+	for _, step := range []func(context.Context) error{a.lock, p.findAgents, p.findApplications, p.noteTrustedAccounts, p.planSchema, p.planRole, p.planGrants} {
 		if err := step(ctx); err != nil {
 			return nil, err
 		}
@@ -180,27 +177,15 @@ func (a *admin) Plan(ctx context.Context, options schema.Options) (*schema.Plan,
 	return p.Plan, nil
 }
 
-func (p *planner) checkServer(ctx context.Context) error {
-	variables, err := pairs(ctx, p.conn, "SHOW GLOBAL VARIABLES")
-	if err != nil {
-		return err
-	}
-	p.Note(p.server.CheckSettings(variables))
-	return nil
-}
+// runChecks adds the results of the list of checks, and the advice about the DSN.
+func (p *planner) runChecks(ctx context.Context) {
+	var report schema.Report
+	report.Run(ctx, checker{p.server, p.conn, &p.options}.checks())
+	p.Note(report)
 
-// checkKnownBugs refuses a server that may lose writes, unless the administrator has accepted that risk.
-func (p *planner) checkKnownBugs(ctx context.Context) error {
-	allowed, err := p.planAllowed(ctx)
-	if err != nil {
-		return err
+	for _, finding := range CheckConnection(p.config).In(schema.Other) {
+		p.Warn("%s", finding)
 	}
-
-	var findings sqlbranch.Findings
-	s := p.server
-	err = errors.Join(s.checkSupport(ctx, p.conn, allowed, &findings), s.checkTables(ctx, p.conn, &findings), s.checkBinlogReaders(ctx, p.conn, &findings))
-	p.Note(findings)
-	return err
 }
 
 // find returns the account NAME@HOST, or all accounts of a NAME.
@@ -282,29 +267,6 @@ func (p *planner) findApplications(ctx context.Context) error {
 	return err
 }
 
-// checkOwners refuses users who could replace one of the agent's tables with a view that calls their function. Users with such
-// privileges on *.* can change the grant tables too, and so are administrators.
-func (p *planner) checkOwners(ctx context.Context) error {
-	journal := p.server.Journal()
-	owners, err := p.accounts(ctx, "SELECT User, Host FROM mysql.db WHERE ? LIKE Db AND 'mysql' NOT LIKE Db"+
-		" AND 'Y' IN (Create_priv, Alter_priv, Drop_priv, Trigger_priv, Create_view_priv, Create_routine_priv, Alter_routine_priv)"+
-		" UNION SELECT User, Host FROM mysql.tables_priv WHERE Db = ? AND CONCAT(Table_priv) REGEXP 'Create|Alter|Drop|Trigger'", journal, journal)
-	if err != nil {
-		return err
-	}
-	for _, owner := range owners {
-		p.Require(owner == p.server.User, "%s may change the objects in %s, and could so run code as the agent: revoke those privileges, which SHOW GRANTS FOR %[1]s lists",
-			owner, journal)
-	}
-
-	if p.server.MariaDB {
-		trusted, err := trustedUsers(ctx, p.conn)
-		p.Warn("%s", trusted)
-		return err
-	}
-	return nil
-}
-
 func (p *planner) planSchema(ctx context.Context) error {
 	s := p.server
 	state, err := p.Inspect(ctx)
@@ -314,13 +276,6 @@ func (p *planner) planSchema(ctx context.Context) error {
 	p.From = state.Version
 	p.Clusters = state.Clusters
 
-	// The agent's role gets access to the whole database, and removal drops it.
-	others, err := p.otherTables(ctx)
-	if err != nil {
-		return err
-	}
-	p.Require(len(others) == 0, "Concordat needs the database %s for itself, but it has other tables: move %s elsewhere", s.Journal(), strings.Join(others, ", "))
-
 	p.Add("CREATE DATABASE IF NOT EXISTS %s CHARACTER SET utf8mb4", Quote(s.Journal()))
 	p.Add("USE %s", Quote(s.Journal()))
 	for _, migration := range pending {
@@ -329,7 +284,7 @@ func (p *planner) planSchema(ctx context.Context) error {
 
 	updates, err := s.updateProcedures(ctx, p.conn, p.source)
 	p.Statements = append(p.Statements, updates...)
-	if err := cmp.Or(err, p.planDefiner(ctx, updates), p.checkKnownBugs(ctx)); err != nil {
+	if err := cmp.Or(err, p.planDefiner(ctx, updates), p.planAllowed(ctx)); err != nil {
 		return err
 	}
 
@@ -349,8 +304,8 @@ func (p *planner) planSchema(ctx context.Context) error {
 }
 
 // otherTables lists the tables in Concordat's database that are not its own.
-func (a *admin) otherTables(ctx context.Context) ([]string, error) {
-	return column(ctx, a.conn, "SELECT table_name FROM information_schema.tables WHERE table_schema = ? AND LEFT(table_name, 10) <> 'concordat_'", a.server.Journal())
+func (s Server) otherTables(ctx context.Context, db Querier) ([]string, error) {
+	return column(ctx, db, "SELECT table_name FROM information_schema.tables WHERE table_schema = ? AND LEFT(table_name, 10) <> 'concordat_'", s.Journal())
 }
 
 // planRole gives the agent's privileges to a role, which a session drops while it runs the work of a submitted transaction.

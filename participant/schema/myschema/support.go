@@ -7,9 +7,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
 	"github.com/concordat-tx/concordat/participant/schema"
-	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
 // Several series of MariaDB lose the rows of prepared branches, each in its own way. So branches run only on a series that
@@ -41,40 +39,40 @@ func (s *Support) Columns() []any { return []any{&s.version, &s.oldMode, &s.isLi
 
 // Problem says why the server must not run new branches, and how to correct that. It is empty for a supported server.
 func (s Support) Problem() string {
-	var findings sqlbranch.Findings
+	var findings schema.Findings
 	s.check(&findings)
 
-	for _, f := range findings {
-		if f.GetLevel() == pb.Finding_BROKEN {
-			return f.GetMessage() + "; " + f.GetMend()
-		}
+	if blockers := findings.In(schema.Blocker); len(blockers) > 0 {
+		return blockers[0].Consequence + "; " + blockers[0].Fix
 	}
 	return ""
 }
 
-func (s Support) check(f *sqlbranch.Findings) {
+func (s Support) check(f *schema.Findings) {
 	server, _ := ParseVersion(s.version) // an unreadable version counts as too old
 	series := server.Series()
-	refuse := func(problem, hint string) { f.Check(false, pb.Finding_BROKEN, "version", "", problem, hint) }
 
 	switch {
 	case schema.MariaDB.IsTooOld(series):
-		refuse("MariaDB "+series+" is too old, and can lose the rows of prepared branches", fmt.Sprintf("upgrade to a tested series (%s)", schema.MariaDB))
+		schema.RefuseVersion(f, "MariaDB "+series+" is too old, and can lose the rows of prepared branches", fmt.Sprintf("upgrade to a tested series (%s)", schema.MariaDB))
 	case s.isListed:
 		schema.MariaDB.WarnIfUntested(f, series, s.version, "an administrator has accepted the risk of lost writes")
 	case schema.MariaDB.IsTested(series):
-		refuse("the database has not been set up for MariaDB "+series, "repeat "+schema.SetupCommand+" with this release of Concordat")
+		schema.RefuseVersion(f, "the database has not been set up for MariaDB "+series, "repeat "+schema.SetupCommand+" with this release of Concordat")
 	default:
-		refuse("Concordat has not been tested with MariaDB "+series+", which may lose committed writes",
+		schema.RefuseVersion(f, "Concordat has not been tested with MariaDB "+series+", which may lose committed writes",
 			fmt.Sprintf("use a tested series (%s), or accept the risk by running %s with --allow-untested-mariadb %s", schema.MariaDB, schema.SetupCommand, series))
 	}
 
 	if server.CopiesTablesOnline() {
 		locksTables := slices.Contains(strings.Split(s.oldMode, ","), LockingCopyMode)
 		wanted := strings.TrimPrefix(s.oldMode+","+LockingCopyMode, ",")
-		f.Check(locksTables, pb.Finding_BROKEN, "old_mode", s.oldMode, "without "+LockingCopyMode+", ALTER TABLE can lose committed writes",
-			fmt.Sprintf("add the line old_mode = %s under [mariadbd] in the server's configuration file, run SET GLOBAL old_mode = '%[1]s'; "+
-				"and reconnect any session that will run DDL", wanted))
+		f.Check(locksTables, s.oldMode, schema.Finding{
+			Category: schema.Blocker, Subject: "old_mode", Page: schema.Manual("operate/databases.md#old_mode-in-mariadb"),
+			Consequence: "without " + LockingCopyMode + ", ALTER TABLE can lose committed writes",
+			Fix: fmt.Sprintf("add the line old_mode = %s under [mariadbd] in the server's configuration file, run SET GLOBAL old_mode = '%[1]s'; "+
+				"and reconnect any session that will run DDL", wanted),
+		})
 	}
 }
 
@@ -83,77 +81,93 @@ const allowedExperimental = "experimental"
 
 func allowedSeries(series string) string { return "MariaDB " + series }
 
-// readAllowed returns the rows of concordat_allowed, or none if the database is not set up.
+// readAllowed returns the rows of concordat_allowed, or none if the database is not set up for this account.
 func (s Server) readAllowed(ctx context.Context, db Querier) ([]string, error) {
+	if _, err := s.readInstalled(ctx, db); err != nil { // a view in the table's place would run another user's code
+		return nil, err
+	}
+
 	allowed, err := column(ctx, db, "SELECT name FROM "+s.Table("concordat_allowed"))
-	if n := errorNumber(err); n == errNoSuchDatabase || n == errNoSuchTable {
+	if n := errorNumber(err); n == errNoSuchDatabase || n == errNoSuchTable || n == errTableDenied {
 		return nil, nil
 	}
 	return allowed, err
 }
 
-// checkSupport adds the findings of a Support on MariaDB. It reads the version again, because s may predate an upgrade.
-func (s Server) checkSupport(ctx context.Context, db Querier, allowed []string, f *sqlbranch.Findings) error {
-	if !s.MariaDB {
+// checkSupport adds the findings of a Support on MariaDB. It reads the version again, because c may predate an upgrade.
+func (c checker) checkSupport(ctx context.Context, f *schema.Findings) error {
+	if !c.MariaDB {
 		return nil
 	}
 
+	allowed, err := c.readAllowed(ctx, c.db)
+	if err != nil {
+		return err
+	}
+	if c.setup != nil {
+		allowed = append(allowed, consents(*c.setup)...)
+	}
+
 	var support Support
-	if err := db.QueryRowContext(ctx, "SELECT VERSION(), @@GLOBAL.old_mode").Scan(&support.version, &support.oldMode); err != nil {
+	if err := c.db.QueryRowContext(ctx, "SELECT VERSION(), @@GLOBAL.old_mode").Scan(&support.version, &support.oldMode); err != nil {
 		return err
 	}
 	current, err := ParseVersion(support.version)
 	support.isListed = slices.Contains(allowed, allowedSeries(current.Series()))
 	support.check(f)
-	f.Check(false, pb.Finding_ADVICE, OnlineDDLSubject, "", onlineDDLRisk, onlineDDLPrecaution)
+
+	// Every version gets this finding. A patch release has made online DDL unsafe before, so a version number proves nothing.
+	onlineDDL := schema.Finding{
+		Category: schema.WrongData, Subject: "online DDL", IsInherent: true, Page: schema.Manual("operate/maintenance.md#unsafe-ddl-in-mariadb"),
+		Consequence: "support for MariaDB is experimental, because ALTER TABLE, CREATE INDEX and OPTIMIZE TABLE " +
+			"can silently lose the committed writes of distributed transactions",
+		Fix: "run every migration with 'concordat database drain --migration -- COMMAND', and turn off automatic migrations and scheduled OPTIMIZE jobs",
+	}
+	if lacksConsent := c.setup != nil && !slices.Contains(allowed, allowedExperimental); lacksConsent {
+		onlineDDL.Category = schema.Blocker
+		onlineDDL.Fix = "accept the risk by running setup with --allow-experimental-mariadb. From then on, " + onlineDDL.Fix
+	}
+	f.Add(onlineDDL)
 	return err
 }
 
-// OnlineDDLSubject is the subject of the warning that every version of MariaDB gets. A patch release has made online DDL
-// unsafe before, so a version number cannot show that a server is safe.
-const OnlineDDLSubject = "online DDL"
-
-const (
-	onlineDDLRisk = "support for MariaDB is experimental, because ALTER TABLE, CREATE INDEX and OPTIMIZE TABLE " +
-		"can silently lose the committed writes of distributed transactions"
-	onlineDDLPrecaution = "run every migration with 'concordat database drain --migration -- COMMAND', " +
-		"and turn off automatic migrations and scheduled OPTIMIZE jobs (see " + schema.BugsPage + ")"
-)
+// consents returns the rows of concordat_allowed that a setup with these options stores.
+func consents(options schema.Options) (names []string) {
+	for _, series := range slices.Concat(schema.MariaDB.Tested, options.AllowUntestedMariaDB) {
+		if isAllowable(series) {
+			names = append(names, allowedSeries(series))
+		}
+	}
+	if options.AllowExperimentalMariaDB {
+		names = append(names, allowedExperimental)
+	}
+	return names
+}
 
 var seriesPattern = regexp.MustCompile(`^[1-9]\d?\.(0|[1-9]\d?)$`)
 
-// planAllowed stores the tested series and the administrator's consents, and returns them with the earlier ones.
-func (p *planner) planAllowed(ctx context.Context) ([]string, error) {
+func isAllowable(series string) bool {
+	return seriesPattern.MatchString(series) && !schema.MariaDB.IsTooOld(series)
+}
+
+// planAllowed stores the tested series and the administrator's consents.
+func (p *planner) planAllowed(ctx context.Context) (err error) {
 	if !p.server.MariaDB {
-		return nil, nil
+		return nil
 	}
 
-	var allowed []string
-	if isTrusted := p.From > 0; isTrusted { // planSchema has found no view in the table's place
-		var err error
-		if allowed, err = p.server.readAllowed(ctx, p.conn); err != nil {
-			return nil, err
-		}
+	for _, series := range p.options.AllowUntestedMariaDB {
+		p.Require(isAllowable(series), "--allow-untested-mariadb: %q is not a release series after %s, such as 12.3", series, schema.MariaDB.Tested[0])
 	}
-	allow := func(name string) {
-		if !slices.Contains(allowed, name) {
-			allowed = append(allowed, name)
+
+	var stored []string
+	if p.From > 0 {
+		stored, err = p.server.readAllowed(ctx, p.conn)
+	}
+	for _, name := range consents(p.options) {
+		if !slices.Contains(stored, name) {
 			p.Add("INSERT IGNORE INTO concordat_allowed (name) VALUES ('%s')", name)
 		}
 	}
-
-	for _, series := range slices.Concat(schema.MariaDB.Tested, p.options.AllowUntestedMariaDB) {
-		isValid := seriesPattern.MatchString(series) && !schema.MariaDB.IsTooOld(series)
-		p.Require(isValid, "--allow-untested-mariadb: %q is not a release series after %s, such as 12.3", series, schema.MariaDB.Tested[0])
-		if isValid {
-			allow(allowedSeries(series))
-		}
-	}
-
-	if p.options.AllowExperimentalMariaDB {
-		allow(allowedExperimental)
-	}
-	p.Require(slices.Contains(allowed, allowedExperimental), "%s. As a precaution, %s. To accept this, add --allow-experimental-mariadb",
-		onlineDDLRisk, onlineDDLPrecaution)
-	return allowed, nil
+	return err
 }

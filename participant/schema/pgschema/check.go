@@ -14,7 +14,6 @@ import (
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
 
-	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
 	"github.com/concordat-tx/concordat/participant/schema"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -66,22 +65,43 @@ func readInstalled(ctx context.Context, conn *pgx.Conn) (installed schema.Instal
 	if len(weaker) > 0 {
 		return installed, explainWeakerOwners(ctx, conn, weaker, user)
 	}
+	if err := checkRowSecurity(ctx, conn); err != nil {
+		return installed, err
+	}
 
 	err = conn.QueryRow(ctx, `SELECT coalesce(max(version), 0), coalesce(max(oldest_agent), 0) FROM concordat.migration`, pgx.QueryExecModeExec).
 		Scan(&installed.Version, &installed.OldestAgent)
 	if err == nil && installed.Version == 0 {
-		return installed, fmt.Errorf("the schema concordat has no version, as after the restore of a dump without data. "+
-			"If no cluster has used this database, run DROP SCHEMA concordat CASCADE; and then %s", schema.SetupCommand)
+		return installed, unusableSchema{fmt.Errorf("the schema concordat has no version, as after the restore of a dump without data. "+
+			"If no cluster has used this database, run DROP SCHEMA concordat CASCADE; and then %s", schema.SetupCommand)}
 	}
 
 	switch codeOf(err) {
 	case insufficientPrivilege:
 		err = fmt.Errorf("%w and --agent-user %s", schema.ErrNotSetUp, user)
 	case undefinedTable:
-		err = fmt.Errorf("the database has a schema concordat that %s has not created: rename or drop it, and run that command", schema.SetupCommand)
+		err = unusableSchema{fmt.Errorf("the database has a schema concordat that %s has not created: rename or drop it, and run that command", schema.SetupCommand)}
 	}
 	return installed, err
 }
+
+// sqlSecuredTables selects those of Concordat's tables that have row-level security. It hides their rows without an error.
+const sqlSecuredTables = `SELECT oid::regclass::text FROM pg_class WHERE relnamespace = to_regnamespace('concordat') AND relrowsecurity`
+
+func checkRowSecurity(ctx context.Context, conn *pgx.Conn) error {
+	var tables []string
+	if err := conn.QueryRow(ctx, "SELECT ARRAY("+sqlSecuredTables+" ORDER BY 1)", pgx.QueryExecModeExec).Scan(&tables); err != nil || len(tables) == 0 {
+		return err
+	}
+	return unusableSchema{fmt.Errorf("row-level security hides the rows of %s: run ALTER TABLE … DISABLE ROW LEVEL SECURITY on each. "+
+		"If an event trigger has enabled it, make that trigger skip the schema concordat", strings.Join(tables, ", "))}
+}
+
+// unusableSchema is an error of readInstalled that no other account would avoid.
+type unusableSchema struct{ error }
+
+// otherAdministrator is an error of readInstalled that concerns only the session's role.
+type otherAdministrator struct{ error }
 
 // explainWeakerOwners returns the error for a result of sqlWeakerOwners. On a server without a superuser, the schema may
 // be intact, and only belong to another administrator.
@@ -94,13 +114,13 @@ WHERE rolname = ANY ($1) AND rolcanlogin AND rolcreaterole AND pg_has_role(oid, 
 	}
 
 	if len(administrators) > 0 {
-		return fmt.Errorf("the administrator %[1]s controls the schema concordat, and is not a member of %[2]s, so %[2]s must not run its code: use the DSN of %[1]s. "+
-			"If %[2]s is the agent's role, repeat %[3]s with that DSN and --agent-user %[2]s", administrators[0], user, schema.SetupCommand)
+		return otherAdministrator{fmt.Errorf("the administrator %[1]s controls the schema concordat, and is not a member of %[2]s, so %[2]s must not run its code: use the DSN of %[1]s. "+
+			"If %[2]s is the agent's role, repeat %[3]s with that DSN and --agent-user %[2]s", administrators[0], user, schema.SetupCommand)}
 	}
-	return fmt.Errorf("the schema concordat has the wrong owner: %s can change its objects, and could so run code as %s. "+
+	return unusableSchema{fmt.Errorf("the schema concordat has the wrong owner: %s can change its objects, and could so run code as %s. "+
 		"If that comes from a grant (CREATE, TRIGGER, or the role %s), revoke it. "+
 		"Otherwise run 'concordat database remove' with the owner's DSN, and then %s with an administrator's",
-		strings.Join(weaker, ", "), user, ownerRole, schema.SetupCommand)
+		strings.Join(weaker, ", "), user, ownerRole, schema.SetupCommand)}
 }
 
 // Verify returns an error unless an agent of this release can use the schema safely.
@@ -163,139 +183,18 @@ func DiagnoseSchema(ctx context.Context, conn *pgx.Conn, f *sqlbranch.Findings) 
 	return complete, nil
 }
 
-// Check is one step of an agent's diagnosis.
-type Check struct {
-	Subject string // names the check if it runs out of time
-	Run     func(context.Context, *pgx.Conn, *sqlbranch.Findings) error
+// Diagnose adds the findings about a drain and about the list of settings. It follows DiagnoseSchema.
+func Diagnose(ctx context.Context, conn *pgx.Conn, f *sqlbranch.Findings) error {
+	if err := checkDrain(ctx, conn, f); err != nil {
+		return err
+	}
+	return checkSettingsAnswer(ctx, conn, f)
 }
-
-var (
-	// QuickChecks follow DiagnoseSchema.
-	QuickChecks = []Check{
-		{"drain", checkDrain},
-		{"list of settings", checkSettingsAnswer},
-		{"fsync and full_page_writes", checkDurability},
-	}
-	// Scans take longer the more objects the database has: seconds, with thousands of schemas.
-	Scans = []Check{
-		{"version and unlogged tables", checkKnownRisks},
-		{"logical replication", func(ctx context.Context, conn *pgx.Conn, f *sqlbranch.Findings) error {
-			return checkPublications(ctx, conn, f, pb.Finding_ADVICE, "")
-		}},
-		{"advisory locks", checkAdvisoryLocks},
-		{"settings", diagnoseSettings},
-	}
-)
 
 func checkDrain(ctx context.Context, conn *pgx.Conn, f *sqlbranch.Findings) error {
 	holder, err := findDrainHolder(ctx, conn)
 	holder.Diagnose(f)
 	return err
-}
-
-// checkDurability only warns, because the server cannot tell whether its storage makes these settings unnecessary.
-func checkDurability(ctx context.Context, conn *pgx.Conn, f *sqlbranch.Findings) error {
-	var on bool
-	if err := conn.QueryRow(ctx, `SELECT current_setting('fsync')::boolean AND current_setting('full_page_writes')::boolean`).Scan(&on); err != nil {
-		return err
-	}
-
-	f.Check(on, pb.Finding_ADVICE, "fsync and full_page_writes", "both are on", "at least one is off, so a machine crash may lose prepared branches",
-		"turn both on, unless the storage does not need them: Amazon Aurora and Neon make commits durable by other means, and ZFS needs fsync but not full_page_writes")
-	return nil
-}
-
-// sqlObjectName names the object given by the columns catalog and id, such as "function public.log_in(text)" or "view
-// public.orders". One that another session has just dropped has no name.
-const sqlObjectName = `left(regexp_replace(coalesce(pg_describe_object(catalog, id, 0), 'a dropped object'), '^rule _RETURN on ', ''), 200)`
-
-// objects are values of sqlObjectName, in any order and perhaps repeated.
-type objects []string
-
-func (o objects) String() string { return schema.ListNames(o) }
-
-// checkPublications looks for logical replication of Concordat's tables.
-func checkPublications(ctx context.Context, conn *pgx.Conn, f *sqlbranch.Findings, level pb.Finding_Level, then string) error {
-	var names []string
-	err := conn.QueryRow(ctx, `SELECT ARRAY(SELECT pubname::text FROM pg_publication WHERE puballtables
-	UNION SELECT pubname::text FROM pg_publication_tables WHERE schemaname = 'concordat' ORDER BY 1)`).Scan(&names)
-	if err != nil {
-		return err
-	}
-
-	f.Check(len(names) == 0, level, "logical replication", "no publication includes Concordat's tables",
-		"the publication "+strings.Join(names, ", ")+" includes Concordat's tables: a subscribing database that lacks them stops replicating all tables, and Debezium publishes their rows unless it excludes them",
-		"publish only your own tables or schemas. Alternatively, run "+schema.SetupCommand+" on each subscribing database, and configure Debezium with "+
-			"schema.exclude.list=concordat unless it already lists what to include"+then)
-	return nil
-}
-
-// checkKnownRisks adds the findings about the server's version and tables that setup and doctor share.
-func checkKnownRisks(ctx context.Context, conn *pgx.Conn, f *sqlbranch.Findings) error {
-	checkTestedVersion(conn.PgConn().ParameterStatus("server_version"), f)
-
-	var unlogged []string
-	err := conn.QueryRow(ctx, `SELECT ARRAY(SELECT oid::regclass::text FROM pg_class WHERE relpersistence = 'u' AND relkind = 'r')`).Scan(&unlogged)
-	schema.UnloggedTables.Report(f, unlogged)
-	return err
-}
-
-// checkTestedVersion warns of an untested server. version is a string such as "18.1" or "19beta2".
-func checkTestedVersion(version string, f *sqlbranch.Findings) {
-	var major int
-	_, _ = fmt.Sscanf(version, "%d", &major) // an unreadable version counts as untested
-	schema.PostgreSQL.WarnIfUntested(f, fmt.Sprint(major), version, "SERIALIZABLE across databases relies on behavior that PostgreSQL's manual does not promise")
-}
-
-// instanceFunctions identify the server and its start. Some managed services withhold functions.
-var instanceFunctions = []string{"pg_control_system()", "pg_postmaster_start_time()"}
-
-// CheckServer returns the reasons why the roles cannot use the server. A role that does not exist yet counts as PUBLIC.
-func CheckServer(ctx context.Context, conn *pgx.Conn, roles ...string) (problems []error, err error) {
-	var version, prepared int
-	var standby bool
-	var withheld []string
-	err = conn.QueryRow(ctx, `SELECT current_setting('server_version_num')::int, current_setting('max_prepared_transactions')::int, pg_is_in_recovery(),
-	ARRAY(SELECT DISTINCT f FROM unnest($1::text[]) f, unnest($2::name[]) role LEFT JOIN pg_roles ON rolname = role
-		WHERE has_function_privilege(coalesce(rolname, 'public'), to_regprocedure(f), 'EXECUTE') IS NOT TRUE ORDER BY f)`,
-		instanceFunctions, roles).Scan(&version, &prepared, &standby, &withheld)
-	if err != nil {
-		return nil, fmt.Errorf("read the server's settings: %w", err)
-	}
-	problems = checkSettings(version, prepared, standby)
-
-	const needed = "the agent needs %s to notice a restore or failover, and the server withholds that, as some managed services do"
-	if len(withheld) > 0 {
-		return append(problems, fmt.Errorf(needed+"; if yours allows it, as an administrator, run: GRANT EXECUTE ON FUNCTION %[1]s TO PUBLIC;",
-			strings.Join(withheld, ", "))), nil
-	}
-
-	// A managed service may also grant access to a function but make it fail when called.
-	err = read(ctx, conn, func() error {
-		_, err := conn.Exec(ctx, "SELECT pg_control_system(), pg_postmaster_start_time()")
-		return err
-	})
-	if err != nil && !conn.IsClosed() {
-		return append(problems, fmt.Errorf(needed+": %v", strings.Join(instanceFunctions, ", "), err)), nil
-	}
-	return problems, err
-}
-
-// checkSettings is a part of CheckServer. version is the server_version_num.
-func checkSettings(version, prepared int, standby bool) (problems []error) {
-	if series := fmt.Sprint(version / 10000); schema.PostgreSQL.IsTooOld(series) {
-		problems = append(problems, fmt.Errorf("PostgreSQL %s is too old: upgrade to a tested series (%s)", series, schema.PostgreSQL))
-	}
-	if standby {
-		problems = append(problems, participant.Transient(errors.New("the server is a standby and cannot prepare transactions: "+
-			"use the primary's address, or list several hosts with target_session_attrs=read-write")))
-	}
-	if prepared == 0 {
-		problems = append(problems, errors.New("max_prepared_transactions is 0, so nothing can be prepared. Raise it, on standbys first: "+
-			"in postgresql.conf (on Debian, 'pg_conftool set max_prepared_transactions 2000') or, "+
-			"as an administrator, run: ALTER SYSTEM SET max_prepared_transactions = 2000; and then restart the server"))
-	}
-	return problems
 }
 
 // SQLSTATEs.
@@ -305,6 +204,7 @@ const (
 	insufficientPrivilege = "42501"
 	undefinedTable        = "42P01"
 	lockNotAvailable      = "55P03"
+	queryCanceled         = "57014"
 )
 
 // codeOf returns the SQLSTATE of err, or "".

@@ -1,33 +1,43 @@
 package pgschema
 
 import (
-	"errors"
-	"strings"
 	"testing"
 
-	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
-	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/participant/schema"
 )
 
-func TestOldVersionsAreRefused(t *testing.T) {
-	if err := errors.Join(checkSettings(130014, 200, false)...); err == nil || !strings.Contains(err.Error(), "PostgreSQL 13 is too old") {
-		t.Error(err)
-	}
-	if err := errors.Join(checkSettings(140000, 200, false)...); err != nil {
-		t.Error(err)
+func TestVersionsOfPostgreSQL(t *testing.T) {
+	for version, want := range map[string]schema.Category{
+		"13.14":                         schema.Blocker,
+		"14.20":                         schema.Passed,
+		"18.1 (Debian 18.1-1.pgdg12+2)": schema.Passed,
+		"19beta2":                       schema.Other,
+		"20.0":                          schema.Other,
+	} {
+		var f schema.Findings
+		if checkVersion(version, &f); len(f) != 1 || f[0].Category != want {
+			t.Errorf("%s: want %v, got %v", version, want, f)
+		}
 	}
 }
 
-func TestDoctorWarnsOfAnUntestedVersion(t *testing.T) {
-	for version, want := range map[string]pb.Finding_Level{
-		"14.20":                         pb.Finding_FINE,
-		"18.1 (Debian 18.1-1.pgdg12+2)": pb.Finding_FINE,
-		"19beta2":                       pb.Finding_ADVICE,
-		"20.0":                          pb.Finding_ADVICE,
+func TestUnverifiedServersGetAdvice(t *testing.T) {
+	for dsn, want := range map[string]schema.Category{
+		"postgres://db.internal/bank":                              schema.Other,
+		"postgres://db.internal/bank?sslmode=require":              schema.Other,
+		"postgres://db.internal/bank?sslmode=disable":              schema.Other,
+		"postgres://127.0.0.1,db.internal/bank":                    schema.Other,
+		"postgres://db.internal/bank?sslmode=verify-full":          schema.Passed,
+		"postgres://db.internal,10.0.0.4/bank?sslmode=verify-ca":   schema.Passed,
+		"postgres://127.0.0.1,localhost,[::1]/bank?sslmode=prefer": schema.Passed,
+		"postgres:///bank?host=/run/postgresql":                    schema.Passed,
 	} {
-		var f sqlbranch.Findings
-		if checkTestedVersion(version, &f); len(f) != 1 || f[0].GetLevel() != want {
-			t.Errorf("%s: want %v, got %v", version, want, f)
+		config, err := ParseDSN(dsn)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if got := CheckConnection(&config.ConnConfig.Config); got[0].Category != want {
+			t.Errorf("%s: want %v, got %v", dsn, want, got)
 		}
 	}
 }

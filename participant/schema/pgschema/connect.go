@@ -49,6 +49,20 @@ func ParseDSN(dsn string) (*pgxpool.Config, error) {
 	return config, nil
 }
 
+// CheckConnection returns the finding about a DSN's protection. The driver tries the main host and then each fallback,
+// which is also how it implements sslmode=prefer, so all of them must be local or verified.
+func CheckConnection(config *pgconn.Config) (f schema.Findings) {
+	isExposed := func(target *pgconn.FallbackConfig) bool {
+		// For verify-ca, the driver replaces the usual verification with its own.
+		isVerified := target.TLSConfig != nil && (!target.TLSConfig.InsecureSkipVerify || target.TLSConfig.VerifyPeerCertificate != nil)
+		return !isVerified && !schema.IsLocalHost(target.Host)
+	}
+
+	targets := append([]*pgconn.FallbackConfig{{Host: config.Host, TLSConfig: config.TLSConfig}}, config.Fallbacks...)
+	f.Check(!slices.ContainsFunc(targets, isExposed), "the server is local or verified", schema.UnverifiedServer("sslmode=verify-full&sslrootcert=CA_FILE"))
+	return f
+}
+
 // withSafePath runs check in a transaction, because the session may still turn out to belong to a pooler.
 func withSafePath(check pgconn.ValidateConnectFunc) pgconn.ValidateConnectFunc {
 	return func(ctx context.Context, conn *pgconn.PgConn) error {
@@ -82,7 +96,7 @@ func ConnectError(err error) error {
 		return fmt.Errorf("the database does not exist (%s): check the DSN", e.Message)
 	case insufficientPrivilege:
 		return fmt.Errorf("the role may not connect (%s)", e.Message)
-	case "42704", "22023", "08P01":
+	case "42602", "42704", "22023", "08P01":
 		if e.Code != "08P01" || strings.HasPrefix(e.Message, "unsupported startup parameter") { // from pgbouncer
 			// Do not name the setting: it may be the rest of a password that contains a space.
 			return fmt.Errorf("the server or pooler rejects a setting that the DSN or PGOPTIONS specifies (%s)", e.Code)

@@ -1,16 +1,16 @@
 package pgschema
 
 // A branch compares the settings that the table concordat.setting names, to notice what functions and triggers change.
-// PostgreSQL cannot list custom settings, so setup and doctor look for their names in the database's source code.
+// PostgreSQL cannot list custom settings, so setup and the checks look for their names in the database's source code.
 // A wrong match only adds a comparison. The scope of a change is never taken from there: the administrator declares it.
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"maps"
 	"regexp"
 	"slices"
-	"strings"
 
 	"github.com/jackc/pgx/v5"
 
@@ -86,8 +86,8 @@ GROUP BY 1 ORDER BY 1`
 // settingUse is what the database's source code seems to do with a setting.
 type settingUse struct {
 	Name                       string
-	ReadBy, ChangedBy          objects
-	ForTransaction, ForSession bool // neither is set if the scope is computed
+	ReadBy, ChangedBy          []string // values of sqlObjectName
+	ForTransaction, ForSession bool     // neither is set if the scope is computed
 }
 
 // advice returns what to do about a setting that is changed, and has no declared scope.
@@ -105,30 +105,23 @@ func (u settingUse) advice() string {
 	return declare + "=transaction if the change acts like SET LOCAL, or =session if it acts like SET"
 }
 
-// findSettings searches the source code. It adds a finding for code that computes a name. If a table is locked, it
-// returns no uses and a finding.
-func findSettings(ctx context.Context, conn *pgx.Conn, f *sqlbranch.Findings) (uses []settingUse, err error) {
+// errLockedTable is the error of findSettings if it cannot print a view, policy or default.
+var errLockedTable = errors.New("a table is locked, so the settings that the database's code uses are unknown")
+
+// findSettings searches the source code. It leaves out the names that a branch cannot compare, except the empty one.
+func findSettings(ctx context.Context, conn *pgx.Conn) (uses []settingUse, err error) {
 	err = read(ctx, conn, func() error {
-		if _, err := conn.Exec(ctx, "SET LOCAL lock_timeout = '1s'"); err != nil {
+		if _, err := conn.Exec(ctx, sqlBriefLockWaits); err != nil {
 			return err
 		}
 		rows, _ := conn.Query(ctx, sqlSettingUses, pgx.QueryExecModeExec) // CollectRows returns the error
 		uses, err = pgx.CollectRows(rows, pgx.RowToStructByPos[settingUse])
 		return err
 	})
-
 	if codeOf(err) == lockNotAvailable {
-		f.Check(false, pb.Finding_ADVICE, "settings", "", "a table is locked, so the settings that the database's code uses are unknown", "repeat this command")
-		return nil, nil
+		return nil, errLockedTable
 	}
-
-	if i := slices.IndexFunc(uses, func(u settingUse) bool { return u.Name == "" }); i >= 0 {
-		f.Check(false, pb.Finding_ADVICE, "computed settings", "", "the code of "+uses[i].ChangedBy.String()+" seems to change a setting under a computed name, which setup cannot list. "+
-			"Unless that name is listed, the request's later transactions inherit the value, without an error",
-			"for each name that it can compute, run "+schema.SetupCommand+" with --setting NAME=transaction if the change acts like SET LOCAL, or NAME=session if it acts like SET. "+
-				"This advice stays afterwards, because only you know those names")
-	}
-	return slices.DeleteFunc(uses, func(u settingUse) bool { return !canCompare(u.Name) }), err
+	return slices.DeleteFunc(uses, func(u settingUse) bool { return u.Name != "" && !canCompare(u.Name) }), err
 }
 
 // readScopes returns the settings of the table with their scopes, which are empty unless they are declared.
@@ -138,68 +131,105 @@ FROM (SELECT name, CASE WHEN min(scope) = max(scope) THEN min(scope) ELSE '' END
 	return scopes, err
 }
 
-// checkCount reports whether the table has room for the settings of the source code. If not, it adds a finding.
-func checkCount(uses []settingUse, scopes map[string]string, level pb.Finding_Level, f *sqlbranch.Findings) bool {
-	var unlisted []string
+// unlisted returns the settings of the source code that the table lacks.
+func unlisted(uses []settingUse, scopes map[string]string) (names []string) {
 	for _, use := range uses {
-		if _, listed := scopes[use.Name]; !listed {
-			unlisted = append(unlisted, use.Name)
+		if _, isListed := scopes[use.Name]; !isListed && use.Name != "" {
+			names = append(names, use.Name)
 		}
 	}
-
-	count := len(scopes) + len(unlisted)
-	if count <= maxSettings {
-		return true
-	}
-
-	problem := fmt.Sprintf("branches would compare %d settings, and at most %d are allowed", count, maxSettings)
-	if len(unlisted) > 0 {
-		problem += fmt.Sprintf(". %d are new in the database's code, such as %s", len(unlisted), strings.Join(unlisted[:min(len(unlisted), 5)], ", "))
-	}
-	f.Check(false, level, "settings", "", problem,
-		"drop the functions, views, policies and defaults that use needless ones, delete those from the table concordat.setting, and run "+schema.SetupCommand+" again")
-	return false
+	return names
 }
 
-// checkScopes adds a finding for each setting that is missing from the table or lacks a required scope.
-func checkScopes(uses []settingUse, scopes map[string]string, f *sqlbranch.Findings) {
-	for _, use := range uses {
-		scope, listed := scopes[use.Name]
-		changed := len(use.ChangedBy) > 0
-		change := "the code of " + use.ChangedBy.String() + " seems to change it"
-		comparedAtPrepare := use.Name == "role" || use.Name == "search_path"
+var settingsPage = schema.Manual("guides/postgres.md#settings-changed-by-functions")
 
-		switch subject := "setting " + use.Name; {
-		case !listed && comparedAtPrepare:
-			f.Check(false, pb.Finding_ADVICE, subject, "", change+". Until its scope is declared, that fails a branch that writes, and may go unnoticed in one that only reads", use.advice())
-		case !listed && changed:
-			f.Check(false, pb.Finding_ADVICE, subject, "", change+", but branches do not compare it yet: the request's later transactions inherit the value, without an error", use.advice())
-		case !listed:
-			f.Check(false, pb.Finding_ADVICE, subject, "", "the code of "+use.ReadBy.String()+" reads it, but branches do not compare it yet: "+
-				"if a function changes it, the request's later transactions inherit that value", "run "+schema.SetupCommand+" again")
-		case changed && scope == "":
-			f.Check(false, pb.Finding_ADVICE, subject, "", change+", which fails a distributed transaction until its scope is declared", use.advice())
-		case use.ForTransaction && scope == "session", use.ForSession && scope == "transaction":
-			f.Check(false, pb.Finding_ADVICE, subject, "", "it is declared with the scope "+scope+", but "+change+" with the other one",
-				"make the code agree with the declaration, or run "+schema.SetupCommand+" with another --setting")
-		}
-	}
-}
-
-func diagnoseSettings(ctx context.Context, conn *pgx.Conn, f *sqlbranch.Findings) error {
-	uses, err := findSettings(ctx, conn, f)
+// checkSettings compares the settings of the source code with the table, as it will be after any setup.
+func (c *checker) checkSettings(ctx context.Context, conn *pgx.Conn, f *schema.Findings) error {
+	uses, err := findSettings(ctx, conn)
 	if err != nil {
 		return err
 	}
+	scopes := map[string]string{}
+	if c.isSetUp {
+		if scopes, err = readScopes(ctx, conn); err != nil {
+			return err
+		}
+	}
+	maps.Copy(scopes, c.options.Settings)
 
-	scopes, err := readScopes(ctx, conn)
-	if err != nil {
-		return err
+	added := unlisted(uses, scopes)
+	if count := len(scopes) + len(added); count > maxSettings {
+		category := schema.WrongData
+		if c.listsSettings {
+			category = schema.Blocker
+		}
+		f.Add(schema.Finding{
+			Category: category, Subject: "settings", Page: settingsPage,
+			Consequence: fmt.Sprintf("branches would compare %d settings, and at most %d are allowed", count, maxSettings),
+			Fix:         "drop the functions, views, policies and defaults that use needless ones, delete those from the table concordat.setting, and run " + schema.SetupCommand + " again",
+		}, added...)
+		return nil
 	}
-	if checkCount(uses, scopes, pb.Finding_ADVICE, f) {
-		checkScopes(uses, scopes, f)
+
+	if c.listsSettings {
+		for _, name := range added {
+			scopes[name] = ""
+		}
 	}
-	return nil
+	for _, use := range uses {
+		scope, isListed := scopes[use.Name]
+		use.check(f, scope, isListed, c.dormant)
+	}
+	if len(*f) == 0 {
+		f.Check(true, "none needs a declaration", schema.Finding{Subject: "settings"})
+	}
+
+	// The libraries run deferred triggers before every change of a setting that they can see.
+	var triggers []string
+	if hasUnseenChanges := len(f.In(schema.WrongData)) > 0; hasUnseenChanges {
+		triggers, err = selectNames(ctx, conn, sqlDeferredTriggers)
+	}
+	f.Report(deferredTriggers, triggers)
+	return err
+}
+
+// check adds a finding if the setting is computed, is missing from the table, or lacks a required scope.
+//
+// Dormant code gets no finding about scopes. If the application does call it, a listed setting makes that call fail with
+// an error that asks for the scope.
+func (u settingUse) check(f *schema.Findings, scope string, isListed bool, dormant map[string]bool) {
+	add := func(category schema.Category, objects []string, consequence, fix string) {
+		f.Add(schema.Finding{Category: category, Subject: "setting " + u.Name, Consequence: consequence, Fix: fix, Page: settingsPage}, objects...)
+	}
+	changedBy := slices.DeleteFunc(slices.Clone(u.ChangedBy), func(object string) bool { return dormant[object] })
+	isChanged := len(changedBy) > 0
+	isComparedAtPrepare := u.Name == "role" || u.Name == "search_path"
+
+	switch {
+	case u.Name == "":
+		if isChanged {
+			f.Add(computedSettings, changedBy...)
+		}
+	case !isListed && isChanged && isComparedAtPrepare:
+		add(schema.WrongData, changedBy, "this code changes it. Until its scope is declared, that fails a branch that writes, and may go unnoticed in one that only reads", u.advice())
+	case !isListed && isChanged:
+		add(schema.WrongData, changedBy, "this code changes it, but branches do not compare it yet, so the request's later transactions inherit the value", u.advice())
+	case !isListed:
+		add(schema.WrongData, slices.Concat(u.ReadBy, u.ChangedBy), "this code uses it, but branches do not compare it yet. "+
+			"If a function changes it, the request's later transactions inherit the value", "run "+schema.SetupCommand+" again")
+	case !isChanged:
+	case scope == "":
+		add(schema.Refused, changedBy, "this code changes it, which fails a distributed transaction until its scope is declared", u.advice())
+	case u.ForTransaction && scope == "session", u.ForSession && scope == "transaction":
+		add(schema.WrongData, changedBy, "it is declared with the scope "+scope+", but this code seems to change it with the other one",
+			"make the code agree with the declaration, or run "+schema.SetupCommand+" with another --setting")
+	}
+}
+
+var computedSettings = schema.Finding{
+	Category: schema.WrongData, Subject: "computed settings", Page: settingsPage,
+	Consequence: "this code changes a setting under a computed name. Unless that name is declared, the request's later transactions inherit the value",
+	Fix:         "run " + schema.SetupCommand + " with --setting NAME=transaction or NAME=session for each such name. This finding stays afterwards, because only you know the names",
 }
 
 // checkSettingsAnswer adds a finding if sqlAnswerIsOutdated holds.
@@ -235,9 +265,10 @@ END $$`
 
 // planSettings records the administrator's declarations, and the names that are new in the source code.
 func (p *planner) planSettings(ctx context.Context) error {
-	var findings sqlbranch.Findings
-	uses, err := findSettings(ctx, p.conn, &findings)
-	if err != nil {
+	uses, err := findSettings(ctx, p.conn)
+	if errors.Is(err, errLockedTable) { // the declarations can still be stored
+		p.Warn("%s: repeat this command", err)
+	} else if err != nil {
 		return err
 	}
 
@@ -262,17 +293,12 @@ func (p *planner) planSettings(ctx context.Context) error {
 		}
 	}
 
-	if checkCount(uses, scopes, pb.Finding_BROKEN, &findings) {
-		for _, use := range uses {
-			if _, listed := scopes[use.Name]; !listed {
-				p.Add("INSERT INTO concordat.setting VALUES ('%s', NULL)", use.Name)
-				scopes[use.Name] = ""
-			}
+	if added := unlisted(uses, scopes); len(scopes)+len(added) <= maxSettings { // otherwise checkSettings refuses the database
+		for _, name := range added {
+			p.Add("INSERT INTO concordat.setting VALUES ('%s', NULL)", name)
 		}
-		checkScopes(uses, scopes, &findings)
 	}
 
 	p.Add("%s", sqlUpdateAnswer)
-	p.Note(findings)
 	return nil
 }

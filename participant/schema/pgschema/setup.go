@@ -15,9 +15,7 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
-	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
 	"github.com/concordat-tx/concordat/participant/schema"
-	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
 // This file implements 'concordat database setup' for PostgreSQL. Plan only reads: it compares the database with what is
@@ -159,7 +157,7 @@ func (a *admin) Plan(ctx context.Context, options schema.Options) (*schema.Plan,
 	// The statements run in the order of these steps. Those after planSchema also rely on it to set p.From.
 	steps := []func(context.Context) error{
 		p.readRoles, p.planAgent, p.planApplications,
-		p.planSchema, p.planSettings, p.noteAdvisoryLocks, p.checkOwner, p.planAccess, p.checkServer,
+		p.planSchema, p.planSettings, p.checkOwner, p.planAccess,
 	}
 	for _, step := range steps {
 		if err := read(ctx, a.conn, func() error { return step(ctx) }); err != nil {
@@ -167,6 +165,10 @@ func (a *admin) Plan(ctx context.Context, options schema.Options) (*schema.Plan,
 		}
 	}
 
+	p.runChecks(ctx)
+
+	// Event triggers have run by now, and some enable row-level security on every new table.
+	p.Add("DO $$ BEGIN IF EXISTS (%s) THEN RAISE 'row-level security was enabled on Concordat''s tables, and would hide their rows'; END IF; END $$", sqlSecuredTables)
 	p.Add("SELECT setval('concordat.closed_instance', 0, false)") // reopens the server; last, because a rollback would not undo it
 	p.Add("COMMIT")
 
@@ -394,25 +396,19 @@ func (p *planner) planAccess(ctx context.Context) error {
 	return err
 }
 
-// checkServer adds the problems and warnings about the server's settings and publications.
-func (p *planner) checkServer(ctx context.Context) error {
-	problems, err := CheckServer(ctx, p.conn, p.agent.name, p.owner.name)
-	if err != nil {
-		return err
+// runChecks adds the results of the list of checks, and the advice about the DSN.
+func (p *planner) runChecks(ctx context.Context) {
+	c := checker{
+		session: p.session, roles: []string{p.agent.name, p.owner.name}, options: p.options,
+		isSetUp: p.schemaExists(), listsSettings: true, changesTables: p.From != p.To,
 	}
-	p.Problems = append(p.Problems, problems...)
+	var report schema.Report
+	report.Run(ctx, c.checks())
+	p.Note(report)
 
-	// Only a change of the tables can stop a subscriber that works now.
-	level := pb.Finding_BROKEN
-	then := "; then run setup here with --allow-published"
-	if changesTables := p.From != p.To; p.options.AllowPublished || !changesTables {
-		level = pb.Finding_ADVICE
-		then = ""
+	for _, finding := range CheckConnection(&p.conn.Config().Config).In(schema.Other) {
+		p.Warn("%s", finding)
 	}
-	var findings sqlbranch.Findings
-	err = errors.Join(checkDurability(ctx, p.conn, &findings), checkKnownRisks(ctx, p.conn, &findings), checkPublications(ctx, p.conn, &findings, level, then))
-	p.Note(findings)
-	return err
 }
 
 func (a *admin) Apply(ctx context.Context, plan *schema.Plan) error {
@@ -423,10 +419,23 @@ func (a *admin) Apply(ctx context.Context, plan *schema.Plan) error {
 	for _, statement := range plan.Statements {
 		if _, err := a.conn.Exec(ctx, statement); err != nil {
 			_, _ = a.conn.Exec(ctx, "ROLLBACK") // if this fails too, the session's end rolls back
-			return fmt.Errorf("the setup has failed, and can be repeated: %w", err)
+			return fmt.Errorf("the setup has failed, and can be repeated: %w%s", err, a.eventTriggerHint(ctx))
 		}
 	}
 	return nil
+}
+
+// eventTriggerHint returns a suffix for the error of a failed setup, if event triggers may have caused it.
+func (a *admin) eventTriggerHint(ctx context.Context) string {
+	var triggers []string
+	err := read(ctx, a.conn, func() error { return a.conn.QueryRow(ctx, "SELECT ARRAY("+sqlEventTriggers+")").Scan(&triggers) })
+	if err != nil || len(triggers) == 0 {
+		return ""
+	}
+
+	var found schema.Findings
+	found.Add(eventTriggers, triggers...)
+	return "\nA possible cause is the database's " + found[0].String()
 }
 
 // scramVerifier returns a password in the form that the server stores (RFC 5802), which keeps the password itself out of

@@ -16,7 +16,6 @@ import (
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/agent"
 	"github.com/concordat-tx/concordat/participant/schema"
-	"github.com/concordat-tx/concordat/participant/schema/myschema"
 )
 
 // withDefaultPassword adds a password to a DSN of MariaDB or MySQL that has a user, but no password.
@@ -82,16 +81,18 @@ func (d *dev) prepareDatabase(ctx context.Context, spec agentspec.Spec) error {
 	if err != nil {
 		return err
 	}
-	for _, warning := range plan.Warnings {
-		if isFirstSetup := plan.From == 0; isFirstSetup && strings.HasPrefix(warning, myschema.OnlineDDLSubject) {
-			spec.Log.Warn(warning)
-		}
-	}
 
 	state, err := admin.Inspect(ctx)
 	if err != nil {
 		return err
 	}
+
+	for _, finding := range plan.Findings.In(schema.Blocker, schema.WrongData, schema.Refused, schema.Other, schema.NotRun) {
+		if isFirstSetup := state.Version == 0; isFirstSetup || !finding.IsInherent {
+			spec.Log.Warn(finding.String())
+		}
+	}
+
 	former, err := d.formerParticipants(ctx, admin, state)
 	if err != nil {
 		return err

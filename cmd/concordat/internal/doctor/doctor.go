@@ -17,7 +17,7 @@ import (
 // Finding is the result of one check. The field comments appear in docs/reference/cli.md.
 type Finding struct {
 	About   string `json:"about"`   // cluster, or ROLE/NAME.
-	Level   string `json:"level"`   // FINE, ADVICE or BROKEN.
+	Level   string `json:"level"`   // FINE, UNKNOWN, ADVICE or BROKEN.
 	Subject string `json:"subject"` // What was checked.
 	Message string `json:"message"` // What was found.
 	Fix     string `json:"mend"`    // How to fix the problem; empty if FINE.
@@ -25,9 +25,10 @@ type Finding struct {
 
 // The levels of a finding.
 var (
-	Fine   = pb.Finding_FINE.String()
-	Advice = pb.Finding_ADVICE.String()
-	Broken = pb.Finding_BROKEN.String()
+	Fine    = pb.Finding_FINE.String()
+	Unknown = pb.Finding_UNKNOWN.String()
+	Advice  = pb.Finding_ADVICE.String()
+	Broken  = pb.Finding_BROKEN.String()
 )
 
 // Examine runs all checks, and changes nothing. creds are the credentials of c, or nil without TLS.

@@ -20,9 +20,11 @@ import (
 	"golang.org/x/sync/semaphore"
 
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/checksum"
+	"github.com/concordat-tx/concordat/cmd/concordat/internal/dbadmin"
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/devdb"
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/settle"
 	"github.com/concordat-tx/concordat/internal/retry"
+	"github.com/concordat-tx/concordat/participant/schema"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -126,7 +128,29 @@ func (c *check) run(ctx context.Context) (*pb.RollbackCheck, error) {
 	isLeftover := func(run settle.Run) bool {
 		return slices.ContainsFunc(leftovers, func(old settle.Run) bool { return old.ID == run.ID })
 	}
-	return c.summarize(after, slices.DeleteFunc(unfinished, isLeftover)), nil
+	result := c.summarize(after, slices.DeleteFunc(unfinished, isLeftover))
+
+	for i, db := range c.Databases {
+		if result.Databases[i].BlindSpots, err = findBlindSpots(ctx, db); err != nil {
+			return nil, fmt.Errorf("cannot check the database %s: %w", db.Participant, err)
+		}
+	}
+	return result, nil
+}
+
+// findBlindSpots returns the findings of 'concordat database check' about writes that no comparison of db's tables shows.
+func findBlindSpots(ctx context.Context, db devdb.Database) ([]*pb.Finding, error) {
+	ctx, cancel := context.WithTimeout(ctx, schema.CheckTimeout)
+	defer cancel()
+
+	admin, err := dbadmin.Connect(ctx, cmp.Or(db.Postgres, db.MySQL))
+	if err != nil {
+		return nil, err
+	}
+	defer admin.Close()
+
+	findings := admin.Check(ctx).Findings
+	return slices.DeleteFunc(findings, func(f schema.Finding) bool { return !f.HidesEscapes }).Proto(), nil
 }
 
 func (c *check) summarize(after []reading, unfinished []settle.Run) *pb.RollbackCheck {
