@@ -85,8 +85,10 @@ func readInstalled(ctx context.Context, conn *pgx.Conn) (installed schema.Instal
 	return installed, err
 }
 
-// sqlSecuredTables selects those of Concordat's tables that have row-level security. It hides their rows without an error.
-const sqlSecuredTables = `SELECT oid::regclass::text FROM pg_class WHERE relnamespace = to_regnamespace('concordat') AND relrowsecurity`
+// sqlSecuredTables selects those of Concordat's tables whose rows are hidden by row-level security, without an error.
+// The guide to SQL payloads adds policies to the tables that have rows for each participant.
+const sqlSecuredTables = `SELECT oid::regclass::text FROM pg_class WHERE relnamespace = to_regnamespace('concordat') AND relrowsecurity
+	AND (relname IN ('migration', 'setting') OR NOT EXISTS (SELECT FROM pg_policy WHERE polrelid = pg_class.oid))`
 
 func checkRowSecurity(ctx context.Context, conn *pgx.Conn) error {
 	var tables []string
