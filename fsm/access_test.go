@@ -60,8 +60,8 @@ func TestAuditResultIsSetOnce(t *testing.T) {
 	f := newFixture(t)
 	f.apply(audit("node/n1", "a", ""), audit("node/n1", "a", ""))
 	snapshot := f.m.Snapshot()
-	f.apply(audit("participant/p", "a", "forged"), audit("node/n1", "a", "OK"), audit("node/n1", "a", ""), audit("node/n1", "a", "changed"))
-	if records, more := f.m.Audit(0, 1); !more || records[0].Number != 2 || records[0].Recorder != "participant/p" {
+	f.apply(audit("node/n2", "a", "forged"), audit("node/n1", "a", "OK"), audit("node/n1", "a", ""), audit("node/n1", "a", "changed"))
+	if records, more := f.m.Audit(0, 1); !more || records[0].Number != 2 || records[0].Recorder != "node/n2" {
 		t.Errorf("newest record %+v, more %v", records[0], more)
 	}
 	if records, more := f.m.Audit(2, 1); more || records[0].Number != 1 || records[0].Result != "OK" {
@@ -72,14 +72,31 @@ func TestAuditResultIsSetOnce(t *testing.T) {
 	}
 }
 
-func TestParticipantEvictsOnlyItsOwnRecords(t *testing.T) {
+// backupAudit is a record of a call by the identity backup/NAME.
+func backupAudit(name, id string) *fsmpb.Command {
+	c := audit("node/n1", id, "OK")
+	c.GetAudit().Caller = "backup/" + name
+	return c
+}
+
+func TestBackupRoleEvictsOnlyItsOwnRecords(t *testing.T) {
 	f := newFixture(t)
-	f.accept(audit("participant/honest", "first", "OK"))
-	for i := range maxParticipantAuditRecords + 1 {
-		f.accept(audit("participant/p", strconv.Itoa(i), "OK"))
+	f.accept(audit("node/n1", "operator", "OK"))
+	f.accept(backupAudit("honest", "honest"))
+	for i := range maxBackupAuditRecords + 1 {
+		f.accept(backupAudit("flood", strconv.Itoa(i)))
 	}
-	if records, _ := f.m.Audit(4, 3); len(records) != 2 || records[0].ID != "1" || records[1].ID != "first" {
-		t.Errorf("%d of the first three records are left, the oldest is %+v", len(records), records[len(records)-1])
+
+	var oldest []string
+	records, _ := f.m.Audit(5, 4)
+	for _, r := range records {
+		oldest = append(oldest, r.ID)
+	}
+	if want := []string{"1", "honest", "operator"}; !slices.Equal(oldest, want) {
+		t.Errorf("of the first four records, %v are left, want %v", oldest, want)
+	}
+	if point := f.m.SnapshotWithoutTransactions().audit; len(point) != 1 || point[0].ID != "operator" {
+		t.Errorf("a restore point has %d records, the oldest is %+v", len(point), point[0])
 	}
 }
 
@@ -88,15 +105,15 @@ func TestAuditIsBounded(t *testing.T) {
 	for i := range uint64(maxAuditRecords) {
 		f.m.audit = append(f.m.audit, &AuditRecord{Number: i + 1, Recorder: "node/n1"})
 	}
-	for i := range maxParticipantAuditRecords + 5 {
-		f.accept(audit("participant/p", strconv.Itoa(i), "OK"))
+	for i := range maxBackupAuditRecords + 5 {
+		f.accept(backupAudit("nightly", strconv.Itoa(i)))
 	}
 	f.accept(audit("node/n1", "last", strings.Repeat("x", 2*MaxReasonBytes)))
 	records, _ := f.m.Audit(0, 2*maxAuditRecords)
-	if len(records) != maxAuditRecords+maxParticipantAuditRecords || len(records[0].Result) != MaxReasonBytes {
+	if len(records) != maxAuditRecords+maxBackupAuditRecords || len(records[0].Result) != MaxReasonBytes {
 		t.Errorf("%d records, the newest with a result of %d bytes", len(records), len(records[0].Result))
 	}
 	if slices.Reverse(records); records[0].Number != 2 || records[maxAuditRecords-1].ID != "5" {
-		t.Errorf("the oldest record of a node is %+v, of a participant %+v", records[0], records[maxAuditRecords-1])
+		t.Errorf("the oldest record of a node is %+v, of the backup role %+v", records[0], records[maxAuditRecords-1])
 	}
 }

@@ -7,13 +7,13 @@ import (
 	"github.com/concordat-tx/concordat/fsm/fsmpb"
 )
 
-// Limits of the audit log. The nodes share one limit. Each participant has its own, so that it can displace only
-// its own records.
+// Limits of the audit log. Operators and nodes share one limit. Each identity with the backup role has its own, so that
+// it can displace only its own records.
 const (
-	maxAuditRecords            = 10_000
-	maxParticipantAuditRecords = 1_000
-	MaxAuditRequestBytes       = 2 << 10
-	maxAuditNameBytes          = 128
+	maxAuditRecords       = 10_000
+	maxBackupAuditRecords = 1_000
+	MaxAuditRequestBytes  = 2 << 10
+	maxAuditNameBytes     = 128
 )
 
 // AuditRecord describes one action of an operator. It is immutable once stored. The message AuditRecord of
@@ -26,7 +26,7 @@ type AuditRecord struct {
 	Method, Request, Reason, Result string
 }
 
-func (r *AuditRecord) fromParticipant() bool { return strings.HasPrefix(r.Recorder, "participant/") }
+func (r *AuditRecord) byBackupRole() bool { return strings.HasPrefix(r.Caller, "backup/") }
 
 // Audit returns up to limit records, newest first. If before is not 0, their numbers are below it.
 func (m *Machine) Audit(before uint64, limit int) (records []*AuditRecord, more bool) {
@@ -57,13 +57,13 @@ func (m *Machine) AddAudit(unixMS int64, c *fsmpb.Audit) {
 			}
 			return
 		}
-		if old.Recorder == r.Recorder || !old.fromParticipant() && !r.fromParticipant() {
+		if old.Caller == r.Caller || !old.byBackupRole() && !r.byBackupRole() {
 			oldest = i
 			count++
 		}
 		r.Number = max(r.Number, old.Number+1)
 	}
-	if count == maxAuditRecords || r.fromParticipant() && count == maxParticipantAuditRecords {
+	if count == maxAuditRecords || r.byBackupRole() && count == maxBackupAuditRecords {
 		m.audit = slices.Delete(m.audit, oldest, oldest+1)
 	}
 	m.audit = append(m.audit, r)

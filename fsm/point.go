@@ -7,7 +7,8 @@ import (
 
 // This file implements the cluster's part of a restore point (docs/design/pause.md).
 
-// pointAuditRecords is how many of the newest audit records a restore point has.
+// pointAuditRecords is how many of the newest audit records a restore point has. It has none of the backup role,
+// which could otherwise displace the others.
 const pointAuditRecords = 100
 
 // SnapshotWithoutTransactions returns the state that a restore point needs. Its size does not depend on the load.
@@ -19,7 +20,8 @@ func (m *Machine) SnapshotWithoutTransactions() *Snapshot {
 	s.nodes = maps.Clone(m.nodes)
 	s.participants = maps.Clone(m.participants)
 	s.attempts = slices.Clone(m.attempts)
-	s.audit = slices.Clone(m.audit[max(0, len(m.audit)-pointAuditRecords):])
+	audit := slices.DeleteFunc(slices.Clone(m.audit), (*AuditRecord).byBackupRole)
+	s.audit = audit[max(0, len(audit)-pointAuditRecords):]
 	s.txns = nil
 	s.kept = nil
 	s.finished = finishedTxns{forgottenRecord: m.index}

@@ -23,7 +23,7 @@ type row struct {
 	NonMembers bool
 	// Audited methods run for an operator or a node only after the audit log has a record of the call.
 	Audited bool
-	// Frequent exempts the backup role from Audited. A job that runs every minute would displace the operators' records.
+	// Frequent exempts the backup role from Audited. A job that runs every minute would displace the records of its backups.
 	Frequent bool
 	// CreatesLog means that no audit log exists before the method has succeeded. Its record is added then.
 	CreatesLog bool

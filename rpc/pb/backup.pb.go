@@ -171,7 +171,7 @@ type RestorePoint struct {
 	Targets []*RecoveryTarget `protobuf:"bytes,4,rep,name=targets,proto3" json:"targets,omitempty"`
 	// The participants that the point does not cover.
 	Excluded []string `protobuf:"bytes,5,rep,name=excluded,proto3" json:"excluded,omitempty"`
-	// A backup of the cluster without transactions, and with only the newest 100 records of the audit log.
+	// A backup of the cluster without transactions, and with only the newest 100 audit records of operators and nodes.
 	Cluster       []byte `protobuf:"bytes,6,opt,name=cluster,proto3" json:"cluster,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
