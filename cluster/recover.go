@@ -121,11 +121,14 @@ func (s *StoredState) apply(entries []raft.Log) error {
 	return nil
 }
 
+// startedBy is the user who started this process. If that is root, a command goes on as the owner of the data directory.
+var startedBy = os.Getuid()
+
 // AuditOffline records a restore or recovery in the state that StartGeneration writes next. An offline command has no
-// credentials, so the user id of this process is recorded as the caller.
+// credentials, so the user who started it is recorded as the caller.
 func AuditOffline(state *fsm.Machine, nodeID, method, reason string) {
 	state.AddAudit(time.Now().UnixMilli(), &fsmpb.Audit{
-		Id: datadir.RandomID(), Recorder: "node/" + nodeID, Caller: fmt.Sprintf("uid/%d", os.Getuid()), Method: method,
+		Id: datadir.RandomID(), Recorder: "node/" + nodeID, Caller: fmt.Sprintf("uid/%d", startedBy), Method: method,
 		Request: fmt.Sprintf(`{"generation":%d,"index":"%d"}`, state.Generation(), state.Index()), Reason: reason, Result: "OK",
 	})
 }
@@ -165,7 +168,7 @@ func CheckFirstNode(state *fsm.Machine, nodeID string) error {
 
 // writeState writes a snapshot of state, and an empty log with its term.
 func writeState(dir string, self Member, state *fsm.Machine) error {
-	snaps, err := raft.NewFileSnapshotStoreWithLogger(dir, retainSnapshots, hclog.NewNullLogger())
+	snaps, err := openPrivateSnapshots(dir, hclog.NewNullLogger())
 	if err != nil {
 		return err
 	}

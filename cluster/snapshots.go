@@ -23,7 +23,7 @@ import (
 // snapshotStore wraps Raft's file store and makes its errors fatal. Raft alone would skip an unreadable snapshot
 // and start from an older one, or from none.
 type snapshotStore struct {
-	store    *raft.FileSnapshotStore
+	store    privateSnapshots
 	dir      string
 	watchdog *logstore.Watchdog
 	metrics  *metrics
@@ -34,15 +34,48 @@ type snapshotStore struct {
 }
 
 func openSnapshots(dataDir string, watchdog *logstore.Watchdog, metrics *metrics, log hclog.Logger) (*snapshotStore, error) {
-	store, err := raft.NewFileSnapshotStoreWithLogger(dataDir, retainSnapshots, log)
+	store, err := openPrivateSnapshots(dataDir, log)
 	if err != nil {
 		return nil, fmt.Errorf("snapshots: %w", err)
 	}
 	s := &snapshotStore{
-		store: store, dir: filepath.Join(dataDir, datadir.SnapshotsDir), watchdog: watchdog, metrics: metrics,
+		store: store, dir: store.dir, watchdog: watchdog, metrics: metrics,
 		creating: make(chan struct{}, 1),
 	}
 	return s, s.check()
+}
+
+// privateSnapshots is Raft's file store with the modes of the other data files. Snapshots contain payloads, and Raft
+// alone would let every user read them.
+type privateSnapshots struct {
+	*raft.FileSnapshotStore
+	dir string
+}
+
+func openPrivateSnapshots(dataDir string, log hclog.Logger) (privateSnapshots, error) {
+	dir := filepath.Join(dataDir, datadir.SnapshotsDir)
+	if err := os.MkdirAll(dir, 0o700); err != nil {
+		return privateSnapshots{}, err
+	}
+	store, err := raft.NewFileSnapshotStoreWithLogger(dataDir, retainSnapshots, log)
+	return privateSnapshots{store, dir}, err
+}
+
+// Create implements raft.SnapshotStore.
+func (p privateSnapshots) Create(version raft.SnapshotVersion, index, term uint64, configuration raft.Configuration,
+	configurationIndex uint64, trans raft.Transport,
+) (raft.SnapshotSink, error) {
+	sink, err := p.FileSnapshotStore.Create(version, index, term, configuration, configurationIndex, trans)
+	if err != nil {
+		return nil, err
+	}
+
+	dir := filepath.Join(p.dir, sink.ID()+".tmp")
+	err = cmp.Or(os.Chmod(dir, 0o700), os.Chmod(filepath.Join(dir, "meta.json"), 0o600), os.Chmod(filepath.Join(dir, "state.bin"), 0o600))
+	if err != nil {
+		return nil, errors.Join(err, sink.Cancel())
+	}
+	return sink, nil
 }
 
 // firstSnapshotCheck is the polling interval of takeFirstSnapshot.

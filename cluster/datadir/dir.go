@@ -114,6 +114,7 @@ type Peer struct {
 type Dir struct {
 	path string
 	lock *flock.Flock
+	save func(path string, v any) error // writeJSON, unless a test makes it hang
 
 	// Each of these serializes the updates of one file. Readers do not take them, so that a node with a hung disk can
 	// still report its status.
@@ -146,7 +147,7 @@ func lock(path string) (*Dir, error) {
 	if err := os.MkdirAll(path, 0o700); err != nil {
 		return nil, fmt.Errorf("data directory: %w", err)
 	}
-	d := &Dir{path: path, lock: flock.New(filepath.Join(path, LockFile), flock.SetPermissions(0o600))}
+	d := &Dir{path: path, lock: flock.New(filepath.Join(path, LockFile), flock.SetPermissions(0o600)), save: writeJSON}
 	ctx, cancel := context.WithTimeout(context.Background(), lockTimeout)
 	defer cancel()
 	locked, err := d.lock.TryLockContext(ctx, 20*time.Millisecond)
@@ -219,7 +220,7 @@ func (d *Dir) create(nodeID string) error {
 		return fmt.Errorf("%s is not the data directory of a node: it has no %s", d.path, NodeFile)
 	}
 	d.identity = Identity{Format: dataFormat, ID: nodeID, Incarnation: RandomID(), Starts: Starts{}.Next()}
-	return writeJSON(d.File(NodeFile), d.identity)
+	return d.save(d.File(NodeFile), d.identity)
 }
 
 // File returns the path of the named file in the directory.
@@ -264,7 +265,7 @@ func (d *Dir) Update(change func(*Identity)) error {
 	if change(&next); reflect.DeepEqual(next, d.Identity()) {
 		return nil
 	}
-	err := writeJSON(d.File(NodeFile), next)
+	err := d.save(d.File(NodeFile), next)
 	if err != nil {
 		return err
 	}
@@ -295,7 +296,7 @@ func (d *Dir) UpdatePeer(id string, change func(old Peer) Peer) error {
 
 	peers := maps.Clone(d.peers) // only this method replaces the map
 	peers[id] = next
-	err := writeJSON(d.File(PeersFile), peersRecord{Format: dataFormat, Peers: peers})
+	err := d.save(d.File(PeersFile), peersRecord{Format: dataFormat, Peers: peers})
 	if err != nil {
 		return err
 	}

@@ -6,7 +6,6 @@ import (
 	"path/filepath"
 	"reflect"
 	"strings"
-	"syscall"
 	"testing"
 	"time"
 )
@@ -115,18 +114,13 @@ func TestHungWriteBlocksNoReader(t *testing.T) {
 	}
 	defer d.Close()
 
-	// Opening a named pipe for writing blocks until it has a reader.
-	pipe := d.File(PeersFile) + ".tmp"
-	if err := syscall.Mkfifo(pipe, 0o600); err != nil {
-		t.Fatal(err)
-	}
-	defer func() { _, _ = os.ReadFile(pipe) }()
-
 	writing := make(chan struct{})
-	go d.UpdatePeer("n2", func(Peer) Peer {
+	d.save = func(string, any) error {
 		close(writing)
-		return Peer{Incarnation: "new"}
-	})
+		<-t.Context().Done()
+		return nil
+	}
+	go d.UpdatePeer("n2", func(Peer) Peer { return Peer{Incarnation: "new"} })
 	<-writing
 
 	read := make(chan Peer, 1)

@@ -43,7 +43,7 @@ func writeJSON(path string, v any) error {
 
 // ReplaceFile writes a file with mode 0600 atomically and durably: a crash leaves the old or the new content.
 func ReplaceFile(path string, b []byte) error {
-	tmp, err := os.OpenFile(path+".tmp", os.O_WRONLY|os.O_CREATE|os.O_TRUNC, 0o600)
+	tmp, err := CreateFile(path + ".tmp")
 	if err != nil {
 		return err
 	}
@@ -56,6 +56,13 @@ func ReplaceFile(path string, b []byte) error {
 		return err
 	}
 	return Sync(filepath.Dir(path))
+}
+
+// CreateFile creates an empty file with mode 0600. It removes any existing file instead of truncating it, because that
+// may be another user's link, or a file that another user can read.
+func CreateFile(path string) (*os.File, error) {
+	_ = unix.Unlink(path) // if the file remains, OpenFile fails
+	return os.OpenFile(path, os.O_RDWR|os.O_CREATE|os.O_EXCL, 0o600)
 }
 
 // Sync syncs a file or a directory.

@@ -6,7 +6,6 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
-	"syscall"
 	"time"
 )
 
@@ -23,8 +22,7 @@ var dataFiles = []string{LogFile, SnapshotsDir, PeersFile, NodeFile}
 
 // Reset atomically gives a data directory new content and a new incarnation. fill runs while the directory is
 // locked. It may write a log and snapshots to staging, and returns the node's identity. If it fails, nothing
-// changes. Existing data, which may be damaged, moves to a subdirectory named previous-TIME. If root runs Reset,
-// the new files get the owner of the directory.
+// changes. Existing data, which may be damaged, moves to a subdirectory named previous-TIME.
 func Reset(path string, fill func(staging string) (Identity, error)) (err error) {
 	d, err := lock(path)
 	if err != nil {
@@ -45,33 +43,10 @@ func Reset(path string, fill func(staging string) (Identity, error)) (err error)
 	if err := writeJSON(filepath.Join(staging, NodeFile), id); err != nil {
 		return err
 	}
-	if err := inheritOwner(path); err != nil {
-		return err
-	}
 	if err := move(staging, d.File(resetMovingOut)); err != nil {
 		return err
 	}
 	return d.completeReset()
-}
-
-// inheritOwner gives the lock file and the staged files the owner and group of the data directory, if root has
-// created them. The service, which runs as that owner, could not open them otherwise.
-func inheritOwner(path string) error {
-	info, err := os.Stat(path)
-	if err != nil || os.Geteuid() != 0 {
-		return err
-	}
-	// The owner can replace any file with a link, so no path may lead out of the directory.
-	root, err := os.OpenRoot(path)
-	if err != nil {
-		return err
-	}
-	defer root.Close()
-	owner := info.Sys().(*syscall.Stat_t)
-	chown := func(name string, _ fs.DirEntry, err error) error {
-		return errors.Join(err, root.Lchown(name, int(owner.Uid), int(owner.Gid)))
-	}
-	return errors.Join(chown(LockFile, nil, nil), fs.WalkDir(root.FS(), resetWriting, chown))
 }
 
 // completeReset performs the remaining steps of a Reset, if there are any.

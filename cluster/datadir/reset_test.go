@@ -2,13 +2,9 @@ package datadir
 
 import (
 	"errors"
-	"io/fs"
 	"os"
 	"path/filepath"
-	"syscall"
 	"testing"
-
-	"github.com/concordat-tx/concordat/test/support/skip"
 )
 
 // After a crash at any step of Reset, Open finds all of the new files, and the old ones are kept.
@@ -36,30 +32,5 @@ func TestInterruptedReset(t *testing.T) {
 		if err = errors.Join(err, d.Close()); err != nil || d.Identity().Incarnation != "new" || string(log) != "new" || len(kept) != 3 {
 			t.Errorf("after %d moves: incarnation %s, log %s, kept %v, error %v", done, d.Identity().Incarnation, log, kept, err)
 		}
-	}
-}
-
-// The service must be able to open a directory that root has reset.
-func TestResetKeepsTheOwner(t *testing.T) {
-	skip.IfMissing(t, skip.NeedsRoot("give a file away"))
-	const owner = 1234
-	dir := t.TempDir()
-	if err := os.Chown(dir, owner, owner); err != nil {
-		t.Fatal(err)
-	}
-	err := Reset(dir, func(staging string) (Identity, error) {
-		return Identity{ID: "n1"}, os.MkdirAll(filepath.Join(staging, SnapshotsDir, "1"), 0o700)
-	})
-	err = errors.Join(err, filepath.Walk(dir, func(path string, info fs.FileInfo, err error) error {
-		if err != nil {
-			return err
-		}
-		if s := info.Sys().(*syscall.Stat_t); s.Uid != owner || s.Gid != owner {
-			t.Errorf("%s belongs to %d:%d", path, s.Uid, s.Gid)
-		}
-		return nil
-	}))
-	if err != nil {
-		t.Fatal(err)
 	}
 }

@@ -18,6 +18,7 @@ import (
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/provision"
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/internal/alerting"
+	"github.com/concordat-tx/concordat/internal/owner"
 	"github.com/concordat-tx/concordat/node"
 	"github.com/concordat-tx/concordat/participant/agent"
 	"github.com/concordat-tx/concordat/participant/tcc"
@@ -140,6 +141,9 @@ func (f *agentFlags) run(ctx context.Context, a *app) (err error) {
 	defer stopTracing()
 
 	if f.dataDir != nil {
+		if err := owner.Become(*f.dataDir); err != nil {
+			return fmt.Errorf("--data-dir: %w", err)
+		}
 		if err := os.MkdirAll(*f.dataDir, 0o700); err != nil {
 			return fmt.Errorf("--data-dir: %w", err)
 		}

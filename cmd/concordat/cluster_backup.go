@@ -12,6 +12,7 @@ import (
 	"github.com/concordat-tx/concordat/cluster/backup"
 	"github.com/concordat-tx/concordat/cluster/datadir"
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/internal/owner"
 	"github.com/concordat-tx/concordat/rpc/client"
 )
 
@@ -71,7 +72,7 @@ func checkDestination(path string) error {
 	if info, err := os.Stat(filepath.Dir(path)); err != nil || !info.IsDir() {
 		return usageErrorf("FILE: %s is not an accessible directory; create it first", filepath.Dir(path))
 	}
-	return nil
+	return owner.CheckLinks(path)
 }
 
 // save replaces a file atomically, and returns a description of the destination for the command's summary. If path is

@@ -11,6 +11,7 @@ import (
 	"github.com/concordat-tx/concordat/cluster"
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/config"
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/internal/owner"
 )
 
 func newClusterRecoverCommand(a *app) *cobra.Command {
@@ -27,9 +28,9 @@ does every participant that it has contacted. The old files move to a subdirecto
 previous-TIME. Start the node as before, then start the others: an empty node joins, and
 one with old data needs 'concordat cluster replace'.
 
---config accepts the node's configuration file. When run as root, the command gives new
-files the same owner as the directory. It fails if the node's certificate (--credentials)
-is revoked in the log.`,
+--config accepts the node's configuration file. When run as root, the command continues
+as the owner of the directory. It fails if the node's certificate (--credentials) is
+revoked in the log.`,
 		Example: `  concordat cluster recover --data-dir data/n1 --dry-run
   concordat cluster recover --data-dir data/n1`,
 	})
@@ -42,6 +43,11 @@ is revoked in the log.`,
 		if *dir == "" {
 			return usageErrorf("--data-dir is required: specify the data directory of the stopped node")
 		}
+		credentials := a.loadNodeCredentials()
+		if err := owner.Become(*dir); err != nil {
+			return err
+		}
+
 		stored, err := cluster.ReadState(*dir)
 		if err != nil {
 			return err
@@ -51,7 +57,7 @@ is revoked in the log.`,
 			return nil
 		}
 
-		if err := a.checkNotRevoked(stored.Machine.Policy(), stored.NodeID); err != nil {
+		if err := a.checkNotRevoked(credentials, stored.Machine.Policy(), stored.NodeID); err != nil {
 			return err
 		}
 		cluster.AuditOffline(stored.Machine, stored.NodeID, "Recover", a.reason)

@@ -1,9 +1,7 @@
 package main
 
 import (
-	"errors"
 	"fmt"
-	"os"
 	"slices"
 	"strings"
 
@@ -12,6 +10,7 @@ import (
 	"github.com/concordat-tx/concordat/cluster/backup"
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/config"
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/internal/owner"
 	"github.com/concordat-tx/concordat/rpc/auth"
 )
 
@@ -23,7 +22,7 @@ func newClusterRestoreCommand(a *app) *cobra.Command {
 cluster. Run this for one node only; the others start empty and join it. All decisions
 since the backup are lost, so prefer 'concordat cluster recover' if any node has its data.
 FILE may be - for standard input. --config accepts the node's configuration file. When run
-as root, the command gives new files the same owner as the directory. It fails if the
+as root, the command continues as the owner of the directory. It fails if the
 node's id or certificate (--credentials) is revoked in the backup.
 
 The restored cluster does not contact a participant until that participant registers with
@@ -44,7 +43,10 @@ https://github.com/concordat-tx/concordat/blob/main/docs/operate/after-restore.m
 		}
 		state, sum, err := a.readBackup(args[0])
 		if err == nil {
-			err = a.checkNotRevoked(state.Policy(), *id)
+			err = a.checkNotRevoked(a.loadNodeCredentials(), state.Policy(), *id)
+		}
+		if err == nil {
+			err = owner.Become(*dir)
 		}
 		if err == nil {
 			err = backup.Restore(state, *dir, *id, a.reason)
@@ -60,31 +62,48 @@ https://github.com/concordat-tx/concordat/blob/main/docs/operate/after-restore.m
 	})
 }
 
+// nodeCredentials returns the credentials with which a node will run, or nil if it will issue new ones when it starts.
+type nodeCredentials func(node auth.Identity) (*auth.Credentials, error)
+
+// loadNodeCredentials reads --credentials at once, because a command may learn the node's id only after it has given up
+// the privileges of root. The result reports any error.
+func (a *app) loadNodeCredentials() nodeCredentials {
+	path, err := auth.Locate(a.credentials)
+	if dir := auth.Directory(path); err == nil && dir.HasCA() {
+		issued, err := dir.List()
+		return func(node auth.Identity) (*auth.Credentials, error) {
+			for _, creds := range issued {
+				if creds.Path() == dir.File(node) {
+					return creds, nil
+				}
+			}
+			return nil, err
+		}
+	}
+
+	var creds *auth.Credentials
+	if err == nil {
+		creds, err = auth.Load(path)
+	}
+	return func(auth.Identity) (*auth.Credentials, error) { return creds, err }
+}
+
 // checkNotRevoked returns an error if policy revokes the certificate with which a node will run. That node would start
 // and lead, but every other process would refuse it as soon as it had received the policy.
-func (a *app) checkNotRevoked(policy *fsm.Policy, nodeID string) error {
+func (a *app) checkNotRevoked(credentialsOf nodeCredentials, policy *fsm.Policy, nodeID string) error {
 	isSerial := func(revoked string) bool { return !strings.Contains(revoked, "/") } // an identity is ROLE/NAME
 	if a.insecure || !slices.ContainsFunc(policy.Revoked, isSerial) {
 		return nil
 	}
 
 	node := auth.Node.Named(nodeID)
-	path, err := auth.Locate(a.credentials)
-	if err != nil {
-		return err
-	}
-	if dir := auth.Directory(path); dir.HasCA() {
-		path = dir.File(node)
-		if _, err := os.Stat(path); errors.Is(err, os.ErrNotExist) {
-			return nil // the node will issue a new certificate when it starts
-		}
-	}
-
-	creds, err := auth.Load(path)
+	creds, err := credentialsOf(node)
 	switch {
 	case err != nil:
+	case creds == nil:
+		return nil
 	case creds.Self().Identity != node:
-		err = fmt.Errorf("%s belongs to %s", path, creds.Self().Identity)
+		err = fmt.Errorf("%s belongs to %s", creds.Path(), creds.Self().Identity)
 	case policy.IsRevoked(creds.Self().Serial()):
 		return fmt.Errorf("the certificate in %s (serial number %s) is revoked in this cluster, so no node or participant would accept it: "+
 			"replace the file with one from 'concordat cert issue node %s'", creds.Path(), creds.Self().Serial(), nodeID)

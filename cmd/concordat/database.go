@@ -14,8 +14,10 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/concordat-tx/concordat/cluster/datadir"
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/config"
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/dbadmin"
+	"github.com/concordat-tx/concordat/internal/owner"
 	"github.com/concordat-tx/concordat/participant/schema"
 )
 
@@ -129,7 +131,7 @@ func (s *databaseSetup) run(ctx context.Context, admin schema.Admin) error {
 
 	// Write the file first, so that a failure cannot leave a user whose password nobody knows.
 	if generated {
-		if err := os.WriteFile(s.passwordFile, []byte(s.options.AgentPassword+"\n"), 0o600); err != nil {
+		if err := datadir.ReplaceFile(s.passwordFile, []byte(s.options.AgentPassword+"\n")); err != nil {
 			return fmt.Errorf("--agent-password-file: cannot write it: %w", errors.Unwrap(err)) // the path may be a misplaced password
 		}
 		fmt.Fprint(s.stderr, line("Wrote a new password to %s.", s.passwordFile))
@@ -177,6 +179,9 @@ func (s *databaseSetup) choosePassword() (generated bool, err error) {
 		return false, nil
 	}
 
+	if err := owner.CheckLinks(s.passwordFile); err != nil {
+		return false, err
+	}
 	content, err := os.ReadFile(s.passwordFile)
 	if errors.Is(err, fs.ErrNotExist) {
 		s.options.AgentPassword = rand.Text() + "-c1" // password policies require every class of character

@@ -121,7 +121,7 @@ https://github.com/concordat-tx/concordat/blob/main/docs/operate/consistent-back
 		}
 		point, state, err := r.readPoint(args[0])
 		if err == nil {
-			err = a.checkNotRevoked(state.Policy(), r.id)
+			err = a.checkNotRevoked(a.loadNodeCredentials(), state.Policy(), r.id)
 		}
 		if err == nil {
 			err = r.run(cmd.Context(), point, state)

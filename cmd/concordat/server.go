@@ -19,6 +19,7 @@ import (
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/agentspec"
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/daemon"
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/internal/owner"
 	"github.com/concordat-tx/concordat/node"
 	"github.com/concordat-tx/concordat/participant/agent"
 	"github.com/concordat-tx/concordat/rpc"
@@ -192,6 +193,9 @@ func (f *serverFlags) run(a *app, cmd *cobra.Command, args []string) error {
 		peers = append(peers, p.Address)
 	}
 	if cfg.Credentials, err = a.serverCredentials(ctx, cfg.Logger, auth.Node.Named(cfg.Cluster.NodeID), own, peers); err != nil {
+		return err
+	}
+	if err := owner.Become(cfg.Cluster.DataDir); err != nil {
 		return err
 	}
 	daemon.OnHangup(ctx, func() {

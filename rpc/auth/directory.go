@@ -12,9 +12,12 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"syscall"
 	"time"
 
 	"github.com/gofrs/flock"
+
+	"github.com/concordat-tx/concordat/internal/owner"
 )
 
 // Directory is the path of a directory that holds a CA and the credentials that it has issued:
@@ -91,6 +94,9 @@ func (d Directory) Create() error { return d.CreateWith(nil) }
 
 // CreateWith is like Create, but stores ca instead of a new CA, unless ca is nil.
 func (d Directory) CreateWith(ca *CA) error {
+	if err := owner.CheckLinks(string(d)); err != nil {
+		return err
+	}
 	if err := os.MkdirAll(string(d), 0o700); err != nil {
 		return err
 	}
@@ -185,7 +191,7 @@ func (d Directory) issue(ca *CA, r Request) (*Credentials, error) {
 
 // record appends a certificate to issuedFile, so that an operator can revoke it after its file was replaced.
 func (d Directory) record(c *Credentials) error {
-	f, err := os.OpenFile(d.path(issuedFile), os.O_WRONLY|os.O_APPEND|os.O_CREATE, 0o600)
+	f, err := os.OpenFile(d.path(issuedFile), os.O_WRONLY|os.O_APPEND|os.O_CREATE|syscall.O_NOFOLLOW, 0o600)
 	if err != nil {
 		return err
 	}
@@ -342,7 +348,10 @@ func (d Directory) withCA(use func(*CA) error) error {
 }
 
 func (d Directory) locked(run func() error) error {
-	lock := flock.New(d.path(".lock"))
+	if err := owner.CheckLinks(string(d)); err != nil {
+		return err
+	}
+	lock := flock.New(d.path(".lock"), flock.SetFlag(os.O_CREATE|os.O_RDONLY|syscall.O_NOFOLLOW))
 	if err := lock.Lock(); err != nil {
 		return fmt.Errorf("lock %s: %w", d, err)
 	}

@@ -52,6 +52,7 @@ func TestFilesAndLogs(t *testing.T) {
 	node := c.Nodes[0]
 	seats := c.Participants["seats"]
 	token := must(c.Client.CreateToken(c.ctx(), &pb.CreateTokenRequest{Identity: "operator/ann"})).GetSecret()
+	must(c.Client.Revoke(c.ctx(), &pb.Revocation{Identity: "operator/eve"})) // causes a snapshot
 	const injected = `x\nFORGED \u001b[2J`
 	for _, bearer := range []string{token + "x", token} {
 		for path, body := range map[string]string{
@@ -79,12 +80,18 @@ func TestFilesAndLogs(t *testing.T) {
 			t.Errorf("%q appears in:\n%s", text, shown)
 		}
 	}
+	eventually.True(t, "the node has a snapshot", func() bool {
+		return len(must(filepath.Glob(filepath.Join(c.Dir, node.ID, "snapshots", "*[0-9]", "state.bin")))) > 0
+	})
 	c.Kill(node.Process)
 	for _, dir := range []string{filepath.Join(c.Dir, node.ID), filepath.Join(c.Dir, seats.Name), string(c.Credentials)} {
 		if mode := must(os.Stat(dir)).Mode().Perm(); mode != 0o700 {
 			t.Errorf("%s has the mode %v", dir, mode)
 		}
-		_ = filepath.WalkDir(dir, func(path string, _ fs.DirEntry, _ error) error {
+		_ = filepath.WalkDir(dir, func(path string, entry fs.DirEntry, _ error) error {
+			if mode := must(entry.Info()).Mode().Perm(); strings.HasPrefix(path, filepath.Join(c.Dir, node.ID)) && mode&0o077 != 0 {
+				t.Errorf("%s has the mode %v", path, mode)
+			}
 			content, _ := os.ReadFile(path) // fails for directories
 			if slices.ContainsFunc(secrets, func(s string) bool { return strings.Contains(string(content), s) }) {
 				t.Errorf("%s contains a secret", path)

@@ -21,6 +21,7 @@ import (
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/daemon"
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/devdb"
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/rollbackcheck"
+	"github.com/concordat-tx/concordat/internal/owner"
 	"github.com/concordat-tx/concordat/node"
 	"github.com/concordat-tx/concordat/participant/agent"
 	"github.com/concordat-tx/concordat/rpc"
@@ -177,6 +178,9 @@ func (d *dev) lockDirectory(ctx context.Context) (_ *flock.Flock, err error) {
 	}
 	if err == nil {
 		d.Dir, err = filepath.Abs(d.Dir)
+	}
+	if err == nil {
+		err = owner.Become(d.Dir)
 	}
 	if err == nil {
 		err = os.MkdirAll(d.Dir, 0o700)

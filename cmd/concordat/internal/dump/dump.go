@@ -17,6 +17,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/concordat-tx/concordat/cluster/datadir"
+	"github.com/concordat-tx/concordat/internal/owner"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
@@ -92,6 +93,9 @@ func Write(ctx context.Context, dir string, o Options) (*Manifest, error) {
 	dir = filepath.Clean(dir)
 	if _, err := os.Lstat(dir); err == nil {
 		return nil, fmt.Errorf("%s already exists; specify a new directory", dir)
+	}
+	if err := owner.CheckLinks(dir); err != nil {
+		return nil, err
 	}
 	partial, err := os.MkdirTemp(filepath.Dir(dir), filepath.Base(dir)+".partial-")
 	if err != nil {
@@ -172,7 +176,7 @@ func prepare(ctx context.Context, db Database, dir string) (j *job, err error) {
 	}
 
 	j = &job{File: File{Participant: db.Participant, Name: db.Participant + extension}}
-	if j.output, err = os.OpenFile(filepath.Join(dir, j.Name), os.O_RDWR|os.O_CREATE|os.O_TRUNC, 0o600); err != nil {
+	if j.output, err = datadir.CreateFile(filepath.Join(dir, j.Name)); err != nil {
 		return nil, err
 	}
 	if err := connect(ctx, db, j); err != nil {

@@ -11,6 +11,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/concordat-tx/concordat/cluster/datadir"
 	"github.com/concordat-tx/concordat/rpc/auth"
 )
 
@@ -37,7 +38,7 @@ func Cluster(dir auth.Directory, ca *auth.CA, nodes []auth.Request) error {
 			return err
 		}
 	}
-	return os.WriteFile(filepath.Join(string(dir), "admin.yaml"), fmt.Appendf(nil, "nodes: %q\ncredentials: .\n", strings.Join(addresses, ",")), 0o600)
+	return datadir.ReplaceFile(filepath.Join(string(dir), "admin.yaml"), fmt.Appendf(nil, "nodes: %q\ncredentials: .\n", strings.Join(addresses, ",")))
 }
 
 // ParseNodes parses entries of the form ID=host. The host is the first of a request's hosts.
@@ -107,8 +108,8 @@ func WriteNodeConfig(dir auth.Directory, n auth.Request, extra string) (path str
 	if IsLoopback(host) {
 		bind = host
 	}
-	return path, os.WriteFile(path, fmt.Appendf(nil, nodeConfig+"%s", n.Name, filepath.Base(dir.File(n.Identity)),
-		at(bind, "7001"), at(bind, "7101"), at(bind, "7201"), at(host, "7001"), at(host, "7201"), extra), 0o600)
+	return path, datadir.ReplaceFile(path, fmt.Appendf(nil, nodeConfig+"%s", n.Name, filepath.Base(dir.File(n.Identity)),
+		at(bind, "7001"), at(bind, "7101"), at(bind, "7201"), at(host, "7001"), at(host, "7201"), extra))
 }
 
 // IsLoopback reports whether host is reachable only from its own machine.

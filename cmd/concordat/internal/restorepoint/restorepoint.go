@@ -15,6 +15,7 @@ import (
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/dump"
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/internal/explain"
+	"github.com/concordat-tx/concordat/internal/owner"
 	"github.com/concordat-tx/concordat/participant/schema"
 	"github.com/concordat-tx/concordat/participant/schema/myschema"
 	"github.com/concordat-tx/concordat/participant/schema/pgschema"
@@ -47,6 +48,7 @@ func Parse(file []byte) (*pb.RestorePoint, *fsm.Machine, error) {
 
 // Restore rolls back the prepared branches of the recovered databases, and creates the first node in dir. databases must
 // have each target of point, by participant. Nothing changes until all databases and the directory have been checked.
+// Once it has connected to the databases, root continues as the owner of dir.
 func Restore(ctx context.Context, point *pb.RestorePoint, state *fsm.Machine, databases map[string]dump.Database, dir, nodeID, reason string) error {
 	returns := map[string]*schema.Return{}
 	var problems []error
@@ -63,6 +65,10 @@ func Restore(ctx context.Context, point *pb.RestorePoint, state *fsm.Machine, da
 	}
 	if err := errors.Join(problems...); err != nil {
 		return fmt.Errorf("nothing was changed:\n%w", err)
+	}
+
+	if err := owner.Become(dir); err != nil {
+		return err
 	}
 
 	incarnations := map[string]string{}
