@@ -202,6 +202,9 @@ func auditLog(t *testing.T, e env) {
 		t.Errorf("got  %q\nwant %q", got, want)
 	}
 
+	e.must(e.clientOf(auth.Backup.Named("nightly")).Backup(e.ctx()))
+	e.send(token, "GET", "/v1/audit?limit=1", "").Expect(t, http.StatusOK, "Backups.Create", "backup/nightly")
+
 	// The next leader logs the result of a transfer. Records and tokens survive it.
 	e.must(c.TransferLeadership(e.ctx(), ""))
 	e.send(token, "GET", "/v1/audit?limit=1", "").Expect(t, http.StatusOK, "Cluster.TransferLeadership", `"result":"OK"`)
