@@ -36,7 +36,7 @@ func TestMain(m *testing.M) {
 	for _, name := range []string{"HTTP_NODES", "CREDENTIALS", "TOKEN", "CA"} {
 		os.Unsetenv("CONCORDAT_" + name)
 	}
-	os.Setenv("CONCORDAT_SIGNING_KEYS", keys[0])
+	os.Setenv("CONCORDAT_SIGNING_KEYS", keys[0]())
 	cluster.StatusTimeout = time.Minute
 	cluster.ReleaseWait = time.Minute
 	os.Exit(m.Run())

@@ -21,7 +21,7 @@ import (
 
 const receipt = "1 bank=a:12345678:owner:1:0123456789ab"
 
-var keys = wire.Keys{strings.Repeat("k", 32)}
+var keys = wire.Keys{wire.NewSecret(strings.Repeat("k", 32))}
 
 func newHeader() string { return newHeaderFor(http.MethodGet) }
 

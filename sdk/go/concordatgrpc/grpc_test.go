@@ -25,11 +25,11 @@ import (
 
 const receipt = "bank=a:12345678:q"
 
-var keys = wire.Keys{strings.Repeat("k", 32)}
+var keys = wire.Keys{wire.NewSecret(strings.Repeat("k", 32))}
 
 // joining returns the server options for a service that applies route to its Check method.
 func joining(t *testing.T, route concordat.Route) []grpc.ServerOption {
-	service, err := concordat.NewService(concordat.ServiceConfig{SigningKeys: keys, Routes: map[string]concordat.Route{"/grpc.health.v1.Health/Check": route}})
+	service, err := concordat.NewService(concordat.ServiceConfig{SigningKeys: []string{keys[0]()}, Routes: map[string]concordat.Route{"/grpc.health.v1.Health/Check": route}})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -105,7 +105,7 @@ func TestCalls(t *testing.T) {
 }
 
 func TestMethodThatIsNotNamedRefuses(t *testing.T) {
-	service, err := concordat.NewService(concordat.ServiceConfig{SigningKeys: keys})
+	service, err := concordat.NewService(concordat.ServiceConfig{SigningKeys: []string{keys[0]()}})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -1,5 +1,6 @@
 """Runs the test vectors that are shared by the libraries for all languages."""
 
+import contextlib
 import json
 from pathlib import Path
 from typing import Any
@@ -8,7 +9,7 @@ import pytest
 
 from concordat._internal.branch.mysql import MYSQL
 from concordat._internal.branch.postgres import POSTGRES
-from concordat._internal.cluster.nodes import names_other_role
+from concordat._internal.cluster.credentials import verify_node
 from concordat._internal.localtx.sqltext.sqltext import PLAIN_WORDS, analyze
 from concordat._internal.wire.signing import load_keys, verify_request
 
@@ -21,7 +22,9 @@ PLAIN_READS = json.loads((TESTDATA / "plain-reads.json").read_text())
 
 @pytest.mark.parametrize("uri", IDENTITIES["nodes"] + IDENTITIES["others"] + IDENTITIES["unrelated"])
 def test_identity(uri: str) -> None:
-    assert names_other_role(uri) == (uri in IDENTITIES["others"])
+    rejected = pytest.raises(ConnectionError, match="not a node")
+    with rejected if uri in IDENTITIES["others"] else contextlib.nullcontext():
+        verify_node(uri, None)
 
 
 @pytest.mark.parametrize("case", HEADERS["requests"], ids=lambda case: case["name"])

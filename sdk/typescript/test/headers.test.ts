@@ -1,8 +1,9 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { signResponse, verifyRequest, verifyResponse } from "../dist/wire/signing.js";
+import { loadSigningKeys, signResponse, verifyRequest, verifyResponse } from "../dist/wire/signing.js";
 
-const { keys, requests, responses } = require("../../testdata/headers.json");
+const { keys: texts, requests, responses } = require("../../testdata/headers.json");
+const keys = loadSigningKeys(texts);
 
 test("requests are verified as in all libraries", () => {
   for (const { name, now, method, header, valid } of requests) {

@@ -1,6 +1,7 @@
 // Test helpers: a fake PostgreSQL, a fake cluster, and services to call. test/sdk uses real databases.
 
 import { AsyncResource } from "node:async_hooks";
+import { createSecretKey } from "node:crypto";
 import { EventEmitter, once } from "node:events";
 import { createServer, type RequestListener } from "node:http";
 import type { AddressInfo } from "node:net";
@@ -24,7 +25,7 @@ export const RECEIPT = "shop=id:Run45678:q";
 /** Returns the headers of a call in a transaction. */
 export function signed(method = "GET", changes: Partial<RunParameters> = {}) {
   const run = { id: "id", run: "Run45678", timeout: 60_000, lockTimeout: 60_000, expires: Date.now() + 60_000 };
-  return { "concordat-transaction": signRequest(KEY, method, { ...run, ...changes }).header };
+  return { "concordat-transaction": signRequest(createSecretKey(KEY, "ascii"), method, { ...run, ...changes }).header };
 }
 
 /**

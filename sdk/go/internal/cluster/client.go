@@ -36,7 +36,7 @@ type Config struct {
 // A Client sends requests to the cluster. It is safe for concurrent use.
 type Client struct {
 	nodes     []string
-	token     string
+	token     wire.Secret
 	transport http.RoundTripper
 	closed    context.Context // cancelled by Close
 	close     func()
@@ -70,7 +70,7 @@ func NewClient(config Config) (*Client, error) {
 		return nil, errors.New("concordat: the client has no nodes; set Config.Nodes or CONCORDAT_HTTP_NODES, which 'concordat dev' prints")
 	}
 
-	c := &Client{token: config.Token, tracer: config.Tracer}
+	c := &Client{token: wire.NewSecret(config.Token), tracer: config.Tracer}
 	for _, node := range config.Nodes {
 		u, err := url.Parse(node)
 		switch public, _, hasQuery := strings.Cut(node, "?"); {

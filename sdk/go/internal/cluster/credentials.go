@@ -20,7 +20,7 @@ type dialError struct{ error }
 
 func (e dialError) Unwrap() error { return e.error }
 
-// errNotNode means that the server's certificate names a role other than node.
+// errNotNode means that the server's certificate names a role other than node, or another cluster.
 var errNotNode = errors.New("the server is not a node")
 
 // dial connects to a node. It reloads the credentials each time, to pick up renewed certificates.
@@ -32,6 +32,9 @@ func (c Config) dial(ctx context.Context, network, address string, secure bool) 
 	} else if config, err = c.tls(); err == nil {
 		conn, err = (&tls.Dialer{NetDialer: dialer, Config: config}).DialContext(ctx, network, address)
 	}
+	if errors.As(err, new(x509.UnknownAuthorityError)) {
+		err = fmt.Errorf("%w; if the server is a proxy with another CA's certificate, set CONCORDAT_CA to a file with only that CA", err)
+	}
 	if err != nil {
 		return nil, dialError{err}
 	}
@@ -41,8 +44,9 @@ func (c Config) dial(ctx context.Context, network, address string, secure bool) 
 // tls builds the TLS configuration from the files on disk. The trusted CAs come from the first available source:
 // Config.CA, the credentials, or the system.
 func (c Config) tls() (*tls.Config, error) {
-	config := &tls.Config{MinVersion: tls.VersionTLS12, VerifyConnection: verifyRole}
+	config := &tls.Config{MinVersion: tls.VersionTLS12}
 	var authorities []byte
+	var domain string
 	if err := cmp.Or(checkPath("credentials", c.Credentials), checkPath("CAs", c.CA)); err != nil {
 		return nil, err
 	}
@@ -56,6 +60,11 @@ func (c Config) tls() (*tls.Config, error) {
 		if err != nil {
 			return nil, fmt.Errorf("read the credentials %s: %w", c.Credentials, err)
 		}
+		leaf, err := x509.ParseCertificate(certificate.Certificate[0])
+		if err != nil {
+			return nil, fmt.Errorf("read the credentials %s: %w", c.Credentials, err)
+		}
+		domain = domainOf(leaf)
 
 		// If a token is set, it replaces the client certificate, and the credentials supply only the CAs.
 		if c.Token == "" {
@@ -78,11 +87,43 @@ func (c Config) tls() (*tls.Config, error) {
 	}
 
 	if authorities != nil {
-		if config.RootCAs = x509.NewCertPool(); !config.RootCAs.AppendCertsFromPEM(authorities) {
+		trusted := trustedAmong(parseCertificates(authorities))
+		if len(trusted) == 0 {
 			return nil, fmt.Errorf("%s contains no CA certificate in PEM format", cmp.Or(c.CA, c.Credentials))
 		}
+		config.RootCAs = x509.NewCertPool()
+		for _, ca := range trusted {
+			config.RootCAs.AddCert(ca)
+		}
 	}
+
+	config.VerifyConnection = func(state tls.ConnectionState) error { return verifyNode(state.PeerCertificates[0], domain) }
 	return config, nil
+}
+
+// parseCertificates returns the valid certificates in a PEM file.
+func parseCertificates(text []byte) (certificates []*x509.Certificate) {
+	for block, rest := pem.Decode(text); block != nil; block, rest = pem.Decode(rest) {
+		if certificate, err := x509.ParseCertificate(block.Bytes); err == nil {
+			certificates = append(certificates, certificate)
+		}
+	}
+	return certificates
+}
+
+// trustedAmong returns the CAs with a SPIFFE ID or, if there are none, all certificates. The file of a cluster with a
+// subordinate CA also has the CAs above that one, which sign the certificates of unrelated servers.
+func trustedAmong(certificates []*x509.Certificate) []*x509.Certificate {
+	var own []*x509.Certificate
+	for _, certificate := range certificates {
+		if certificate.IsCA && len(spiffeIDs(certificate)) > 0 {
+			own = append(own, certificate)
+		}
+	}
+	if len(own) == 0 {
+		return certificates
+	}
+	return own
 }
 
 // checkPath fails if a path is set and leads nowhere. It may then be the file's content, so the error leaves it out.
@@ -107,15 +148,38 @@ func readCredentials(path string) (identity, authorities []byte, err error) {
 	return append(append(certificate, '\n'), key...), authorities, cmp.Or(err1, err2, err3)
 }
 
-// nodeIdentity matches spiffe://DOMAIN/node/NAME. DOMAIN may contain slashes.
-var nodeIdentity = regexp.MustCompile(`^spiffe://.+/node/[^/]+$`)
+// identityPattern matches spiffe://DOMAIN/ROLE/NAME. DOMAIN may contain slashes.
+var identityPattern = regexp.MustCompile(`^spiffe://(.+)/([^/]+)/[^/]+$`)
 
-// verifyRole rejects certificates whose SPIFFE role is not node. Checking the host name is not enough, because a
-// participant or client on a node's host has a certificate from the same CA.
-func verifyRole(state tls.ConnectionState) error {
-	for _, uri := range state.PeerCertificates[0].URIs {
-		if uri.Scheme == "spiffe" && !nodeIdentity.MatchString(uri.String()) {
-			return fmt.Errorf("%w: its certificate names %s", errNotNode, uri)
+func spiffeIDs(certificate *x509.Certificate) (ids []string) {
+	for _, uri := range certificate.URIs {
+		if uri.Scheme == "spiffe" {
+			ids = append(ids, uri.String())
+		}
+	}
+	return ids
+}
+
+// domainOf returns the DOMAIN of a certificate's identity, or "" if it has none.
+func domainOf(certificate *x509.Certificate) string {
+	for _, id := range spiffeIDs(certificate) {
+		if match := identityPattern.FindStringSubmatch(id); match != nil {
+			return match[1]
+		}
+	}
+	return ""
+}
+
+// verifyNode rejects a server with a SPIFFE ID other than that of a node in the client's domain, which may be unknown.
+// Checking the host name is not enough, because the same CA may have issued certificates for that host to participants,
+// or to the nodes of another cluster.
+func verifyNode(server *x509.Certificate, domain string) error {
+	for _, id := range spiffeIDs(server) {
+		switch match := identityPattern.FindStringSubmatch(id); {
+		case match == nil || match[2] != "node":
+			return fmt.Errorf("%w: its certificate names %s", errNotNode, id)
+		case domain != "" && match[1] != domain:
+			return fmt.Errorf("%w of this client's cluster, %s: its certificate names %s", errNotNode, domain, id)
 		}
 	}
 	return nil

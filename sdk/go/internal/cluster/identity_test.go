@@ -1,7 +1,6 @@
 package cluster
 
 import (
-	"crypto/tls"
 	"crypto/x509"
 	"encoding/json"
 	"net/url"
@@ -25,7 +24,7 @@ func TestSharedIdentities(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		err = verifyRole(tls.ConnectionState{PeerCertificates: []*x509.Certificate{{URIs: []*url.URL{uri}}}})
+		err = verifyNode(&x509.Certificate{URIs: []*url.URL{uri}}, "")
 		if rejected := err != nil; rejected != slices.Contains(cases.Others, name) {
 			t.Errorf("%s: got %v", name, err)
 		}

@@ -109,8 +109,8 @@ func (c *Client) try(ctx context.Context, timeout time.Duration, url, cluster st
 	if cluster != "" {
 		req.Header["Concordat-Cluster"] = []string{cluster}
 	}
-	if c.token != "" {
-		req.Header["Authorization"] = []string{"Bearer " + c.token}
+	if token := c.token(); token != "" {
+		req.Header["Authorization"] = []string{"Bearer " + token}
 	}
 	c.tracer.Inject(ctx, req.Header)
 

@@ -51,7 +51,7 @@ const (
 )
 
 // Keys are signing keys. Requests are signed with the first key, and verified against all of them.
-type Keys []string
+type Keys []Secret
 
 // LoadKeys validates the given keys or, if there are none, the keys in the environment. The result may be empty.
 func LoadKeys(given []string) (Keys, error) {
@@ -66,18 +66,18 @@ func LoadKeys(given []string) (Keys, error) {
 			return nil, fmt.Errorf("concordat: key %d of SigningKeys or %s must be at least %d printable ASCII characters without a comma; "+
 				"create one with 'openssl rand -hex 32'", i+1, KeysVariable, minKeyLength)
 		}
-		keys = append(keys, key)
+		keys = append(keys, NewSecret(key))
 	}
 	return keys, nil
 }
 
-func sign(key, message string) string {
-	mac := hmac.New(sha256.New, []byte(key))
+func sign(key Secret, message string) string {
+	mac := hmac.New(sha256.New, []byte(key()))
 	mac.Write([]byte(message))
 	return hex.EncodeToString(mac.Sum(nil))
 }
 
-func verify(key, message, signature string) bool {
+func verify(key Secret, message, signature string) bool {
 	return hmac.Equal([]byte(sign(key, message)), []byte(signature))
 }
 
@@ -106,8 +106,9 @@ func (r Run) Name() string { return r.ID + ":" + r.Run }
 // Signed is a request header with a valid signature. The response's signature covers the request's signature, so a
 // response cannot be replayed for a different request.
 type Signed struct {
-	Method, Value  string
-	key, signature string
+	Method, Value string
+	key           Secret
+	signature     string
 }
 
 // Sign returns the header for one call with the given HTTP method. keys must not be empty.
@@ -145,7 +146,7 @@ func (keys Keys) Verify(method string, values []string, now time.Time) (Run, Sig
 	}
 
 	text, signature, _ := strings.Cut(values[0], ";sig=")
-	signer := slices.IndexFunc(keys, func(key string) bool { return verify(key, requestMessage(method, text), signature) })
+	signer := slices.IndexFunc(keys, func(key Secret) bool { return verify(key, requestMessage(method, text), signature) })
 	if signer < 0 {
 		return Run{}, Signed{}, errors.New("the Concordat-Transaction header has no valid signature; the caller's first key must be among the " + KeysVariable + " of this service, and no " +
 			"gateway or redirect may change the method. If a gateway copied the header to a subrequest, give this route Incoming: concordat.Ignore; its writes then commit independently")

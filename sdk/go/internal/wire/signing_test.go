@@ -11,7 +11,7 @@ import (
 
 func TestSharedVectors(t *testing.T) {
 	var file struct {
-		Keys                Keys
+		Keys                []string
 		Requests, Responses []struct {
 			Name, Method, Request, Header string
 			Now                           int64
@@ -25,10 +25,14 @@ func TestSharedVectors(t *testing.T) {
 	if err != nil || len(file.Requests) == 0 || len(file.Responses) == 0 {
 		t.Fatal("no vectors: ", err)
 	}
+	keys, err := LoadKeys(file.Keys)
+	if err != nil {
+		t.Fatal(err)
+	}
 
 	for _, v := range file.Requests {
 		now := time.UnixMilli(v.Now)
-		run, _, err := file.Keys.Verify(v.Method, []string{v.Header}, now)
+		run, _, err := keys.Verify(v.Method, []string{v.Header}, now)
 		if (err == nil) != v.Valid {
 			t.Errorf("request %q: got the error %v", v.Name, err)
 		}
@@ -38,7 +42,7 @@ func TestSharedVectors(t *testing.T) {
 	}
 
 	for _, v := range file.Responses {
-		_, signed, err := file.Keys.Verify("POST", []string{v.Request}, time.UnixMilli(file.Requests[0].Now))
+		_, signed, err := keys.Verify("POST", []string{v.Request}, time.UnixMilli(file.Requests[0].Now))
 		text := signed.VerifyResponse([]string{v.Header})
 		if err != nil || (text != "") != v.Valid || v.Valid && signed.SignResponse(text) != v.Header {
 			t.Errorf("response %q: got %q, %v", v.Name, text, err)
@@ -48,12 +52,13 @@ func TestSharedVectors(t *testing.T) {
 
 func TestLoadKeys(t *testing.T) {
 	a, b := strings.Repeat("a", 32), strings.Repeat("b", 32)
+	holds := func(s Secret, text string) bool { return s() == text }
 
 	t.Setenv(KeysVariable, a+" , "+b)
-	if keys, err := LoadKeys(nil); err != nil || !slices.Equal(keys, Keys{a, b}) {
+	if keys, err := LoadKeys(nil); err != nil || !slices.EqualFunc(keys, []string{a, b}, holds) {
 		t.Errorf("from the environment: got %v, %v", keys, err)
 	}
-	if keys, err := LoadKeys([]string{b}); err != nil || !slices.Equal(keys, Keys{b}) {
+	if keys, err := LoadKeys([]string{b}); err != nil || !slices.EqualFunc(keys, []string{b}, holds) {
 		t.Errorf("as an option: got %v, %v", keys, err)
 	}
 

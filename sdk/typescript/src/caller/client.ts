@@ -2,6 +2,7 @@
 // execution is called a run. `submit` runs no application code, and instead sends the cluster a description of each
 // participant's work (a payload). Both use the retry loop in retry.ts.
 
+import type { KeyObject } from "node:crypto";
 import { checkIsolation, isStricter } from "../branch/isolation.js";
 import { Cluster } from "../cluster/client.js";
 import type { ClusterOptions } from "../cluster/credentials.js";
@@ -44,7 +45,7 @@ function fromEnvironment({ env } = process): ClusterOptions {
 /** Runs transactions. One client is enough for a process, and its idle connections do not keep the process alive. */
 export class Client {
   readonly #options: ClusterOptions;
-  readonly #signingKey?: string;
+  readonly #signingKey?: KeyObject;
   readonly #limiter = new Limiter();
   readonly #rejections = new Rejections();
   readonly #lockTimeouts = new LockTimeouts();

@@ -4,6 +4,7 @@
 // decides whether the run commits. After a transient failure such as a deadlock, the run is rolled back and throws
 // Retry, which tells the loop in retry.ts to start a new run.
 
+import type { KeyObject } from "node:crypto";
 import { subtransactionsWarning } from "../localtx/subtransactions.js";
 import { Request } from "../request/request.js";
 import { enter } from "../support/storage.js";
@@ -35,7 +36,7 @@ export interface Shared {
    * The names of the transactions that have already triggered the warning about too many PostgreSQL subtransactions.
    */
   warned: Set<string>;
-  signingKey?: string;
+  signingKey?: KeyObject;
 }
 
 /** The state that accumulates across the runs of one transaction. */

@@ -1,6 +1,7 @@
-// Loads the TLS credentials with which a client connects to the cluster, and verifies that the server is a Concordat
-// node.
+// Loads the TLS credentials with which a client connects to the cluster, and verifies that the server is a node of
+// that cluster.
 
+import { X509Certificate } from "node:crypto";
 import { existsSync, readFileSync, statSync } from "node:fs";
 import { join } from "node:path";
 import * as tls from "node:tls";
@@ -33,30 +34,83 @@ export function tlsOptions({ credentials, token, ca }: ClusterOptions): tls.Conn
       throw new Error(`cannot find the ${what}; the path is not shown, because it may be a secret`);
   }
 
-  const options: tls.ConnectionOptions = { checkServerIdentity, rejectUnauthorized: true };
+  const options: tls.ConnectionOptions = { rejectUnauthorized: true };
+  let authorities: X509Certificate[] = [];
+  let domain: string | undefined;
   if (credentials) {
-    // `texts` is [certificate, key, CAs] for a directory. A single file contains all three, and its first certificate
-    // is the client's own.
-    const files = statSync(credentials).isDirectory() ? ["tls.crt", "tls.key", "ca.crt"] : [""];
-    const texts = files.map((file) => readFileSync(join(credentials, file), "utf8"));
-    const certificates = texts[0]?.match(/-----BEGIN CERTIFICATE-----[^-]+-----END CERTIFICATE-----/g) ?? [];
-    if (certificates.length === 0) throw new Error(`${credentials} contains no certificate in PEM format`);
-    if (!token) Object.assign(options, { cert: certificates.join("\n"), key: texts[1] ?? texts[0] });
-    options.ca = texts[2] ?? (certificates.length > 1 ? certificates.slice(1) : undefined);
+    // A single file contains the client's certificate, then the CAs, and the key.
+    const isDirectory = statSync(credentials).isDirectory();
+    const path = (name: string) => (isDirectory ? join(credentials, name) : credentials);
+    const [own, ...others] = readCertificates(path("tls.crt"));
+    if (!token) Object.assign(options, { cert: [own, ...others].join(""), key: readFileSync(path("tls.key")) });
+    if (!ca) authorities = isDirectory ? readCertificates(path("ca.crt")) : others;
+    domain = spiffeIds(own?.subjectAltName).map(parseIdentity).find(Boolean)?.domain;
   }
-  if (ca) options.ca = readFileSync(ca);
+  if (ca) authorities = readCertificates(ca);
+
+  if (authorities.length > 0) options.ca = trustedAmong(authorities).map(asTrustAnchor);
+  options.checkServerIdentity = (host, server) => verifyNode(server, domain) ?? tls.checkServerIdentity(host, server);
   return options;
 }
 
+/** Adds advice to the error of a connection whose server has a certificate from an unknown CA. */
+export function explainUnknownAuthority(error: NodeJS.ErrnoException): Error {
+  if (/SELF_SIGNED_CERT|^UNABLE_TO_(GET_ISSUER|VERIFY_LEAF)/.test(error.code ?? "")) {
+    error.message +=
+      "; if the server is a proxy with another CA's certificate, set CONCORDAT_CA to a file with only that CA";
+  }
+  return error;
+}
+
+function readCertificates(path: string): X509Certificate[] {
+  const blocks = readFileSync(path, "utf8").match(/-----BEGIN CERTIFICATE-----[^-]+-----END CERTIFICATE-----/g);
+  if (!blocks) throw new Error(`${path} contains no certificate in PEM format`);
+  return blocks.map((block) => new X509Certificate(block));
+}
+
 /**
- * Verifies the server's role as well as its host name, because participants and clients on the same host have
- * certificates from the same CA.
+ * Returns the CAs with a SPIFFE ID or, if there are none, all certificates. The file of a cluster with a subordinate CA
+ * also has the CAs above that one, which sign the certificates of unrelated servers.
  */
-function checkServerIdentity(host: string, certificate: tls.PeerCertificate): Error | undefined {
-  // A node's certificate names it as spiffe://DOMAIN/node/NAME. DOMAIN may contain slashes.
-  const identities = certificate.subjectaltname?.match(/(?<=URI:"?)spiffe:\/\/[^,]*/g);
-  const uri = identities?.find((identity) => !/^spiffe:\/\/.+\/node\/[^/]+$/.test(identity));
-  if (uri)
-    return Object.assign(new Error(`the server is not a node: its certificate names ${uri}`), { code: "CERT_ROLE" });
-  return tls.checkServerIdentity(host, certificate);
+function trustedAmong(certificates: X509Certificate[]): X509Certificate[] {
+  const own = certificates.filter(({ ca, subjectAltName }) => ca && spiffeIds(subjectAltName).length > 0);
+  return own.length > 0 ? own : certificates;
+}
+
+/** What `openssl x509 -addtrust serverAuth` appends to a certificate. */
+const TRUSTED_FOR_SERVERS = Buffer.from("300c300a06082b06010505070301", "hex");
+
+/**
+ * Marks a certificate as trusted, because OpenSSL otherwise accepts only a chain that ends in a root. The option
+ * `allowPartialTrustChain` has the same effect, but needs Node 20.18.
+ */
+function asTrustAnchor(certificate: X509Certificate): string {
+  const base64 = Buffer.concat([certificate.raw, TRUSTED_FOR_SERVERS]).toString("base64");
+  const lines = base64.replace(/.{1,64}/g, "$&\n");
+  return `-----BEGIN TRUSTED CERTIFICATE-----\n${lines}-----END TRUSTED CERTIFICATE-----\n`;
+}
+
+function spiffeIds(subjectAltName = ""): string[] {
+  return subjectAltName.match(/(?<=URI:"?)spiffe:\/\/[^,]*/g) ?? [];
+}
+
+/** Parses spiffe://DOMAIN/ROLE/NAME. DOMAIN may contain slashes. */
+function parseIdentity(id: string): { domain?: string; role?: string } | undefined {
+  return /^spiffe:\/\/(?<domain>.+)\/(?<role>[^/]+)\/[^/]+$/.exec(id)?.groups;
+}
+
+/**
+ * Rejects a server with a SPIFFE ID other than that of a node in the client's domain, if the client has one. Checking
+ * the host name is not enough, because the same CA may have issued certificates for that host to participants, or to
+ * the nodes of another cluster.
+ */
+function verifyNode(server: tls.PeerCertificate, domain?: string): Error | undefined {
+  const failure = (message: string) => Object.assign(new Error(message), { code: "CERT_IDENTITY" });
+  for (const id of spiffeIds(server.subjectaltname)) {
+    const identity = parseIdentity(id);
+    if (identity?.role !== "node") return failure(`the server is not a node: its certificate names ${id}`);
+    if (domain && identity.domain !== domain)
+      return failure(`the server is not a node of this client's cluster, ${domain}: its certificate names ${id}`);
+  }
+  return undefined;
 }

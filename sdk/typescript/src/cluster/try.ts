@@ -12,7 +12,7 @@ import { withoutContext } from "../support/storage.js";
 import { race } from "../support/time.js";
 import { ConcordatError, type ErrorKind, messageOf } from "../wire/errors.js";
 import { traceHeaders } from "../wire/trace.js";
-import { type ClusterOptions, tlsOptions } from "./credentials.js";
+import { type ClusterOptions, explainUnknownAuthority, tlsOptions } from "./credentials.js";
 
 /** A failed request to a node. `status` is the HTTP status, or 0 if there was no response. */
 export class TryError extends Error {
@@ -109,7 +109,8 @@ export class Transport {
           new Promise<net.Socket>((resolve, reject) => {
             const socket = dial({ host, port, ...(servername && { servername }) }).setNoDelay();
             const timer = setTimeout(() => socket.destroy(new Error("no connection after 3 s")), 3000);
-            socket.on("error", reject).once("close", () => clearTimeout(timer));
+            socket.on("error", (error) => reject(explainUnknownAuthority(error)));
+            socket.once("close", () => clearTimeout(timer));
             socket.once(event, () => resolve(socket)).once(event, () => clearTimeout(timer));
           }).then((socket) => done(null, socket), done);
         },

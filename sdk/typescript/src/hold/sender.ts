@@ -8,6 +8,7 @@
 // database would no longer notice a concurrent update. The first response therefore reports a protected read in that
 // database, and the run fails if another branch writes to it.
 
+import type { KeyObject } from "node:crypto";
 import type { Turns } from "../localtx/turns.js";
 import { CallLog } from "../wire/call-log.js";
 import type { Failures } from "../wire/failures.js";
@@ -36,7 +37,7 @@ export class Sender {
 
   /** `deadline` is a `performance.now()` value. `turns` provides the request's abort signal and failure status. */
   constructor(
-    readonly parameters: RunParameters & { signingKey?: string },
+    readonly parameters: RunParameters & { signingKey?: KeyObject },
     private readonly deadline: number,
     readonly turns: Turns,
   ) {

@@ -6,6 +6,7 @@
 // completed call as a "step", and the response carries a "ticket" that the next call presents to continue from that
 // step.
 
+import type { KeyObject } from "node:crypto";
 import { setMaxListeners } from "node:events";
 import { Branch, type OnePhase } from "../branch/branch.js";
 import { type IsolationLevel, isStricter } from "../branch/isolation.js";
@@ -42,7 +43,7 @@ export interface RequestOptions extends RunParameters {
   role: "caller" | "service" | "test";
   /** Whether this request uses holds and, if it does not, why. */
   holdMode: HoldMode;
-  signingKey?: string;
+  signingKey?: KeyObject;
   /** Whether the caller allows a one-phase commit. */
   allowsOnePhase?: boolean;
   isolation?: IsolationLevel;

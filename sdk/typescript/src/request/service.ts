@@ -5,6 +5,7 @@
 // then carry a "ticket", which identifies that hold and the process that owns it (the "holder"). A final OPTIONS
 // request either prepares the hold or "drops" it, which rolls it back.
 
+import type { KeyObject } from "node:crypto";
 import { isStricter } from "../branch/isolation.js";
 import { Hold } from "../hold/hold.js";
 import { Holder } from "../hold/holder.js";
@@ -67,7 +68,7 @@ interface Verified {
  */
 export class Service {
   readonly #routes: Routes;
-  readonly #keys: readonly string[];
+  readonly #keys: readonly KeyObject[];
   readonly #maxTimeout: number;
   readonly #mayHold: boolean;
   /** The registry of this service's holds. Absent without a `serviceName`, because tickets are keyed by that name. */

@@ -5,7 +5,7 @@
 // Signatures are HMAC-SHA256, with a key that callers and services share. A response's signature also covers the
 // request's signature, so a response cannot be replayed for another call.
 
-import { createHmac, timingSafeEqual } from "node:crypto";
+import { createHmac, createSecretKey, type KeyObject, timingSafeEqual } from "node:crypto";
 import { isId, MAX_TIMEOUT, millis, randomName } from "./names.js";
 import { formatTickets, parseTickets, type Tickets } from "./ticket.js";
 
@@ -46,15 +46,15 @@ export type End = "prepare" | "drop";
 
 /** Ties a response to one call, so that it cannot be replayed for another. */
 export interface CallSignature {
-  key: string;
+  key: KeyObject;
   signature: string;
 }
 
 /**
  * Validates and returns the keys in the `signingKeys` option or, if it is unset, in the environment. The list may be
- * empty.
+ * empty. A request refers to the keys, and unlike a string, a KeyObject does not show in `console.log(req)`.
  */
-export function loadSigningKeys(option?: readonly string[]): readonly string[] {
+export function loadSigningKeys(option?: readonly string[]): readonly KeyObject[] {
   const variable = process.env.CONCORDAT_SIGNING_KEYS?.trim();
   const keys = option ?? (variable ? variable.split(",").map((key) => key.trim()) : []);
 
@@ -64,10 +64,10 @@ export function loadSigningKeys(option?: readonly string[]): readonly string[] {
         "create one with 'openssl rand -hex 32'",
     );
   }
-  return keys;
+  return keys.map((key) => createSecretKey(key, "ascii"));
 }
 
-function hmac(key: string, ...lines: string[]): string {
+function hmac(key: KeyObject, ...lines: string[]): string {
   return createHmac("sha256", key).update(lines.join("\n")).digest("hex");
 }
 
@@ -85,7 +85,7 @@ function splitSignature(header: string): [value: string, signature: string] {
  * gateway copies it into a GET subrequest.
  */
 export function signRequest(
-  key: string,
+  key: KeyObject,
   method: string,
   parameters: RunParameters,
 ): CallSignature & { header: string } {
@@ -101,7 +101,7 @@ export function signRequest(
 
 /** Verifies and parses a transaction header. Returns its contents, or the reason for rejecting it. */
 export function verifyRequest(
-  keys: readonly string[],
+  keys: readonly KeyObject[],
   method: string,
   header: string,
   now = Date.now(),

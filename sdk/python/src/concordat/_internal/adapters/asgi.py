@@ -53,7 +53,7 @@ class Middleware:
 
     def __init__(self, app: Application, **options: Unpack[ServiceOptions]) -> None:
         self.app = app
-        self._options = options
+        self._new_service = lambda: Service(**options)  # an attribute would show the signing keys
         self._is_configured = self._has_started = False
 
         # A configuration error should stop the server from starting. However, Starlette constructs its middleware on
@@ -67,7 +67,7 @@ class Middleware:
                 raise
 
     def _configure(self) -> None:
-        self._service = Service(**self._options)
+        self._service = self._new_service()
         if "starlette" in sys.modules:
             versions.check("starlette")
             from . import starlette

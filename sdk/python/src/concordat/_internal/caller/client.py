@@ -15,7 +15,8 @@ from typing import Any, ParamSpec, TypeVar, overload
 
 from ..branch.isolation import Isolation, strictest
 from ..cluster.client import Cluster
-from ..cluster.nodes import Node, StrPath
+from ..cluster.credentials import StrPath
+from ..cluster.nodes import Node
 from ..request import testmode
 from ..request.context import current
 from ..request.request import Request

@@ -13,23 +13,21 @@ import json
 import os
 import re
 import selectors
-import socket
-import ssl
 import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import Future
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any, TypeVar
 from urllib.parse import urlsplit
 
 from .. import workers
+from ..wire.secret import Secret
 from ..wire.trace import missing_trace_headers
+from .credentials import StrPath, connect_securely
 
 T = TypeVar("T")
 Json = dict[str, Any]
-StrPath = str | os.PathLike[str]
 
 STATUS_TIMEOUT = 1.0
 
@@ -94,8 +92,10 @@ class Node:
             raise ValueError(f"the node {url!r} is not a URL such as https://HOST:PORT")
         if token and self._address.scheme == "http":
             raise ValueError(f"{url} would receive the token without encryption: use https://, or remove the token")
+        if token and not re.fullmatch("[!-~]+", token.strip()):  # the error of http.client would quote it
+            raise ValueError("the token must be one word of printable ASCII characters")
         self._credentials = credentials
-        self._token = token
+        self._authorization = Secret(f"Bearer {token.strip()}") if token else None
         self._ca = ca
         self._idle: list[http.client.HTTPConnection] = []
         self._process = os.getpid()
@@ -139,8 +139,8 @@ class Node:
         # Give the node 90% of the remaining time, so that its own timeout error can still reach us.
         left = max(0.001, deadline - time.monotonic())
         headers = {**headers, "Content-Type": "application/json", "Request-Timeout": f"{int(left * 900) or 1}ms"}
-        if self._token:
-            headers["Authorization"] = f"Bearer {self._token}"
+        if self._authorization:
+            headers["Authorization"] = self._authorization
 
         try:
             connection.sock.settimeout(left)
@@ -178,42 +178,11 @@ class Node:
             connection.close()  # an idle socket is readable when the node has closed it
 
     def _connect(self, timeout: float) -> http.client.HTTPConnection:
-        connection: http.client.HTTPConnection
-        if self._address.scheme == "http":
-            connection = http.client.HTTPConnection(self._address.netloc, timeout=timeout)
-        else:
-            connection = http.client.HTTPSConnection(self._address.netloc, timeout=timeout, context=self._tls())
-        try:
-            connection.connect()
-            _verify_role(connection.sock)
-        except OSError:
-            connection.close()
-            raise
+        if self._address.scheme == "https":
+            return connect_securely(self._address.netloc, timeout, self._credentials, self._ca)
+        connection = http.client.HTTPConnection(self._address.netloc, timeout=timeout)
+        connection.connect()
         return connection
-
-    def _tls(self) -> ssl.SSLContext:
-        """Build a TLS context. The files are read for every connection, to pick up renewed certificates."""
-        path = Path(self._credentials) if self._credentials else None
-        directory = path if path and path.is_dir() else None
-        context = ssl.create_default_context(cafile=self._ca or (directory / "ca.crt" if directory else path))
-        if directory:
-            context.load_cert_chain(directory / "tls.crt", directory / "tls.key")
-        elif path:
-            context.load_cert_chain(path)
-        return context
-
-
-def names_other_role(uri: str) -> bool:
-    """Return whether a URI is a SPIFFE ID other than spiffe://DOMAIN/node/NAME. DOMAIN may contain slashes."""
-    return uri.startswith("spiffe://") and not re.fullmatch("spiffe://.+/node/[^/]+", uri)
-
-
-def _verify_role(sock: socket.socket) -> None:
-    """Reject a server that presents a client or participant certificate, which the nodes' CA also signs."""
-    certificate: Any = sock.getpeercert() if isinstance(sock, ssl.SSLSocket) else {}
-    for kind, name in certificate.get("subjectAltName", ()):
-        if kind == "URI" and names_other_role(name):
-            raise ssl.SSLCertVerificationError(f"the server is not a node: its certificate names {name}")
 
 
 def in_background(send: Callable[[], T]) -> Future[T]:

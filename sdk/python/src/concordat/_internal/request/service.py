@@ -96,8 +96,8 @@ class Service:
 
     def __init__(self, **options: Unpack[ServiceOptions]) -> None:
         check_options(options, ServiceOptions.__optional_keys__)
+        self._keys = load_keys(options.pop("signing_keys", None))
         self._default = RouteEntry(options)
-        self._keys = load_keys(options.get("signing_keys"))
 
         self._max_timeout = options.get("max_timeout", MAX_TIMEOUT)
         if not 0 < self._max_timeout <= MAX_TIMEOUT:

@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from .names import ID, MAX_TICKETS, MAX_TIMEOUT, Tickets, random_name
+from .secret import Secret
 from .ticket import format_tickets, parse_tickets
 
 TRANSACTION_HEADER: Final = "Concordat-Transaction"
@@ -46,7 +47,7 @@ def load_keys(keys: Sequence[str] | None) -> list[str]:
 
     if not all(re.fullmatch("[ -~]{32,}", key) for key in keys):
         raise ValueError(f"each key in {KEYS_VARIABLE} or signing_keys must be at least 32 printable ASCII characters")
-    return list(keys)
+    return [Secret(key) for key in keys]
 
 
 def _sign(key: str, *lines: str) -> str:

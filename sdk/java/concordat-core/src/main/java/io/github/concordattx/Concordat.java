@@ -341,6 +341,9 @@ public final class Concordat {
         }
 
         public Concordat build() {
+            if (token != null && !token.matches("\\p{Graph}+")) { // The HTTP client's error would quote it.
+                throw new IllegalArgumentException("the token must be one word of printable ASCII characters");
+            }
             if (token != null
                     && nodes.stream().anyMatch(node -> node.getScheme().equals("http"))) {
                 throw new IllegalArgumentException(

@@ -406,8 +406,8 @@ class ConcordatAutoConfigurationTest {
     }
 
     @Test
-    void theTokenIsNotPrinted() {
-        runner.withPropertyValues("concordat.token=secret")
+    void theSecretsAreNotPrinted() {
+        runner.withPropertyValues("concordat.token=secret", "concordat.signing-keys=" + "secret".repeat(6))
                 .run(context -> assertThat(
                                 context.getBean(ConcordatProperties.class).toString())
                         .doesNotContain("secret"));

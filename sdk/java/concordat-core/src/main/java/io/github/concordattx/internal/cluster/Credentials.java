@@ -9,14 +9,18 @@ import java.security.KeyException;
 import java.security.KeyFactory;
 import java.security.KeyStore;
 import java.security.PrivateKey;
+import java.security.cert.CertPathBuilderException;
+import java.security.cert.CertPathValidatorException;
 import java.security.cert.CertificateException;
 import java.security.cert.CertificateFactory;
+import java.security.cert.PKIXReason;
 import java.security.cert.X509Certificate;
 import java.security.spec.PKCS8EncodedKeySpec;
 import java.util.ArrayList;
 import java.util.Base64;
 import java.util.List;
 import java.util.Objects;
+import java.util.regex.Matcher;
 import java.util.regex.Pattern;
 import javax.net.ssl.KeyManagerFactory;
 import javax.net.ssl.SSLContext;
@@ -30,6 +34,8 @@ import javax.net.ssl.X509TrustManager;
  */
 record Credentials(String identity, String authorities) {
     private static final Pattern BLOCK = Pattern.compile("-----BEGIN ([A-Z ]+)-----([^-]*)-----END \\1-----");
+    /** Matches {@code spiffe://DOMAIN/ROLE/NAME}. DOMAIN may contain slashes. */
+    private static final Pattern IDENTITY = Pattern.compile("spiffe://(?<domain>.+)/(?<role>[^/]+)/[^/]+");
     /** The X.509 type code for a subject alternative name that is a URI. */
     private static final int URI_NAME = 6;
 
@@ -67,13 +73,10 @@ record Credentials(String identity, String authorities) {
         KeyManagerFactory keyManagers = KeyManagerFactory.getInstance(KeyManagerFactory.getDefaultAlgorithm());
         keyManagers.init(keys, password);
 
-        // A single PEM file may contain both the CAs and the client's own certificate, so trust only CA certificates.
-        // If such a combined file has no CA, or no file was given, fall back to the JVM's trust store.
+        // If the credentials file has no CA, or no file was given, fall back to the JVM's trust store.
         KeyStore trusted = emptyStore();
-        for (X509Certificate certificate : certificates(authorities)) {
-            if (certificate.getBasicConstraints() >= 0) {
-                trusted.setCertificateEntry("ca" + trusted.size(), certificate);
-            }
+        for (X509Certificate certificate : trustedAuthorities()) {
+            trusted.setCertificateEntry("ca" + trusted.size(), certificate);
         }
         if (trusted.size() == 0 && !authorities.equals(identity)) {
             throw new CertificateException("the CA file contains no CA certificate");
@@ -82,9 +85,49 @@ record Credentials(String identity, String authorities) {
         trust.init(trusted.size() == 0 ? null : trusted);
 
         SSLContext context = SSLContext.getInstance("TLS");
-        TrustManager nodes = new OnlyNodes((X509TrustManager) trust.getTrustManagers()[0]);
+        TrustManager nodes = new OnlyNodes((X509TrustManager) trust.getTrustManagers()[0], domain());
         context.init(keyManagers.getKeyManagers(), new TrustManager[] {nodes}, null);
         return context;
+    }
+
+    /**
+     * Returns the CAs with a SPIFFE ID or, if there are none, all CAs. The file of a cluster with a subordinate CA also
+     * has the CAs above that one, which sign the certificates of unrelated servers.
+     */
+    private List<X509Certificate> trustedAuthorities() throws CertificateException {
+        List<X509Certificate> all = new ArrayList<>();
+        List<X509Certificate> own = new ArrayList<>();
+        for (X509Certificate certificate : certificates(authorities)) {
+            if (certificate.getBasicConstraints() < 0) {
+                continue; // a credentials file also has the client's certificate
+            }
+            all.add(certificate);
+            if (!spiffeIds(certificate).isEmpty()) {
+                own.add(certificate);
+            }
+        }
+        return own.isEmpty() ? all : own;
+    }
+
+    /** Returns the DOMAIN of the client's identity, or "" if it has none. */
+    private String domain() throws CertificateException {
+        if (identity.isEmpty()) {
+            return "";
+        }
+        return spiffeIds(certificates(identity).get(0)).stream()
+                .map(IDENTITY::matcher)
+                .filter(Matcher::matches)
+                .map(match -> match.group("domain"))
+                .findFirst()
+                .orElse("");
+    }
+
+    private static List<String> spiffeIds(X509Certificate certificate) throws CertificateException {
+        return Objects.requireNonNullElse(certificate.getSubjectAlternativeNames(), List.<List<?>>of()).stream()
+                .filter(name -> name.get(0).equals(URI_NAME))
+                .map(name -> (String) name.get(1))
+                .filter(uri -> uri.startsWith("spiffe://"))
+                .toList();
     }
 
     /**
@@ -130,26 +173,45 @@ record Credentials(String identity, String authorities) {
         return "Credentials";
     }
 
-    /** Whether a URI is a SPIFFE ID other than {@code spiffe://DOMAIN/node/NAME}. DOMAIN may contain slashes. */
-    static boolean namesOtherRole(String uri) {
-        return uri.startsWith("spiffe://") && !uri.matches("spiffe://.+/node/[^/]+");
+    /** Rejects a SPIFFE ID other than that of a node in the client's domain, which is "" if it is unknown. */
+    static void verifyNode(String id, String domain) throws CertificateException {
+        Matcher match = IDENTITY.matcher(id);
+        if (!match.matches() || !match.group("role").equals("node")) {
+            throw new CertificateException("the server is not a node: its certificate names " + id);
+        }
+        if (!domain.isEmpty() && !match.group("domain").equals(domain)) {
+            throw new CertificateException(
+                    "the server is not a node of this client's cluster, " + domain + ": its certificate names " + id);
+        }
     }
 
     /**
-     * Rejects server certificates whose SPIFFE role is not "node". The JDK's host name check is not enough, because the
-     * same CA issues certificates to both nodes and participants. A participant on the same host as a node would pass
-     * that check.
+     * Verifies a server's SPIFFE ID, if it has one. The JDK's host name check is not enough, because the same CA may
+     * have issued certificates for that host to participants, or to the nodes of another cluster.
      */
-    private record OnlyNodes(X509TrustManager trust) implements X509TrustManager {
+    private record OnlyNodes(X509TrustManager trust, String domain) implements X509TrustManager {
         @Override
         public void checkServerTrusted(X509Certificate[] chain, String type) throws CertificateException {
-            trust.checkServerTrusted(chain, type);
-            for (List<?> name : Objects.requireNonNullElse(chain[0].getSubjectAlternativeNames(), List.<List<?>>of())) {
-                String uri = name.get(0).equals(URI_NAME) ? (String) name.get(1) : "";
-                if (namesOtherRole(uri)) {
-                    throw new CertificateException("the server is not a node: its certificate names " + uri);
+            try {
+                trust.checkServerTrusted(chain, type);
+            } catch (CertificateException e) {
+                if (!isUnknownAuthority(e.getCause())) {
+                    throw e;
                 }
+                throw new CertificateException(
+                        e.getMessage() + "; if the server is a proxy with another CA's certificate, set CONCORDAT_CA"
+                                + " to a file with only that CA",
+                        e);
             }
+
+            for (String id : spiffeIds(chain[0])) {
+                verifyNode(id, domain);
+            }
+        }
+
+        private static boolean isUnknownAuthority(Throwable cause) {
+            return cause instanceof CertPathBuilderException
+                    || (cause instanceof CertPathValidatorException e && e.getReason() == PKIXReason.NO_TRUST_ANCHOR);
         }
 
         @Override

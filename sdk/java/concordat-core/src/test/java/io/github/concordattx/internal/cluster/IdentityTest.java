@@ -1,6 +1,7 @@
 package io.github.concordattx.internal.cluster;
 
 import static org.assertj.core.api.Assertions.assertThat;
+import static org.assertj.core.api.Assertions.catchThrowable;
 
 import io.github.concordattx.Fixtures;
 import io.github.concordattx.internal.support.Json;
@@ -12,8 +13,11 @@ class IdentityTest {
     void agreesWithTheSharedIdentities() throws IOException {
         Json cases = Fixtures.shared("identities.json");
 
-        assertThat(Fixtures.strings(cases.at("/nodes"))).isNotEmpty().noneMatch(Credentials::namesOtherRole);
-        assertThat(Fixtures.strings(cases.at("/others"))).isNotEmpty().allMatch(Credentials::namesOtherRole);
-        assertThat(Fixtures.strings(cases.at("/unrelated"))).isNotEmpty().noneMatch(Credentials::namesOtherRole);
+        assertThat(Fixtures.strings(cases.at("/nodes"))).isNotEmpty().allMatch(IdentityTest::isNode);
+        assertThat(Fixtures.strings(cases.at("/others"))).isNotEmpty().noneMatch(IdentityTest::isNode);
+    }
+
+    private static boolean isNode(String id) {
+        return catchThrowable(() -> Credentials.verifyNode(id, "")) == null;
     }
 }
