@@ -73,7 +73,7 @@ def test_a_client_and_its_errors_show_no_secret(tmp_path: Path) -> None:
     ],
 )
 def test_a_rejected_secret_is_not_shown(options: dict[str, Any]) -> None:
-    with pytest.raises(ValueError, match="token|key") as raised:
+    with pytest.raises(ValueError, match=r"token|key") as raised:
         concordat.Client(**options)
     text = "".join(traceback.format_exception(raised.value))
     assert KEY not in text

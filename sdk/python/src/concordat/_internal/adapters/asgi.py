@@ -53,7 +53,8 @@ class Middleware:
 
     def __init__(self, app: Application, **options: Unpack[ServiceOptions]) -> None:
         self.app = app
-        self._new_service = lambda: Service(**options)  # an attribute would show the signing keys
+        # A closure keeps the signing keys out of the attributes, which a debugger or an error tracker prints.
+        self._new_service: Callable[[], Service] = lambda: Service(**options)
         self._is_configured = self._has_started = False
 
         # A configuration error should stop the server from starting. However, Starlette constructs its middleware on

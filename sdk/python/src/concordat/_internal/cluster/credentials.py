@@ -9,6 +9,7 @@ import re
 import ssl
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 StrPath = str | os.PathLike[str]
 
@@ -41,7 +42,8 @@ def connect_securely(
     connection = http.client.HTTPSConnection(address, timeout=timeout, context=context)
     try:
         connection.connect()
-        for kind, name in connection.sock.getpeercert().get("subjectAltName", ()):
+        server: Any = connection.sock.getpeercert()
+        for kind, name in server.get("subjectAltName", ()):
             if kind == "URI":
                 verify_node(name, domain)
     except OSError as error:
