@@ -35,11 +35,8 @@ const (
 // Secret is the HMAC key shared with the service. It is redacted when printed.
 type Secret struct{ key []byte }
 
-// String hides the secret from logs.
-func (Secret) String() string { return "(secret)" }
-
-// GoString hides the secret from logs.
-func (Secret) GoString() string { return "(secret)" }
+// Format implements [fmt.Formatter]. It hides the secret from logs, whatever the verb.
+func (Secret) Format(f fmt.State, _ rune) { fmt.Fprint(f, "(secret)") }
 
 // NewSecret returns text, without a trailing line break, as a Secret. It must have 16 to 4096 bytes.
 func NewSecret(text []byte) (Secret, error) {

@@ -2,25 +2,44 @@ package concordat
 
 import (
 	"fmt"
+	"log/slog"
 	"slices"
 )
 
 // hidden is what a configuration prints in place of a secret.
 const hidden = "(hidden)"
 
-// Format implements [fmt.Formatter]. It hides the token and the signing keys, which also have no JSON form.
-func (c Config) Format(f fmt.State, verb rune) {
-	type config Config // without this method
+// These types have the fields of the configurations, but not their methods.
+type (
+	printableConfig        Config
+	printableServiceConfig ServiceConfig
+)
+
+func (c Config) printable() printableConfig {
 	if c.Token != "" {
 		c.Token = hidden
 	}
 	c.SigningKeys = slices.Repeat([]string{hidden}, len(c.SigningKeys))
-	fmt.Fprintf(f, fmt.FormatString(f, verb), config(c))
+	return printableConfig(c)
 }
 
-// Format implements [fmt.Formatter]. It hides the signing keys, which also have no JSON form.
-func (c ServiceConfig) Format(f fmt.State, verb rune) {
-	type config ServiceConfig // without this method
-	c.SigningKeys = slices.Repeat([]string{hidden}, len(c.SigningKeys))
-	fmt.Fprintf(f, fmt.FormatString(f, verb), config(c))
+// Format implements [fmt.Formatter]. It hides the token and the signing keys.
+func (c Config) Format(f fmt.State, verb rune) {
+	fmt.Fprintf(f, fmt.FormatString(f, verb), c.printable())
 }
+
+// LogValue implements [slog.LogValuer]. It hides the token and the signing keys.
+func (c Config) LogValue() slog.Value { return slog.AnyValue(c.printable()) }
+
+func (c ServiceConfig) printable() printableServiceConfig {
+	c.SigningKeys = slices.Repeat([]string{hidden}, len(c.SigningKeys))
+	return printableServiceConfig(c)
+}
+
+// Format implements [fmt.Formatter]. It hides the signing keys.
+func (c ServiceConfig) Format(f fmt.State, verb rune) {
+	fmt.Fprintf(f, fmt.FormatString(f, verb), c.printable())
+}
+
+// LogValue implements [slog.LogValuer]. It hides the signing keys.
+func (c ServiceConfig) LogValue() slog.Value { return slog.AnyValue(c.printable()) }
