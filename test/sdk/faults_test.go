@@ -119,6 +119,8 @@ var faults = []fault{
 		MariaDB, "H3/a later call that fails, panics or loses its response leaves nothing", "want the results"},
 	{"a ticket works in another run", also(inHold+"holder.go", "found.run == run.Name()"),
 		Postgres, "H3/an unknown step, or that of another run, never begins a branch", "lost-hold"},
+	{"an earlier transaction's deferred trigger sees a later tenant", replace(inLocalTx+"settings.go", "b.untrackedCommit = true", "b.untrackedCommit = !FAULT"),
+		Postgres, "L6/a deferred trigger sees the settings of its transaction's commit", "has seen"},
 	{"a tenant reaches the next call", unless(inLocalTx+"calls.go", "b.TracksSettings"),
 		Postgres, "H3/leaks: a session's tenant reaches neither the next call nor the pool", "want the results"},
 	{"a caller submits without the work of a hold", unless(inHold+"tickets.go", "t.State != wire.Done"),
@@ -159,7 +161,7 @@ var differences = []fault{
 		edits: append(
 			before(overlapFile, "b.savepoint = used", "if tx.read || slices.ContainsFunc(b.open, func(o *Tx) bool { return o.read }) { statements = nil }"),
 			before(txFile, "tx.rewind(tx.start)", "if tx.read { b.current = tx }")...)},
-	{name: "SET LOCAL outlives its transaction", foundBy: "sequential", edits: also(inLocalTx+"settings.go", "!needed")},
+	{name: "SET LOCAL outlives its transaction", foundBy: "sequential", edits: also(inLocalTx+"settings.go", "s.tx.aborted")},
 	{name: "a failed local transaction commits", foundBy: "sequential", edits: before(txFile, `return b.Send("ROLLBACK TO`, "if !tx.aborted { return nil }")},
 
 	{name: "a failing read undoes a setting", foundBy: "sequential", symptom: silently, edits: sharesSavepoint("SET app.tenant = 'tenant")},

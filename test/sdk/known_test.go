@@ -66,7 +66,7 @@ var knownDifferences = map[feature]struct {
 	lostDiagnostics:    {"the wrong statement", unsupported, "a statement of another connection or of the library comes directly before"},
 	openSetting:        {"changed a session setting", unsupported, "changes a session setting and stays open while another connection is used"},
 	suspension:         {"would commit even if the concordat transaction rolls back", unsupported, "`REQUIRES_NEW` and `NOT_SUPPORTED`"},
-	deferredViolation:  {"deferred_n_key", postgresGuide, "deferred constraints and triggers run when the request ends"},
+	deferredViolation:  {"deferred_n_key", postgresGuide, "deferred constraints are checked when the request ends"},
 	uncommittedRead:    {"", behavioural, "Connections or ORM sessions within a request see each other's uncommitted writes"},
 	failedRequest:      {"", behavioural, "A failed request rolls back completely"},
 	lateAccessMode:     {"", minorDifferences, "The TypeScript library also accepts `SET TRANSACTION` after `BEGIN`"},

@@ -96,8 +96,10 @@ var settingCases = []Case{
 		c.Request(guard, x.Exec(0)).OK(c.Script(guard, x.Exec(0)).OK(Any, Any).Results...)
 	}},
 	{Name: "L6/a commit is synchronous even if the session's are not", Layer: DatabaseRule, On: []Engine{Postgres}, Run: func(c *C) {
+		// The trigger shares its name with a CHECK constraint, so it cannot run before the branch ends.
 		name := Unique("durable")
 		c.A.Define(c, fmt.Sprintf(`CREATE TABLE %[1]s (n int);
+			CREATE TABLE %[1]s_namesake (n int CONSTRAINT at_prepare CHECK (true));
 			CREATE FUNCTION %[1]s() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN ASSERT current_setting('synchronous_commit') <> 'off'; RETURN NULL; END $$;
 			CREATE CONSTRAINT TRIGGER at_prepare AFTER INSERT ON %[1]s INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION %[1]s()`, name))
 		setSession(c, "SET synchronous_commit = off", "RESET synchronous_commit")

@@ -120,10 +120,17 @@ def test_without_a_list_a_branch_calls_no_routine_for_settings(service: Service)
     assert held.routines() == ["begin_branch"]
 
 
-def test_a_branch_tracks_settings_once_a_statement_names_one_to_restore(service: Service) -> None:
+def test_a_branch_tracks_settings_once_a_statement_changes_one(service: Service) -> None:
     server = Server()
-    Call(service, server).send("SET ROLE clerk", "SET LOCAL app.tenant = 'alice'", READ).end()
-    assert server.routines()[1:5] == ["keep_settings", "save_settings", "restore_settings", "restore_settings"]
+    Call(service, server).send(WRITE, "SET ROLE clerk", READ).end()
+    assert server.routines()[1:7] == [
+        "run_earlier_triggers",
+        "check_earlier_triggers",
+        "save_settings",
+        "keep_settings",
+        "restore_settings",
+        "restore_settings",
+    ]
 
     server.sent.clear()
     Call(service, server).send(READ).end()

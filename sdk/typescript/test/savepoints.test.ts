@@ -78,10 +78,10 @@ test("a pool learns once that its database lists settings, without an error or a
   assert.equal(log.filter((text) => text.includes("restore_settings")).length, 2);
 });
 
-test("without a list, a branch restores settings only from the first statement that names one to restore", async (t) => {
+test("without a list, a branch restores settings only from the first statement that changes one", async (t) => {
   const cases: [statements: string[], restores: number, keeps: number][] = [
     [["UPDATE t", "UPDATE t"], 0, 0],
-    [["SET search_path = tenant", "UPDATE t"], 0, 1],
+    [["SET search_path = tenant", "UPDATE t"], 2, 1],
     [["UPDATE t", "BEGIN", "SET LOCAL search_path = tenant", "COMMIT", "UPDATE t"], 2, 0],
   ];
 

@@ -168,9 +168,9 @@ func (b *Branch) LoseAfter(err error) error {
 	}
 	switch {
 	case b.Lost != nil: // keep the first reason
-	case hasState(err, stateSettingChanged), hasState(err, stateSessionState):
-		// One of Concordat's stored routines detected an unsupported change to the session's state. Fail the run
-		// immediately.
+	case hasState(err, stateSettingChanged), hasState(err, stateSessionState), postgresFailure(SQLState(err), err) != nil:
+		// One of Concordat's stored routines detected an unsupported change to the session's state, or ran a deferred
+		// trigger that had a conflict. Fail the run immediately.
 		b.Lost = b.FailureOf(err)
 		_ = b.Fail(b.Lost)
 	case b.HasEarlierCalls && sessionHasEnded(codes(err)):

@@ -71,11 +71,16 @@ type SettingRoutines interface {
 	// Save records the current values of the given transaction-level and session-level settings. It is used before a
 	// statement changes them.
 	Save(local, session []string) string
+	// RunEarlierTriggers runs the deferred triggers of the local transactions that committed before the branch tracked
+	// settings. It is used between local transactions.
+	RunEarlierTriggers() string
+	// CheckEarlierTriggers fails if such a trigger may still be pending. It is used before Save.
+	CheckEarlierTriggers() string
 	// Keep records that a statement changed these settings at session level, so that Restore does not revert them.
 	Keep(session []string) string
-	// Restore reverts a local transaction's settings. If one of the application's stored functions changed a setting,
-	// the library cannot tell whether the change was meant for the transaction or for the whole session. That scope
-	// must be declared in advance; otherwise the returned SQL fails.
+	// Restore runs a local transaction's deferred triggers, and reverts its settings. If one of the application's
+	// stored functions changed a setting, the library cannot tell whether the change was meant for the transaction or
+	// for the whole session. That scope must be declared in advance; otherwise the returned SQL fails.
 	Restore() string
 	// EndSharedReads is used instead of Restore after consecutive autocommit queries have shared one savepoint. It
 	// fails if any of them changed a setting, because the change could have leaked into the queries that followed.

@@ -59,6 +59,11 @@ func (postgresSettings) Resume(values string) string {
 	return "CALL concordat.resume_settings('" + values + "')"
 }
 
+func (postgresSettings) RunEarlierTriggers() string { return "CALL concordat.run_earlier_triggers()" }
+func (postgresSettings) CheckEarlierTriggers() string {
+	return "CALL concordat.check_earlier_triggers()"
+}
+
 func (postgresSettings) Restore() string        { return "SELECT concordat.restore_settings()" }
 func (postgresSettings) EndSharedReads() string { return "CALL concordat.end_shared_reads()" }
 func (postgresSettings) Suspend() string        { return "SELECT concordat.suspend_settings()" }

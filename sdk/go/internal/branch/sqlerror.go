@@ -23,7 +23,7 @@ const (
 	stateNotReady       = "YC002" // the database cannot accept branches at the moment
 	stateBranchEnded    = "YC003" // the application has ended the branch's transaction itself
 	stateSessionState   = "YC004" // an unsupported session lock or temporary table
-	stateSettingChanged = "YC005" // a setting was changed in a way that is not visible in the SQL text
+	stateSettingChanged = "YC005" // a setting was changed in a way that a savepoint cannot emulate
 	stateListsSettings  = "YC006" // the branch began without saving the settings listed in concordat.setting
 
 	stateNotSupported         = "0A000"
@@ -120,7 +120,7 @@ func (b *Branch) FailureOf(err error) *wire.Failure {
 	case state == stateSessionState:
 		return wire.RollbackOnly("the database rejected a session lock or a temporary table", err)
 	case state == stateSettingChanged:
-		return wire.RollbackOnly("a setting was changed in a way that is not visible in the SQL text", err)
+		return wire.RollbackOnly("the database rejected a change of a setting", err)
 	}
 	return nil
 }

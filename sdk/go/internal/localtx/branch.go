@@ -70,6 +70,10 @@ type Branch struct {
 	writers     int            // the number of local transactions that have sent a write
 	firstReader *Tx            // the first local transaction that may have taken the branch's snapshot, or nil
 
+	// untrackedCommit means that a local transaction committed before the branch tracked settings, and so has not run
+	// its deferred triggers. It is never cleared, because rolling back a call can make them pending again.
+	untrackedCommit bool
+
 	// LostLocks reports whether an earlier call in the hold locked rows and then rolled back its local transaction,
 	// which releases the locks in PostgreSQL. The caller believes that the rows are still locked, so a later write
 	// could lose an update. The library therefore rejects later writes.

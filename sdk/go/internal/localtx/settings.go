@@ -17,24 +17,38 @@ type localSettings struct {
 	changes   int    // the number of statements in the transaction that have changed a setting
 }
 
-// saveSettings returns the SQL that records the current values of settings before a statement changes them. local lists
-// the settings that it changes with transaction scope, and session lists those with session scope.
-func (tx *Tx) saveSettings(local, session []string) []string {
-	// Session-level changes need to be saved only in a hold, where another call may follow.
-	needed := len(local) > 0 || len(session) > 0 && tx.branch.IsHeld()
-	if !needed || tx.aborted || tx.branch.Dialect.Settings == nil {
+// runEarlierTriggers is called before the statement's transaction gets its savepoint. Deferred triggers must see the
+// settings of their own local transaction, so any that are still pending have to run before a setting changes.
+func (s *Statement) runEarlierTriggers() {
+	b := s.branch
+	if !s.changesSettings || !b.untrackedCommit {
+		return
+	}
+
+	b.deferred = append(b.deferred, b.Dialect.Settings.RunEarlierTriggers())
+	if b.savepoint == unused { // the triggers must run outside the savepoint that was set in advance
+		b.savepoint = used
+	}
+}
+
+// saveSettings returns the SQL that records the current values of settings before the statement changes them.
+func (s *Statement) saveSettings() (statements []string) {
+	b := s.branch
+	if !s.changesSettings || s.tx.aborted {
 		return nil
 	}
 
-	tx.branch.TracksSettings = true
-	return []string{tx.branch.Dialect.Settings.Save(local, session)}
+	b.TracksSettings = true
+	if b.untrackedCommit {
+		statements = append(statements, b.Dialect.Settings.CheckEarlierTriggers())
+	}
+	return append(statements, b.Dialect.Settings.Save(s.traits.LocalSettings, s.traits.SessionSettings))
 }
 
 // keepSettings tells Concordat's routines that the application changed these session settings explicitly. Otherwise,
 // the routines would mistake the change for a hidden side effect of a stored function, and fail the run.
 //
-// This step is needed even if TracksSettings is false, because role and search_path are checked before every prepare.
-// If it fails, the branch becomes unusable.
+// If this step fails, the branch becomes unusable.
 func (tx *Tx) keepSettings(session []string) {
 	b := tx.branch
 	if len(session) == 0 || tx.aborted || b.Dialect.Settings == nil {
@@ -84,11 +98,15 @@ func (tx *Tx) suspendSettings() error {
 	return b.LoseAfter(err)
 }
 
-// endSettings reverts the SET LOCAL values of a committing transaction. To save a round trip, the SQL is sent with the
-// next savepoint or the prepare. Consecutive queries that share one savepoint (see sharedreads.go) skip this step.
-// Instead, when the library releases their savepoint, it verifies that no setting has changed.
+// endSettings runs the deferred triggers of a committing transaction, and reverts its SET LOCAL values. To save a round
+// trip, the SQL is sent with the next savepoint or the prepare. Consecutive queries that share one savepoint (see
+// sharedreads.go) skip this step. Instead, when the library releases their savepoint, it verifies that no setting has
+// changed.
 func (tx *Tx) endSettings() {
-	if b := tx.branch; b.TracksSettings && b.shared.count == 0 {
+	switch b := tx.branch; {
+	case !b.TracksSettings:
+		b.untrackedCommit = true
+	case b.shared.count == 0:
 		b.deferred = append(b.deferred, b.Dialect.Settings.Restore())
 	}
 }

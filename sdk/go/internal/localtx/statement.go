@@ -48,6 +48,8 @@ type Statement struct {
 	beside  bool           // the statement runs inside another local transaction's savepoint; see overlap.go
 	ownWait bool           // the application set its own lock timeout, as with NOWAIT, and handles the error
 
+	changesSettings bool // its SQL text changes a setting, and the database has routines to track settings
+
 	cancel func()
 	err    error
 	unseen atomic.Bool // the application has not received err
@@ -109,6 +111,7 @@ func (scope *Scope) start(s *Statement, from Source, batch []sqltext.SQL) error 
 	s.branch = b
 	s.Conn = b.Conn
 	s.traits = sqltext.Analyze(b.Dialect.Syntax, batch...)
+	s.changesSettings = s.traits.ChangesSettings() && b.Dialect.Settings != nil
 
 	// The library cannot see what the application does with a raw connection, so assume that it changes settings.
 	if len(batch) == 1 && batch[0].Text == Raw[0].Text {
@@ -208,13 +211,14 @@ func (s *Statement) enter(writer *Tx) (err error) {
 	case writer != nil:
 		statements, err = s.beginBeside(writer)
 	default:
+		s.runEarlierTriggers()
 		statements, err = s.enterSavepoint()
 	}
 	if err != nil {
 		return err
 	}
 
-	return b.Send(append(statements, tx.saveSettings(s.traits.LocalSettings, s.traits.SessionSettings)...)...)
+	return b.Send(append(statements, s.saveSettings()...)...)
 }
 
 // record notes what the statement is about to do. The library later uses this to decide whether the transaction has

@@ -159,11 +159,16 @@ export interface Protocol {
 export interface SavepointRoutines {
   /** Reports whether anything has written or locked a row in the current local transaction. */
   hasWritten(): Promise<boolean>;
+  /**
+   * Runs the deferred triggers of the local transactions that committed before the branch tracked settings. Call it
+   * between local transactions, if the next statement will change a setting. Absent in test mode.
+   */
+  runEarlierTriggers?(): void;
   /** Saves the current values of the settings that the next statement will change. */
   saveSettings(local: string[], session: string[]): Promise<void>;
   /** Called after a statement changes session-level settings, so that their new values are kept. */
   keepSettings(session: string[]): void;
-  /** Undoes a committed transaction's local settings, including those set by functions, before the next statement. */
+  /** Runs a committed transaction's deferred triggers, and undoes its local settings, also those set by functions. */
   restoreSettings(): void;
   /** Temporarily undoes an open transaction's settings. Returns the state for `resumeSettings`, or "" if none. */
   suspendSettings(): Promise<string>;

@@ -23,6 +23,12 @@ export class PostgresSavepoints implements SavepointRoutines, SharedSavepoints {
    */
   tracksSettings = false;
 
+  /**
+   * Whether a local transaction committed before the branch tracked settings, and so has not run its deferred triggers.
+   * It is never cleared, because rolling back a call can make them pending again.
+   */
+  #hasUntrackedCommit = false;
+
   constructor(private readonly branch: BranchState) {}
 
   // Detecting writes. Depth 0 is the whole branch. Each call in a hold adds one level of savepoints, and the current
@@ -48,22 +54,27 @@ export class PostgresSavepoints implements SavepointRoutines, SharedSavepoints {
 
   // Saving and restoring settings.
 
+  runEarlierTriggers(): void {
+    if (this.#hasUntrackedCommit) this.branch.defer("CALL concordat.run_earlier_triggers()");
+  }
+
   async saveSettings(local: string[], session: string[]): Promise<void> {
     this.tracksSettings = true;
+    if (this.#hasUntrackedCommit) this.branch.defer("CALL concordat.check_earlier_triggers()");
     this.branch.defer(`CALL concordat.save_settings('${local.join(" ")}', '${session.join(" ")}')`);
   }
 
   keepSettings(session: string[]): void {
-    // This call is needed even if `tracksSettings` is false. Before the prepare, the routine mark_branch rejects any
-    // change of role or search_path that keep_settings has not recorded.
     this.branch.defer(`CALL concordat.keep_settings('${session.join(" ")}')`);
   }
 
   restoreSettings(): void {
+    this.#hasUntrackedCommit ||= !this.tracksSettings;
     if (this.tracksSettings) this.branch.defer(RESTORE_SETTINGS);
   }
 
   endOfReads(isShared: boolean): string[] {
+    this.#hasUntrackedCommit ||= !this.tracksSettings;
     if (!this.tracksSettings) return [];
 
     // A SELECT can change a setting through a view. After a single read, the setting is simply restored. If several

@@ -164,9 +164,7 @@ export function explain(cause: unknown, step: Step, scope: BranchScope, hasEarli
     return failures.failSecondCall(participant, undefined, scope.inCaller ? SAME_DATABASE : undefined);
   }
   if (state === "YC005")
-    return failures.fail("rollback-only", "a setting was changed in a way that is not visible in the SQL text", {
-      cause,
-    });
+    return failures.fail("rollback-only", "the database rejected a change of a setting", { cause });
   if (isRefusedLock(cause)) return failures.fail("rollback-only", messageOf(cause), { cause });
 
   // A serializable branch needs a writable session. On a standby, beginning the branch fails with 0A000 ("feature not
@@ -194,6 +192,12 @@ export function explain(cause: unknown, step: Step, scope: BranchScope, hasEarli
   // The application tried to commit (YC003), an error aborted the transaction (25P02), or the connection failed.
   if (step !== "use" && ["YC003", "25P02", ""].includes(state)) {
     return failures.fail("rollback-only", `the branch was lost before its ${step}`, { cause });
+  }
+
+  // A deferred trigger has rejected an earlier call's work. A hold that broke without a failure would count as lost, and
+  // the caller would retry in vain.
+  if (step === "use" && hasEarlierCalls && isFromDatabase(cause) && !isDisconnection(cause)) {
+    return failures.fail("rollback-only", `cannot ${step} the branch: ${messageOf(cause)}`, { cause });
   }
 
   // A schema or routine is missing or inaccessible. MariaDB and MySQL also use 1305 for an unknown savepoint.

@@ -95,6 +95,7 @@ export class Savepoints {
     const { transaction } = scope;
     const { singleStatement, mode } = transaction;
     const sharesSavepoint = await this.#sharedReads?.join(statement, singleStatement);
+    if (this.#savepoints.length === 0) this.settings.beforeSavepoint(statement);
     this.#current = transaction;
 
     // In PostgreSQL, even an autocommit statement needs a savepoint, because an error would abort the whole branch.

@@ -31,6 +31,11 @@ export class Settings {
     }
   }
 
+  /** Runs the deferred triggers of earlier transactions, if the statement will change the settings that they need. */
+  beforeSavepoint({ localSettings, sessionSettings }: Statement): void {
+    if (localSettings.length > 0 || sessionSettings.length > 0) this.#routines?.runEarlierTriggers?.();
+  }
+
   /**
    * Saves the settings that a statement is about to change. SET LOCAL stays in effect after its savepoint is released,
    * so the next local transaction would otherwise inherit a tenant or a role.
@@ -44,8 +49,7 @@ export class Settings {
     const cannotRestore = hasBothScopes || ![...localSettings, ...sessionSettings].every(isKnown);
     if (transaction.savedSettings && cannotRestore) this.#withUnknownSetting = transaction;
 
-    // If the branch stays open for further calls, even session-level settings must be undone when this call ends.
-    const mustSave = localSettings.length > 0 || (this.branch.held && sessionSettings.length > 0);
+    const mustSave = localSettings.length > 0 || sessionSettings.length > 0;
     if (mustSave) await this.#routines?.saveSettings(localSettings.filter(isKnown), sessionSettings.filter(isKnown));
   }
 

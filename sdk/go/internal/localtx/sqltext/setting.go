@@ -11,6 +11,11 @@ import (
 // to the transaction or to the session. The library needs this information to restore the settings, so that a role or
 // tenant does not leak into other work on the same connection.
 
+// ChangesSettings reports whether the statement changes a setting, whether or not its name is known.
+func (t Traits) ChangesSettings() bool {
+	return len(t.LocalSettings) > 0 || len(t.SessionSettings) > 0 || t.UnknownSetting || t.UnknownSessionSetting
+}
+
 // set analyzes the tokens that follow PostgreSQL's SET or RESET.
 func (a *analysis) set(ts tokens) {
 	local := false

@@ -45,6 +45,7 @@ from .sqlerror import (
     SETTLED_BY_AGENT,
     can_follow_commit,
     error_code,
+    is_disconnection,
 )
 from .state import RunState
 from .statement import Statement
@@ -466,8 +467,12 @@ class Branch(ABC):
         statements, self._deferred = self._deferred, []
         if statements:
             self.sent_own_sql = True
-            with self.breaking_on_error():
-                self._batch(*statements)
+            try:
+                with self.breaking_on_error():
+                    self._batch(*statements)
+            except Exception as error:
+                self.notice(error)  # the statements may have run a deferred trigger, which can have a conflict
+                raise
 
     def query(self, sql: str) -> list[tuple[Any, ...]]:
         self.flush()
@@ -494,6 +499,13 @@ class Branch(ABC):
         """Make the application's session locks last until the global commit. Called before each statement."""
         return None
 
+    def run_earlier_triggers(self) -> None:
+        """Run the deferred triggers of the local transactions that committed before the branch tracked settings.
+
+        Call this between local transactions, if the next statement will change a setting.
+        """
+        return None
+
     def save_settings(self, statement: Statement) -> None:
         """Save the settings that a statement is about to change, so that they can be restored."""
         return None
@@ -502,13 +514,12 @@ class Branch(ABC):
         """Tell the database that a statement changed session settings on purpose.
 
         Otherwise, Concordat's routines would assume that a stored function had changed the settings as a side effect,
-        and would reject the change. This call is needed even if ``tracks_settings`` is False, because every prepare
-        checks for unexpected changes to ``role`` and ``search_path``.
+        and would reject the change.
         """
         return None
 
     def restore_settings(self) -> None:
-        """Undo a committed local transaction's SET LOCAL, which survives the release of its savepoint."""
+        """Run a committed local transaction's deferred triggers, and undo its SET LOCAL."""
         return None
 
     def hide_settings(self) -> None:
@@ -645,10 +656,11 @@ class Branch(ABC):
     def _lost(self) -> Error:
         """Fail the run because the connection is broken, and return the exception to raise.
 
-        In a hold, the failure is reported as a conflict, so that a retry can redo the earlier calls.
+        In a hold, a lost connection is reported as a conflict, so that a retry can redo the earlier calls.
         """
         message = f"the branch was lost with its connection or its transaction: {self._broken!r}"
-        if self.step is not None or self.held:
+        in_hold = self.step is not None or self.held
+        if in_hold and self._broken and is_disconnection(self._broken):
             return self.state.fail(self.state.failure or lost_hold(message, self._broken))
         return Error(message) if self.state.ended else self.state.forbid(message, self._broken)
 

@@ -95,6 +95,10 @@ class PostgresBranch(Branch):
 
     _lost_locks = False  # in a hold, an earlier call's local rollback released its row locks (see _end_call)
 
+    # A local transaction committed before the branch tracked settings, and so has not run its deferred triggers. This
+    # is never cleared, because rolling back a call can make them pending again.
+    _has_untracked_commit = False
+
     _uses_session_locks = False  # a statement has explicitly acquired or released a session lock
     # True once the call to transfer_locks has been sent. It goes in the same batch as the prepare or commit, so the
     # transaction may have ended by now, even if that batch failed.
@@ -143,8 +147,14 @@ class PostgresBranch(Branch):
     def _lock_arguments(self) -> str:
         return f"'{self._kept_locks}', '{self._find_exempt_locks()}'"
 
+    def run_earlier_triggers(self) -> None:
+        if self._has_untracked_commit:
+            self.defer("CALL concordat.run_earlier_triggers()")
+
     def save_settings(self, statement: Statement) -> None:
         self.tracks_settings = True
+        if self._has_untracked_commit:
+            self.defer("CALL concordat.check_earlier_triggers()")
         self.defer(f"CALL concordat.save_settings({_names(statement.local)}, {_names(statement.session)})")
 
     def keep_settings(self, statement: Statement) -> None:
@@ -152,6 +162,7 @@ class PostgresBranch(Branch):
             self.defer(f"CALL concordat.keep_settings({_names(statement.session)})")
 
     def restore_settings(self) -> None:
+        self._has_untracked_commit |= not self.tracks_settings
         self._defer_if_tracking("SELECT concordat.restore_settings()")
 
     def hide_settings(self) -> None:
@@ -169,6 +180,7 @@ class PostgresBranch(Branch):
             self.defer(f"CALL concordat.resume_settings('{suspended}')")
 
     def end_shared_reads(self) -> None:
+        self._has_untracked_commit |= not self.tracks_settings
         self._defer_if_tracking("CALL concordat.end_shared_reads()")
 
     def _defer_if_tracking(self, sql: str) -> None:

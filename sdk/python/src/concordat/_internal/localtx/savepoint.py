@@ -147,7 +147,7 @@ class Savepoints:
             # savepoint cannot be shared, because the next statement would inherit that mode.
             is_plain_autocommit = not transaction.scope and not transaction.read_only
             transaction.shares_savepoint = is_plain_autocommit and statement.is_plain_read and self._branch.shares_reads
-            self._resume(transaction)
+            self._resume(transaction, statement)
 
         # Preserve advisory locks until the global commit, and save any settings that the statement will change.
         values_before = None
@@ -188,12 +188,13 @@ class Savepoints:
         """Return whether to set a savepoint. An autocommit statement needs one only if errors abort the branch."""
         return self._dialect.error_aborts_transaction or transaction.scope is not None
 
-    def _resume(self, transaction: LocalTransaction) -> None:
+    def _resume(self, transaction: LocalTransaction, statement: Statement) -> None:
         """Make a new or suspended transaction current, and set up its savepoints, access mode and settings."""
         if transaction.shares_savepoint and self._shared.can_reuse(self._branch):
             self.current = transaction
             return
         self._shared.release(self._branch)
+        self._settings.before_savepoint(statement)
 
         # In MariaDB and MySQL, the library detects writes by comparing the session's row counters. Reading them costs a
         # round trip, so take a baseline only if ``has_written`` may be called for this transaction.

@@ -41,6 +41,11 @@ class Settings:
                 "cannot be restored: give set_config a literal name and scope, and use one scope in each SQL string"
             )
 
+    def before_savepoint(self, statement: Statement) -> None:
+        """Run the deferred triggers of earlier transactions, if the statement will change the settings they need."""
+        if statement.local or statement.session:
+            self._branch.run_earlier_triggers()
+
     def before_change(self, transaction: LocalTransaction, statement: Statement) -> None:
         """Save the settings that a statement is about to change, or record that they cannot be restored."""
         if not self._branch.saves_settings or not statement.changes_settings:
@@ -68,9 +73,7 @@ class Settings:
             savepoint.changed_settings = True
 
         transaction.saved_settings |= bool(local)
-        # Session-level changes need saving only if the branch stays open for further calls, which must not inherit
-        # them.
-        if local or self._branch.step is not None:
+        if local or session:
             self._branch.save_settings(statement)
 
     def restore(self, transaction: LocalTransaction) -> None:

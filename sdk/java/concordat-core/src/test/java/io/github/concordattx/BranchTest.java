@@ -113,16 +113,17 @@ class BranchTest {
     }
 
     @Test
-    void onlyASettingToRestoreMakesABranchTrackSettings() throws Exception {
+    void aBranchTracksSettingsOnceAStatementChangesOne() throws Exception {
         serve(() -> {
             Connection connection = source.getConnection();
+            execute(connection, "UPDATE 0");
             execute(connection, "SET search_path = a");
-            execute(connection, "SET LOCAL app.tenant = 'a'");
             execute(connection, "UPDATE 1");
             connection.close();
         });
         assertThat(String.join("\n", database.trips))
-                .contains("keep_settings; RELEASE SAVEPOINT s1; SAVEPOINT s2; save_settings")
+                .contains("RELEASE SAVEPOINT s1; run_earlier_triggers; SAVEPOINT s2")
+                .contains("check_earlier_triggers; save_settings")
                 .contains("RELEASE SAVEPOINT s2; restore_settings; SAVEPOINT s3")
                 .contains("RELEASE SAVEPOINT s3; restore_settings; name_branch");
     }

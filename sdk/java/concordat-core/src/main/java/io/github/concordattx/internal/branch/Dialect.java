@@ -392,7 +392,13 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
         return false;
     }
 
-    /** Reverts the current local transaction's SET LOCAL values, as a real commit would. */
+    /**
+     * Runs the deferred triggers of earlier local transactions, if the next statement will change the settings that
+     * they need. Call it before the savepoint of that statement's transaction is set.
+     */
+    public void runEarlierTriggers(SqlText next) {}
+
+    /** Runs the current local transaction's deferred triggers and reverts its SET LOCAL values, as a commit would. */
     public void endLocalSettings() {}
 
     /**

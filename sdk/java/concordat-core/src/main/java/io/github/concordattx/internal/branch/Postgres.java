@@ -89,6 +89,11 @@ final class Postgres extends Dialect {
      * database requires that; see {@link #LISTS_SETTINGS}.
      */
     private boolean tracksSettings;
+    /**
+     * Whether a local transaction committed before the branch tracked settings, and so has not run its deferred
+     * triggers. It is never cleared, because rolling back a call can make them pending again.
+     */
+    private boolean hasUntrackedCommit;
     /** The queued SQL that reverts a committed local transaction's settings, or null. */
     private String pendingRestore;
     /** Whether any statement could have taken an advisory lock. If not, the routines skip the search for locks. */
@@ -290,13 +295,25 @@ final class Postgres extends Dialect {
     }
 
     @Override
+    public void runEarlierTriggers(SqlText next) {
+        if (hasUntrackedCommit && namesSettings(next)) {
+            queueRestore();
+            pending.add("CALL concordat.run_earlier_triggers()");
+        }
+    }
+
+    private static boolean namesSettings(SqlText text) {
+        return !text.localSettings().isEmpty() || !text.sessionSettings().isEmpty();
+    }
+
+    @Override
     public void beforeStatement(SqlText text, boolean mayCarryBegin) throws SQLException {
-        // Before the statement changes any settings, save their values so that they can be restored. This is always
-        // necessary for SET LOCAL. For a session-level SET, it is necessary only in a hold, because the next call must
-        // not inherit the change.
-        if (!text.localSettings().isEmpty()
-                || (state.isHeldCall() && !text.sessionSettings().isEmpty())) {
+        // Before the statement changes any settings, save their values so that they can be restored.
+        if (namesSettings(text)) {
             tracksSettings = true;
+            if (hasUntrackedCommit) {
+                pending.add("CALL concordat.check_earlier_triggers()");
+            }
             pending.add("CALL concordat.save_settings('" + join(text.localSettings()) + "', '"
                     + join(text.sessionSettings()) + "')");
         }
@@ -345,9 +362,8 @@ final class Postgres extends Dialect {
     }
 
     /**
-     * Tells the database that the application deliberately changed the session settings named in the statement. Before
-     * the prepare, the mark_branch routine rejects the branch if its role or search_path has changed unexpectedly. It
-     * does so even if the branch does not track settings, so deliberate changes must always be reported.
+     * Tells the database that the application deliberately changed the session settings named in the statement. The
+     * routines would otherwise take the change for the side effect of a stored function.
      */
     @Override
     public void keepSettings(SqlText text) {
@@ -481,6 +497,7 @@ final class Postgres extends Dialect {
 
     @Override
     public void endLocalSettings() {
+        hasUntrackedCommit |= !tracksSettings;
         if (tracksSettings) {
             pendingRestore = RESTORE_SETTINGS;
         }
@@ -488,6 +505,7 @@ final class Postgres extends Dialect {
 
     @Override
     public void endSharedReads() {
+        hasUntrackedCommit |= !tracksSettings;
         if (tracksSettings) {
             pendingRestore = END_SHARED_READS;
         }

@@ -173,6 +173,7 @@ final class SavepointTransaction {
             return;
         }
 
+        dialect.runEarlierTriggers(next);
         if (needsSavepoint()) {
             dialect.setSavepoint(start);
         }

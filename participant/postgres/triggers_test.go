@@ -1,0 +1,118 @@
+package postgres
+
+import (
+	"crypto/rand"
+	"fmt"
+	"strings"
+	"testing"
+)
+
+// withTriggers returns an application that owns the schemas public, a and b. The trigger function log records the
+// table, the row, the tenant and the search path. other is a role that the application can switch to, and that may not
+// use the schema a.
+func withTriggers(t *testing.T, definitions ...string) (a app, other string) {
+	b, _ := openStore(t, Options{})
+	a, role := b.newApp(true)
+	other = "other" + strings.ToLower(rand.Text())
+	do(t, connect(t, server.AdminDSN(b.name)), fmt.Sprintf(`CREATE ROLE %[2]s; GRANT %[2]s TO %[1]s; GRANT ALL ON SCHEMA public TO %[1]s;
+		CREATE SCHEMA a AUTHORIZATION %[1]s; CREATE SCHEMA b AUTHORIZATION %[1]s; GRANT USAGE ON SCHEMA b TO %[2]s`, role, other))
+
+	a.do("SET search_path = public", "ALTER DEFAULT PRIVILEGES GRANT ALL ON TABLES TO "+other, "CREATE TABLE log (seen text)",
+		`CREATE FUNCTION log() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+			INSERT INTO log VALUES (concat_ws(':', TG_TABLE_NAME, NEW.n, current_setting('app.tenant', true), current_setting('search_path')));
+			RETURN NULL;
+		END $$`)
+	a.do(definitions...)
+	return a, other
+}
+
+// logged defines a table with a constraint trigger that calls log.
+func logged(table, trigger, mode string) string {
+	return fmt.Sprintf(`CREATE TABLE %[1]s (n int);
+		CREATE CONSTRAINT TRIGGER %[2]s AFTER INSERT ON %[1]s DEFERRABLE INITIALLY %[3]s FOR EACH ROW EXECUTE FUNCTION log()`, table, trigger, mode)
+}
+
+// asTenant returns what a library sends for a local transaction that begins with SET LOCAL, and commits.
+func asTenant(tenant string, statements ...string) string {
+	return fmt.Sprintf("SAVEPOINT tx; CALL concordat.save_settings('app.tenant role', ''); SET LOCAL app.tenant = '%s'; %s; RELEASE tx; %s",
+		tenant, strings.Join(statements, "; "), sqlRestore)
+}
+
+// wantLog checks the rows that log has written since the last check.
+func (a app) wantLog(want string) {
+	a.t.Helper()
+	a.want("WITH seen AS (DELETE FROM log RETURNING seen) SELECT coalesce(string_agg(seen, ' '), '') FROM seen", want)
+}
+
+func TestDeferredTriggersKeepTheirOrderAndModes(t *testing.T) {
+	t.Parallel()
+	a, _ := withTriggers(t, logged("late", `"Late one"`, "DEFERRED"), logged("early", "early", "IMMEDIATE"),
+		"CREATE TABLE parent (n int PRIMARY KEY); ALTER TABLE late ADD FOREIGN KEY (n) REFERENCES parent INITIALLY DEFERRED")
+
+	a.begin("k").do(asTenant("x", "SET CONSTRAINTS early DEFERRED", "INSERT INTO late VALUES (1)", "INSERT INTO early VALUES (2)", "INSERT INTO late VALUES (3)"))
+	a.wantLog("late:1:x:public early:2:x:public late:3:x:public")
+
+	a.do("INSERT INTO late VALUES (4)", "INSERT INTO early VALUES (5)")
+	a.wantLog("early:5::public")
+
+	// The foreign key is still deferred, and still checked.
+	a.do(sqlMark(a.text(sqlName)))
+	a.fails("PREPARE TRANSACTION 'never'", "23503")
+}
+
+func TestDeferredTriggersOfPartitionsAndOfOtherTriggers(t *testing.T) {
+	t.Parallel()
+	a, _ := withTriggers(t, strings.Replace(logged("whole", "whole", "DEFERRED"), "(n int)", "(n int) PARTITION BY LIST (n)", 1),
+		"CREATE TABLE b.part PARTITION OF whole DEFAULT",
+		"CREATE FUNCTION forward() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN INSERT INTO whole VALUES (NEW.n); RETURN NULL; END $$",
+		strings.Replace(logged("source", "source", "DEFERRED"), "log()", "forward()", 1))
+
+	a.begin("k").do(asTenant("x", "INSERT INTO source VALUES (1)"), asTenant("y", "INSERT INTO source VALUES (2)"))
+	a.wantLog("part:1:x:public part:2:y:public")
+
+	// TRUNCATE resets the counters that tell whether a table has changed.
+	a.do(asTenant("x", "TRUNCATE whole", "INSERT INTO whole VALUES (3)"), asTenant("y", "TRUNCATE whole", "INSERT INTO whole VALUES (4)"))
+	a.wantLog("part:3:x:public part:4:y:public")
+
+	a.prepare()
+	a.want(`SELECT coalesce(string_agg(DISTINCT relname, ' '), '') FROM pg_locks JOIN pg_class ON oid = relation
+		WHERE pid IS NULL AND relkind = 'r' AND relnamespace = 'pg_catalog'::regnamespace AND database = `+sqlThisDatabase, "")
+}
+
+func TestDeferredTriggersWithOneName(t *testing.T) {
+	t.Parallel()
+	a, _ := withTriggers(t, logged("one", "twins", "DEFERRED"), logged("two", "twins", "DEFERRED"), logged("a.elsewhere", "twins", "IMMEDIATE"),
+		logged("late", "unlike", "DEFERRED"), logged("early", "unlike", "IMMEDIATE"),
+		logged("checked", "positive", "DEFERRED"), "CREATE TABLE amounts (n int CONSTRAINT positive CHECK (n > 0))")
+
+	a.begin("k").do(asTenant("x", "INSERT INTO one VALUES (1)"), "INSERT INTO two VALUES (2)", "INSERT INTO a.elsewhere VALUES (3)")
+	a.wantLog("one:1:x:public elsewhere:3::public")
+	a.do("ROLLBACK")
+
+	for table, name := range map[string]string{"late": "unlike", "checked": "positive"} {
+		insert := "INSERT INTO " + table + " VALUES (1)"
+		a.begin("k").fails(asTenant("x", insert), "YC005", "public."+name, "different names")
+
+		// The trigger can wait for the end of the branch as long as no setting changes.
+		a.begin("k").do(insert, sqlRestore)
+		a.wantLog("")
+		a.fails("CALL concordat.save_settings('', 'app.tenant')", "YC005", "public."+name)
+
+		a.begin("k").do(insert, "CALL concordat.check_earlier_triggers()")
+		a.fails("CALL concordat.save_settings('', 'app.tenant')", "YC005", "public."+name)
+
+		a.begin("k").do("CALL concordat.save_settings('', 'app.tenant')", "SET app.tenant = 'x'", insert)
+		a.fails("CALL concordat.end_call()", "YC005", "public."+name)
+	}
+}
+
+func TestDeferredTriggersInSchemasThatARoleMayNotUse(t *testing.T) {
+	t.Parallel()
+	a, other := withTriggers(t, logged("a.t", "t", "DEFERRED"), logged("b.t", "t", "DEFERRED"), "CREATE VIEW door AS TABLE a.t")
+	asOther := "SET LOCAL ROLE " + other
+
+	a.begin("k").do(asTenant("x", "INSERT INTO a.t VALUES (1)"), asTenant("y", asOther, "INSERT INTO b.t VALUES (2)"))
+	a.wantLog("t:1:x:public t:2:y:public")
+
+	a.fails(asTenant("y", asOther, "INSERT INTO door VALUES (3)"), "YC005", "a.t", "GRANT USAGE ON SCHEMA a TO "+other)
+}
