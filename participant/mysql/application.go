@@ -323,15 +323,15 @@ func (m *manager) Markers(ctx context.Context, after string, limit int) (list []
 	for full := true; full && len(list) < limit && err == nil; { // again only if a row is not a marker
 		rows := 0
 		want := limit - len(list)
-		var secondsPastDeadline int64
+		var secondsPastDeadline sql.NullInt64 // NULL if an application has written an invalid date
 		err = each(ctx, m.control, "SELECT branch, TIMESTAMPDIFF(SECOND, deadline, UTC_TIMESTAMP()) FROM concordat_marker"+
 			" WHERE branch > ? AND participant = ? AND (watched_until IS NULL OR watched_until < UTC_TIMESTAMP()) ORDER BY branch LIMIT ?", []any{&after, &secondsPastDeadline}, func() error {
 			if b, ok := receipt.ParseBranch(after); ok {
-				list = append(list, sqldb.Marker{Branch: b, Age: b.Timeout + time.Duration(secondsPastDeadline)*time.Second})
+				list = append(list, sqldb.Marker{Branch: b, Age: b.Timeout + time.Duration(secondsPastDeadline.Int64)*time.Second})
 			}
 			rows++
 			return nil
-		}, after, m.options.Name, want)
+		}, []byte(after), m.options.Name, want) // after need not be UTF-8
 		full = rows == want
 	}
 	return list, wrap("list markers", err)

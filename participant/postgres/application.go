@@ -24,14 +24,16 @@ const (
 	sqlAdmitted   = `instance = ` + sqlInstance
 	sqlPresumable = `SELECT ` + sqlAdmitted + `, unchecked_below FROM concordat.participant WHERE name = $1`
 	// sqlPreparers returns those of the branches in $1 that are prepared, each with its role in the form that setRole expects.
-	sqlPreparers = `SELECT gid, coalesce(nullif(pg_get_userbyid(ownerid), current_user), '') FROM pg_catalog.pg_prepared_xact()
+	sqlPreparers = `SELECT gid, CASE WHEN pg_get_userbyid(ownerid) = current_user THEN 0 ELSE ownerid END FROM pg_catalog.pg_prepared_xact()
 WHERE gid = ANY($1) AND dbid = ` + sqlThisDatabase
 	// sqlEachMarker looks up the markers of the branches $1. See forEachID for its form.
 	sqlEachMarker    = ` FROM unnest($1::text[]) AS u(name), LATERAL (SELECT ctid, branch FROM concordat.marker WHERE branch = u.name OFFSET 0) m`
 	sqlMarked        = `SELECT m.branch, true` + sqlEachMarker
 	sqlDeleteMarkers = `DELETE FROM concordat.marker WHERE ctid = ANY(ARRAY(SELECT m.ctid` + sqlEachMarker + `))`
-	sqlMarkers       = `SELECT branch, now() - created_at FROM concordat.marker WHERE participant = $1 AND branch > $2 AND (watched_until IS NULL OR watched_until < now())
-ORDER BY branch LIMIT $3`
+	// sqlMarkers returns an empty name in place of one that is not printable.
+	sqlMarkers = `SELECT CASE WHEN branch` + sqlIsPrintable + ` THEN branch ELSE '' END AS name, now() - created_at FROM concordat.marker
+WHERE participant = $1 AND branch > $2 AND (watched_until IS NULL OR watched_until < now()) ORDER BY branch LIMIT $3`
+	sqlDeleteUnprintableMarkers = `DELETE FROM concordat.marker WHERE participant = $1 AND NOT (branch` + sqlIsPrintable + `)`
 )
 
 var errNotAdmitted = participant.Transient(errors.New(sqlbranch.NotAdmitted.Message))
@@ -52,7 +54,7 @@ func (s *store) PreparedApplications(ctx context.Context) (branches []receipt.Br
 
 // listApplications is PreparedApplications on conn. It updates s.applications.
 func (s *store) listApplications(ctx context.Context, conn *pgx.Conn) ([]receipt.Branch, error) {
-	branches, err := queryBranches(ctx, conn, `SELECT gid FROM pg_catalog.pg_prepared_xact() WHERE dbid = `+sqlThisDatabase)
+	branches, err := queryBranches(ctx, conn, `SELECT gid FROM `+sqlPreparedHere)
 	if err != nil {
 		return nil, fmt.Errorf("list the prepared transactions: %w", err)
 	}
@@ -78,7 +80,7 @@ func queryBranches(ctx context.Context, conn *pgx.Conn, sql string, args ...any)
 type applicationCall struct {
 	sqldb.ApplicationDecision
 	result *resource.Settlement
-	role   string // the role that prepared the branch; see setRole
+	role   roleID // the role that prepared the branch; see setRole
 	gone   bool   // the branch is not prepared: another session has settled it
 }
 
@@ -127,7 +129,7 @@ func branchNames(calls []*applicationCall) []string {
 
 // findPrepared returns the calls whose branches are prepared, and marks the others as gone.
 func (s *store) findPrepared(ctx context.Context, calls []*applicationCall) (prepared []*applicationCall, err error) {
-	roles := map[string]string{}
+	roles := map[string]roleID{}
 	batch := &pgx.Batch{}
 	if s.target.Instance() == "" { // the DSN may lead to a copy
 		batch.Queue(sqlPresumable, s.options.Name).QueryRow(func(row pgx.Row) error {
@@ -200,7 +202,7 @@ func (s *store) finishApplication(ctx context.Context, c *applicationCall) (none
 	// A restore brings committed branches back as prepared. So the session that rolls back makes sure that the cluster
 	// has looked for those on its server (F5).
 	if c.Presumed {
-		if err := setRole(ctx, conn.Conn(), ""); err != nil {
+		if err := setRole(ctx, conn.Conn(), agentRole); err != nil {
 			return none, err
 		}
 		uncheckedBelow, err := scanAdmitted(conn.QueryRow(ctx, sqlPresumable, s.options.Name))
@@ -218,7 +220,7 @@ func (s *store) finishApplication(ctx context.Context, c *applicationCall) (none
 	}
 	switch err := s.finishAs(ctx, conn.Conn(), c.role, d, "'"+c.Name+"'"); {
 	case isCode(err, insufficientPrivilege):
-		return none, fmt.Errorf("the agent's role is no member of the role that prepared the branch; 'concordat doctor' prints the GRANT: %w", err)
+		return none, fmt.Errorf("the agent's role is no member of the role that prepared the branch; see 'concordat doctor': %w", err)
 	case err != nil:
 		return none, err
 	}
@@ -229,7 +231,7 @@ func (s *store) finishApplication(ctx context.Context, c *applicationCall) (none
 func resetRole(ctx context.Context, conn *pgx.Conn) {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), cleanTimeout)
 	defer cancel()
-	if setRole(ctx, conn, "") != nil {
+	if setRole(ctx, conn, agentRole) != nil {
 		_ = conn.Close(ctx)
 	}
 }
@@ -243,7 +245,9 @@ func (s *store) Markers(ctx context.Context, after string, limit int) (markers [
 			if markers, malformed, err = s.queryMarkers(ctx, conn, after, limit); err != nil || len(malformed) == 0 {
 				break
 			}
-			err = s.deleteMarkers(ctx, conn, malformed)
+			if err = s.deleteMarkers(ctx, conn, malformed); err == nil && slices.Contains(malformed, "") {
+				err = s.write(ctx, conn, sqlDeleteUnprintableMarkers, s.options.Name)
+			}
 		}
 		return wrap("read the markers", err)
 	})

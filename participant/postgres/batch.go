@@ -193,7 +193,7 @@ func (s *store) finishAll(ctx context.Context, control *pgx.Conn, refs map[strin
 			defer usingControl.Unlock()
 		}
 
-		if s.finishAs(ctx, conn, "", d, quoteGID(s.owner(), ref)) == nil {
+		if s.finishAs(ctx, conn, agentRole, d, quoteGID(s.owner(), ref)) == nil {
 			mu.Lock()
 			defer mu.Unlock()
 			finished[ref] = true
@@ -210,7 +210,7 @@ func (s *store) finishAll(ctx context.Context, control *pgx.Conn, refs map[strin
 }
 
 // finishAs runs COMMIT PREPARED or ROLLBACK PREPARED. gid is an SQL literal, and role as for setRole.
-func (s *store) finishAs(ctx context.Context, conn *pgx.Conn, role string, d sqlbranch.Decision, gid string) error {
+func (s *store) finishAs(ctx context.Context, conn *pgx.Conn, role roleID, d sqlbranch.Decision, gid string) error {
 	err := setRole(ctx, conn, role)
 	if err == nil {
 		err = conn.PgConn().Exec(ctx, string(d)+" PREPARED "+gid).Close()
@@ -221,16 +221,22 @@ func (s *store) finishAs(ctx context.Context, conn *pgx.Conn, role string, d sql
 	return err
 }
 
-// setRole makes a session act as role, or as the agent if role is empty. Only the role that has prepared a transaction
-// may settle it. The session keeps the role, because the next branch usually needs the same one.
-func setRole(ctx context.Context, conn *pgx.Conn, role string) error {
+// roleID is the OID of a role. Unlike the role's name, it does not depend on an encoding.
+type roleID = uint32
+
+// agentRole stands for the role with which the agent's sessions begin.
+const agentRole roleID = 0
+
+// setRole makes a session act as role. Only the role that has prepared a transaction may settle it. The session keeps
+// the role, because the next branch usually needs the same one.
+func setRole(ctx context.Context, conn *pgx.Conn, role roleID) error {
 	data := conn.PgConn().CustomData()
-	if current, _ := data["role"].(string); current == role {
+	if current, _ := data["role"].(roleID); current == role {
 		return nil
 	}
 	statement := "RESET ROLE"
-	if role != "" {
-		statement = "SET ROLE " + pgx.Identifier{role}.Sanitize()
+	if role != agentRole {
+		statement += fmt.Sprintf("; SELECT pg_catalog.set_config('role', pg_catalog.pg_get_userbyid(%d), false) IS NULL", role)
 	}
 	err := conn.PgConn().Exec(ctx, statement).Close()
 	if err == nil {

@@ -10,14 +10,17 @@ import (
 	"github.com/concordat-tx/concordat/internal/receipt"
 	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
 	"github.com/concordat-tx/concordat/participant/internal/sqldb"
+	"github.com/concordat-tx/concordat/participant/schema/pgschema"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-const sqlCensus = `SELECT p.gid, p.database, p.owner, greatest(0, extract(epoch FROM clock_timestamp() - p.prepared))::float8, max(age(p.transaction)) OVER (),
+// sqlCensus has no owner for a transaction whose role has been dropped.
+var sqlCensus = `SELECT ` + pgschema.SQLBytes("p.gid") + `, ` + pgschema.SQLBytes("p.database") + `, ` + pgschema.SQLBytes("p.owner") + `,
+	p.database = current_database(), greatest(0, extract(epoch FROM clock_timestamp() - p.prepared))::float8, max(age(p.transaction)) OVER (),
 	coalesce((SELECT array_agg(DISTINCT w.pid::text) FROM pg_catalog.pg_locks w
 		WHERE w.locktype = 'transactionid' AND w.transactionid = p.transaction AND NOT w.granted), '{}')
-FROM pg_catalog.pg_prepared_xacts p ORDER BY p.prepared, p.gid LIMIT 10000`
+FROM pg_catalog.pg_prepared_xacts p ORDER BY p.prepared, p.gid COLLATE "C" LIMIT 10000`
 
 // Census lists the server's prepared transactions, oldest first. Branches in other databases count as another
 // participant's, because this Store cannot settle them.
@@ -28,7 +31,13 @@ func (s *store) Census(ctx context.Context) (*pb.CensusResponse, error) {
 		rows, _ := conn.Query(ctx, sqlCensus) // CollectRows returns the error
 		out.Prepared, err = pgx.CollectRows(rows, func(row pgx.CollectableRow) (*pb.PreparedTransaction, error) {
 			p := &pb.PreparedTransaction{}
-			err := row.Scan(&p.Name, &p.Database, &p.User, &p.AgeSeconds, &xidAge, &p.Blocks)
+			var name, database, user []byte
+			var isHere bool
+			err := row.Scan(&name, &database, &user, &isHere, &p.AgeSeconds, &xidAge, &p.Blocks)
+			p.Name = sqldb.EscapeName(name)
+			p.Database = sqldb.EscapeName(database)
+			p.User = sqldb.EscapeName(user)
+
 			ref, owner := s.owner().ParseGID(p.GetName())
 			app, isApplication := receipt.ParseBranch(p.GetName())
 			if isApplication {
@@ -37,7 +46,7 @@ func (s *store) Census(ctx context.Context) (*pb.CensusResponse, error) {
 			p.Owner = owner
 			switch {
 			case owner != sqlbranch.Ours:
-			case p.GetDatabase() != conn.Config().Database:
+			case !isHere:
 				p.Owner = sqlbranch.OtherParticipant
 			case isApplication:
 				p.Id = app.ID

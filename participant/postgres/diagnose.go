@@ -58,7 +58,7 @@ func (s *store) checkStandbys(ctx context.Context, conn *pgx.Conn, f *sqlbranch.
 // sqlOldestSession finds the session that holds back vacuum the most: by a transaction that has written, in any database,
 // or by a snapshot in this database or on a standby. A snapshot counts only if it is older than a new one would be,
 // because otherwise it merely reflects someone else's transaction. Every role may see these columns.
-const sqlOldestSession = `SELECT pid, usename, application_name, behind FROM pg_catalog.pg_stat_activity, LATERAL greatest(age(backend_xid),
+var sqlOldestSession = `SELECT pid, ` + pgschema.SQLBytes("usename") + `, application_name, behind FROM pg_catalog.pg_stat_activity, LATERAL greatest(age(backend_xid),
 	CASE WHEN coalesce(datname = current_database(), true) AND age(backend_xmin) > age(xid(pg_snapshot_xmin(pg_current_snapshot()))) THEN age(backend_xmin) END) AS behind
 WHERE behind IS NOT NULL AND usename IS NOT NULL AND pid NOT IN (SELECT pid FROM pg_catalog.pg_stat_progress_vacuum)
 ORDER BY behind DESC LIMIT 1`
@@ -66,7 +66,8 @@ ORDER BY behind DESC LIMIT 1`
 // checkVacuum names the session that holds back vacuum. Every branch leaves a dead row in Concordat's tables.
 func checkVacuum(ctx context.Context, conn *pgx.Conn, f *sqlbranch.Findings) error {
 	var pid, behind int
-	var user, application string
+	var user []byte
+	var application string
 	err := conn.QueryRow(ctx, sqlOldestSession).Scan(&pid, &user, &application, &behind)
 	if err != nil && !errors.Is(err, pgx.ErrNoRows) {
 		return fmt.Errorf("find the oldest snapshot: %w", err)
@@ -150,30 +151,13 @@ func (s *store) checkPrepared(ctx context.Context, f *sqlbranch.Findings) error 
 	for _, p := range census.GetPrepared() {
 		if age := time.Duration(p.GetAgeSeconds() * float64(time.Second)); age > warnAge {
 			f.Check(false, pb.Finding_ADVICE, "old prepared transaction", "", fmt.Sprintf("%s of %s in %s has been prepared for %s: it holds its locks, and %s",
-				p.GetName(), p.GetUser(), p.GetDatabase(), age.Round(time.Second), census.GetHorizon()), "check its owner: the cluster settles its own branches; others need a manual COMMIT PREPARED or ROLLBACK PREPARED")
+				p.GetName(), p.GetUser(), p.GetDatabase(), age.Round(time.Second), census.GetHorizon()),
+				"the cluster settles its own branches, and the owner of another transaction must settle that one. "+
+					"Only after you have confirmed that its role belongs to no application, end it with ROLLBACK PREPARED")
 		}
 	}
 	return nil
 }
-
-// sqlRoles returns the statements that would grant the privileges that application branches still need: first those for
-// the roles of the prepared branches $1, then for all login roles that may write to a table, except administrators and the
-// agent's own rotating logins, which are members of its role. The last column has the login roles granted to the agent.
-const sqlRoles = `WITH missing AS (
-	SELECT r.oid, rolcanlogin AND NOT rolsuper AND NOT rolcreaterole AND has_database_privilege(r.oid, current_database(), 'CONNECT')
-		AND NOT pg_has_role(r.oid, current_user, 'MEMBER') AS candidate, statement
-	FROM pg_catalog.pg_roles r, LATERAL (VALUES
-		(pg_has_role(current_user, r.oid, concordat.set_role_privilege()), format('GRANT %I TO %I', rolname, current_user)),
-		(has_schema_privilege(r.oid, 'concordat', 'USAGE'), format('GRANT USAGE ON SCHEMA concordat TO %I', rolname)),
-		(has_table_privilege(r.oid, 'concordat.setting', 'SELECT'), format('GRANT SELECT ON concordat.setting TO %I', rolname)),
-		((SELECT bool_and(has_function_privilege(r.oid, p.oid, 'EXECUTE')) FROM pg_catalog.pg_proc p WHERE pronamespace = 'concordat'::regnamespace),
-			format('GRANT EXECUTE ON ALL ROUTINES IN SCHEMA concordat TO %I', rolname))) AS needs(granted, statement)
-	WHERE NOT granted)
-SELECT ARRAY(SELECT statement FROM missing WHERE oid IN (SELECT ownerid FROM pg_catalog.pg_prepared_xact() WHERE gid = ANY($1)) ORDER BY 1),
-	ARRAY(SELECT statement FROM missing m WHERE candidate AND EXISTS (SELECT FROM pg_catalog.pg_class c
-		WHERE relkind IN ('r', 'p') AND relnamespace <> 'concordat'::regnamespace AND has_table_privilege(m.oid, c.oid, 'INSERT, UPDATE, DELETE')) ORDER BY 1),
-	ARRAY(SELECT rolname::text FROM pg_catalog.pg_roles WHERE rolcanlogin AND oid IN (SELECT roleid FROM pg_catalog.pg_auth_members
-		WHERE member = (SELECT oid FROM pg_catalog.pg_roles WHERE rolname = current_user)) ORDER BY 1)`
 
 // diagnoseApplications checks what application branches need. It calls the routines of the schema.
 func (s *store) diagnoseApplications(ctx context.Context, conn *pgx.Conn, f *sqlbranch.Findings) error {
@@ -182,11 +166,12 @@ func (s *store) diagnoseApplications(ctx context.Context, conn *pgx.Conn, f *sql
 		return err
 	}
 	var admitted, closed bool
-	var participants, stuck, excluded, granted []string
+	var participants []string
+	var roles roleReport
 	batch := &pgx.Batch{}
 	batch.Queue(`SELECT `+sqlAdmitted+`, `+sqlClosed+`, ARRAY(SELECT name FROM concordat.participant ORDER BY name) FROM concordat.participant WHERE name = $1`, s.options.Name).
 		QueryRow(func(row pgx.Row) error { return row.Scan(&admitted, &closed, &participants) })
-	batch.Queue(sqlRoles, names(branches)).QueryRow(func(row pgx.Row) error { return row.Scan(&stuck, &excluded, &granted) })
+	batch.Queue(sqlRoles, names(branches)).QueryRow(roles.scan)
 	if err := conn.SendBatch(ctx, batch).Close(); err != nil {
 		return fmt.Errorf("check the roles: %w", err)
 	}
@@ -196,25 +181,11 @@ func (s *store) diagnoseApplications(ctx context.Context, conn *pgx.Conn, f *sql
 		ready += "; they must name their participant, one of " + strings.Join(participants, ", ")
 	}
 	executesSQL := sqlbranch.SameFunc(s.options.Work, Statements)
-	level := pb.Finding_ADVICE
-	problem := "some roles that may write cannot take part in interactive transactions"
-	hint := "for those that should: " + strings.Join(excluded, "; ")
-	switch {
-	case len(stuck) > 0:
-		level = pb.Finding_BROKEN
-		problem = "the agent may not settle prepared application branches"
-		hint = strings.Join(stuck, "; ")
-	case executesSQL: // do not recommend grants that would widen what submitted SQL can do
-		level = pb.Finding_FINE
-		problem = problem + "; " + hint + " (submitted SQL can then act as them)"
-		hint = ""
-	}
-	f.Check(len(stuck)+len(excluded) == 0, level, "application roles",
-		"the agent can settle the branches and end the expired sessions of every role that may write", problem, hint)
+	roles.diagnose(f, executesSQL)
 	f.Check(admitted, pb.Finding_ADVICE, "application branches", ready,
 		"applications cannot prepare branches: the cluster has not admitted this server", "concordat alerts")
-	f.Check(!executesSQL || len(granted) == 0, pb.Finding_ADVICE, "roles of submitted SQL", "submitted SQL can act as no other login role",
-		"the agent runs with --allow-sql, so its callers can act as "+strings.Join(granted, ", "),
+	f.Check(!executesSQL || len(roles.granted) == 0, pb.Finding_ADVICE, "roles of submitted SQL", "submitted SQL can act as no other login role",
+		"the agent runs with --allow-sql, so its callers can act as "+joinNames(roles.granted, ", "),
 		"remove --allow-sql, and execute submitted SQL in a second participant with a role of its own: 'concordat database setup --participant NAME --agent-user ROLE'")
 	return nil
 }

@@ -23,7 +23,8 @@ WHERE classid = ` + timeoutLock + ` AND locktype = 'advisory' AND objsubid = 2 A
 )
 
 // sqlActAsLogin assumes the login role of a row of pg_stat_get_activity, whose privileges the agent may not inherit.
-const sqlActAsLogin = `CASE WHEN pg_has_role(session_user, usesysid, concordat.set_role_privilege()) THEN set_config('role', pg_get_userbyid(usesysid), true) END`
+// It does not return the role's name, which may be in another encoding.
+const sqlActAsLogin = `CASE WHEN pg_has_role(session_user, usesysid, concordat.set_role_privilege()) THEN set_config('role', pg_get_userbyid(usesysid), true) IS NULL END`
 
 // runningBranch is an application branch that is not prepared yet.
 type runningBranch struct {

@@ -34,7 +34,8 @@ WHERE name = $1 AND $2 = ` + sqlInstance + ` AND epoch <= $3 AND watermark >= $4
 
 	// sqlMarkersOfRuns finds the names that begin with ID:RUN and a colon. See forEachID for its form.
 	sqlMarkersOfRuns = `SELECT m.branch FROM unnest($1::text[]) AS u(run),
-	LATERAL (SELECT branch FROM concordat.marker WHERE branch > u.run || ':' AND branch < u.run || ';' OFFSET 0) m`
+	LATERAL (SELECT branch FROM concordat.marker WHERE branch > u.run || ':' AND branch < u.run || ';' OFFSET 0) m
+WHERE m.branch` + sqlIsPrintable
 )
 
 // host is one address of the DSN.
@@ -235,7 +236,7 @@ func (s *store) Admit(ctx context.Context, a sqldb.Admission) error {
 
 // CommittedApplications implements sqldb.FailoverDatabase.
 func (s *store) CommittedApplications(ctx context.Context, id string) (found []receipt.Branch, err error) {
-	const query = `SELECT branch FROM concordat.marker WHERE participant = $1 AND branch > $2 AND branch < $3`
+	const query = `SELECT branch FROM concordat.marker WHERE participant = $1 AND branch > $2 AND branch < $3 AND branch` + sqlIsPrintable
 	err = s.withControl(ctx, func(conn *pgx.Conn) (err error) {
 		found, err = queryBranches(ctx, conn, query, s.options.Name, id+":", id+";")
 		return wrap("read the markers", err)

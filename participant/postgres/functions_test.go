@@ -359,8 +359,8 @@ func TestApplicationRoles(t *testing.T) {
 	admin.do("ALTER ROLE " + b.name + " NOINHERIT")
 	a, role := b.newApp(false)
 	grant := "GRANT " + role + " TO " + b.name
-	mustFind(t, s, "application roles", pb.Finding_ADVICE, grant)
-	mustFind(t, b.second(), "application roles", pb.Finding_FINE, grant+" (submitted SQL can then act as them)")
+	mustNotGrant(t, mustFind(t, s, "application roles", pb.Finding_ADVICE, "--app-user: "+role))
+	mustFind(t, b.second(), "application roles", pb.Finding_FINE, role+" (submitted SQL can then act as them)")
 	_, advice, _ := strings.Cut(a.begin("k").fails(sqlName, "YC002", grant), "run: ")
 	admin.do(advice)
 	mustFind(t, s, "application roles", pb.Finding_FINE, "every role")
@@ -382,13 +382,41 @@ func TestApplicationRoles(t *testing.T) {
 	if err != nil || got[0].Settled != pb.Settled_SETTLED_UNSPECIFIED || !strings.Contains(got[0].Message, "doctor") || got[1] != resource.Done {
 		t.Errorf("a branch of a role that was taken from the agent, and another: %v, %v", got, err)
 	}
-	admin.do(mustFind(t, s, "application roles", pb.Finding_BROKEN, tenant).GetMend())
+	mustNotGrant(t, mustFind(t, s, "application roles", pb.Finding_BROKEN, `Tenant "`+role))
+	must(t, server.Setup(within(t), b.name, schema.Options{AgentUser: b.name, AppUsers: []string{`Tenant "` + role}}))
 	mustDecide(t, s, commitOf(local), done)
 	b.mustCount("tenant", 1)
 
 	admin.do("REVOKE USAGE ON SCHEMA concordat FROM PUBLIC", "REVOKE EXECUTE ON PROCEDURE concordat.mark_branch FROM PUBLIC")
-	admin.do(strings.TrimPrefix(mustFind(t, b.mustReopen(), "application roles", pb.Finding_ADVICE, "USAGE").GetMend(), "for those that should: "))
+	admin.do(strings.TrimPrefix(mustFind(t, b.mustReopen(), "application roles", pb.Finding_ADVICE, "USAGE").GetMend(), "for the applications that are set up, run: "))
 	mustDecide(t, s, abortOf(a.begin("k").prepare(), true), done)
+}
+
+func mustNotGrant(t *testing.T, f *pb.Finding) {
+	t.Helper()
+	if strings.Contains(f.GetMessage()+f.GetMend(), "GRANT") {
+		t.Errorf("the finding advises a grant for an unknown role: %v", f)
+	}
+}
+
+func TestForgedBranchOfAnUnknownRole(t *testing.T) {
+	t.Parallel()
+	b, s := openStore(t, Options{Work: execute})
+	a, _ := b.newApp(true)
+	seen := a.begin("k").prepare()
+	mustDecide(t, s, abortOf(seen, false), done)
+
+	guest, role := b.newApp(false)
+	guest.do("BEGIN", "PREPARE TRANSACTION '"+seen.Name+"'")
+	finding := mustFind(t, s, "application roles", pb.Finding_BROKEN, role)
+	mustNotGrant(t, finding)
+
+	condition, statement, _ := strings.Cut(finding.GetMend(), ": ROLLBACK PREPARED")
+	if !strings.Contains(condition, "confirmed that it belongs to no application") {
+		t.Errorf("the rollback is offered without its condition: %s", finding.GetMend())
+	}
+	do(t, connect(t, server.AdminDSN(b.name)), "ROLLBACK PREPARED"+statement)
+	mustList(t)(s.PreparedApplications(within(t)))
 }
 
 // mustReopen opens another endpoint, which executes no submitted SQL.

@@ -92,15 +92,28 @@ func (s *store) Reset(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
+	var ours []string // their names need no escaping
 	for _, p := range census.GetPrepared() {
-		if p.GetOwner() != sqlbranch.Ours { // the name of ours needs no escaping
-			continue
+		if p.GetOwner() == sqlbranch.Ours {
+			ours = append(ours, p.GetName())
 		}
+	}
+	roles := map[string]roleID{}
+	err = s.withControl(ctx, func(conn *pgx.Conn) error {
+		rows, _ := conn.Query(ctx, sqlPreparers, ours) // collectMap returns the error
+		return collectMap(roles)(rows)
+	})
+	if err != nil {
+		return wrap("list the prepared transactions", err)
+	}
+
+	for name, role := range roles {
 		err := s.settlers.AcquireFunc(ctx, func(conn *pgxpool.Conn) error {
-			return s.finishAs(ctx, conn.Conn(), p.GetUser(), sqlbranch.Rollback, "'"+p.GetName()+"'")
+			return s.finishAs(ctx, conn.Conn(), role, sqlbranch.Rollback, "'"+name+"'")
 		})
 		if err != nil {
-			return wrap("roll back "+p.GetName(), err)
+			return wrap("roll back "+name, err)
 		}
 	}
 	return s.withControl(ctx, func(conn *pgx.Conn) error {

@@ -16,8 +16,8 @@ import (
 
 // sqlList returns gid, age by the database's clock, 32-bit xid, and a recent full xid for widen.
 const sqlList = `SELECT gid, extract(epoch FROM clock_timestamp() - prepared)::float8, transaction::text::bigint,
-	pg_snapshot_xmax(pg_current_snapshot())::text::bigint FROM pg_catalog.pg_prepared_xact()
-WHERE starts_with(gid, $1) AND dbid = ` + sqlThisDatabase
+	pg_snapshot_xmax(pg_current_snapshot())::text::bigint FROM ` + sqlPreparedHere + `
+WHERE starts_with(gid, $1)`
 
 // list returns this participant's prepared branches, and updates s.prepared.
 func (s *store) list(ctx context.Context, conn *pgx.Conn) (sqlbranch.Listing, error) {

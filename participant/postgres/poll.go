@@ -13,7 +13,7 @@ import (
 )
 
 const sqlPoll = `SELECT incarnation, cluster_id, EXISTS (` + sqlRunning + `),
-	ARRAY(SELECT gid FROM pg_catalog.pg_prepared_xact() WHERE dbid = ` + sqlThisDatabase + `)
+	ARRAY(SELECT gid FROM ` + sqlPreparedHere + `)
 FROM concordat.participant WHERE name = $1`
 
 // Poll reports whether an application branch is running, or any branch of this participant is prepared.

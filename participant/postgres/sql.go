@@ -34,6 +34,13 @@ func sqlFail(code, reason string) string { return "concordat.fail('" + code + "'
 const (
 	// sqlThisDatabase filters pg_prepared_xact(), which is cheaper than the view pg_prepared_xacts.
 	sqlThisDatabase = `(SELECT oid FROM pg_catalog.pg_database WHERE datname = current_database())`
+	// sqlIsPrintable follows a name, and is true if that consists of printable ASCII, as the names of branches do. Any
+	// other name may have bytes that the server cannot send as UTF-8, which would make a whole query fail.
+	sqlIsPrintable = ` !~ '[^ -~]'`
+	// sqlPreparedHere is a table of this database's prepared transactions that may be branches. Names from other databases
+	// may be invalid in this one's encoding, so OFFSET 0 keeps every condition on a name away from them.
+	sqlPreparedHere = `(SELECT * FROM (SELECT * FROM pg_catalog.pg_prepared_xact() WHERE dbid = ` + sqlThisDatabase + ` OFFSET 0) AS here
+	WHERE gid` + sqlIsPrintable + `) AS prepared_here`
 	// sqlInstance is the name of the instance. The function concordat.instance has the same value, and explains it.
 	sqlInstance = `concat_ws('.', (pg_catalog.pg_control_system()).system_identifier, ` + sqlThisDatabase + `, to_regnamespace('concordat')::oid)
 	|| '/' || to_char(pg_postmaster_start_time() AT TIME ZONE 'UTC', 'YYYYMMDD"T"HH24MISS.US')`

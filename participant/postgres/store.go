@@ -199,8 +199,8 @@ func (s *store) readState(ctx context.Context, conn *pgx.Conn, batch *pgx.Batch,
 	owner := s.owner()
 	var gids []string
 	var entry, overlay, result []byte
-	batch.Queue(`SELECT gid FROM pg_catalog.pg_prepared_xact()
-WHERE starts_with(gid, $1) AND right(gid, $2) = $3 AND dbid = `+sqlThisDatabase, owner.GIDPrefix(), len(id)+1, ":"+id).Query(collect(&gids))
+	batch.Queue(`SELECT gid FROM `+sqlPreparedHere+`
+WHERE starts_with(gid, $1) AND right(gid, $2) = $3`, owner.GIDPrefix(), len(id)+1, ":"+id).Query(collect(&gids))
 	batch.Queue(sqlRows, s.options.Name, id).QueryRow(func(row pgx.Row) error { return row.Scan(&entry, &overlay, &result) })
 	if err := conn.SendBatch(ctx, batch).Close(); err != nil {
 		return view, fmt.Errorf("read the state of transaction %s: %w", id, err)

@@ -44,5 +44,12 @@ func (s *Server) Diagnose(ctx context.Context, _ *pb.DiagnoseRequest) (*pb.Diagn
 		defer cancel()
 	}
 	resp.Findings, err = s.db.Diagnose(ctx)
+
+	// Findings quote names that other accounts have chosen, and a response with invalid UTF-8 cannot be sent.
+	for _, f := range resp.Findings {
+		f.Subject = sqldb.EscapeUnprintable(f.GetSubject())
+		f.Message = sqldb.EscapeUnprintable(f.GetMessage())
+		f.Mend = sqldb.EscapeUnprintable(f.GetMend())
+	}
 	return resp, err
 }

@@ -18,7 +18,7 @@ func (m *fakeDatabase) Census(context.Context) (*pb.CensusResponse, error) {
 }
 
 func (m *fakeDatabase) Diagnose(context.Context) ([]*pb.Finding, error) {
-	return []*pb.Finding{{Level: pb.Finding_FINE, Subject: "counts"}}, nil
+	return []*pb.Finding{{Level: pb.Finding_FINE, Subject: "counts", Message: "caf\xe9"}}, nil
 }
 
 func TestCensusAndDiagnosis(t *testing.T) {
@@ -28,7 +28,7 @@ func TestCensusAndDiagnosis(t *testing.T) {
 		if c, err := f.server.Census(f.Context(), nil); err != nil || c.GetCapacity() != 7 {
 			f.Errorf("census %v, %v", c, err)
 		}
-		if d, err := f.server.Diagnose(f.Context(), nil); err != nil || len(d.GetFindings()) != 1 {
+		if d, err := f.server.Diagnose(f.Context(), nil); err != nil || len(d.GetFindings()) != 1 || d.GetFindings()[0].GetMessage() != `caf\xe9` {
 			f.Errorf("diagnosis %v, %v", d, err)
 		}
 	})

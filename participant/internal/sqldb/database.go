@@ -122,7 +122,7 @@ type BlockerFinder interface {
 // Blocker is the result of BlockerFinder.FindBlocker. It omits the blocking statement's text, which may contain secrets.
 type Blocker struct {
 	Session      uint64
-	User, Client string // the session chooses Client, so it is untrusted
+	User, Client string // untrusted, and not necessarily UTF-8
 	Table        string
 	Cancel       string // the SQL with which an administrator cancels the statement
 }

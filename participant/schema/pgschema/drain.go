@@ -10,6 +10,7 @@ import (
 	"github.com/jackc/pgx/v5/pgconn"
 
 	"github.com/concordat-tx/concordat/internal/retry"
+	"github.com/concordat-tx/concordat/participant/internal/sqldb"
 	"github.com/concordat-tx/concordat/participant/schema"
 )
 
@@ -51,7 +52,7 @@ type drainLock struct {
 
 // sqlDrainHolder selects who has the drain lock exclusively, or else waits for that. The locks of a prepared transaction
 // have no pid, so it is found by the lock on its own transaction id.
-const sqlDrainHolder = `SELECT coalesce(l.pid, 0), coalesce(a.usename, p.owner, '?'), coalesce(p.gid, ''), quote_nullable(p.gid)
+var sqlDrainHolder = `SELECT coalesce(l.pid, 0), ` + SQLBytes("coalesce(a.usename, p.owner, '?')") + `, ` + SQLBytes("p.gid") + `
 FROM (` + sqlDrainLocks + `) l
 	LEFT JOIN pg_stat_activity a USING (pid)
 	LEFT JOIN pg_prepared_xacts p ON l.pid IS NULL
@@ -60,8 +61,8 @@ WHERE mode = 'ExclusiveLock' ORDER BY granted DESC LIMIT 1`
 
 func findDrainHolder(ctx context.Context, conn *pgx.Conn) (holder schema.DrainHolder, _ error) {
 	var pid int
-	var role, gid, quotedGID string
-	err := read(ctx, conn, func() error { return conn.QueryRow(ctx, sqlDrainHolder).Scan(&pid, &role, &gid, &quotedGID) })
+	var role, gid []byte
+	err := read(ctx, conn, func() error { return conn.QueryRow(ctx, sqlDrainHolder).Scan(&pid, &role, &gid) })
 	switch {
 	case errors.Is(err, pgx.ErrNoRows):
 		return holder, nil
@@ -69,15 +70,18 @@ func findDrainHolder(ctx context.Context, conn *pgx.Conn) (holder schema.DrainHo
 		return holder, err
 	}
 
+	quotedRole := quoteName(sqldb.EscapeName(role))
 	if pid != 0 {
-		holder.Name = fmt.Sprintf("session %d of %s", pid, quoteName(role))
+		holder.Name = fmt.Sprintf("session %d of %s", pid, quotedRole)
 		holder.Remedy = fmt.Sprintf("ask an administrator to run: SELECT pg_catalog.pg_terminate_backend(%d);", pid)
 		return holder, nil
 	}
 
-	holder.Name = fmt.Sprintf("the prepared transaction %s of %s", quotedGID, quoteName(role))
-	holder.Remedy = "check that no transaction manager will commit it and, as its owner, run: ROLLBACK PREPARED " + quotedGID + ";"
-	if isBranch(gid) { // its transaction may have committed elsewhere
+	quotedGID := quoteBytes(gid)
+	holder.Name = fmt.Sprintf("the prepared transaction %s of %s", quotedGID, quotedRole)
+	holder.Remedy = "ask its owner to settle it. Only after you have confirmed that " + quotedRole + " belongs to no application, " +
+		"as a superuser, run: ROLLBACK PREPARED " + quotedGID + ";"
+	if isBranch(string(gid)) { // its transaction may have committed elsewhere
 		holder.Remedy = "let the agent settle this branch, or see https://github.com/concordat-tx/concordat/blob/main/docs/operate/databases.md#locks-and-vacuum"
 	}
 	return holder, nil
@@ -177,12 +181,13 @@ func (l *drainLock) holders(ctx context.Context) (branches []string, err error) 
 	}
 
 	var pid uint64
-	var user, client string
+	var user []byte
+	var client string
 	err = read(ctx, l.admin.conn, func() error {
-		rows, _ := l.admin.conn.Query(ctx, `SELECT pid, coalesce(usename, '?'), coalesce(host(client_addr), 'a local socket or a hidden address')
+		rows, _ := l.admin.conn.Query(ctx, `SELECT pid, `+SQLBytes("coalesce(usename, '?')")+`, coalesce(host(client_addr), 'a local socket or a hidden address')
 FROM (`+sqlDrainLocks+`) l JOIN pg_stat_activity USING (pid) WHERE granted AND pid <> $1 ORDER BY pid`, l.pid) // ForEachRow returns the error
 		_, err := pgx.ForEachRow(rows, []any{&pid, &user, &client}, func() error {
-			branches = append(branches, schema.DescribeRunning(pid, user, client))
+			branches = append(branches, schema.DescribeRunning(pid, sqldb.EscapeName(user), client))
 			return nil
 		})
 		return err

@@ -7,6 +7,6 @@ import (
 )
 
 // RollBackPrepared lets a test use a real server, whose support package imports this one.
-func RollBackPrepared(ctx context.Context, conn *pgx.Conn, gid, role string) error {
+func RollBackPrepared(ctx context.Context, conn *pgx.Conn, gid string, role uint32) error {
 	return (&admin{conn: conn}).rollBackPrepared(ctx, gid, role)
 }

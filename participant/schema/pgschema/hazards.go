@@ -86,11 +86,13 @@ func (c *checker) reading(check func(context.Context, *pgx.Conn, *schema.Finding
 			limits += fmt.Sprint("; SET LOCAL statement_timeout = ", min(max(time.Until(deadline).Milliseconds(), 1), math.MaxInt32))
 		}
 
+		earlier := len(*f)
 		return c.session(ctx, func(conn *pgx.Conn) error {
-			return read(ctx, conn, func() error {
+			return readInAnyEncoding(ctx, conn, func() error {
 				if _, err := conn.Exec(ctx, limits); err != nil {
 					return err
 				}
+				*f = (*f)[:earlier] // without the findings of a failed try
 				return check(ctx, conn, f)
 			})
 		})

@@ -45,14 +45,16 @@ func (a *admin) checkRemoval(ctx context.Context) error {
 	return nil
 }
 
-// prepared maps Concordat's prepared branches in this database to their roles. Their names need no escaping.
-func (a *admin) prepared(ctx context.Context) (roles map[string]string, err error) {
+// prepared maps Concordat's prepared branches in this database to the OIDs of their roles, whose names may be in any
+// encoding. The names of the branches need no escaping.
+func (a *admin) prepared(ctx context.Context) (roles map[string]uint32, err error) {
 	err = read(ctx, a.conn, func() error {
-		return a.conn.QueryRow(ctx, `SELECT coalesce(jsonb_object_agg(gid, coalesce(owner, current_user)), '{}') FROM pg_prepared_xacts
-WHERE database = current_database() AND gid ~ '^[A-Za-z0-9._:-]+$'`).Scan(&roles)
+		return a.conn.QueryRow(ctx, `SELECT coalesce(jsonb_object_agg(gid, r.oid::bigint), '{}')
+FROM pg_prepared_xacts JOIN pg_roles r ON rolname = coalesce(owner, current_user)
+WHERE CASE WHEN database = current_database() THEN gid ~ '^[A-Za-z0-9._:-]+$' END`).Scan(&roles)
 	})
 
-	maps.DeleteFunc(roles, func(gid, _ string) bool { return !isBranch(gid) })
+	maps.DeleteFunc(roles, func(gid string, _ uint32) bool { return !isBranch(gid) })
 	return roles, err
 }
 
@@ -86,7 +88,7 @@ func (a *admin) Abandon(ctx context.Context) error {
 	// A recovered server may name synchronous standbys that do not exist yet, and a commit or rollback would wait for them forever.
 	for gid, role := range roles {
 		if err := a.rollBackPrepared(ctx, gid, role); err != nil {
-			return fmt.Errorf("roll back %s as the role %s: %w", gid, role, err)
+			return fmt.Errorf("roll back %s as the role that prepared it: %w", gid, err)
 		}
 	}
 	return exec(ctx, a.conn, "SET LOCAL synchronous_commit = local; DELETE FROM concordat.marker")
@@ -94,9 +96,10 @@ func (a *admin) Abandon(ctx context.Context) error {
 
 // rollBackPrepared must change the session, because ROLLBACK PREPARED cannot run in a transaction. It changes and restores
 // it in one pipeline, during which a pooler does not lend the session to another client.
-func (a *admin) rollBackPrepared(ctx context.Context, gid, role string) error {
+func (a *admin) rollBackPrepared(ctx context.Context, gid string, role uint32) error {
+	setRole := fmt.Sprintf("SELECT pg_catalog.set_config('role', pg_catalog.pg_get_userbyid(%d), false) IS NULL", role)
 	rollBack := []string{
-		"BEGIN", "SET LOCAL client_encoding = 'UTF8'", "SET synchronous_commit = local", "SET ROLE " + quoteName(role), "COMMIT",
+		"BEGIN", "SET synchronous_commit = local", setRole, "COMMIT",
 		"ROLLBACK PREPARED '" + gid + "'",
 	}
 	restore := []string{"RESET ROLE", "RESET synchronous_commit"}

@@ -31,7 +31,8 @@ func TestFailedRollbackRestoresTheSession(t *testing.T) {
 	}
 	before := session()
 
-	err = pgschema.RollBackPrepared(t.Context(), conn, "settled", "pg_monitor")
+	const monitorRole = 3373 // the fixed OID of pg_monitor
+	err = pgschema.RollBackPrepared(t.Context(), conn, "settled", monitorRole)
 	if err == nil || !strings.Contains(err.Error(), `"settled" does not exist`) {
 		t.Errorf("want the server's error, got %v", err)
 	}
