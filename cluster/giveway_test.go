@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -108,7 +109,7 @@ func (c *impairable) commitsDuring(d time.Duration) int64 {
 func (c *impairable) impairments() string {
 	var all []string
 	for _, node := range c.others(nil) {
-		all = append(all, node.replica.Impairments()...)
+		all = slices.Concat(all, node.replica.Impairments(), node.replica.ImpairedFollowers())
 	}
 	return strings.Join(all, "; ")
 }

@@ -275,7 +275,7 @@ func (r *Replica) checkFollower(id string, f *followerHealth, withAPI bool) {
 	}
 }
 
-// Impairments describes what impairs this node and, while it leads, the other voters. Each text names its node.
+// Impairments describes what impairs this node. Each text names it.
 func (r *Replica) Impairments() (list []string) {
 	h := r.health
 	self := r.cfg.NodeID
@@ -290,12 +290,23 @@ func (r *Replica) Impairments() (list []string) {
 		add("the commits of the leader %s are slow: an entry has taken %s", self, commits.LastSlow.Round(time.Millisecond))
 	}
 
-	voters := r.voters()
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	if time.Since(h.handover.at) < h.reportHandover {
 		add("%s has given way as leader, because %s", self, h.handover.reason)
 	}
+	return list
+}
+
+// ImpairedFollowers describes what impairs the other voters while this node leads. Each text names its node.
+func (r *Replica) ImpairedFollowers() (list []string) {
+	h := r.health
+	self := r.cfg.NodeID
+	add := func(format string, args ...any) { list = append(list, fmt.Sprintf(format, args...)) }
+
+	voters := r.voters()
+	h.mu.Lock()
+	defer h.mu.Unlock()
 	for _, m := range voters {
 		switch f := h.followers[m.memberID()]; {
 		case f == nil:

@@ -4,13 +4,12 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"maps"
-	"slices"
 	"strings"
 	"time"
 
 	"github.com/concordat-tx/concordat/internal/alerting"
 	"github.com/concordat-tx/concordat/internal/retry"
+	"github.com/concordat-tx/concordat/node/internal/coordinator/alert"
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
@@ -25,6 +24,11 @@ const (
 	alertImpaired    = "impaired"     // this node is slow or stuck or, at the leader, another voter does not answer
 )
 
+const (
+	joinAction     = "the new node logs the reason as 'still joining'; to abandon a learner, run 'concordat cluster remove NODE'"
+	impairedAction = "check the process, disk and firewall of the named node, and do not stop any other node until it is healthy"
+)
+
 // monitorEvery is how often a node evaluates its own alerts.
 const monitorEvery = time.Second
 
@@ -37,6 +41,7 @@ func (n *Node) notify(ctx context.Context, alerts func() []*pb.Alert) {
 	notifier := alerting.Notifier{
 		URL: n.cfg.AlertWebhook, Repeat: n.cfg.AlertRepeat, GeneratorURL: scheme + n.cfg.Cluster.HTTPAddress + "/",
 		Alerts: alerts, ClusterID: n.api.ClusterID, Posts: n.posts, Logger: n.log, Transport: n.cfg.AlertTransport,
+		WarmUp: n.cfg.AlertWarmUp(),
 	}
 	notifier.Run(ctx)
 }
@@ -44,7 +49,7 @@ func (n *Node) notify(ctx context.Context, alerts func() []*pb.Alert) {
 // monitor evaluates the node's own alerts until ctx is done. While the disk is nearly full, it blocks new
 // transactions and tries to transfer the leadership.
 func (n *Node) monitor(ctx context.Context) {
-	joining := map[string]time.Time{}
+	var replacing problems
 	for ; ctx.Err() == nil; retry.Sleep(ctx, monitorEvery) {
 		var alerts []*pb.Alert
 		add := func(name string, count int, summary, action string) {
@@ -69,20 +74,15 @@ func (n *Node) monitor(ctx context.Context) {
 				"stop a node that was removed; give a restored copy or another cluster its own --peers; "+
 					"stop a node whose disk was wiped or restored, or that a recovery has left behind, and run 'concordat cluster replace' with its flags")
 		}
-		if overdue := n.overdueJoins(joining); len(overdue) > 0 {
-			add(alertJoin, len(overdue), fmt.Sprintf("for over %s, %s", n.cfg.AlertAfter, strings.Join(overdue, ", and ")),
-				"the new node logs the reason as 'still joining'; to abandon a learner, run 'concordat cluster remove NODE'")
+		if summary := replacing.overdue(n.unfinishedReplacement(), n.cfg.AlertAfter); summary != "" {
+			add(alertJoin, 1, summary, joinAction)
 		}
 		if failing := n.failingAgents(); len(failing) > 0 {
 			add(alertAgent, len(failing), "this node cannot serve these databases: "+strings.Join(failing, ", "),
 				"'concordat doctor' and the node's log show the cause; a database stays usable while another node serves it")
 		}
-		if n.Leads() {
-			alerts = append(alerts, n.unopenedDatabases()...)
-		}
 		if impairments := n.replica.Impairments(); len(impairments) > 0 {
-			add(alertImpaired, len(impairments), strings.Join(impairments, "; "),
-				"check the process, disk and firewall of the named node, and do not stop any other node until it is healthy")
+			add(alertImpaired, len(impairments), strings.Join(impairments, "; "), impairedAction)
 		}
 		n.alerts.Replace(alerts)
 		if low && n.Leads() {
@@ -94,24 +94,57 @@ func (n *Node) monitor(ctx context.Context) {
 	}
 }
 
-// overdueJoins describes the joins that have not completed within AlertAfter. The leader reports learners, and a new
-// voter the member that it has yet to remove. since holds when each problem was first seen.
-func (n *Node) overdueJoins(since map[string]time.Time) (overdue []string) {
-	var problems []string
-	st := n.replica.Status()
-	if st.Voter && st.Replaces != "" {
-		problems = append(problems, fmt.Sprintf("%s votes, but has not removed %s", st.NodeID, st.Replaces))
+// leaderAlerts returns what the leading node knows about the other nodes, and about databases that are not registered.
+// These are alerts of the cluster, so that the next leader continues them under the same labels.
+func (n *Node) leaderAlerts() []*pb.Alert {
+	alerts := n.unopenedDatabases()
+	add := func(name string, count int, summary, action string) {
+		a := alert.New(name, "", summary, action)
+		a.Count = uint64(count)
+		alerts = append(alerts, a)
 	}
-	for _, m := range st.Members {
-		if !m.Voter && st.Leading != nil {
-			problems = append(problems, fmt.Sprintf("the learner %s at %s has not caught up", m.ID, m.Address))
+
+	if impairments := n.replica.ImpairedFollowers(); len(impairments) > 0 {
+		add(alertImpaired, len(impairments), strings.Join(impairments, "; "), impairedAction)
+	}
+
+	var learners []string
+	for _, m := range n.replica.Status().Members {
+		if !m.Voter {
+			learners = append(learners, fmt.Sprintf("the learner %s at %s has not caught up", m.ID, m.Address))
 		}
 	}
-	maps.DeleteFunc(since, func(problem string, _ time.Time) bool { return !slices.Contains(problems, problem) })
-	for _, problem := range problems {
-		if since[problem] = cmp.Or(since[problem], time.Now()); time.Since(since[problem]) > n.cfg.AlertAfter {
+	if summary := n.learners.overdue(learners, n.cfg.AlertAfter); summary != "" {
+		add(alertJoin, len(learners), summary, joinAction)
+	}
+	return alerts
+}
+
+// unfinishedReplacement describes the member that this node has yet to remove, if there is one.
+func (n *Node) unfinishedReplacement() []string {
+	if st := n.replica.Status(); st.Voter && st.Replaces != "" {
+		return []string{fmt.Sprintf("%s votes, but has not removed %s", st.NodeID, st.Replaces)}
+	}
+	return nil
+}
+
+// problems holds when each current problem was first seen. The zero value is ready to use.
+type problems struct{ since map[string]time.Time }
+
+// overdue replaces the problems, and describes those that have lasted longer than after. It returns "" if there are none.
+func (p *problems) overdue(current []string, after time.Duration) string {
+	since := map[string]time.Time{}
+	var overdue []string
+	for _, problem := range current {
+		since[problem] = cmp.Or(p.since[problem], time.Now())
+		if time.Since(since[problem]) > after {
 			overdue = append(overdue, problem)
 		}
 	}
-	return overdue
+	p.since = since
+
+	if len(overdue) == 0 {
+		return ""
+	}
+	return fmt.Sprintf("for over %s, %s", after, strings.Join(overdue, ", and "))
 }

@@ -54,6 +54,7 @@ type Node struct {
 	draining atomic.Bool
 	diskLow  atomic.Bool
 	alerts   alert.Set // node alerts; the coordinator holds the cluster alerts
+	learners problems  // used only by leaderAlerts
 
 	rpcServer  *rpc.Server
 	httpServer *http.Server
@@ -133,7 +134,7 @@ func (n *Node) open() (err error) {
 	}
 	n.coordinator = coordinator.New(coordinator.Deps{
 		Config: n.cfg.Config, Replica: n.replica, Dial: dial, Metrics: n.metrics, Log: n.log,
-		DiskLow: n.diskLow.Load, Leading: n.setLeading, Notify: n.notify,
+		DiskLow: n.diskLow.Load, Leading: n.setLeading, NodeAlerts: n.leaderAlerts, Notify: n.notify,
 	})
 	n.api = api.New(api.Deps{
 		Replica: n.replica, Coordinator: n.coordinator, Cluster: *c, Limits: n.cfg.Limits, Dial: dial, Metrics: n.metrics, Log: n.log,

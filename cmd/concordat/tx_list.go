@@ -168,11 +168,11 @@ func withoutUnfinished(list []explain.Interactive, page *pb.ListResponse) []expl
 }
 
 func appendInteractive(t *text, list []explain.Interactive) {
-	t.header("ID", "STATE", "AGE", "NAME", "CALLER", "DURATION", "RETRIES", "FAILURE")
+	t.header("ID", "STATE", "AGE", "NAME", "CALLER", "DURATION", "RETRIES", "FAILURE", "LAST CALL")
 	for _, i := range list {
 		isReported := i.Caller != "" // only the caller knows its duration and retries
 		t.row(i.ID, i.State, explain.DurationText(time.Since(i.Ended)), i.Name, i.Caller, when(isReported, explain.SecondsText(i.Seconds)),
-			when(isReported, fmt.Sprint(i.Retries)), i.Failure+explain.IfSet(" at %s", i.Participant))
+			when(isReported, fmt.Sprint(i.Retries)), i.Failure+explain.IfSet(" at %s", i.Participant), lastCallText(i.Calls))
 	}
 }
 
@@ -227,4 +227,12 @@ func pageOutput(page *pb.ListResponse) *output {
 	items := mapped(page.GetTransactions(), jsonValue)
 	value := object{"transactions": items, "more": page.GetMore(), "next": page.GetNext(), "index": count(page.GetIndex())}
 	return &output{value: value, lines: items, text: t}
+}
+
+func lastCallText(calls []explain.Call) string {
+	if len(calls) == 0 {
+		return ""
+	}
+	last := calls[len(calls)-1]
+	return last.Service + " " + last.Result()
 }

@@ -102,15 +102,6 @@ groups:
           description: The database stays usable while another node serves it.
           action: Run 'concordat doctor' for the cause.
           runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#agent
-      - alert: concordat_impaired
-        expr: max by (cluster, node) (concordat_alerts{kind="impaired"}) > 0
-        for: 30s
-        labels: {severity: warning}
-        annotations:
-          summary: Node {{ $labels.node }} of cluster {{ $labels.cluster }} is impaired, or leads and reports an impaired follower.
-          description: A node is slow, stuck or unreachable, so the cluster may not survive the failure of another.
-          action: Run 'concordat doctor' for the node and the reason.
-          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#impaired
       - alert: concordat_stranger
         expr: max by (cluster, node) (concordat_alerts{kind="stranger"}) > 0
         for: 30s
@@ -120,78 +111,6 @@ groups:
           description: A removed node, a restored copy or another cluster uses the same addresses.
           action: Run 'concordat alerts list' for the address and the reason.
           runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#stranger
-      - alert: concordat_join
-        expr: max by (cluster, node) (concordat_alerts{kind="join"}) > 0
-        for: 30s
-        labels: {severity: warning}
-        annotations:
-          summary: Node {{ $labels.node }} of cluster {{ $labels.cluster }} reports a join that does not complete.
-          description: A new node has not caught up, or has not removed the node that it replaces.
-          action: Read the reason in the log of the new node.
-          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#join
-      - alert: concordat_stale_endpoint
-        expr: max by (cluster) (concordat_alerts{kind="stale_endpoint"}) > 0
-        for: 30s
-        labels: {severity: warning}
-        annotations:
-          summary: Cluster {{ $labels.cluster }} skips an address of a participant.
-          description: Another process answers at that address.
-          action: Run 'concordat alerts list' for the participant, and register its current addresses.
-          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#stale_endpoint
-      - alert: concordat_history_lost
-        expr: max by (cluster) (concordat_alerts{kind="history_lost"}) > 0
-        for: 30s
-        labels: {severity: critical}
-        annotations:
-          summary: Cluster {{ $labels.cluster }} lacks transactions that a participant has seen.
-          description: The nodes may have been restored from older data.
-          action: Run 'concordat alerts list' for the participant, and follow the runbook.
-          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#history_lost
-      - alert: concordat_quarantined
-        expr: max by (cluster) (concordat_alerts{kind="quarantined"}) > 0
-        for: 30s
-        labels: {severity: critical}
-        annotations:
-          summary: Cluster {{ $labels.cluster }} refuses the transactions of a participant.
-          description: The participant has reported lost history for a second time.
-          action: Run 'concordat alerts list' for the participant, and follow the runbook.
-          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#quarantined
-      - alert: concordat_lost_decision
-        expr: max by (cluster) (concordat_alerts{kind="lost_decision"} > 0 or concordat_participant_alerts{kind="lost_decision"} > 0)
-        for: 30s
-        labels: {severity: critical}
-        annotations:
-          summary: Cluster {{ $labels.cluster }} no longer knows the decisions of prepared branches.
-          description: They keep their locks until an operator decides them.
-          action: Run 'concordat alerts list' for the cause and 'concordat participants prepared --needs-operator' for the branches. Find out whether each has committed, and follow the runbook.
-          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#lost_decision
-      - alert: concordat_split
-        expr: max by (cluster) (concordat_alerts{kind="split"}) > 0
-        for: 30s
-        labels: {severity: critical}
-        annotations:
-          summary: Cluster {{ $labels.cluster }} has transactions that are applied only in part.
-          description: A database has committed a branch that had to roll back.
-          action: Run 'concordat alerts list' for the transactions, repair the data, then run 'concordat tx resolve ID --acknowledge'.
-          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#split
-      - alert: concordat_lost_commits
-        expr: max by (cluster) (concordat_alerts{kind="lost_commits"}) > 0
-        for: 30s
-        labels: {severity: critical}
-        annotations:
-          summary: A database of cluster {{ $labels.cluster }} has lost committed transactions.
-          description: It has failed over or was restored, and lacks commits that other databases have; or the cluster cannot tell.
-          action: Run 'concordat alerts list' for the database, and 'concordat participants lost-commits NAME' for the transactions.
-          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#lost_commits
-      - alert: concordat_ambiguous_primary
-        expr: max by (cluster) (concordat_alerts{kind="ambiguous_primary"}) > 0
-        for: 30s
-        labels: {severity: critical}
-        annotations:
-          summary: Cluster {{ $labels.cluster }} cannot tell which server of a database is the primary.
-          description: The agents reach several writable servers, or a restored dump.
-          action: Run 'concordat alerts list' for the servers. Stop the wrong one, or choose with 'concordat participants accept NAME --instance INSTANCE'.
-          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#ambiguous_primary
       # The second condition spares short-lived certificates that are renewed in time.
       - alert: concordat_certificate_expiring
         expr: |
@@ -214,10 +133,115 @@ groups:
           action: Run 'concordat alerts list' for the cause and the recommended action.
           runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#certificate
 
-  - name: concordat-transactions
+  # These rules read what only the leader knows, and a new leader needs time to see it again. So an alert that is firing
+  # keeps firing until the leader's alerts are complete. They share a group with that record, so that it is never outdated.
+  - name: concordat-leader
     rules:
+      - record: concordat:alerts_incomplete
+        expr: count by (cluster) (up{job="concordat-node"}) unless on (cluster) concordat_alerts_complete == 1
+      - alert: concordat_impaired
+        expr: >-
+          max by (cluster) (concordat_alerts{kind="impaired"}) > 0
+          or max by (cluster) (ALERTS{alertname="concordat_impaired", alertstate="firing"}) and on (cluster) concordat:alerts_incomplete
+        for: 30s
+        labels: {severity: warning}
+        annotations:
+          summary: A node of cluster {{ $labels.cluster }} is impaired.
+          description: A node is slow, stuck or unreachable, so the cluster may not survive the failure of another.
+          action: Run 'concordat doctor' for the node and the reason.
+          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#impaired
+      - alert: concordat_join
+        expr: >-
+          max by (cluster) (concordat_alerts{kind="join"}) > 0
+          or max by (cluster) (ALERTS{alertname="concordat_join", alertstate="firing"}) and on (cluster) concordat:alerts_incomplete
+        for: 30s
+        labels: {severity: warning}
+        annotations:
+          summary: A node does not complete its join to cluster {{ $labels.cluster }}.
+          description: A new node has not caught up, or has not removed the node that it replaces.
+          action: Read the reason in the log of the new node.
+          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#join
+      - alert: concordat_stale_endpoint
+        expr: >-
+          max by (cluster) (concordat_alerts{kind="stale_endpoint"}) > 0
+          or max by (cluster) (ALERTS{alertname="concordat_stale_endpoint", alertstate="firing"}) and on (cluster) concordat:alerts_incomplete
+        for: 30s
+        labels: {severity: warning}
+        annotations:
+          summary: Cluster {{ $labels.cluster }} skips an address of a participant.
+          description: Another process answers at that address.
+          action: Run 'concordat alerts list' for the participant, and register its current addresses.
+          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#stale_endpoint
+      - alert: concordat_history_lost
+        expr: >-
+          max by (cluster) (concordat_alerts{kind="history_lost"}) > 0
+          or max by (cluster) (ALERTS{alertname="concordat_history_lost", alertstate="firing"}) and on (cluster) concordat:alerts_incomplete
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: Cluster {{ $labels.cluster }} lacks transactions that a participant has seen.
+          description: The nodes may have been restored from older data.
+          action: Run 'concordat alerts list' for the participant, and follow the runbook.
+          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#history_lost
+      - alert: concordat_quarantined
+        expr: >-
+          max by (cluster) (concordat_alerts{kind="quarantined"}) > 0
+          or max by (cluster) (ALERTS{alertname="concordat_quarantined", alertstate="firing"}) and on (cluster) concordat:alerts_incomplete
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: Cluster {{ $labels.cluster }} refuses the transactions of a participant.
+          description: The participant has reported lost history for a second time.
+          action: Run 'concordat alerts list' for the participant, and follow the runbook.
+          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#quarantined
+      - alert: concordat_lost_decision
+        expr: >-
+          max by (cluster) (concordat_alerts{kind="lost_decision"} > 0 or concordat_participant_alerts{kind="lost_decision"} > 0)
+          or max by (cluster) (ALERTS{alertname="concordat_lost_decision", alertstate="firing"}) and on (cluster) concordat:alerts_incomplete
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: Cluster {{ $labels.cluster }} no longer knows the decisions of prepared branches.
+          description: They keep their locks until an operator decides them.
+          action: Run 'concordat alerts list' for the cause and 'concordat participants prepared --needs-operator' for the branches. Find out whether each has committed, and follow the runbook.
+          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#lost_decision
+      - alert: concordat_split
+        expr: >-
+          max by (cluster) (concordat_alerts{kind="split"}) > 0
+          or max by (cluster) (ALERTS{alertname="concordat_split", alertstate="firing"}) and on (cluster) concordat:alerts_incomplete
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: Cluster {{ $labels.cluster }} has transactions that are applied only in part.
+          description: A database has committed a branch that had to roll back.
+          action: Run 'concordat alerts list' for the transactions, repair the data, then run 'concordat tx resolve ID --acknowledge'.
+          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#split
+      - alert: concordat_lost_commits
+        expr: >-
+          max by (cluster) (concordat_alerts{kind="lost_commits"}) > 0
+          or max by (cluster) (ALERTS{alertname="concordat_lost_commits", alertstate="firing"}) and on (cluster) concordat:alerts_incomplete
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: A database of cluster {{ $labels.cluster }} has lost committed transactions.
+          description: It has failed over or was restored, and lacks commits that other databases have; or the cluster cannot tell.
+          action: Run 'concordat alerts list' for the database, and 'concordat participants lost-commits NAME' for the transactions.
+          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#lost_commits
+      - alert: concordat_ambiguous_primary
+        expr: >-
+          max by (cluster) (concordat_alerts{kind="ambiguous_primary"}) > 0
+          or max by (cluster) (ALERTS{alertname="concordat_ambiguous_primary", alertstate="firing"}) and on (cluster) concordat:alerts_incomplete
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: Cluster {{ $labels.cluster }} cannot tell which server of a database is the primary.
+          description: The agents reach several writable servers, or a restored dump.
+          action: Run 'concordat alerts list' for the servers. Stop the wrong one, or choose with 'concordat participants accept NAME --instance INSTANCE'.
+          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#ambiguous_primary
       - alert: concordat_preparing
-        expr: max by (cluster) (concordat_alerts{kind="preparing"}) > 0
+        expr: >-
+          max by (cluster) (concordat_alerts{kind="preparing"}) > 0
+          or max by (cluster) (ALERTS{alertname="concordat_preparing", alertstate="firing"}) and on (cluster) concordat:alerts_incomplete
         for: 30s
         labels: {severity: critical}
         annotations:
@@ -227,16 +251,20 @@ groups:
           runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#preparing
       # The counter also shows a branch that was settled by hand in an attempt that has restarted, which no record keeps.
       - alert: concordat_needs_operator
-        expr: max by (cluster) (concordat_alerts{kind="needs_operator"}) > 0 or sum by (cluster) (increase(concordat_heuristic_total[10m])) > 0
+        expr: >-
+          max by (cluster) (concordat_alerts{kind="needs_operator"}) > 0 or sum by (cluster) (increase(concordat_heuristic_total[10m])) > 0
+          or max by (cluster) (ALERTS{alertname="concordat_needs_operator", alertstate="firing"}) and on (cluster) concordat:alerts_incomplete
         labels: {severity: critical}
         annotations:
           summary: Cluster {{ $labels.cluster }} has transactions that may be applied only in part.
           description: A branch was given up, is missing, or was settled against the decision.
           action: List them with 'concordat tx list --needs-operator', and see the cause with 'concordat tx explain ID'. Repair the data, then run 'concordat tx resolve ID --acknowledge'.
           runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#needs_operator
-      # The leader names at most five. The range keeps the alert firing until a new leader has seen the same faults.
+      # The leader names at most five.
       - alert: concordat_failing_transactions
-        expr: max by (cluster, caller, name) (max_over_time(concordat_app_failing[2m])) > 0
+        expr: >-
+          max by (cluster, caller, name) (concordat_app_failing) > 0
+          or max by (cluster, caller, name) (ALERTS{alertname="concordat_failing_transactions", alertstate="firing"}) and on (cluster) concordat:alerts_incomplete
         labels: {severity: warning}
         annotations:
           summary: The transaction {{ printf "%q" $labels.name }} of {{ $labels.caller }} keeps failing in cluster {{ $labels.cluster }}.
@@ -244,14 +272,76 @@ groups:
           action: Run 'concordat tx stats' for the most frequent cause, and its database or service.
           runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#failing_transactions
       - alert: concordat_outage
-        expr: max by (cluster) (concordat_alerts{kind="outage"}) > 0
+        expr: >-
+          max by (cluster, caller, participant) (concordat_app_outage) > 0
+          or max by (cluster, caller, participant) (ALERTS{alertname="concordat_outage", alertstate="firing"}) and on (cluster) concordat:alerts_incomplete
+        labels: {severity: critical}
+        annotations:
+          summary: Most transactions of {{ $labels.caller }}{{ with $labels.participant }} at {{ . }}{{ end }} fail in cluster {{ $labels.cluster }}.
+          description: More than half of its transactions have ended in faults for longer than --alert-after. A rollback that it chose, as for a declined payment, is not a fault.
+          action: Run 'concordat tx stats' for the names and causes, and 'concordat doctor'.
+          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#outage
+      - alert: concordat_id_protection_short
+        expr: >-
+          max by (cluster) (concordat_id_protection_shortened_seconds) > 0
+          or max by (cluster) (ALERTS{alertname="concordat_id_protection_short", alertstate="firing"}) and on (cluster) concordat:alerts_incomplete
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Cluster {{ $labels.cluster }} forgets transaction ids before --retention expires.
+          description: Ids are forgotten early because there are too many. A retry with a forgotten id runs the transaction again.
+          action: Raise --retention-outcomes on every node. Each id takes 38 bytes of memory.
+          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#id_protection_short
+      - alert: concordat_participant_unreachable
+        expr: >-
+          min by (cluster, participant) (concordat_participant_reachable) == 0
+          or max by (cluster, participant) (ALERTS{alertname="concordat_participant_unreachable", alertstate="firing"}) and on (cluster) concordat:alerts_incomplete
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: Interactive transactions of cluster {{ $labels.cluster }} fail before their commit.
-          description: An application has had more faults than commits for longer than --alert-after. Its own errors, such as a declined payment, do not count.
-          action: Run 'concordat alerts list' for the application and the kind of fault, and 'concordat doctor'.
-          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#outage
+          summary: Participant {{ $labels.participant }} of cluster {{ $labels.cluster }} is unreachable.
+          description: The leader has been unable to reach it for 30 s. Submitted transactions time out. Interactive ones may still commit, but their branches there stay prepared.
+          action: Start the participant or fix the network. Pending decisions are delivered as soon as it responds.
+          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#participant_unreachable
+      - alert: concordat_undelivered
+        expr: >-
+          max by (cluster, participant) (concordat_participant_undelivered) > 0 and on (cluster) concordat_alerts{kind="undelivered"} > 0
+          or max by (cluster, participant) (ALERTS{alertname="concordat_undelivered", alertstate="firing"}) and on (cluster) concordat:alerts_incomplete
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: Participant {{ $labels.participant }} of cluster {{ $labels.cluster }} has undelivered branches.
+          description: Branches are waiting for it. At --max-undelivered (default 2,000), its new transactions are rejected.
+          action: Start the participant. If it is permanently lost, run 'concordat tx resolve ID --give-up NAME' and repair the data manually.
+          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#undelivered
+      - alert: concordat_undelivered_many
+        expr: >-
+          max by (cluster, participant) (concordat_participant_undelivered) > 1000
+          or max by (cluster, participant) (ALERTS{alertname="concordat_undelivered_many", alertstate="firing"}) and on (cluster) concordat:alerts_incomplete
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: Participant {{ $labels.participant }} of cluster {{ $labels.cluster }} is nearing the limit of undelivered branches.
+          description: 'Over 1,000 branches are waiting for it. At --max-undelivered (default 2,000), its new transactions are rejected.'
+          action: Start the participant now.
+          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#undelivered
+      - alert: concordat_database_down
+        # An agent that cannot open its database exports no metrics, so the leader's alert counts too.
+        expr: >-
+          max by (cluster, participant) (concordat_database_up) == 0
+          or (min by (cluster, participant) (concordat_participant_reachable) == 0 and on (cluster) concordat_alerts{kind="database_down"} > 0)
+          or on (cluster) max by (cluster) (concordat_alerts{kind="database_down"}) > 0
+          or max by (cluster, participant) (ALERTS{alertname="concordat_database_down", alertstate="firing"}) and on (cluster) concordat:alerts_incomplete
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: The database of participant {{ $labels.participant }} in cluster {{ $labels.cluster }} is unreachable.
+          description: No agent has been able to query it for 30 s. Its prepared branches keep their locks.
+          action: Run 'concordat alerts list' for the cause. Once that is fixed, the prepared branches are settled automatically.
+          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#database_down
+
+  - name: concordat-transactions
+    rules:
       - alert: concordat_slow_decisions
         expr: concordat:decision_seconds:p99_5m > 1
         for: 10m
@@ -270,27 +360,9 @@ groups:
           description: Admission control rejects {{ $value | printf "%.1f" }} Submits per second.
           action: If the reason is load, reduce the request rate or find the slow phase. If it is participant, start the participant that is down. If it is disk, free up space on the leader.
           runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#rejecting
-      - alert: concordat_id_protection_short
-        expr: max by (cluster) (concordat_id_protection_shortened_seconds) > 0
-        for: 5m
-        labels: {severity: warning}
-        annotations:
-          summary: Cluster {{ $labels.cluster }} forgets transaction ids before --retention expires.
-          description: Ids are forgotten {{ $value | humanizeDuration }} early because there are too many. A retry with a forgotten id runs the transaction again.
-          action: Raise --retention-outcomes on every node. Each id takes 38 bytes of memory.
-          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#id_protection_short
 
   - name: concordat-participants
     rules:
-      - alert: concordat_participant_unreachable
-        expr: min by (cluster, participant) (concordat_participant_reachable) == 0
-        for: 30s
-        labels: {severity: critical}
-        annotations:
-          summary: Participant {{ $labels.participant }} of cluster {{ $labels.cluster }} is unreachable.
-          description: The leader has been unable to reach it for 30 s. Submitted transactions time out. Interactive ones may still commit, but their branches there stay prepared.
-          action: Start the participant or fix the network. Pending decisions are delivered as soon as it responds.
-          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#participant_unreachable
       - alert: concordat_participant_down
         expr: up{job="concordat-participant"} == 0
         for: 1m
@@ -300,24 +372,6 @@ groups:
           description: Scrapes of {{ $labels.instance }} have failed for one minute.
           action: Check its log and restart it with the same data. It recovers its prepared branches automatically.
           runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#participant_unreachable
-      - alert: concordat_undelivered
-        expr: max by (cluster, participant) (concordat_participant_undelivered) > 0 and on (cluster) concordat_alerts{kind="undelivered"} > 0
-        for: 2m
-        labels: {severity: warning}
-        annotations:
-          summary: Participant {{ $labels.participant }} of cluster {{ $labels.cluster }} has undelivered branches.
-          description: '{{ $value }} branches are waiting for it. At --max-undelivered (default 2,000), its new transactions are rejected.'
-          action: Start the participant. If it is permanently lost, run 'concordat tx resolve ID --give-up NAME' and repair the data manually.
-          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#undelivered
-      - alert: concordat_undelivered_many
-        expr: max by (cluster, participant) (concordat_participant_undelivered) > 1000
-        for: 30s
-        labels: {severity: critical}
-        annotations:
-          summary: Participant {{ $labels.participant }} of cluster {{ $labels.cluster }} is nearing the limit of undelivered branches.
-          description: '{{ $value }} branches are waiting for it. At --max-undelivered (default 2,000), its new transactions are rejected.'
-          action: Start the participant now.
-          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#undelivered
       - alert: concordat_in_doubt
         expr: max by (cluster, participant) (concordat_participant_alerts{kind="in_doubt"}) > 0
         for: 30s
@@ -366,19 +420,6 @@ groups:
 
   - name: concordat-databases
     rules:
-      - alert: concordat_database_down
-        # An agent that cannot open its database exports no metrics, so the leader's alert counts too.
-        expr: >-
-          max by (cluster, participant) (concordat_database_up) == 0
-          or (min by (cluster, participant) (concordat_participant_reachable) == 0 and on (cluster) concordat_alerts{kind="database_down"} > 0)
-          or on (cluster) max by (cluster) (concordat_alerts{kind="database_down"}) > 0
-        for: 30s
-        labels: {severity: critical}
-        annotations:
-          summary: The database of participant {{ $labels.participant }} in cluster {{ $labels.cluster }} is unreachable.
-          description: No agent has been able to query it for 30 s. Its prepared branches keep their locks.
-          action: Run 'concordat alerts list' for the cause. Once that is fixed, the prepared branches are settled automatically.
-          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#database_down
       # A prepared transaction holds its locks and, in PostgreSQL, stops vacuum from removing newer dead rows.
       - alert: concordat_stray_prepared
         expr: max by (cluster, participant, whose) (concordat_database_prepared_oldest_seconds{whose!="ours"}) > 3600

@@ -58,15 +58,20 @@ tests:
               action: Check the node's log; after a disk failure it names the affected file. Restart the node, or replace it if the disk is lost.
               runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#node_down
 
+  # In the next three tests, the leader n1 dies at 2m, and n2 sees the cause again from 4m15s to 5m45s.
   - name: one name keeps failing, across a change of leader
     interval: 15s
     input_series:
-      - {series: 'concordat_app_failing{cluster="c", node="n1", caller="client/shop", name="checkout"}', values: '0x3 1x3 stale'}
-      - {series: 'concordat_app_failing{cluster="c", node="n2", caller="client/shop", name="checkout"}', values: '_x8 0x3 1x3 0x20'}
+      - {series: 'up{cluster="c", job="concordat-node", node="n2"}', values: '1x60'}
+      - {series: 'concordat_alerts_complete{cluster="c", node="n1"}', values: '1x7 stale'}
+      - {series: 'concordat_alerts_complete{cluster="c", node="n2"}', values: '0x17 1x42'}
+      - {series: 'concordat_app_failing{cluster="c", node="n1", caller="client/shop", name="checkout"}', values: '0x1 1x5 stale'}
+      - {series: 'concordat_app_failing{cluster="c", node="n2", caller="client/shop", name="checkout"}', values: '_x8 0x8 1x6 0x20'}
       - {series: 'concordat_app_failing{cluster="c", node="n2", caller="client/shop", name="refund"}', values: '_x8 0x28'}
     alert_rule_test:
-      - {eval_time: 45s, alertname: concordat_failing_transactions}
-      - eval_time: 2m45s
+      - {eval_time: 15s, alertname: concordat_failing_transactions}
+      - &failing_transactions
+        eval_time: 1m45s
         alertname: concordat_failing_transactions
         exp_alerts:
           - exp_labels: {severity: warning, cluster: c, caller: client/shop, name: checkout}
@@ -75,24 +80,65 @@ tests:
               description: More than a tenth of its transactions have ended in faults for longer than --alert-after. Rollbacks that the application chose do not count.
               action: Run 'concordat tx stats' for the most frequent cause, and its database or service.
               runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#failing_transactions
-      - {eval_time: 7m, alertname: concordat_failing_transactions}
+      - {<<: *failing_transactions, eval_time: 2m}
+      - {<<: *failing_transactions, eval_time: 2m15s}
+      - {<<: *failing_transactions, eval_time: 4m}
+      - {<<: *failing_transactions, eval_time: 5m}
+      - {eval_time: 6m, alertname: concordat_failing_transactions}
 
-  - name: every transaction fails before its commit
+  - name: one caller has an outage, across a change of leader
     interval: 15s
     input_series:
-      - {series: 'concordat_alerts{cluster="c", node="n1", kind="outage"}', values: '0x8 1x20'}
-      - {series: 'concordat_alerts{cluster="c", node="n2", kind="outage"}', values: '0x29'}
+      - {series: 'up{cluster="c", job="concordat-node", node="n2"}', values: '1x60'}
+      - {series: 'concordat_alerts_complete{cluster="c", node="n1"}', values: '1x7 stale'}
+      - {series: 'concordat_alerts_complete{cluster="c", node="n2"}', values: '0x17 1x42'}
+      - {series: 'concordat_app_outage{cluster="c", node="n1", caller="client/shop"}', values: '0x1 1x5 stale'}
+      - {series: 'concordat_app_outage{cluster="c", node="n2", caller="client/shop"}', values: '_x8 0x8 1x6 stale'}
+      - {series: 'concordat_app_outage{cluster="c", node="n2", caller="client/other"}', values: '_x8 0x28'}
     alert_rule_test:
-      - {eval_time: 2m, alertname: concordat_outage}
-      - eval_time: 3m
+      - {eval_time: 15s, alertname: concordat_outage}
+      - &outage
+        eval_time: 1m45s
         alertname: concordat_outage
         exp_alerts:
-          - exp_labels: {severity: critical, cluster: c}
+          - exp_labels: {severity: critical, cluster: c, caller: client/shop}
             exp_annotations:
-              summary: Interactive transactions of cluster c fail before their commit.
-              description: An application has had more faults than commits for longer than --alert-after. Its own errors, such as a declined payment, do not count.
-              action: Run 'concordat alerts list' for the application and the kind of fault, and 'concordat doctor'.
+              summary: Most transactions of client/shop fail in cluster c.
+              description: More than half of its transactions have ended in faults for longer than --alert-after. A rollback that it chose, as for a declined payment, is not a fault.
+              action: Run 'concordat tx stats' for the names and causes, and 'concordat doctor'.
               runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#outage
+      - {<<: *outage, eval_time: 2m}
+      - {<<: *outage, eval_time: 2m15s}
+      - {<<: *outage, eval_time: 4m}
+      - {<<: *outage, eval_time: 5m}
+      - {eval_time: 6m, alertname: concordat_outage}
+
+  - name: a participant is unreachable across a change of leader, and another for a moment
+    interval: 15s
+    input_series:
+      - {series: 'up{cluster="c", job="concordat-node", node="n2"}', values: '1x60'}
+      - {series: 'concordat_alerts_complete{cluster="c", node="n1"}', values: '1x7 stale'}
+      - {series: 'concordat_alerts_complete{cluster="c", node="n2"}', values: '0x17 1x42'}
+      - {series: 'concordat_participant_reachable{cluster="c", node="n1", participant="seats"}', values: '1x1 0x5 stale'}
+      - {series: 'concordat_participant_reachable{cluster="c", node="n2", participant="seats"}', values: '_x17 0x6 1x20'}
+      - {series: 'concordat_participant_reachable{cluster="c", node="n1", participant="miles"}', values: '1x6 0 stale'}
+    alert_rule_test:
+      - {eval_time: 15s, alertname: concordat_participant_unreachable}
+      - &participant_unreachable
+        eval_time: 1m45s
+        alertname: concordat_participant_unreachable
+        exp_alerts:
+          - exp_labels: {severity: critical, cluster: c, participant: seats}
+            exp_annotations:
+              summary: Participant seats of cluster c is unreachable.
+              description: The leader has been unable to reach it for 30 s. Submitted transactions time out. Interactive ones may still commit, but their branches there stay prepared.
+              action: Start the participant or fix the network. Pending decisions are delivered as soon as it responds.
+              runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#participant_unreachable
+      - {<<: *participant_unreachable, eval_time: 2m}
+      - {<<: *participant_unreachable, eval_time: 2m15s}
+      - {<<: *participant_unreachable, eval_time: 4m}
+      - {<<: *participant_unreachable, eval_time: 5m}
+      - {eval_time: 6m, alertname: concordat_participant_unreachable}
 
   - name: one node is behind
     interval: 1m

@@ -68,6 +68,8 @@ func CheckRepeat(field string, d time.Duration) error {
 type Notifier struct {
 	URL    string // see CheckWebhook; if empty, nothing is posted
 	Repeat time.Duration
+	// WarmUp is how long a new leader may need to raise an alert of the cluster again. The receiver keeps it that long.
+	WarmUp time.Duration
 	// Transport, if set, replaces the HTTP transport that reaches URL.
 	Transport http.RoundTripper
 	// GeneratorURL is an optional link to more details.
@@ -174,7 +176,7 @@ func (n *Notifier) due(posted map[string]message, now time.Time) (due []message)
 func (n *Notifier) message(a *pb.Alert, now time.Time) message {
 	labels := map[string]string{
 		"alertname": "concordat_" + a.GetName(), "kind": a.GetName(), "severity": strings.ToLower(a.GetSeverity().String()),
-		"cluster": n.ClusterID(), "participant": a.GetParticipant(),
+		"cluster": n.ClusterID(), "participant": a.GetParticipant(), "caller": a.GetCaller(),
 	}
 	if node, ok := strings.CutPrefix(a.GetSource(), "node/"); ok {
 		labels["node"] = node
@@ -190,9 +192,14 @@ func (n *Notifier) message(a *pb.Alert, now time.Time) message {
 		"summary": a.GetSummary(), "description": text + " What to do: " + a.GetAction() + ".", "action": a.GetAction(),
 		"count": fmt.Sprint(a.GetCount()), "retries": fmt.Sprint(a.GetRetries()), "transactions": ids,
 	}
+
+	lifetime := expiry * n.Repeat
+	if a.GetSource() == "cluster" { // its leader may fail just before the next repetition
+		lifetime = max(lifetime, n.Repeat+n.WarmUp)
+	}
 	return message{
 		Labels: labels, Annotations: annotations, GeneratorURL: n.GeneratorURL,
-		StartsAt: a.GetStartsAt().AsTime(), EndsAt: now.Add(expiry * n.Repeat),
+		StartsAt: a.GetStartsAt().AsTime(), EndsAt: now.Add(lifetime),
 		key: fmt.Sprint(labels), at: now,
 	}
 }

@@ -144,6 +144,15 @@ var failures = map[pb.Report_Failure]struct{ cause, advice string }{
 		"Look for the error or exception in the caller's output or log. Concordat does not receive its text, which may contain personal data. " +
 			"To make errors easy to find, log the transaction id with them: use CurrentID in Go, currentId in Java and TypeScript, or current_id in Python.",
 	},
+	pb.Report_PANIC: {
+		"the transaction's function panicked",
+		"Look for the stack trace in the caller's output or log. Concordat does not receive it.",
+	},
+	pb.Report_INVALID_SQL: {
+		"the database rejected a statement as invalid",
+		"The statement had a syntax error, or named a table or column that does not exist. Check whether the caller was deployed before its migration. " +
+			"The application's error has the details.",
+	},
 	pb.Report_DEADLOCK: {
 		"a deadlock occurred",
 		"Two transactions waited for each other's locks, and the database aborted this one. A retry usually succeeds. To avoid the deadlock, " +

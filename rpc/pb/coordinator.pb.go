@@ -271,6 +271,10 @@ const (
 	Report_ABANDONED Report_Failure = 14
 	// A connection pool, a service's threads or PostgreSQL's max_prepared_transactions was exhausted.
 	Report_EXHAUSTED Report_Failure = 15
+	// The transaction's function panicked. Only the Go library reports this.
+	Report_PANIC Report_Failure = 16
+	// The caller's last statement failed with an SQLSTATE of class 42 other than 42501, as for a missing column.
+	Report_INVALID_SQL Report_Failure = 17
 )
 
 // Enum value maps for Report_Failure.
@@ -292,6 +296,8 @@ var (
 		13: "UNAVAILABLE",
 		14: "ABANDONED",
 		15: "EXHAUSTED",
+		16: "PANIC",
+		17: "INVALID_SQL",
 	}
 	Report_Failure_value = map[string]int32{
 		"FAILURE_UNSPECIFIED":   0,
@@ -310,6 +316,8 @@ var (
 		"UNAVAILABLE":           13,
 		"ABANDONED":             14,
 		"EXHAUSTED":             15,
+		"PANIC":                 16,
+		"INVALID_SQL":           17,
 	}
 )
 
@@ -864,9 +872,12 @@ type Report struct {
 	Calls []*Report_Call `protobuf:"bytes,6,rep,name=calls,proto3" json:"calls,omitempty"`
 	// The number of that run's earlier calls, which are not listed.
 	OmittedCalls uint32 `protobuf:"varint,7,opt,name=omitted_calls,json=omittedCalls,proto3" json:"omitted_calls,omitempty"`
-	// The rejections that the caller has not reported yet, of any name. The cluster reads the first 16 entries. In the
-	// Submit of a submitted transaction, a report has only this field.
-	Rejections    []*Report_Rejection `protobuf:"bytes,8,rep,name=rejections,proto3" json:"rejections,omitempty"`
+	// The transactions that the caller's concurrency limit did not let begin, and that it has not reported yet. The cluster
+	// reads the first 16 entries. In the Submit of a submitted transaction, a report has only this field and the next.
+	Rejections []*Report_Count `protobuf:"bytes,8,rep,name=rejections,proto3" json:"rejections,omitempty"`
+	// The same for the transactions that succeeded without the cluster, because they were read-only or committed in one
+	// phase. The cluster reads the first 100 entries, and counts them as commits.
+	Successes     []*Report_Count `protobuf:"bytes,9,rep,name=successes,proto3" json:"successes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -950,9 +961,16 @@ func (x *Report) GetOmittedCalls() uint32 {
 	return 0
 }
 
-func (x *Report) GetRejections() []*Report_Rejection {
+func (x *Report) GetRejections() []*Report_Count {
 	if x != nil {
 		return x.Rejections
+	}
+	return nil
+}
+
+func (x *Report) GetSuccesses() []*Report_Count {
+	if x != nil {
+		return x.Successes
 	}
 	return nil
 }
@@ -4729,8 +4747,8 @@ func (x *Report_Call) GetReceipt() Report_Call_Receipt {
 	return Report_Call_RECEIPT_UNSPECIFIED
 }
 
-// Rejection counts the transactions of one name that the caller's concurrency limit did not let begin.
-type Report_Rejection struct {
+// Count is a number of earlier transactions with one name, which had no request of their own to the cluster.
+type Report_Count struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// As in Report.name; "(submitted)" for submitted transactions.
 	Name          string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
@@ -4739,20 +4757,20 @@ type Report_Rejection struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *Report_Rejection) Reset() {
-	*x = Report_Rejection{}
+func (x *Report_Count) Reset() {
+	*x = Report_Count{}
 	mi := &file_concordat_v1_coordinator_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *Report_Rejection) String() string {
+func (x *Report_Count) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*Report_Rejection) ProtoMessage() {}
+func (*Report_Count) ProtoMessage() {}
 
-func (x *Report_Rejection) ProtoReflect() protoreflect.Message {
+func (x *Report_Count) ProtoReflect() protoreflect.Message {
 	mi := &file_concordat_v1_coordinator_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -4764,19 +4782,19 @@ func (x *Report_Rejection) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use Report_Rejection.ProtoReflect.Descriptor instead.
-func (*Report_Rejection) Descriptor() ([]byte, []int) {
+// Deprecated: Use Report_Count.ProtoReflect.Descriptor instead.
+func (*Report_Count) Descriptor() ([]byte, []int) {
 	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{4, 1}
 }
 
-func (x *Report_Rejection) GetName() string {
+func (x *Report_Count) GetName() string {
 	if x != nil {
 		return x.Name
 	}
 	return ""
 }
 
-func (x *Report_Rejection) GetCount() uint32 {
+func (x *Report_Count) GetCount() uint32 {
 	if x != nil {
 		return x.Count
 	}
@@ -4815,7 +4833,7 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\vparticipant\x18\x06 \x01(\tR\vparticipantB\b\n" +
 	"\x06_since\"B\n" +
 	"\x0fReleaseResponse\x12/\n" +
-	"\aoutcome\x18\x01 \x01(\x0e2\x15.concordat.v1.OutcomeR\aoutcome\"\xc0\a\n" +
+	"\aoutcome\x18\x01 \x01(\x0e2\x15.concordat.v1.OutcomeR\aoutcome\"\x8e\b\n" +
 	"\x06Report\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x125\n" +
 	"\bduration\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\bduration\x12\x18\n" +
@@ -4823,10 +4841,11 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\afailure\x18\x04 \x01(\x0e2\x1c.concordat.v1.Report.FailureR\afailure\x12 \n" +
 	"\vparticipant\x18\x05 \x01(\tR\vparticipant\x12/\n" +
 	"\x05calls\x18\x06 \x03(\v2\x19.concordat.v1.Report.CallR\x05calls\x12#\n" +
-	"\romitted_calls\x18\a \x01(\rR\fomittedCalls\x12>\n" +
+	"\romitted_calls\x18\a \x01(\rR\fomittedCalls\x12:\n" +
 	"\n" +
-	"rejections\x18\b \x03(\v2\x1e.concordat.v1.Report.RejectionR\n" +
-	"rejections\x1a\xf5\x01\n" +
+	"rejections\x18\b \x03(\v2\x1a.concordat.v1.Report.CountR\n" +
+	"rejections\x128\n" +
+	"\tsuccesses\x18\t \x03(\v2\x1a.concordat.v1.Report.CountR\tsuccesses\x1a\xf5\x01\n" +
 	"\x04Call\x12\x18\n" +
 	"\aservice\x18\x01 \x01(\tR\aservice\x12\x16\n" +
 	"\x06status\x18\x02 \x01(\rR\x06status\x125\n" +
@@ -4835,10 +4854,10 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\aReceipt\x12\x17\n" +
 	"\x13RECEIPT_UNSPECIFIED\x10\x00\x12\v\n" +
 	"\aMISSING\x10\x01\x12\x16\n" +
-	"\x12MISSING_DOWNSTREAM\x10\x02\x1a5\n" +
-	"\tRejection\x12\x12\n" +
+	"\x12MISSING_DOWNSTREAM\x10\x02\x1a1\n" +
+	"\x05Count\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
-	"\x05count\x18\x02 \x01(\rR\x05count\"\xb1\x02\n" +
+	"\x05count\x18\x02 \x01(\rR\x05count\"\xcd\x02\n" +
 	"\aFailure\x12\x17\n" +
 	"\x13FAILURE_UNSPECIFIED\x10\x00\x12\x15\n" +
 	"\x11APPLICATION_ERROR\x10\x01\x12\f\n" +
@@ -4856,7 +4875,9 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\rCLUSTER_ERROR\x10\f\x12\x0f\n" +
 	"\vUNAVAILABLE\x10\r\x12\r\n" +
 	"\tABANDONED\x10\x0e\x12\r\n" +
-	"\tEXHAUSTED\x10\x0f\"M\n" +
+	"\tEXHAUSTED\x10\x0f\x12\t\n" +
+	"\x05PANIC\x10\x10\x12\x0f\n" +
+	"\vINVALID_SQL\x10\x11\"M\n" +
 	"\rReportRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12,\n" +
 	"\x06report\x18\x02 \x01(\v2\x14.concordat.v1.ReportR\x06report\"\x10\n" +
@@ -5291,7 +5312,7 @@ var file_concordat_v1_coordinator_proto_goTypes = []any{
 	(*AnnounceRequest)(nil),               // 63: concordat.v1.AnnounceRequest
 	(*AnnounceResponse)(nil),              // 64: concordat.v1.AnnounceResponse
 	(*Report_Call)(nil),                   // 65: concordat.v1.Report.Call
-	(*Report_Rejection)(nil),              // 66: concordat.v1.Report.Rejection
+	(*Report_Count)(nil),                  // 66: concordat.v1.Report.Count
 	(*durationpb.Duration)(nil),           // 67: google.protobuf.Duration
 	(Outcome)(0),                          // 68: concordat.v1.Outcome
 	(*timestamppb.Timestamp)(nil),         // 69: google.protobuf.Timestamp
@@ -5315,117 +5336,118 @@ var file_concordat_v1_coordinator_proto_depIdxs = []int32{
 	67, // 5: concordat.v1.Report.duration:type_name -> google.protobuf.Duration
 	4,  // 6: concordat.v1.Report.failure:type_name -> concordat.v1.Report.Failure
 	65, // 7: concordat.v1.Report.calls:type_name -> concordat.v1.Report.Call
-	66, // 8: concordat.v1.Report.rejections:type_name -> concordat.v1.Report.Rejection
-	12, // 9: concordat.v1.ReportRequest.report:type_name -> concordat.v1.Report
-	17, // 10: concordat.v1.ListReportsResponse.transactions:type_name -> concordat.v1.ReportedTransaction
-	69, // 11: concordat.v1.ReportedTransaction.ended_at:type_name -> google.protobuf.Timestamp
-	68, // 12: concordat.v1.ReportedTransaction.outcome:type_name -> concordat.v1.Outcome
-	12, // 13: concordat.v1.ReportedTransaction.report:type_name -> concordat.v1.Report
-	70, // 14: concordat.v1.ReportedTransaction.reason:type_name -> concordat.v1.Reason
-	24, // 15: concordat.v1.CheckResponse.transaction:type_name -> concordat.v1.TransactionResponse
-	68, // 16: concordat.v1.ResolveRequest.decision:type_name -> concordat.v1.Outcome
-	71, // 17: concordat.v1.BranchStatus.vote:type_name -> concordat.v1.Vote
-	70, // 18: concordat.v1.BranchStatus.reason:type_name -> concordat.v1.Reason
-	72, // 19: concordat.v1.BranchStatus.settled:type_name -> concordat.v1.Settled
-	67, // 20: concordat.v1.BranchStatus.next_try:type_name -> google.protobuf.Duration
-	73, // 21: concordat.v1.TransactionResponse.state:type_name -> concordat.v1.State
-	68, // 22: concordat.v1.TransactionResponse.outcome:type_name -> concordat.v1.Outcome
-	70, // 23: concordat.v1.TransactionResponse.reason:type_name -> concordat.v1.Reason
-	23, // 24: concordat.v1.TransactionResponse.branches:type_name -> concordat.v1.BranchStatus
-	1,  // 25: concordat.v1.TransactionResponse.results:type_name -> concordat.v1.Results
-	74, // 26: concordat.v1.TransactionResponse.attempt:type_name -> concordat.v1.Attempt
-	74, // 27: concordat.v1.TransactionResponse.priority:type_name -> concordat.v1.Attempt
-	69, // 28: concordat.v1.TransactionResponse.begun_at:type_name -> google.protobuf.Timestamp
-	69, // 29: concordat.v1.TransactionResponse.decided_at:type_name -> google.protobuf.Timestamp
-	69, // 30: concordat.v1.TransactionResponse.finished_at:type_name -> google.protobuf.Timestamp
-	2,  // 31: concordat.v1.TransactionResponse.heuristic:type_name -> concordat.v1.Heuristic
-	73, // 32: concordat.v1.ListRequest.states:type_name -> concordat.v1.State
-	3,  // 33: concordat.v1.ListRequest.order:type_name -> concordat.v1.Order
-	67, // 34: concordat.v1.ListRequest.min_age:type_name -> google.protobuf.Duration
-	24, // 35: concordat.v1.ListResponse.transactions:type_name -> concordat.v1.TransactionResponse
-	73, // 36: concordat.v1.WatchRequest.states:type_name -> concordat.v1.State
-	6,  // 37: concordat.v1.WatchEvent.kind:type_name -> concordat.v1.WatchEvent.Kind
-	24, // 38: concordat.v1.WatchEvent.transaction:type_name -> concordat.v1.TransactionResponse
-	75, // 39: concordat.v1.ListAlertsResponse.alerts:type_name -> concordat.v1.Alert
-	76, // 40: concordat.v1.OutcomesRequest.branches:type_name -> concordat.v1.BranchRef
-	76, // 41: concordat.v1.BranchOutcome.branch:type_name -> concordat.v1.BranchRef
-	7,  // 42: concordat.v1.BranchOutcome.answer:type_name -> concordat.v1.BranchOutcome.Answer
-	36, // 43: concordat.v1.OutcomesResponse.outcomes:type_name -> concordat.v1.BranchOutcome
-	74, // 44: concordat.v1.OutcomesResponse.floor:type_name -> concordat.v1.Attempt
-	77, // 45: concordat.v1.ApplicationOutcomesResponse.decisions:type_name -> concordat.v1.ApplicationDecision
-	41, // 46: concordat.v1.StatusResponse.nodes:type_name -> concordat.v1.NodeInfo
-	50, // 47: concordat.v1.ParticipantInfo.endpoint_states:type_name -> concordat.v1.EndpointState
-	44, // 48: concordat.v1.ParticipantInfo.database:type_name -> concordat.v1.DatabaseInfo
-	69, // 49: concordat.v1.DatabaseInfo.cannot_tell_since:type_name -> google.protobuf.Timestamp
-	44, // 50: concordat.v1.ListLostCommitsResponse.database:type_name -> concordat.v1.DatabaseInfo
-	47, // 51: concordat.v1.ListLostCommitsResponse.commits:type_name -> concordat.v1.LostCommit
-	69, // 52: concordat.v1.LostCommit.decided_at:type_name -> google.protobuf.Timestamp
-	43, // 53: concordat.v1.ListParticipantsResponse.participants:type_name -> concordat.v1.ParticipantInfo
-	58, // 54: concordat.v1.PauseResponse.databases:type_name -> concordat.v1.PausedDatabase
-	41, // 55: concordat.v1.AnnounceRequest.node:type_name -> concordat.v1.NodeInfo
-	67, // 56: concordat.v1.Report.Call.duration:type_name -> google.protobuf.Duration
-	5,  // 57: concordat.v1.Report.Call.receipt:type_name -> concordat.v1.Report.Call.Receipt
-	9,  // 58: concordat.v1.Coordinator.Submit:input_type -> concordat.v1.SubmitRequest
-	18, // 59: concordat.v1.Coordinator.Get:input_type -> concordat.v1.GetRequest
-	19, // 60: concordat.v1.Coordinator.Check:input_type -> concordat.v1.CheckRequest
-	25, // 61: concordat.v1.Coordinator.List:input_type -> concordat.v1.ListRequest
-	27, // 62: concordat.v1.Coordinator.Watch:input_type -> concordat.v1.WatchRequest
-	21, // 63: concordat.v1.Coordinator.Abort:input_type -> concordat.v1.AbortRequest
-	10, // 64: concordat.v1.Coordinator.Release:input_type -> concordat.v1.ReleaseRequest
-	13, // 65: concordat.v1.Coordinator.Report:input_type -> concordat.v1.ReportRequest
-	15, // 66: concordat.v1.Coordinator.ListReports:input_type -> concordat.v1.ListReportsRequest
-	22, // 67: concordat.v1.Coordinator.Resolve:input_type -> concordat.v1.ResolveRequest
-	29, // 68: concordat.v1.Coordinator.Retry:input_type -> concordat.v1.RetryRequest
-	35, // 69: concordat.v1.Coordinator.Outcomes:input_type -> concordat.v1.OutcomesRequest
-	38, // 70: concordat.v1.Coordinator.ApplicationOutcomes:input_type -> concordat.v1.ApplicationOutcomesRequest
-	40, // 71: concordat.v1.Cluster.Status:input_type -> concordat.v1.StatusRequest
-	51, // 72: concordat.v1.Cluster.ListParticipants:input_type -> concordat.v1.ListParticipantsRequest
-	78, // 73: concordat.v1.Cluster.ListPrepared:input_type -> concordat.v1.ListPreparedRequest
-	53, // 74: concordat.v1.Cluster.AddParticipant:input_type -> concordat.v1.AddParticipantRequest
-	54, // 75: concordat.v1.Cluster.RemoveParticipant:input_type -> concordat.v1.RemoveParticipantRequest
-	55, // 76: concordat.v1.Cluster.AcknowledgeClaim:input_type -> concordat.v1.AcknowledgeClaimRequest
-	45, // 77: concordat.v1.Cluster.ListLostCommits:input_type -> concordat.v1.ListLostCommitsRequest
-	48, // 78: concordat.v1.Cluster.AcceptInstance:input_type -> concordat.v1.AcceptInstanceRequest
-	49, // 79: concordat.v1.Cluster.AcknowledgeLostCommits:input_type -> concordat.v1.AcknowledgeLostCommitsRequest
-	56, // 80: concordat.v1.Cluster.Pause:input_type -> concordat.v1.PauseRequest
-	59, // 81: concordat.v1.Cluster.Resume:input_type -> concordat.v1.ResumeRequest
-	61, // 82: concordat.v1.Cluster.StateHash:input_type -> concordat.v1.StateHashRequest
-	31, // 83: concordat.v1.Cluster.ListAlerts:input_type -> concordat.v1.ListAlertsRequest
-	33, // 84: concordat.v1.Cluster.TransferLeadership:input_type -> concordat.v1.TransferLeadershipRequest
-	63, // 85: concordat.v1.Cluster.Announce:input_type -> concordat.v1.AnnounceRequest
-	24, // 86: concordat.v1.Coordinator.Submit:output_type -> concordat.v1.TransactionResponse
-	24, // 87: concordat.v1.Coordinator.Get:output_type -> concordat.v1.TransactionResponse
-	20, // 88: concordat.v1.Coordinator.Check:output_type -> concordat.v1.CheckResponse
-	26, // 89: concordat.v1.Coordinator.List:output_type -> concordat.v1.ListResponse
-	28, // 90: concordat.v1.Coordinator.Watch:output_type -> concordat.v1.WatchEvent
-	24, // 91: concordat.v1.Coordinator.Abort:output_type -> concordat.v1.TransactionResponse
-	11, // 92: concordat.v1.Coordinator.Release:output_type -> concordat.v1.ReleaseResponse
-	14, // 93: concordat.v1.Coordinator.Report:output_type -> concordat.v1.ReportResponse
-	16, // 94: concordat.v1.Coordinator.ListReports:output_type -> concordat.v1.ListReportsResponse
-	24, // 95: concordat.v1.Coordinator.Resolve:output_type -> concordat.v1.TransactionResponse
-	30, // 96: concordat.v1.Coordinator.Retry:output_type -> concordat.v1.RetryResponse
-	37, // 97: concordat.v1.Coordinator.Outcomes:output_type -> concordat.v1.OutcomesResponse
-	39, // 98: concordat.v1.Coordinator.ApplicationOutcomes:output_type -> concordat.v1.ApplicationOutcomesResponse
-	42, // 99: concordat.v1.Cluster.Status:output_type -> concordat.v1.StatusResponse
-	52, // 100: concordat.v1.Cluster.ListParticipants:output_type -> concordat.v1.ListParticipantsResponse
-	79, // 101: concordat.v1.Cluster.ListPrepared:output_type -> concordat.v1.ListPreparedResponse
-	43, // 102: concordat.v1.Cluster.AddParticipant:output_type -> concordat.v1.ParticipantInfo
-	43, // 103: concordat.v1.Cluster.RemoveParticipant:output_type -> concordat.v1.ParticipantInfo
-	43, // 104: concordat.v1.Cluster.AcknowledgeClaim:output_type -> concordat.v1.ParticipantInfo
-	46, // 105: concordat.v1.Cluster.ListLostCommits:output_type -> concordat.v1.ListLostCommitsResponse
-	43, // 106: concordat.v1.Cluster.AcceptInstance:output_type -> concordat.v1.ParticipantInfo
-	43, // 107: concordat.v1.Cluster.AcknowledgeLostCommits:output_type -> concordat.v1.ParticipantInfo
-	57, // 108: concordat.v1.Cluster.Pause:output_type -> concordat.v1.PauseResponse
-	60, // 109: concordat.v1.Cluster.Resume:output_type -> concordat.v1.ResumeResponse
-	62, // 110: concordat.v1.Cluster.StateHash:output_type -> concordat.v1.StateHashResponse
-	32, // 111: concordat.v1.Cluster.ListAlerts:output_type -> concordat.v1.ListAlertsResponse
-	34, // 112: concordat.v1.Cluster.TransferLeadership:output_type -> concordat.v1.TransferLeadershipResponse
-	64, // 113: concordat.v1.Cluster.Announce:output_type -> concordat.v1.AnnounceResponse
-	86, // [86:114] is the sub-list for method output_type
-	58, // [58:86] is the sub-list for method input_type
-	58, // [58:58] is the sub-list for extension type_name
-	58, // [58:58] is the sub-list for extension extendee
-	0,  // [0:58] is the sub-list for field type_name
+	66, // 8: concordat.v1.Report.rejections:type_name -> concordat.v1.Report.Count
+	66, // 9: concordat.v1.Report.successes:type_name -> concordat.v1.Report.Count
+	12, // 10: concordat.v1.ReportRequest.report:type_name -> concordat.v1.Report
+	17, // 11: concordat.v1.ListReportsResponse.transactions:type_name -> concordat.v1.ReportedTransaction
+	69, // 12: concordat.v1.ReportedTransaction.ended_at:type_name -> google.protobuf.Timestamp
+	68, // 13: concordat.v1.ReportedTransaction.outcome:type_name -> concordat.v1.Outcome
+	12, // 14: concordat.v1.ReportedTransaction.report:type_name -> concordat.v1.Report
+	70, // 15: concordat.v1.ReportedTransaction.reason:type_name -> concordat.v1.Reason
+	24, // 16: concordat.v1.CheckResponse.transaction:type_name -> concordat.v1.TransactionResponse
+	68, // 17: concordat.v1.ResolveRequest.decision:type_name -> concordat.v1.Outcome
+	71, // 18: concordat.v1.BranchStatus.vote:type_name -> concordat.v1.Vote
+	70, // 19: concordat.v1.BranchStatus.reason:type_name -> concordat.v1.Reason
+	72, // 20: concordat.v1.BranchStatus.settled:type_name -> concordat.v1.Settled
+	67, // 21: concordat.v1.BranchStatus.next_try:type_name -> google.protobuf.Duration
+	73, // 22: concordat.v1.TransactionResponse.state:type_name -> concordat.v1.State
+	68, // 23: concordat.v1.TransactionResponse.outcome:type_name -> concordat.v1.Outcome
+	70, // 24: concordat.v1.TransactionResponse.reason:type_name -> concordat.v1.Reason
+	23, // 25: concordat.v1.TransactionResponse.branches:type_name -> concordat.v1.BranchStatus
+	1,  // 26: concordat.v1.TransactionResponse.results:type_name -> concordat.v1.Results
+	74, // 27: concordat.v1.TransactionResponse.attempt:type_name -> concordat.v1.Attempt
+	74, // 28: concordat.v1.TransactionResponse.priority:type_name -> concordat.v1.Attempt
+	69, // 29: concordat.v1.TransactionResponse.begun_at:type_name -> google.protobuf.Timestamp
+	69, // 30: concordat.v1.TransactionResponse.decided_at:type_name -> google.protobuf.Timestamp
+	69, // 31: concordat.v1.TransactionResponse.finished_at:type_name -> google.protobuf.Timestamp
+	2,  // 32: concordat.v1.TransactionResponse.heuristic:type_name -> concordat.v1.Heuristic
+	73, // 33: concordat.v1.ListRequest.states:type_name -> concordat.v1.State
+	3,  // 34: concordat.v1.ListRequest.order:type_name -> concordat.v1.Order
+	67, // 35: concordat.v1.ListRequest.min_age:type_name -> google.protobuf.Duration
+	24, // 36: concordat.v1.ListResponse.transactions:type_name -> concordat.v1.TransactionResponse
+	73, // 37: concordat.v1.WatchRequest.states:type_name -> concordat.v1.State
+	6,  // 38: concordat.v1.WatchEvent.kind:type_name -> concordat.v1.WatchEvent.Kind
+	24, // 39: concordat.v1.WatchEvent.transaction:type_name -> concordat.v1.TransactionResponse
+	75, // 40: concordat.v1.ListAlertsResponse.alerts:type_name -> concordat.v1.Alert
+	76, // 41: concordat.v1.OutcomesRequest.branches:type_name -> concordat.v1.BranchRef
+	76, // 42: concordat.v1.BranchOutcome.branch:type_name -> concordat.v1.BranchRef
+	7,  // 43: concordat.v1.BranchOutcome.answer:type_name -> concordat.v1.BranchOutcome.Answer
+	36, // 44: concordat.v1.OutcomesResponse.outcomes:type_name -> concordat.v1.BranchOutcome
+	74, // 45: concordat.v1.OutcomesResponse.floor:type_name -> concordat.v1.Attempt
+	77, // 46: concordat.v1.ApplicationOutcomesResponse.decisions:type_name -> concordat.v1.ApplicationDecision
+	41, // 47: concordat.v1.StatusResponse.nodes:type_name -> concordat.v1.NodeInfo
+	50, // 48: concordat.v1.ParticipantInfo.endpoint_states:type_name -> concordat.v1.EndpointState
+	44, // 49: concordat.v1.ParticipantInfo.database:type_name -> concordat.v1.DatabaseInfo
+	69, // 50: concordat.v1.DatabaseInfo.cannot_tell_since:type_name -> google.protobuf.Timestamp
+	44, // 51: concordat.v1.ListLostCommitsResponse.database:type_name -> concordat.v1.DatabaseInfo
+	47, // 52: concordat.v1.ListLostCommitsResponse.commits:type_name -> concordat.v1.LostCommit
+	69, // 53: concordat.v1.LostCommit.decided_at:type_name -> google.protobuf.Timestamp
+	43, // 54: concordat.v1.ListParticipantsResponse.participants:type_name -> concordat.v1.ParticipantInfo
+	58, // 55: concordat.v1.PauseResponse.databases:type_name -> concordat.v1.PausedDatabase
+	41, // 56: concordat.v1.AnnounceRequest.node:type_name -> concordat.v1.NodeInfo
+	67, // 57: concordat.v1.Report.Call.duration:type_name -> google.protobuf.Duration
+	5,  // 58: concordat.v1.Report.Call.receipt:type_name -> concordat.v1.Report.Call.Receipt
+	9,  // 59: concordat.v1.Coordinator.Submit:input_type -> concordat.v1.SubmitRequest
+	18, // 60: concordat.v1.Coordinator.Get:input_type -> concordat.v1.GetRequest
+	19, // 61: concordat.v1.Coordinator.Check:input_type -> concordat.v1.CheckRequest
+	25, // 62: concordat.v1.Coordinator.List:input_type -> concordat.v1.ListRequest
+	27, // 63: concordat.v1.Coordinator.Watch:input_type -> concordat.v1.WatchRequest
+	21, // 64: concordat.v1.Coordinator.Abort:input_type -> concordat.v1.AbortRequest
+	10, // 65: concordat.v1.Coordinator.Release:input_type -> concordat.v1.ReleaseRequest
+	13, // 66: concordat.v1.Coordinator.Report:input_type -> concordat.v1.ReportRequest
+	15, // 67: concordat.v1.Coordinator.ListReports:input_type -> concordat.v1.ListReportsRequest
+	22, // 68: concordat.v1.Coordinator.Resolve:input_type -> concordat.v1.ResolveRequest
+	29, // 69: concordat.v1.Coordinator.Retry:input_type -> concordat.v1.RetryRequest
+	35, // 70: concordat.v1.Coordinator.Outcomes:input_type -> concordat.v1.OutcomesRequest
+	38, // 71: concordat.v1.Coordinator.ApplicationOutcomes:input_type -> concordat.v1.ApplicationOutcomesRequest
+	40, // 72: concordat.v1.Cluster.Status:input_type -> concordat.v1.StatusRequest
+	51, // 73: concordat.v1.Cluster.ListParticipants:input_type -> concordat.v1.ListParticipantsRequest
+	78, // 74: concordat.v1.Cluster.ListPrepared:input_type -> concordat.v1.ListPreparedRequest
+	53, // 75: concordat.v1.Cluster.AddParticipant:input_type -> concordat.v1.AddParticipantRequest
+	54, // 76: concordat.v1.Cluster.RemoveParticipant:input_type -> concordat.v1.RemoveParticipantRequest
+	55, // 77: concordat.v1.Cluster.AcknowledgeClaim:input_type -> concordat.v1.AcknowledgeClaimRequest
+	45, // 78: concordat.v1.Cluster.ListLostCommits:input_type -> concordat.v1.ListLostCommitsRequest
+	48, // 79: concordat.v1.Cluster.AcceptInstance:input_type -> concordat.v1.AcceptInstanceRequest
+	49, // 80: concordat.v1.Cluster.AcknowledgeLostCommits:input_type -> concordat.v1.AcknowledgeLostCommitsRequest
+	56, // 81: concordat.v1.Cluster.Pause:input_type -> concordat.v1.PauseRequest
+	59, // 82: concordat.v1.Cluster.Resume:input_type -> concordat.v1.ResumeRequest
+	61, // 83: concordat.v1.Cluster.StateHash:input_type -> concordat.v1.StateHashRequest
+	31, // 84: concordat.v1.Cluster.ListAlerts:input_type -> concordat.v1.ListAlertsRequest
+	33, // 85: concordat.v1.Cluster.TransferLeadership:input_type -> concordat.v1.TransferLeadershipRequest
+	63, // 86: concordat.v1.Cluster.Announce:input_type -> concordat.v1.AnnounceRequest
+	24, // 87: concordat.v1.Coordinator.Submit:output_type -> concordat.v1.TransactionResponse
+	24, // 88: concordat.v1.Coordinator.Get:output_type -> concordat.v1.TransactionResponse
+	20, // 89: concordat.v1.Coordinator.Check:output_type -> concordat.v1.CheckResponse
+	26, // 90: concordat.v1.Coordinator.List:output_type -> concordat.v1.ListResponse
+	28, // 91: concordat.v1.Coordinator.Watch:output_type -> concordat.v1.WatchEvent
+	24, // 92: concordat.v1.Coordinator.Abort:output_type -> concordat.v1.TransactionResponse
+	11, // 93: concordat.v1.Coordinator.Release:output_type -> concordat.v1.ReleaseResponse
+	14, // 94: concordat.v1.Coordinator.Report:output_type -> concordat.v1.ReportResponse
+	16, // 95: concordat.v1.Coordinator.ListReports:output_type -> concordat.v1.ListReportsResponse
+	24, // 96: concordat.v1.Coordinator.Resolve:output_type -> concordat.v1.TransactionResponse
+	30, // 97: concordat.v1.Coordinator.Retry:output_type -> concordat.v1.RetryResponse
+	37, // 98: concordat.v1.Coordinator.Outcomes:output_type -> concordat.v1.OutcomesResponse
+	39, // 99: concordat.v1.Coordinator.ApplicationOutcomes:output_type -> concordat.v1.ApplicationOutcomesResponse
+	42, // 100: concordat.v1.Cluster.Status:output_type -> concordat.v1.StatusResponse
+	52, // 101: concordat.v1.Cluster.ListParticipants:output_type -> concordat.v1.ListParticipantsResponse
+	79, // 102: concordat.v1.Cluster.ListPrepared:output_type -> concordat.v1.ListPreparedResponse
+	43, // 103: concordat.v1.Cluster.AddParticipant:output_type -> concordat.v1.ParticipantInfo
+	43, // 104: concordat.v1.Cluster.RemoveParticipant:output_type -> concordat.v1.ParticipantInfo
+	43, // 105: concordat.v1.Cluster.AcknowledgeClaim:output_type -> concordat.v1.ParticipantInfo
+	46, // 106: concordat.v1.Cluster.ListLostCommits:output_type -> concordat.v1.ListLostCommitsResponse
+	43, // 107: concordat.v1.Cluster.AcceptInstance:output_type -> concordat.v1.ParticipantInfo
+	43, // 108: concordat.v1.Cluster.AcknowledgeLostCommits:output_type -> concordat.v1.ParticipantInfo
+	57, // 109: concordat.v1.Cluster.Pause:output_type -> concordat.v1.PauseResponse
+	60, // 110: concordat.v1.Cluster.Resume:output_type -> concordat.v1.ResumeResponse
+	62, // 111: concordat.v1.Cluster.StateHash:output_type -> concordat.v1.StateHashResponse
+	32, // 112: concordat.v1.Cluster.ListAlerts:output_type -> concordat.v1.ListAlertsResponse
+	34, // 113: concordat.v1.Cluster.TransferLeadership:output_type -> concordat.v1.TransferLeadershipResponse
+	64, // 114: concordat.v1.Cluster.Announce:output_type -> concordat.v1.AnnounceResponse
+	87, // [87:115] is the sub-list for method output_type
+	59, // [59:87] is the sub-list for method input_type
+	59, // [59:59] is the sub-list for extension type_name
+	59, // [59:59] is the sub-list for extension extendee
+	0,  // [0:59] is the sub-list for field type_name
 }
 
 func init() { file_concordat_v1_coordinator_proto_init() }

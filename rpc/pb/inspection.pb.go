@@ -11,6 +11,7 @@ package pb
 import (
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
+	timestamppb "google.golang.org/protobuf/types/known/timestamppb"
 	reflect "reflect"
 	sync "sync"
 	unsafe "unsafe"
@@ -492,12 +493,18 @@ type NameStatistics struct {
 	// Estimated from a histogram. Unset if no transaction had a duration.
 	P50Seconds *float64 `protobuf:"fixed64,6,opt,name=p50_seconds,json=p50Seconds,proto3,oneof" json:"p50_seconds,omitempty"`
 	P99Seconds *float64 `protobuf:"fixed64,7,opt,name=p99_seconds,json=p99Seconds,proto3,oneof" json:"p99_seconds,omitempty"`
-	// The most frequent cause of the faults: the name of a Report.Failure or Reason.Code, or CONCURRENCY_LIMIT.
+	// The most frequent cause of the faults: the name of a Report.Failure or Reason.Code, or CONCURRENCY_LIMIT,
+	// SERVICE_ERROR or NO_ANSWER.
 	Cause string `protobuf:"bytes,8,opt,name=cause,proto3" json:"cause,omitempty"`
 	// The participant or service at which that happened, if it is known.
 	Dependency string `protobuf:"bytes,9,opt,name=dependency,proto3" json:"dependency,omitempty"`
 	// Its share of faults has stayed high, so the alert failing_transactions fires.
-	Failing       bool `protobuf:"varint,10,opt,name=failing,proto3" json:"failing,omitempty"`
+	Failing bool `protobuf:"varint,10,opt,name=failing,proto3" json:"failing,omitempty"`
+	// It is failing, but neither its last transaction nor more than a tenth of the last minute's were faults.
+	Recovering bool `protobuf:"varint,11,opt,name=recovering,proto3" json:"recovering,omitempty"`
+	// When its last transaction ended, and how: "commit", "rollback" or "fault".
+	LastEndedAt   *timestamppb.Timestamp `protobuf:"bytes,12,opt,name=last_ended_at,json=lastEndedAt,proto3" json:"last_ended_at,omitempty"`
+	LastResult    string                 `protobuf:"bytes,13,opt,name=last_result,json=lastResult,proto3" json:"last_result,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -600,6 +607,27 @@ func (x *NameStatistics) GetFailing() bool {
 		return x.Failing
 	}
 	return false
+}
+
+func (x *NameStatistics) GetRecovering() bool {
+	if x != nil {
+		return x.Recovering
+	}
+	return false
+}
+
+func (x *NameStatistics) GetLastEndedAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.LastEndedAt
+	}
+	return nil
+}
+
+func (x *NameStatistics) GetLastResult() string {
+	if x != nil {
+		return x.LastResult
+	}
+	return ""
 }
 
 type DetailsRequest struct {
@@ -966,7 +994,7 @@ var File_concordat_v1_inspection_proto protoreflect.FileDescriptor
 
 const file_concordat_v1_inspection_proto_rawDesc = "" +
 	"\n" +
-	"\x1dconcordat/v1/inspection.proto\x12\fconcordat.v1\x1a\x1econcordat/v1/coordinator.proto\"'\n" +
+	"\x1dconcordat/v1/inspection.proto\x12\fconcordat.v1\x1a\x1econcordat/v1/coordinator.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"'\n" +
 	"\x11StatisticsRequest\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\"M\n" +
 	"\x05Trust\x12\x1a\n" +
@@ -1007,7 +1035,7 @@ const file_concordat_v1_inspection_proto_rawDesc = "" +
 	"\x15NameStatisticsRequest\"f\n" +
 	"\x16NameStatisticsResponse\x122\n" +
 	"\x05names\x18\x01 \x03(\v2\x1c.concordat.v1.NameStatisticsR\x05names\x12\x18\n" +
-	"\aseconds\x18\x02 \x01(\x01R\aseconds\"\xc8\x02\n" +
+	"\aseconds\x18\x02 \x01(\x01R\aseconds\"\xc9\x03\n" +
 	"\x0eNameStatistics\x12\x16\n" +
 	"\x06caller\x18\x01 \x01(\tR\x06caller\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x18\n" +
@@ -1023,7 +1051,13 @@ const file_concordat_v1_inspection_proto_rawDesc = "" +
 	"dependency\x18\t \x01(\tR\n" +
 	"dependency\x12\x18\n" +
 	"\afailing\x18\n" +
-	" \x01(\bR\afailingB\x0e\n" +
+	" \x01(\bR\afailing\x12\x1e\n" +
+	"\n" +
+	"recovering\x18\v \x01(\bR\n" +
+	"recovering\x12>\n" +
+	"\rlast_ended_at\x18\f \x01(\v2\x1a.google.protobuf.TimestampR\vlastEndedAt\x12\x1f\n" +
+	"\vlast_result\x18\r \x01(\tR\n" +
+	"lastResultB\x0e\n" +
 	"\f_p50_secondsB\x0e\n" +
 	"\f_p99_seconds\"<\n" +
 	"\x0eDetailsRequest\x12\x0e\n" +
@@ -1089,6 +1123,7 @@ var file_concordat_v1_inspection_proto_goTypes = []any{
 	nil,                            // 12: concordat.v1.StatisticsResponse.RollbacksEntry
 	(*Evidence_Branch)(nil),        // 13: concordat.v1.Evidence.Branch
 	(*StatusResponse)(nil),         // 14: concordat.v1.StatusResponse
+	(*timestamppb.Timestamp)(nil),  // 15: google.protobuf.Timestamp
 }
 var file_concordat_v1_inspection_proto_depIdxs = []int32{
 	14, // 0: concordat.v1.StatisticsResponse.status:type_name -> concordat.v1.StatusResponse
@@ -1098,20 +1133,21 @@ var file_concordat_v1_inspection_proto_depIdxs = []int32{
 	1,  // 4: concordat.v1.StatisticsResponse.trusts:type_name -> concordat.v1.Trust
 	10, // 5: concordat.v1.StatisticsResponse.agents:type_name -> concordat.v1.AgentStatus
 	6,  // 6: concordat.v1.NameStatisticsResponse.names:type_name -> concordat.v1.NameStatistics
-	9,  // 7: concordat.v1.DetailsResponse.evidence:type_name -> concordat.v1.Evidence
-	13, // 8: concordat.v1.Evidence.waiting:type_name -> concordat.v1.Evidence.Branch
-	13, // 9: concordat.v1.Evidence.committed:type_name -> concordat.v1.Evidence.Branch
-	0,  // 10: concordat.v1.Inspection.Statistics:input_type -> concordat.v1.StatisticsRequest
-	7,  // 11: concordat.v1.Inspection.Details:input_type -> concordat.v1.DetailsRequest
-	4,  // 12: concordat.v1.Inspection.NameStatistics:input_type -> concordat.v1.NameStatisticsRequest
-	2,  // 13: concordat.v1.Inspection.Statistics:output_type -> concordat.v1.StatisticsResponse
-	8,  // 14: concordat.v1.Inspection.Details:output_type -> concordat.v1.DetailsResponse
-	5,  // 15: concordat.v1.Inspection.NameStatistics:output_type -> concordat.v1.NameStatisticsResponse
-	13, // [13:16] is the sub-list for method output_type
-	10, // [10:13] is the sub-list for method input_type
-	10, // [10:10] is the sub-list for extension type_name
-	10, // [10:10] is the sub-list for extension extendee
-	0,  // [0:10] is the sub-list for field type_name
+	15, // 7: concordat.v1.NameStatistics.last_ended_at:type_name -> google.protobuf.Timestamp
+	9,  // 8: concordat.v1.DetailsResponse.evidence:type_name -> concordat.v1.Evidence
+	13, // 9: concordat.v1.Evidence.waiting:type_name -> concordat.v1.Evidence.Branch
+	13, // 10: concordat.v1.Evidence.committed:type_name -> concordat.v1.Evidence.Branch
+	0,  // 11: concordat.v1.Inspection.Statistics:input_type -> concordat.v1.StatisticsRequest
+	7,  // 12: concordat.v1.Inspection.Details:input_type -> concordat.v1.DetailsRequest
+	4,  // 13: concordat.v1.Inspection.NameStatistics:input_type -> concordat.v1.NameStatisticsRequest
+	2,  // 14: concordat.v1.Inspection.Statistics:output_type -> concordat.v1.StatisticsResponse
+	8,  // 15: concordat.v1.Inspection.Details:output_type -> concordat.v1.DetailsResponse
+	5,  // 16: concordat.v1.Inspection.NameStatistics:output_type -> concordat.v1.NameStatisticsResponse
+	14, // [14:17] is the sub-list for method output_type
+	11, // [11:14] is the sub-list for method input_type
+	11, // [11:11] is the sub-list for extension type_name
+	11, // [11:11] is the sub-list for extension extendee
+	0,  // [0:11] is the sub-list for field type_name
 }
 
 func init() { file_concordat_v1_inspection_proto_init() }

@@ -550,7 +550,9 @@ type Alert struct {
 	// The total number of affected transactions.
 	Count uint64 `protobuf:"varint,10,opt,name=count,proto3" json:"count,omitempty"`
 	// The number of failed calls.
-	Retries       uint64 `protobuf:"varint,11,opt,name=retries,proto3" json:"retries,omitempty"`
+	Retries uint64 `protobuf:"varint,11,opt,name=retries,proto3" json:"retries,omitempty"`
+	// The affected application, as ROLE/NAME, if any.
+	Caller        string `protobuf:"bytes,12,opt,name=caller,proto3" json:"caller,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -655,6 +657,13 @@ func (x *Alert) GetRetries() uint64 {
 	return 0
 }
 
+func (x *Alert) GetCaller() string {
+	if x != nil {
+		return x.Caller
+	}
+	return ""
+}
+
 var File_concordat_v1_types_proto protoreflect.FileDescriptor
 
 const file_concordat_v1_types_proto_rawDesc = "" +
@@ -689,7 +698,7 @@ const file_concordat_v1_types_proto_rawDesc = "" +
 	"CONSTRAINT\x10\v\x12\x0f\n" +
 	"\vUNSUPPORTED\x10\f\x12\x0f\n" +
 	"\vAPPLICATION\x10\r\x12\x16\n" +
-	"\x12MAY_HAVE_COMMITTED\x10\x0f\"\x8f\x03\n" +
+	"\x12MAY_HAVE_COMMITTED\x10\x0f\"\xa7\x03\n" +
 	"\x05Alert\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x128\n" +
 	"\bseverity\x18\x02 \x01(\x0e2\x1c.concordat.v1.Alert.SeverityR\bseverity\x12\x16\n" +
@@ -701,7 +710,8 @@ const file_concordat_v1_types_proto_rawDesc = "" +
 	"\ftransactions\x18\t \x03(\tR\ftransactions\x12\x14\n" +
 	"\x05count\x18\n" +
 	" \x01(\x04R\x05count\x12\x18\n" +
-	"\aretries\x18\v \x01(\x04R\aretries\"?\n" +
+	"\aretries\x18\v \x01(\x04R\aretries\x12\x16\n" +
+	"\x06caller\x18\f \x01(\tR\x06caller\"?\n" +
 	"\bSeverity\x12\x18\n" +
 	"\x14SEVERITY_UNSPECIFIED\x10\x00\x12\v\n" +
 	"\aWARNING\x10\x01\x12\f\n" +

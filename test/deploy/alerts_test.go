@@ -4,6 +4,7 @@ import (
 	"maps"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
 
@@ -39,6 +40,37 @@ func checkAlertKinds(t *testing.T, c catalog) {
 	}
 }
 
+// alertOfGauge has the alerts with a gauge of their own, whose labels name the application.
+var alertOfGauge = map[string]string{"concordat_app_failing": "failing_transactions", "concordat_app_outage": "outage"}
+
+// A new leader starts without its predecessor's memory, so a rule that reads it must keep its own alert firing meanwhile.
+func TestAlertsOutliveTheirLeader(t *testing.T) {
+	t.Parallel()
+	ofLeader := []string{`kind="impaired"`, `kind="join"`, "concordat_id_protection_shortened_seconds"}
+	const names = "node/internal/coordinator/alert/names.go"
+	for _, m := range alertConstants[names].FindAllStringSubmatch(readFile(t, names), -1) {
+		ofLeader = append(ofLeader, `kind="`+m[1]+`"`)
+	}
+	for _, m := range regexp.MustCompile("(?m)^\\| `(\\w+)` \\| gauge .*Leader only").FindAllStringSubmatch(readFile(t, "docs/reference/metrics.md"), -1) {
+		ofLeader = append(ofLeader, m[1])
+	}
+
+	held := 0
+	for _, r := range readRules(t, newLinter(catalog{})) {
+		readsLeader := slices.ContainsFunc(ofLeader, func(text string) bool { return strings.Contains(r.Expr, text) })
+		grouping := regexp.MustCompile(`by \([^)]*\)`).FindString(r.Expr)
+		hold := "or max " + grouping + ` (ALERTS{alertname="` + r.Alert + `", alertstate="firing"}) and on (cluster) concordat:alerts_incomplete`
+		if isHeld := strings.HasSuffix(r.Expr, hold); isHeld != readsLeader {
+			t.Errorf("%s must end with this if, and only if, it reads the leader's memory: %s", r.Alert, hold)
+		} else if isHeld {
+			held++
+		}
+	}
+	if held == 0 {
+		t.Error("no rule reads the leader's memory")
+	}
+}
+
 // A rule must select each alert by its name, so that whoever adds an alert chooses its severity.
 func TestEveryAlertHasARule(t *testing.T) {
 	t.Parallel()
@@ -56,8 +88,8 @@ func TestEveryAlertHasARule(t *testing.T) {
 					selected[m.Name] = m.Value
 				}
 			}
-			if r.Alert != "" && selected["__name__"] == "concordat_app_failing" { // this alert has a gauge of its own, with the names
-				delete(missing, "failing_transactions")
+			if r.Alert != "" {
+				delete(missing, alertOfGauge[selected["__name__"]])
 			}
 			if r.Alert != "" && selected["__name__"] == "concordat_alerts" {
 				for kind := range strings.SplitSeq(selected["kind"], "|") {

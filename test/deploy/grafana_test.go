@@ -109,7 +109,7 @@ func checkDashboard(t *testing.T, c catalog) {
 
 // unitOf returns the Grafana unit of an expression over the named metrics.
 func unitOf(expr string, names []string) string {
-	isShare := (strings.Contains(expr, `outcome="ABORT"`) || strings.Contains(expr, `result="fault"`)) && strings.Contains(expr, " / ")
+	isShare := (strings.Contains(expr, `outcome="ABORT"`) || strings.Contains(expr, `result="`)) && strings.Contains(expr, " / ")
 	switch first := names[0]; {
 	case first == "process_cpu_seconds_total":
 		return "short" // cores

@@ -140,6 +140,9 @@ var alternatives = regexp.MustCompile(`^[\w/.-]+(\|[\w/.-]+)*$`)
 
 func (l *linter) selector(e *parser.VectorSelector, function string) set {
 	l.names = append(l.names, e.Name)
+	if e.Name == "ALERTS" { // Prometheus's own; TestAlertsOutliveTheirLeader checks these selectors
+		return setOf("cluster", "participant", "caller", "name")
+	}
 	if labels, ok := l.recorded[e.Name]; ok {
 		if function != "" {
 			l.errorf("%s is a recording rule and needs no function", e.Name)

@@ -23,7 +23,7 @@ func TestOperatorSeesAnOutage(t *testing.T) {
 		return strings.Contains(metrics.Body, `concordat_alerts{kind="outage"} 1`)
 	})
 
-	expectAll(t, outputOf(t, "alerts", "list", "--nodes", node.RPC), "critical", "outage", "operator/admin reports", "UNAVAILABLE", "tx list --failed")
+	expectAll(t, outputOf(t, "alerts", "list", "--nodes", node.RPC), "critical", "outage", "most transactions of operator/admin fail", "UNAVAILABLE", "tx list --failed")
 	shell := &dev{t: t}
-	expectAll(t, shell.shell("! concordat doctor --nodes "+node.RPC), "BROKEN", "outage")
+	expectAll(t, shell.shell("! concordat doctor --nodes "+node.RPC), "BROKEN  cluster, outage: most transactions of operator/admin fail", "UNAVAILABLE")
 }

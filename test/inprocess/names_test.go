@@ -43,7 +43,8 @@ func TestEachTransactionIsCountedOnceByName(t *testing.T) {
 			req := env.begin("web-1", "bank").request()
 			req.Report = &pb.Report{
 				Name: "checkout", Duration: durationpb.New(3 * time.Second), Retries: 1, Failure: pb.Report_DEADLOCK,
-				Rejections: []*pb.Report_Rejection{{Name: "search", Count: 4}},
+				Rejections: []*pb.Report_Count{{Name: "search", Count: 4}},
+				Successes:  []*pb.Report_Count{{Name: "search", Count: 9}},
 			}
 			env.mustCommit(req)
 			env.mustCommit(req)
@@ -52,7 +53,7 @@ func TestEachTransactionIsCountedOnceByName(t *testing.T) {
 			if n := env.wantName("checkout", "operator/admin 1 0 0"); *n.P50Seconds < 2.7 || *n.P50Seconds > 3.3 {
 				t.Errorf("the duration is %v s", *n.P50Seconds)
 			}
-			env.wantName("search", "operator/admin 0 0 4 CONCURRENCY_LIMIT")
+			env.wantName("search", "operator/admin 9 0 4 CONCURRENCY_LIMIT")
 		})
 		env.step("a rollback, and a fault with the service that caused it", func() {
 			calls := []*pb.Report_Call{{Service: "payments"}, {Service: "mail", Status: 200}}
@@ -64,6 +65,24 @@ func TestEachTransactionIsCountedOnceByName(t *testing.T) {
 				"web-3 ROLLED_BACK client/web UNAVAILABLE", "web-2 ROLLED_BACK client/web APPLICATION_ERROR")
 			env.wantInteractive(&pb.ListReportsRequest{Name: "pay", Caller: "client/other"})
 		})
+		env.step("an application that gives up after its last call has failed", func() {
+			for i, c := range []struct {
+				failure pb.Report_Failure
+				status  uint32
+				want    string
+			}{
+				{pb.Report_APPLICATION_ERROR, 402, "0 1 0"},
+				{pb.Report_APPLICATION_ERROR, 500, "0 0 1 SERVICE_ERROR payments"},
+				{pb.Report_ROLLBACK_ONLY, 501, "0 0 1 SERVICE_ERROR payments"},
+				{pb.Report_CANCELED, 0, "0 0 1 NO_ANSWER payments"},
+				{pb.Report_CANCELED, 200, "0 1 0"},
+			} {
+				name := fmt.Sprint("web-last-", i)
+				calls := []*pb.Report_Call{{Service: "mail", Status: 500}, {Service: "payments", Status: c.status}}
+				env.must(env.report(web, name, &pb.Report{Name: name, Failure: c.failure, Calls: calls}))
+				env.wantName(name, "client/web "+c.want)
+			}
+		})
 		env.step("a service is not blamed for the missing receipt of one that it has called", func() {
 			calls := []*pb.Report_Call{{Service: "ledger", Status: 500, Receipt: pb.Report_Call_MISSING_DOWNSTREAM}}
 			env.must(env.report(web, "web-4", &pb.Report{Name: "post", Failure: pb.Report_MISSING_RECEIPT, Calls: calls}))
@@ -71,7 +90,7 @@ func TestEachTransactionIsCountedOnceByName(t *testing.T) {
 		})
 		env.step("submitted transactions, which may carry rejections", func() {
 			req := request("plain-1", pb.Wait_COMPLETED, branch("seats", put("k", "v")))
-			req.Report = &pb.Report{Rejections: []*pb.Report_Rejection{{Name: "(submitted)", Count: 2}}}
+			req.Report = &pb.Report{Rejections: []*pb.Report_Count{{Name: "(submitted)", Count: 2}}}
 			env.mustCommit(req)
 			env.mustAbort(request("plain-2", pb.Wait_COMPLETED, branch("seats", addMin("none", -1, 0))), pb.Reason_CONDITION, "seats")
 			env.wantName("(submitted)", "operator/admin 1 1 2 CONCURRENCY_LIMIT")
@@ -101,7 +120,8 @@ func TestFailingNamesReachOnlyReaders(t *testing.T) {
 		env := newApplicationEnv(t, options{})
 		web := env.tenant("web", 0)
 		for i := range 60 {
-			env.must(env.report(web, fmt.Sprint("web-", i), &pb.Report{Name: "secret plan", Failure: pb.Report_UNAVAILABLE}))
+			calls := []*pb.Report_Call{{Service: "secret-service"}}
+			env.must(env.report(web, fmt.Sprint("web-", i), &pb.Report{Name: "secret plan", Failure: pb.Report_UNAVAILABLE, Calls: calls}))
 			elapse(time.Second)
 		}
 
@@ -121,8 +141,11 @@ func TestFailingNamesReachOnlyReaders(t *testing.T) {
 				env.wantError(err, rpc.ReasonPermissionDenied)
 			}
 
-			for _, response := range []fmt.Stringer{status, alerts, names} {
-				if strings.Contains(response.String(), "secret plan") != mayRead {
+			if strings.Contains(status.String(), "secret") || identity.Name == "other" && strings.Contains(alerts.String(), "client/web") {
+				t.Errorf("%s gets %v and %v", identity, status, alerts)
+			}
+			for _, response := range []fmt.Stringer{alerts, names} {
+				if strings.Contains(response.String(), "secret") != mayRead {
 					t.Errorf("%s gets %v", identity, response)
 				}
 			}

@@ -236,7 +236,7 @@ func TestOutage(t *testing.T) {
 		}
 		wantSummary := func(want string) {
 			t.Helper()
-			if got := env.alert("outage", "").GetSummary(); (got == "") != (want == "") || !strings.Contains(got, want) {
+			if got := env.alert("outage", "").GetSummary() + env.alert("outage", "bank").GetSummary(); got != want {
 				t.Fatalf("the alert says %q, want %q", got, want)
 			}
 		}
@@ -254,15 +254,17 @@ func TestOutage(t *testing.T) {
 			wantSummary("")
 			forAMinute(commit)
 		})
-		env.step("declined payments do not hide an outage", func() {
+		env.step("a few declined payments do not hide an outage", func() {
 			forAMinute(func() {
 				fail(pb.Report_UNAVAILABLE)
-				fail(pb.Report_APPLICATION_ERROR)
+				fail(pb.Report_UNAVAILABLE)
+				fail(pb.Report_UNAVAILABLE)
 				fail(pb.Report_APPLICATION_ERROR)
 			})
-			wantSummary("operator/admin reports 20 faults, against 0 commits, most recently UNAVAILABLE at bank")
+			wantSummary(`most transactions of operator/admin fail: 60 faults in 80 transactions, most recently UNAVAILABLE at "bank"`)
 		})
 		env.step("commits end it", func() {
+			forAMinute(commit)
 			forAMinute(commit)
 			wantSummary("")
 		})
@@ -272,7 +274,7 @@ func TestOutage(t *testing.T) {
 				commit()
 				commit()
 			})
-			wantSummary("commit: client/other reports 20 faults, against 0 commits, most recently RUN_TIMEOUT")
+			wantSummary("most transactions of client/other fail: 20 faults in 20 transactions, most recently RUN_TIMEOUT")
 		})
 		env.step("silence ends it", func() {
 			elapse(5 * time.Minute)
@@ -280,8 +282,9 @@ func TestOutage(t *testing.T) {
 		})
 		env.step("callers that keep dying are an outage too", func() {
 			forAMinute(func() { env.await(appdb.RolledBack, env.begin(newID("shop")).abandon("bank")) })
-			wantSummary("participant/bank reports 20 faults, against 0 commits, most recently ABANDONED at bank")
+			wantSummary(`callers abandon most of their transactions at bank: 20 faults in 20 transactions, most recently ABANDONED at "bank"`)
 			forAMinute(commit)
+			elapse(time.Second)
 			wantSummary("")
 		})
 	})

@@ -42,8 +42,8 @@ func (s *Server) Status(ctx context.Context, _ *pb.StatusRequest) (*pb.StatusRes
 	}
 	for _, a := range alerts {
 		text := fmt.Sprintf("%s %s since %s", a.GetName(), cmp.Or(a.GetParticipant(), a.GetSource()), a.GetStartsAt().AsTime().Format(time.RFC3339))
-		// Doctor shows these summaries. ListAlerts would need a working leader.
-		if (a.GetName() == "impaired" || a.GetName() == alert.FailingTransactions) && a.GetSummary() != "" {
+		// Doctor shows this summary even if ListAlerts fails, which needs a working leader.
+		if a.GetName() == "impaired" && a.GetSummary() != "" {
 			text += ": " + a.GetSummary()
 		}
 		out.Alerts = append(out.Alerts, text)
@@ -148,14 +148,15 @@ func (s *Server) allAlerts() []*pb.Alert { return append(s.Alerts(), s.Coordinat
 
 // visibleAlerts returns the alerts that the caller may see. The texts of an alert can name transactions, so a caller
 // with an id prefix does not get them. A database's error can name hosts and users, so only operators get that.
-// The names of failing transactions are only for those who may read the transactions of every caller.
+// The names and causes of failing transactions are only for those who may read the transactions of every caller.
 func visibleAlerts(ctx context.Context, alerts []*pb.Alert) (visible []*pb.Alert) {
 	caller := access.CallerOf(ctx)
 	for _, a := range alerts {
 		if !caller.SeesParticipant(a.GetParticipant()) {
 			continue
 		}
-		hidesDetails := a.GetName() == alert.DatabaseDown && !caller.MayOperate() || a.GetName() == alert.FailingTransactions && !caller.SeesAllTransactions()
+		quotesReports := a.GetName() == alert.FailingTransactions || a.GetName() == alert.Outage
+		hidesDetails := a.GetName() == alert.DatabaseDown && !caller.MayOperate() || quotesReports && !caller.SeesAllTransactions()
 		if hidesDetails {
 			a = proto.CloneOf(a)
 			a.Summary, _, _ = strings.Cut(a.GetSummary(), ": ")
@@ -164,6 +165,7 @@ func visibleAlerts(ctx context.Context, alerts []*pb.Alert) (visible []*pb.Alert
 			a = proto.CloneOf(a)
 			a.Summary = ""
 			a.Action = ""
+			a.Caller = ""
 			a.Transactions = slices.DeleteFunc(a.Transactions, func(id string) bool { return !caller.SeesID(id) })
 		}
 		visible = append(visible, a)
@@ -186,7 +188,7 @@ func (s *Server) gatherAlerts(ctx context.Context) *pb.ListAlertsResponse {
 	ctx, cancel := context.WithTimeout(ctx, askTimeout)
 	defer cancel()
 	var mu sync.Mutex                // guards the maps
-	alerts := map[string]*pb.Alert{} // by source, name and participant
+	alerts := map[string]*pb.Alert{} // by source, name, participant and caller
 	answered := map[string]bool{}    // by source
 	count := map[string]int{}        // of the alerts of a participant's endpoints together, by source
 	add := func(source string, list []*pb.Alert, err error) {
@@ -194,7 +196,7 @@ func (s *Server) gatherAlerts(ctx context.Context) *pb.ListAlertsResponse {
 		defer mu.Unlock()
 		answered[source] = answered[source] || err == nil
 		for _, a := range visibleAlerts(ctx, list) {
-			key := a.GetSource() + " " + a.GetName() + " " + a.GetParticipant()
+			key := a.GetSource() + " " + a.GetName() + " " + a.GetParticipant() + " " + a.GetCaller()
 			if alerts[key] == nil && strings.HasPrefix(source, "participant/") {
 				if count[source]++; count[source] > rpc.MaxParticipantAlerts {
 					continue

@@ -27,7 +27,7 @@ type row struct {
 	Reason        string               `json:"reason,omitempty"`
 	NeedsOperator bool                 `json:"needs_operator,omitempty"`
 	Time          time.Time            `json:"time,omitzero"`    // of its Submit, or else of its report
-	Report        *explain.Interactive `json:"report,omitempty"` // only if a run has failed
+	Report        *explain.Interactive `json:"report,omitempty"` // if its caller has sent one
 }
 
 func loggedRow(t *pb.TransactionResponse) row {

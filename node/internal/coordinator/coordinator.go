@@ -48,6 +48,8 @@ type Deps struct {
 	DiskLow func() bool
 	// Leading is called with true when the node starts serving as leader, and with false when it stops.
 	Leading func(bool)
+	// NodeAlerts returns the alerts of the cluster that only the leading node can evaluate. Calls do not overlap.
+	NodeAlerts func() []*pb.Alert
 	// Notify posts the alerts to the webhook until ctx ends.
 	Notify func(ctx context.Context, alerts func() []*pb.Alert)
 }
@@ -73,6 +75,10 @@ func New(d Deps) *Coordinator {
 
 // Leadership returns the current leadership, or nil if this node is not ready to serve as leader.
 func (c *Coordinator) Leadership() *Leadership { return c.current.Load() }
+
+// AlertWarmUp returns how long a new leader may need to raise an alert that its predecessor had. It starts without the
+// callers' reports, so it must first see enough faults, and then see them last for AlertAfter.
+func (c Config) AlertWarmUp() time.Duration { return 2*time.Minute + c.AlertAfter }
 
 // Alerts returns the cluster's alerts, or nil if this node does not lead.
 func (c *Coordinator) Alerts() []*pb.Alert {
@@ -117,7 +123,7 @@ func (c *Coordinator) leadGeneration(ctx context.Context, won cluster.Leadership
 		l.wg.Go(startResumed)
 		l.wg.Go(l.Runs.InheritRuns)
 		l.wg.Go(func() { c.Notify(ctx, l.alerts.List) })
-		l.housekeep()
+		l.housekeep(c.NodeAlerts)
 
 		c.Leading(false)
 		c.current.Store(nil)

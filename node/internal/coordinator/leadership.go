@@ -96,9 +96,9 @@ func (c *Coordinator) newLeadership(state *replicated.State, end context.CancelF
 }
 
 // housekeep runs the periodic tasks until the leadership ends.
-func (l *Leadership) housekeep() {
+func (l *Leadership) housekeep(nodeAlerts func() []*pb.Alert) {
 	for retry.Sleep(l.State.Ctx, housekeepEvery) == nil {
-		l.alerts.Replace(l.evaluateAlerts())
+		l.alerts.Replace(append(nodeAlerts(), l.evaluateAlerts()...))
 		l.retention.Forget()
 		l.Census.ForgetLostIDs()
 		l.Reports.ByName.ForgetIdle()

@@ -23,7 +23,16 @@ func (c *Coordinator) Gauges(gauge GaugeFunc) {
 	gauge("in_doubt_oldest_seconds",
 		"Age of the oldest transaction that is decided but still has unsettled branches. Leader only.",
 		s.InDoubtOldestSeconds)
+
 	l := c.Leadership()
+	complete := 0.0
+	if l != nil && time.Since(l.serving) > c.Config.AlertWarmUp() {
+		complete = 1
+	}
+	gauge("alerts_complete",
+		"1 if this node has led for two minutes longer than --alert-after, and so has had time to raise the alerts of the "+
+			"previous leader, otherwise 0.", complete)
+
 	if l == nil {
 		c.byName.ForgetIdle() // a leader does that every second
 		return

@@ -38,7 +38,7 @@ func (s System) WantWorking(t testing.TB) {
 	}
 
 	eventually.NoError(t, func() error {
-		s.awaitCommits(t) // repeatedly, because it takes up to 20 commits to end the alert outage
+		s.awaitCommits(t) // repeatedly, because it takes up to a minute of commits to end the alert outage
 		_, err := s.Doctor()
 		return err
 	})

@@ -34,12 +34,15 @@ var (
 // Examine runs all checks, and changes nothing. creds are the credentials of c, or nil without TLS.
 func Examine(ctx context.Context, c *client.Client, s *clusterstatus.Status, creds *auth.Credentials) []Finding {
 	answers, late := collectStatistics(ctx, c, s)
+	participants := examineParticipants(ctx, c)
+	alerts, err := c.ListAlerts(ctx)
+
 	return slices.Concat(
-		examineNodes(s),
+		examineNodes(s, alerts.GetAlerts()),
 		late,
 		examineHosts(answers),
 		examineAgents(answers),
-		examineParticipants(ctx, c),
+		addAlerts(participants, alerts, err),
 		[]Finding{examineCredentials(creds)},
 		examineTrust(answers, creds),
 	)

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/clusterstatus"
@@ -16,8 +17,9 @@ import (
 // maxLag is the replication lag, in log entries, above which doctor warns.
 const maxLag = 1000
 
-// examineNodes checks that there is a leader and that the nodes are reachable and agree with each other.
-func examineNodes(sum *clusterstatus.Status) (list []Finding) {
+// examineNodes checks that there is a leader and that the nodes are reachable and agree with each other. It also
+// reports the alerts that are missing from listed, as happens if the leader is down or cannot reach a node.
+func examineNodes(sum *clusterstatus.Status, listed []*pb.Alert) (list []Finding) {
 	if sum.Leader == "" {
 		list = append(list, Finding{"cluster", Broken, "leader", "no leader is ready", "check that a majority of the nodes are running and can reach each other: concordat cluster status"})
 	} else {
@@ -55,16 +57,21 @@ func examineNodes(sum *clusterstatus.Status) (list []Finding) {
 			list = append(list, Finding{about, Advice, "version", "runs " + st.GetVersion() + ", " + sum.Best.GetNode() + " runs " + sum.Best.GetVersion(), "finish the upgrade"})
 		}
 		for _, alert := range st.GetAlerts() {
-			switch name, _, _ := strings.Cut(alert, " "); name {
-			case "impaired": // the leader also reports other nodes
+			name, _, _ := strings.Cut(alert, " ")
+			isSame := func(a *pb.Alert) bool {
+				return a.GetName() == name && (a.GetSource() == about || a.GetSource() == "cluster")
+			}
+
+			switch {
+			case name == "impaired": // the leader also reports other nodes
 				_, summary, _ := strings.Cut(alert, ": ")
 				list = append(list, Finding{"cluster", Broken, "impaired", cmp.Or(summary, alert),
 					"check the process, disk and firewall of the named node, and do not stop any other node until it is healthy"})
-			case "failing_transactions":
-				_, summary, _ := strings.Cut(alert, ": ")
-				list = append(list, Finding{"cluster", Advice, "transactions", cmp.Or(summary, alert), "concordat tx stats"})
+			case slices.ContainsFunc(listed, isSame):
+			case strings.HasPrefix(alert, name+" "+about+" "):
+				list = append(list, Finding{about, levelOf(alerting.Severity(name)), name, alert, "concordat alerts list"})
 			default:
-				list = append(list, Finding{about, levelOf(alerting.Severity(name)), "alert", alert, "concordat alerts list"})
+				list = append(list, Finding{"cluster", levelOf(alerting.Severity(name)), name, alert, "concordat alerts list"})
 			}
 		}
 	}

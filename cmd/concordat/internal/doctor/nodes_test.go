@@ -17,7 +17,7 @@ func TestImpairedNodeIsBroken(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	findings := examineNodes(status)
+	findings := examineNodes(status, nil)
 	if !slices.ContainsFunc(findings, func(f Finding) bool { return f.Level == Broken && f.Message == reason }) {
 		t.Errorf("no finding gives the reason: %v", findings)
 	}
@@ -30,7 +30,7 @@ func TestCriticalAlertIsBroken(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if findings := examineNodes(status); !slices.ContainsFunc(findings, func(f Finding) bool { return f.Level == want && f.Message == alert }) {
+		if findings := examineNodes(status, nil); !slices.ContainsFunc(findings, func(f Finding) bool { return f.Level == want && f.Message == alert }) {
 			t.Errorf("%s is not %s: %v", name, want, findings)
 		}
 	}

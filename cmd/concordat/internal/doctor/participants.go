@@ -28,12 +28,11 @@ func examineParticipants(ctx context.Context, c *client.Client) []Finding {
 	each := make([][]Finding, len(participants))
 	uses := make([]connectionUse, len(participants))
 	explain.Concurrently(participants, func(i int, p *pb.ParticipantInfo) { each[i] = examineParticipant(ctx, c, p, &uses[i]) })
-	return addParticipantAlerts(ctx, c, append(slices.Concat(each...), examineConnections(uses)...))
+	return append(slices.Concat(each...), examineConnections(uses)...)
 }
 
-// addParticipantAlerts adds the alerts of all endpoints that list lacks. examineNodes reports those of the cluster and its nodes.
-func addParticipantAlerts(ctx context.Context, c *client.Client, list []Finding) []Finding {
-	alerts, err := c.ListAlerts(ctx)
+// addAlerts adds the result of ListAlerts to the findings about the participants, unless those have an alert already.
+func addAlerts(list []Finding, alerts *pb.ListAlertsResponse, err error) []Finding {
 	if isLate(err) {
 		return append(list, notChecked("cluster", "alerts"))
 	}
@@ -41,11 +40,15 @@ func addParticipantAlerts(ctx context.Context, c *client.Client, list []Finding)
 		return append(list, Finding{"cluster", Broken, "alerts", err.Error(), "concordat cluster status"})
 	}
 	for _, alert := range alerts.GetAlerts() {
+		if alert.GetName() == "impaired" { // examineNodes reports it
+			continue
+		}
+
 		f := alertFinding(alert)
 		listed := slices.ContainsFunc(list, func(other Finding) bool {
 			return other.About == f.About && other.Subject == f.Subject && other.Level == f.Level
 		})
-		if strings.HasPrefix(f.About, "participant/") && !listed {
+		if !listed || !strings.HasPrefix(f.About, "participant/") {
 			list = append(list, f)
 		}
 	}

@@ -20,7 +20,7 @@ const (
 	LostCommits      = "lost_commits"      // a database has lost commits, or the cluster cannot tell (F6)
 	AmbiguousPrimary = "ambiguous_primary" // an operator must choose the server of a database (F3)
 	DatabaseDown     = "database_down"     // no agent has been able to use a database for longer than AlertAfter
-	Outage           = "outage"            // most interactive transactions of a caller fail before their commit
+	Outage           = "outage"            // most transactions of a caller end in faults
 
 	FailingTransactions = "failing_transactions" // the share of faults among the transactions of a name stays high
 )

@@ -1,6 +1,7 @@
 package alert
 
 import (
+	"cmp"
 	"maps"
 	"slices"
 	"strings"
@@ -13,7 +14,7 @@ import (
 )
 
 // key identifies an alert of one source.
-type key struct{ name, participant string }
+type key struct{ name, participant, caller string }
 
 // Set holds the alerts of one source: the cluster, as its leader sees it, or a node.
 type Set struct {
@@ -29,19 +30,19 @@ func (s *Set) Replace(alerts []*pb.Alert) {
 	defer s.mu.Unlock()
 	now := make(map[key]*pb.Alert, len(alerts))
 	for _, a := range alerts {
-		k := key{a.GetName(), a.GetParticipant()}
+		k := key{a.GetName(), a.GetParticipant(), a.GetCaller()}
 		now[k] = a
 		if old := s.firing[k]; old != nil {
 			a.StartsAt = old.GetStartsAt()
 			continue
 		}
 		a.StartsAt = timestamppb.Now()
-		s.Log.Error("ALERT "+a.GetSummary()+": "+a.GetAction(), "alert", k.name, "subject", k.participant,
+		s.Log.Error("ALERT "+a.GetSummary()+": "+a.GetAction(), "alert", k.name, "subject", cmp.Or(k.participant, k.caller),
 			"transactions", strings.Join(a.GetTransactions(), " "))
 	}
 	for k, old := range s.firing {
 		if now[k] == nil {
-			s.Log.Info("RESOLVED", "alert", k.name, "subject", k.participant, "since", old.GetStartsAt().AsTime())
+			s.Log.Info("RESOLVED", "alert", k.name, "subject", cmp.Or(k.participant, k.caller), "since", old.GetStartsAt().AsTime())
 		}
 	}
 	s.firing = now

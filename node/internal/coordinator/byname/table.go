@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
+	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/concordat-tx/concordat/node/internal/coordinator/metrics"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -59,6 +60,11 @@ type Ending struct {
 	Cause    Cause         // only of a Fault
 	Duration time.Duration // 0 if it is unknown
 	Count    uint32
+	// Participants, each named once, are those at which it had a branch. Abandoned runs are compared with their other transactions.
+	Participants []string
+	// IsRepeat means that the rows have counted it already: as abandoned, and now in its slow caller's report, or in the
+	// other order. It counts only towards an outage.
+	IsRepeat bool
 }
 
 // Table holds a row for each caller and name. It outlives a leadership, so that its counters never fall. It is safe for
@@ -70,13 +76,15 @@ type Table struct {
 	mu        sync.Mutex // guards the fields below, and the rows
 	rows      map[Key]*row
 	rowsOf    map[string]int // the number of rows of each caller
+	outages   map[source]*outage
 	leadSince clock
 }
 
 // row holds what is known about one name of one caller.
 type row struct {
-	key      Key
-	lastSeen clock
+	key        Key
+	lastSeen   clock
+	lastResult Result // empty unless a transaction has ended during this leadership
 
 	commits, rollbacks prometheus.Counter
 	durations          prometheus.Observer
@@ -96,7 +104,7 @@ type causeCount struct {
 
 // New returns an empty table.
 func New(m *metrics.Leader) *Table {
-	return &Table{metrics: m, created: time.Now(), rows: map[Key]*row{}, rowsOf: map[string]int{}}
+	return &Table{metrics: m, created: time.Now(), rows: map[Key]*row{}, rowsOf: map[string]int{}, outages: map[source]*outage{}}
 }
 
 func (t *Table) now() clock { return time.Since(t.created) }
@@ -107,12 +115,18 @@ func (t *Table) Add(e Ending) (isSample bool) {
 	defer t.mu.Unlock()
 
 	now := t.now()
+	t.addToOutages(e, now)
+	if e.IsRepeat {
+		return false
+	}
+
 	r := t.rowFor(e.Key)
 	r.lastSeen = now
+	r.lastResult = e.Result
 	slot := r.lastMinute.at(now)
 	isSample = e.Result == Commit && slot.commits == 0
 	slot.add(e)
-	r.streak.add(e, now)
+	r.streak.add(e, nameWeight, now)
 	if e.Duration > 0 {
 		r.durations.Observe(e.Duration.Seconds())
 	}
@@ -209,7 +223,11 @@ func (t *Table) ResetRecent() {
 	defer t.mu.Unlock()
 
 	t.leadSince = t.now()
+	clear(t.outages)
+	t.metrics.Outage.Reset()
+
 	for _, r := range t.rows {
+		r.lastResult = ""
 		r.lastMinute = window[summary]{}
 		r.streak = streak{}
 		for _, c := range r.causes {
@@ -219,7 +237,7 @@ func (t *Table) ResetRecent() {
 	}
 }
 
-// Statistics summarizes the last minute. A name is failing if its faults have gone on for longer than alertAfter.
+// Statistics summarizes the last minute, for every name of this leadership that has a row. A name is failing if its faults have gone on for longer than alertAfter.
 func (t *Table) Statistics(alertAfter time.Duration) *pb.NameStatisticsResponse {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -227,7 +245,9 @@ func (t *Table) Statistics(alertAfter time.Duration) *pb.NameStatisticsResponse 
 	now := t.now()
 	out := &pb.NameStatisticsResponse{Seconds: min(windowLength(now), now-t.leadSince).Seconds()}
 	for _, r := range t.rows {
-		out.Names = append(out.Names, r.statistics(now, alertAfter))
+		if r.lastResult != "" {
+			out.Names = append(out.Names, r.statistics(now, alertAfter))
+		}
 	}
 
 	rank := func(s *pb.NameStatistics) int {
@@ -251,7 +271,9 @@ func (r *row) statistics(now clock, alertAfter time.Duration) *pb.NameStatistics
 	out := &pb.NameStatistics{
 		Caller: r.key.Caller, Name: r.key.Name, Commits: sum.commits, Rollbacks: sum.rollbacks, Faults: sum.faults,
 		P50Seconds: sum.quantile(0.5), P99Seconds: sum.quantile(0.99), Failing: r.isFailing(now, alertAfter),
+		LastEndedAt: timestamppb.New(time.Now().Add(r.lastSeen - now)), LastResult: string(r.lastResult),
 	}
+	out.Recovering = out.Failing && r.lastResult != Fault && !exceeds(nameWeight, sum.faults, sum.commits+sum.rollbacks+sum.faults)
 
 	// The order makes the choice among equally frequent causes stable.
 	byText := func(a, b Cause) int {

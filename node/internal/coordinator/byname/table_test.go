@@ -12,6 +12,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/concordat-tx/concordat/node/internal/coordinator/alert"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/metrics"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
@@ -62,7 +63,17 @@ func (f fixture) series() (n int) {
 	return n
 }
 
-func (f fixture) isAlerting() bool { return len(f.Alerts(alertAfter)) > 0 }
+// warning returns the alert failing_transactions, or nil.
+func (f fixture) warning() *pb.Alert {
+	for _, a := range f.Alerts(alertAfter) {
+		if a.GetName() == alert.FailingTransactions {
+			return a
+		}
+	}
+	return nil
+}
+
+func (f fixture) isAlerting() bool { return f.warning() != nil }
 
 func TestStatisticsCoverTheLastMinute(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
@@ -86,8 +97,33 @@ func TestStatisticsCoverTheLastMinute(t *testing.T) {
 		}
 
 		time.Sleep(70 * time.Second)
-		if s := f.row(checkout); s.GetCommits()+s.GetFaults() > 0 || s.P50Seconds != nil || s.GetCause() != "" {
+		if s := f.row(checkout); s.GetCommits()+s.GetFaults() > 0 || s.P50Seconds != nil || s.GetCause() != "" ||
+			s.GetLastResult() != "fault" || time.Since(s.GetLastEndedAt().AsTime()) != 70*time.Second {
 			t.Errorf("after an idle minute, got %v", s)
+		}
+
+		// Another leader may have seen later transactions.
+		if f.ResetRecent(); f.row(checkout) != nil {
+			t.Error("a name from an earlier leadership is listed")
+		}
+	})
+}
+
+func TestRecoveryNeedsTransactionsThatWork(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFixture(t)
+		for range 60 {
+			f.end(checkout, Fault)
+			time.Sleep(time.Second)
+		}
+		time.Sleep(2 * time.Minute)
+		if s := f.row(checkout); !s.GetFailing() || s.GetRecovering() {
+			t.Errorf("without traffic, got %v", s)
+		}
+
+		f.end(checkout, Commit)
+		if s := f.row(checkout); !s.GetFailing() || !s.GetRecovering() {
+			t.Errorf("after a commit, got %v", s)
 		}
 	})
 }
@@ -185,7 +221,7 @@ func TestAlertFollowsTheShareOfFaults(t *testing.T) {
 					if run(6000, test.share); was != test.fires || changes > 1 {
 						t.Fatalf("the alert has changed %d times, and fires: %t", changes, was)
 					}
-					if run(max(maxScore, int(calm/interval)+1), 0); was {
+					if run(max(int(nameWeight*maxFaults), int(calm/interval)+1), 0); was {
 						t.Error("the alert has outlived its cause")
 					}
 				})
@@ -252,7 +288,7 @@ func TestAlertQuotesAFewNames(t *testing.T) {
 			f.end(Key{"client/later", "pay"}, Fault)
 		}
 
-		summary := f.Alerts(alertAfter)[0].GetSummary()
+		summary := f.warning().GetSummary()
 		const first = `"0\"; and" of client/shop has 60 faults in 60 transactions, most recently UNAVAILABLE at "payments"; `
 		if !strings.Contains(summary, first) || !strings.Contains(summary, "client/later") || !strings.HasSuffix(summary, "; and 4 more") {
 			t.Error(summary)

@@ -30,10 +30,11 @@ type Leader struct {
 	Pauses             *prometheus.CounterVec   // result
 	Paused             *prometheus.HistogramVec // result
 
-	// Package byname bounds the series of these three.
+	// Package byname bounds the series of these four.
 	ByName         *prometheus.CounterVec   // caller, name, result, cause, dependency
 	DurationByName *prometheus.HistogramVec // caller, name
 	Failing        *prometheus.GaugeVec     // caller, name
+	Outage         *prometheus.GaugeVec     // caller, participant
 
 	Restarts, Leaderships                     prometheus.Counter
 	Leading, EstablishedAt, IDsShort, PointAt prometheus.Gauge
@@ -110,6 +111,10 @@ func New(registry prometheus.Registerer) *Leader {
 	m.Failing = auto.NewGaugeVec(prometheus.GaugeOpts{
 		Name: "concordat_app_failing", Help: "1 if the alert failing_transactions names these transactions, otherwise 0. Leader only.",
 	}, []string{"caller", "name"})
+	m.Outage = auto.NewGaugeVec(prometheus.GaugeOpts{
+		Name: "concordat_app_outage",
+		Help: "1 if the alert outage fires for this caller or, with the caller (unknown), for the runs abandoned at this participant, otherwise 0. Leader only.",
+	}, []string{"caller", "participant"})
 
 	m.startKnownSeries()
 	return m

@@ -1,5 +1,5 @@
 // Package reports keeps what the log does not say about interactive transactions, so that people can find out what went
-// wrong: the callers' reports, outages, and the branches that a commit has left out.
+// wrong: the callers' reports, and the branches that a commit has left out.
 //
 // All of it is in the leader's memory only, and no decision depends on it.
 //

@@ -53,7 +53,6 @@ type Deps struct {
 // Store holds the latest reports of one leadership. It is safe for concurrent use.
 type Store struct {
 	Deps
-	outages  outages
 	unlisted unlistedBranches
 
 	rolledBack, retried, committed, sampled recent.List[*reported] // by caller
@@ -167,7 +166,7 @@ func cleanName(name string) string {
 // NoteRollback keeps the report of a transaction that has rolled back without a decision. If the log has the id, the
 // logged outcome is authoritative, and the report is dropped.
 func (s *Store) NoteRollback(caller *access.Caller, id string, report *pb.Report) {
-	s.NoteRejections(caller, report)
+	s.NoteCounts(caller, report)
 	if s.State.RecordOrOutcome(id) != nil {
 		return
 	}
@@ -179,12 +178,10 @@ func (s *Store) NoteRollback(caller *access.Caller, id string, report *pb.Report
 	s.Clients.NoteFailureAt(caller, r.report.GetParticipant())
 	s.rolledBack.Add(r.caller, r)
 	s.Counts.addRollback(r.report.GetFailure())
-	s.outages.rolledBack(r.caller, r)
 
 	// A caller that was only slow reports a transaction that has been counted already.
-	if wasAbandoned := len(s.abandoned.Find(1, func(a *reported) bool { return a.id == id })) > 0; !wasAbandoned {
-		s.countRollback(r)
-	}
+	wasAbandoned := len(s.abandoned.Find(1, func(a *reported) bool { return a.id == id })) > 0
+	s.countRollback(r, wasAbandoned)
 }
 
 // NoteAbandoned records a run that the leader has refused because a branch at participant outlived its timeout.
@@ -203,12 +200,10 @@ func (s *Store) NoteAbandoned(participant, id, run string) {
 	r := &reported{id: id, run: run, report: &pb.Report{Failure: pb.Report_ABANDONED, Participant: participant}, endedAt: time.Now()}
 	s.abandoned.Add(participant, r)
 	s.Counts.addRollback(pb.Report_ABANDONED)
-	s.outages.rolledBack(sourceOfParticipant(participant), r)
 
 	// The caller's report can arrive although its Release was lost.
-	if wasReported := len(s.rolledBack.Find(1, func(a *reported) bool { return a.id == id })) > 0; !wasReported {
-		s.countRollback(r)
-	}
+	wasReported := len(s.rolledBack.Find(1, func(a *reported) bool { return a.id == id })) > 0
+	s.countRollback(r, wasReported)
 }
 
 // NoteDecision keeps the report of the Submit that began a transaction, now that rec has its decision. Repeated Submits
@@ -218,22 +213,22 @@ func (s *Store) NoteDecision(rec *fsm.Txn, submitter string, report *pb.Report, 
 	if rec.MayHaveCommitted() {
 		return
 	}
-	isSample := s.countDecision(rec, submitter, report, age)
+
+	names := make([]string, len(clients))
+	for i, p := range clients {
+		names[i] = p.Name
+	}
+	slices.Sort(names)
+	names = slices.Compact(names)
+
+	isSample := s.countDecision(rec, submitter, report, names, age)
 	if report == nil {
 		return
 	}
 
-	r := &reported{id: rec.ID, caller: submitter, report: report, endedAt: time.Now(), outcome: replicated.OutcomeOf(rec.State)}
-	r.participants = make([]string, len(clients))
-	for i, p := range clients {
-		r.participants[i] = p.Name
-	}
+	r := &reported{id: rec.ID, caller: submitter, report: report, endedAt: time.Now(), participants: names, outcome: replicated.OutcomeOf(rec.State)}
 	if rec.Reason != nil {
 		r.reason = &pb.Reason{Code: pb.Reason_Code(rec.Reason.Code), Participant: rec.Reason.Participant}
-	}
-
-	if r.outcome == pb.Outcome_COMMIT {
-		s.outages.committed(r)
 	}
 
 	switch {
@@ -295,8 +290,7 @@ func (r *reported) matches(req *pb.ListReportsRequest) bool {
 
 // participantsFor returns the participants that the caller may see, sorted, and each once.
 func (r *reported) participantsFor(caller *access.Caller) []string {
-	names := slices.Compact(slices.Sorted(slices.Values(r.participants)))
-	return slices.DeleteFunc(names, func(name string) bool { return !caller.SeesParticipant(name) })
+	return slices.DeleteFunc(distinct(r.participants), func(name string) bool { return !caller.SeesParticipant(name) })
 }
 
 // outcomeOfReport returns the outcome to show with r. A rollback leaves its id free, so the log may have the id by now.

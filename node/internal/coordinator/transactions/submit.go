@@ -107,8 +107,8 @@ func (rn *Runner) submit(ctx context.Context, s submission) (View, error) {
 	t.span = tracing.FromContext(ctx)
 	t.own = s.own
 	if report := req.GetReport(); report != nil {
-		rn.Reports.NoteRejections(caller, report)
-		if hasOnlyRejections := req.GetRun() == "" && report.GetName() == ""; !hasOnlyRejections {
+		rn.Reports.NoteCounts(caller, report)
+		if hasOnlyCounts := req.GetRun() == "" && report.GetName() == ""; !hasOnlyCounts {
 			t.report = rn.Reports.Clean(caller, report)
 		}
 	}

@@ -18,7 +18,7 @@ export function alertsCard(title, alerts) {
 }
 
 export function alertItem(alert) {
-  const place = alert.participant ? participantLink(alert.participant) : alert.source;
+  const place = alert.participant ? participantLink(alert.participant) : alert.caller || alert.source;
   return h('li.marked.alert', mark(isCritical(alert) ? 'bad' : 'warn'), h('div',
     h('h3.mono', alert.name),
     h('p.note', `${format.words(alert.severity)} at `, place, ` for ${format.duration(age(alert.starts_at))}`),

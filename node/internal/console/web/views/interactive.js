@@ -4,7 +4,7 @@ import { h } from '../dom.js';
 import * as format from '../format.js';
 import { badge, card, table } from '../widgets.js';
 
-export const failureText = ({ failure, participant }) => failure ? format.words(failure) + (participant ? ` at ${participant}` : '') : format.dash;
+export const failureText = ({ failure, participant }) => failure ? format.words(failure).replace('sql', 'SQL') + (participant ? ` at ${participant}` : '') : format.dash;
 
 export const databasesText = ({ participants }) => participants?.join(', ') ?? format.dash;
 

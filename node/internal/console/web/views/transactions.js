@@ -18,10 +18,28 @@ export const columns = {
   duration: ['Open for', 'narrow dim', (t) => format.duration(age(t.time))], // of an unfinished transaction, since its Submit
 };
 
-function problem({ waiting, reason, report }) {
-  if (waiting) return h('em', `Waiting for ${waiting.join(', ')}`);
+// The transactions of one name differ only in these.
+const reportColumns = {
+  id: ['Transaction', 'wrap', ({ id }) => transactionLink(id)],
+  duration: ['Duration', 'narrow dim', ({ report }) => format.duration(report.seconds || undefined)],
+};
+
+// Every commit waits for its databases, normally for well under this many seconds.
+const normalWait = 2;
+
+function problem({ waiting, time, reason, report }) {
+  if (waiting && age(time) > normalWait) return h('em', `Waiting for ${waiting.join(', ')}`);
   if (reason) return h('span', { title: reason }, reason);
-  return report ? h('span.failure', failureText(report), report.retries > 0 && ', retried') : format.dash;
+  if (!report) return format.dash;
+
+  const text = failureText(report) + (report.retries > 0 ? ', retried' : '') + lastCallText(report);
+  return h('span.failure', { title: text }, text);
+}
+
+function lastCallText({ calls }) {
+  if (!calls) return '';
+  const { service, status } = calls.at(-1);
+  return status ? `: ${status} from ${service}` : `: no response from ${service}`;
 }
 
 const tabs = {
@@ -47,6 +65,9 @@ export function transactions(parameters) {
   list.seconds = held ? Infinity : interval(parameters, list.took);
   const { finished, preparing, deciding } = cluster.newest.status;
   const { id, state, participants, detail, caller, time } = columns;
+  const shown = parameters.reports && parameters.name
+    ? [reportColumns.id, state, participants, detail, reportColumns.duration, time]
+    : [id, state, participants, detail, caller, time];
   return [
     heading('Transactions', `In the cluster's log: ${format.number(Number(preparing) + Number(deciding))} unfinished, ${format.number(finished)} finished`,
       h('span.note.pace', held ? 'Paused' : `Updates every ${list.seconds} s`),
@@ -55,7 +76,7 @@ export function transactions(parameters) {
     filters(parameters),
     scopeNote(parameters),
     loaded(list, ({ rows, next, more }) => [
-      h('div.card', table([id, state, participants, detail, caller, time], rows, 'No transactions match these filters.')),
+      h('div.card', table(shown, rows, 'No transactions match these filters.')),
       !listsReports(parameters) && pager('transactions', parameters, 'after', next),
       more && !limit && h('div.row', h('a.button', { href: href('transactions', { ...parameters, limit: 1000 }) }, 'Show older')),
     ]),
