@@ -389,7 +389,10 @@ func TestHiddenObjectsDoNotPass(t *testing.T) {
 
 	app := d.checkAs(d.name)
 	d.wantFinding(app, "nontransactional tables", schema.WrongData, "audit (MyISAM)")
-	d.mentions(d.find(app, "missing privileges").Objects, "the source of procedures", "the tables of $DB_logs")
+	d.mentions(d.find(app, "missing privileges").Objects, "the tables of $DB_logs")
+
+	d.do(d.root, "GRANT EXECUTE ON $DB.* TO $DB_guest")
+	d.mentions(d.find(d.checkAs(d.name+"_guest"), "missing privileges").Objects, "the source of procedures")
 
 	// The grants that the manual lists are enough.
 	page, err := os.ReadFile("../../docs/" + schema.CheckPage)

@@ -25,7 +25,7 @@ var agentBugs = []struct {
 		overlay.Before("participant/mysql/application.go", `clear(committed)`, `if mutants.On("mysql-needs-markers") { return nil, err }`),
 	}}, mysqlAgent, "TestMaintenanceDoesNotBlockApplicationBranches"},
 	{bug{"mysql-needs-entries", "P17", "the agent settles nothing while the journal is locked", []overlay.Edit{
-		overlay.Before("participant/mysql/commit.go", `return st, cmp.Or(m.settleWithoutEntry(ctx, ref, d), err)`, `if mutants.On("mysql-needs-entries") { return st, err }`),
+		overlay.Before("participant/mysql/commit.go", `return st, cmp.Or(m.settleWithoutEntry(ctx, ref, d, start), err)`, `if mutants.On("mysql-needs-entries") { return st, err }`),
 	}}, mysqlAgent, "TestMaintenanceDoesNotBlockSubmittedBranches"},
 
 	{bug{"postgres-ignores-marker", "A8", "a branch that is gone counts as settled according to its decision", []overlay.Edit{
