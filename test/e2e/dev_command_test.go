@@ -243,3 +243,24 @@ func TestDevAfterADatabaseIsRecreated(t *testing.T) {
 	must(t, d.Stop(cluster.Patience))
 	startDev(t, dir, "--postgres", "shop="+dsn).shell(order, "DSN="+dsn)
 }
+
+// A developer who skips 'concordat database check' learns the same from dev's log and from doctor.
+func TestDevAndDoctorRepeatTheDatabaseCheck(t *testing.T) {
+	t.Parallel()
+	skip.IfMissing(t, dbserver.Installed())
+	server, err := dbserver.StartPostgres(nil)
+	must(t, err)
+	t.Cleanup(func() { must(t, server.Close()) })
+
+	dsn := server.AdminDSN("shop")
+	execute(t, openDatabase(t, "pgx", server.AdminDSN("postgres")), "CREATE DATABASE shop")
+	execute(t, openDatabase(t, "pgx", dsn), "CREATE UNLOGGED TABLE carts (n int)")
+	finding := []string{"unlogged tables: public.carts", "a crash or failover empties them", "ALTER TABLE … SET LOGGED"}
+
+	d := startDev(t, t.TempDir(), "--postgres", "shop="+dsn)
+	expectAll(t, d.output(), finding...)
+	expectAll(t, d.shell("! concordat database check", "CONCORDAT_DSN="+dsn), finding...)
+
+	_, diagnosis, _ := command(t, "concordat", "doctor", "--nodes", d.Nodes, "--credentials", d.OperatorCredentials)
+	expectAll(t, diagnosis, finding...)
+}
