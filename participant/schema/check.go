@@ -32,7 +32,6 @@ const (
 	Passed Category = "passed"
 )
 
-
 // Finding is one result of a check. The field comments appear in docs/reference/json.md.
 type Finding struct {
 	Category    Category `json:"category"`    // blocker, wrong_data, refused, other, not_run, not_readable or not_analyzed.
