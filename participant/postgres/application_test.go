@@ -32,7 +32,7 @@ func (b *fixture) newApp(granted bool) (_ app, role string) {
 	admin := connect(b.t, server.AdminDSN(b.name))
 	do(b.t, admin, fmt.Sprintf("CREATE ROLE %s LOGIN PASSWORD '%s'", role, server.Password()), "GRANT ALL ON counts TO "+role)
 	if granted {
-		do(b.t, admin, "GRANT "+role+" TO "+b.name)
+		do(b.t, admin, "GRANT "+role+" TO "+b.name, "CALL concordat.add_app_users('{"+role+"}')")
 	}
 	return app{b.t, connect(b.t, server.DSN(role, b.name))}, role
 }

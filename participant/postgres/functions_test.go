@@ -358,6 +358,7 @@ func TestApplicationRoles(t *testing.T) {
 	admin := app{t, connect(t, server.AdminDSN(b.name))}
 	admin.do("ALTER ROLE " + b.name + " NOINHERIT")
 	a, role := b.newApp(false)
+	admin.do("CALL concordat.add_app_users('{" + role + "}')")
 	grant := "GRANT " + role + " TO " + b.name
 	mustNotGrant(t, mustFind(t, s, "application roles", pb.Finding_ADVICE, "--app-user: "+role))
 	mustFind(t, b.second(), "application roles", pb.Finding_FINE, role+" (submitted SQL can then act as them)")
@@ -440,7 +441,7 @@ func TestMarkersCannotBeForged(t *testing.T) {
 
 	// A role that takes no part writes no marker.
 	stranger, _ := b.newApp(false)
-	stranger.begin("stranger").fails(sqlMark("suite="+branch.Name+"0"), "YC002", "GRANT")
+	stranger.begin("stranger").fails(sqlMark("suite="+branch.Name+"0"), "YC002", "--app-user")
 	stranger.begin("stranger").fails("SELECT concordat.check_branch()", "42501")
 
 	// A malformed marker does not hide others from the agent.

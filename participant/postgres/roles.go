@@ -15,11 +15,11 @@ import (
 
 // roleReport is what Diagnose finds out about the roles of applications.
 //
-// A role is known if an administrator has granted it to the agent. Any other may be an attacker's, because every role
-// that can connect can prepare a transaction under a branch's name, or create a temporary table to look like a writer.
-// So the findings never print a GRANT for an unknown role.
+// A role is known if it is an application of this database, and has been granted to the agent. Any other may be an
+// attacker's, because every role that can connect can prepare a transaction under a branch's name, or create a temporary
+// table to look like a writer. So the findings never print a GRANT for an unknown role.
 type roleReport struct {
-	stuckBranches  []string // prepared by unknown roles
+	stuckBranches  []string // prepared by roles that the agent may not act as
 	stuckRoles     [][]byte // those roles, in the same order
 	unknownWriters [][]byte
 	missingGrants  [][]byte // statements, for known writers
@@ -29,13 +29,14 @@ type roleReport struct {
 // sqlRoles returns a roleReport, given the prepared branches in $1. A writer is a login role that may write to a table,
 // except administrators and the agent's own rotating logins, which are members of its role.
 var sqlRoles = `WITH role AS (
-	SELECT oid, rolname, pg_has_role(current_user, oid, concordat.set_role_privilege()) AS known,
+	SELECT oid, rolname, pg_has_role(current_user, oid, concordat.set_role_privilege()) AS settleable,
+		pg_has_role(current_user, oid, concordat.set_role_privilege()) AND concordat.is_application(rolname, current_user) AS known,
 		rolcanlogin AND NOT rolsuper AND NOT rolcreaterole AND has_database_privilege(oid, current_database(), 'CONNECT')
 			AND NOT pg_has_role(oid, current_user, 'MEMBER') AS candidate
 	FROM pg_catalog.pg_roles
 ), stuck AS (
 	SELECT gid, pg_get_userbyid(ownerid) AS rolname FROM pg_catalog.pg_prepared_xact()
-	WHERE gid = ANY($1) AND ownerid NOT IN (SELECT oid FROM role WHERE known)
+	WHERE gid = ANY($1) AND ownerid NOT IN (SELECT oid FROM role WHERE settleable)
 ), missing AS MATERIALIZED (
 	SELECT r.*, statement FROM role r, LATERAL (VALUES
 		(known, NULL),

@@ -73,6 +73,9 @@ type Options struct {
 	VerifyPassword bool
 	// AppUsers are the existing users whose transactions may take part.
 	AppUsers []string
+	// AdmitsAnyUser lets every PostgreSQL role take part whose branches the agent can settle, until a setup without this
+	// option. It is meant for development, because it also admits the applications of the server's other databases.
+	AdmitsAnyUser bool
 	// Participants are added to the database. Without any, the first agent that connects adds its own.
 	Participants []string
 	// Settings declares the scope in which functions change each PostgreSQL setting: "transaction" or "session".

@@ -7,6 +7,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/concordat-tx/concordat/participant/schema"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/dbserver"
 	"github.com/concordat-tx/concordat/test/support/document"
@@ -36,9 +37,10 @@ func newTransfer(t *testing.T) *transfer {
 		x.flags = append(x.flags, "--postgres", participant+"="+postgres.DSN(name, name))
 		x.env = append(x.env, strings.ToUpper(participant)+"="+postgres.DSN(participant, name))
 		db := openDatabase(t, "pgx", postgres.AdminDSN(name))
-		// The application has a role of its own, set up as docs/guides/interactive.md says.
+		// The application has a role of its own, set up as docs/operate/databases.md says.
 		execute(t, db, fmt.Sprintf(`CREATE TABLE accounts (id int PRIMARY KEY, balance int); INSERT INTO accounts VALUES (1, 100);
-CREATE ROLE %[1]s LOGIN PASSWORD '%[2]s'; GRANT ALL ON accounts TO %[1]s; GRANT %[1]s TO %[3]s`, participant, postgres.Password(), name))
+CREATE ROLE %[1]s LOGIN PASSWORD '%[2]s'; GRANT ALL ON accounts TO %[1]s`, participant, postgres.Password()))
+		must(t, postgres.Setup(cluster.Within(t, cluster.Patience), name, schema.Options{AgentUser: name, AppUsers: []string{participant}}))
 		return db
 	}
 	x.bank, x.shop = open("bank"), open("shop")

@@ -207,6 +207,37 @@ RETURNS text IMMUTABLE SET search_path = pg_catalog, pg_temp LANGUAGE sql AS $$
 	SELECT CASE WHEN current_setting('server_version_num')::integer < 160000 THEN 'MEMBER' ELSE 'SET' END
 $$;
 
+-- Adds roles to app_users, and removes those that no longer exist. Only the schema's owner can do that.
+-- The name public stands for every role. 'concordat dev' adds it, and any other setup removes it again.
+CREATE OR REPLACE PROCEDURE concordat.add_app_users(added name[])
+SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
+DECLARE
+	wanted CONSTANT name[] := ARRAY(
+		SELECT unnest(added) UNION SELECT rolname FROM pg_roles WHERE rolname = ANY (concordat.app_users()) ORDER BY 1);
+BEGIN
+	-- Replacing the function makes every session plan mark_branch again.
+	IF wanted <> concordat.app_users() THEN
+		EXECUTE format('CREATE OR REPLACE FUNCTION concordat.app_users() RETURNS name[] IMMUTABLE LANGUAGE sql RETURN %L::name[]', wanted);
+	END IF;
+END
+$$;
+
+-- Whether the sessions of this user may write markers in this database. A rotating user is a member of its permanent
+-- role. A member of the agent's role could write to the table anyway.
+CREATE OR REPLACE FUNCTION concordat.is_application(login name, agent name)
+RETURNS boolean STABLE SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
+DECLARE
+	admitted name;
+BEGIN
+	FOREACH admitted IN ARRAY concordat.app_users() || agent LOOP
+		IF admitted = 'public' OR pg_has_role(login, to_regrole(quote_ident(admitted)), 'MEMBER') THEN
+			RETURN true;
+		END IF;
+	END LOOP;
+	RETURN false;
+END
+$$;
+
 -- Returns the participant of the current branch, or fails with the reason why the branch must not be prepared.
 -- Only the agent changes that row, in READ COMMITTED, so reading it causes no serialization failure.
 CREATE OR REPLACE FUNCTION concordat.check_branch()
@@ -241,6 +272,12 @@ BEGIN
 	IF concordat.is_closed() THEN
 		RAISE 'concordat: participant % takes no new branches on this server, which ''concordat database remove'' or ''concordat database drain --keep-closed'' has closed. If another server has replaced it, connect to that one. Otherwise ''concordat database setup'' reopens it',
 			chosen.participant USING ERRCODE = 'YC002';
+	END IF;
+
+	-- Whoever can write a marker can make a branch that has rolled back look committed.
+	IF NOT concordat.is_application(session_user, chosen.agent_role) THEN
+		RAISE 'concordat: the user % is not an application of database %. Repeat ''concordat database setup'' with --agent-user % --app-user %. If the application''s user rotates, see docs/operate/databases.md#rotating-users instead',
+			session_user, current_database(), chosen.agent_role, session_user USING ERRCODE = 'YC002';
 	END IF;
 
 	-- Only the role that has prepared a transaction can finish it. Otherwise it would hold its locks for ever.
@@ -545,6 +582,8 @@ BEGIN
 	WHERE participant = split_part(receipt, '=', 1)
 		-- The receipt has the present epoch (A1), and the cluster has admitted this server (F2).
 		AND owner = split_part(receipt, ':', 3) AND instance = concordat.instance()
+		-- The session's user is an application of this database. The first test saves most sessions the call.
+		AND (session_user = ANY (concordat.app_users() || agent_role) OR concordat.is_application(session_user, agent_role))
 		-- The agent can settle a branch of this role (A1).
 		AND pg_has_role(agent_role, coalesce(nullif(current_setting('role'), 'none')::name, session_user), concordat.set_role_privilege());
 
@@ -1244,7 +1283,7 @@ BEGIN
 END
 $$;
 
--- Every role may call the routines, but check_branch admits only roles that were granted to the agent's role.
+-- Every role may call the routines, but check_branch and mark_branch admit only this database's applications.
 GRANT USAGE ON SCHEMA concordat TO PUBLIC;
 GRANT EXECUTE ON ALL ROUTINES IN SCHEMA concordat TO PUBLIC;
 GRANT SELECT (participant) ON concordat.owner TO PUBLIC; -- for the error message of begin_branch

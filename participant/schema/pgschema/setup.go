@@ -157,7 +157,7 @@ func (a *admin) Plan(ctx context.Context, options schema.Options) (*schema.Plan,
 	// The statements run in the order of these steps. Those after planSchema also rely on it to set p.From.
 	steps := []func(context.Context) error{
 		p.readRoles, p.planAgent, p.planApplications,
-		p.planSchema, p.planSettings, p.checkOwner, p.planAccess,
+		p.planSchema, p.planAppUsers, p.planSettings, p.checkOwner, p.planAccess,
 	}
 	for _, step := range steps {
 		if err := read(ctx, a.conn, func() error { return step(ctx) }); err != nil {
@@ -266,15 +266,39 @@ func (p *planner) planApplications(ctx context.Context) error {
 			}
 		}
 	}
+	return nil
+}
+
+// planAppUsers lets the applications write markers in this database, and warns of the users who remain excluded.
+func (p *planner) planAppUsers(ctx context.Context) error {
+	admitted := slices.Clone(p.options.AppUsers)
+	if p.options.AdmitsAnyUser {
+		admitted = append(admitted, "public")
+	}
+
+	var literals []string
+	for _, name := range admitted {
+		literals = append(literals, "'"+strings.ReplaceAll(name, "'", "''")+"'")
+	}
+	p.Add("CALL concordat.add_app_users(ARRAY[%s]::name[])", strings.Join(literals, ", "))
+
+	if p.schemaExists() && p.Err() == nil {
+		var earlier []string
+		if err := p.conn.QueryRow(ctx, "SELECT concordat.app_users()::text[]").Scan(&earlier); err != nil {
+			return fmt.Errorf("list the applications of earlier setups: %w", err)
+		}
+		admitted = append(admitted, earlier...)
+	}
 
 	// A member of the agent's role is one of its rotating logins, and may write only through the agent's own grants.
 	var excluded []string
 	err := p.conn.QueryRow(ctx, `SELECT ARRAY(SELECT rolname::text FROM pg_roles r
-WHERE rolcanlogin AND NOT rolsuper AND rolname <> ALL ($2) AND NOT `+sqlAgentCanSet+`
+WHERE rolcanlogin AND NOT rolsuper AND rolname <> ALL ($2)
+	AND NOT (`+sqlAgentCanSet+` AND EXISTS (SELECT FROM pg_roles app WHERE app.rolname = ANY ($3) AND pg_has_role(r.oid, app.oid, 'MEMBER')))
 	AND pg_has_role(r.oid, (SELECT oid FROM pg_roles WHERE rolname = $1), 'MEMBER') IS NOT TRUE
 	AND (has_database_privilege(r.oid, current_database(), 'CREATE') OR EXISTS (SELECT FROM pg_class c WHERE relkind IN ('r', 'p')
 		AND relnamespace IS DISTINCT FROM to_regnamespace('concordat') AND has_table_privilege(r.oid, c.oid, 'INSERT, UPDATE, DELETE'))) ORDER BY 1)`,
-		p.agent.name, append([]string{p.self.name}, p.options.AppUsers...)).Scan(&excluded)
+		p.agent.name, append([]string{p.self.name}, p.options.AppUsers...), admitted).Scan(&excluded)
 	p.WarnOfExcluded(excluded)
 	return err
 }

@@ -82,6 +82,11 @@ CREATE TABLE concordat.setting (
 -- IMMUTABLE, so the answer is a constant in the plans of begin_branch, and no branch has to read an empty table.
 CREATE FUNCTION concordat.lists_settings() RETURNS boolean IMMUTABLE LANGUAGE sql RETURN false;
 
+-- The roles that 'concordat database setup' was given with --app-user: see add_app_users. Roles belong to the server, and
+-- several databases may share one agent, so the agent's memberships do not tell whose application a role is.
+-- This is a function for the same reason as lists_settings.
+CREATE FUNCTION concordat.app_users() RETURNS name[] IMMUTABLE LANGUAGE sql RETURN '{}'::name[];
+
 -- The instance_key() of the instance that takes no new branches, because the schema is being removed or the server has been
 -- replaced. It is a sequence because that is read without a snapshot, and set without DDL (M4).
 CREATE SEQUENCE concordat.closed_instance MINVALUE 0;
