@@ -287,8 +287,13 @@ func mysqlHazards() []hazard {
 			[]string{"CREATE TRIGGER to_used AFTER UPDATE ON item FOR EACH ROW INSERT INTO `$DB_logs`.`used` VALUES (NEW.n)"}, "$DB_logs.used (MyISAM)",
 		},
 		{
-			"routines of other databases", schema.NotAnalyzed,
-			[]string{procedure("at_home", "CALL $DB.other(); SELECT i.n FROM item i")}, []string{procedure("abroad", "CALL $DB_logs.record()")}, "$DB_logs.record",
+			"code of other databases", schema.NotAnalyzed,
+			[]string{procedure("at_home", "CALL $DB.other(); SELECT i.n FROM item i"), "CREATE VIEW $DB_logs.front AS SELECT n FROM $DB_logs.unused"},
+			[]string{
+				procedure("abroad", "CALL $DB_logs.record(); INSERT INTO $DB_logs.front VALUES (1)"),
+				"CREATE TRIGGER $DB_logs.onward AFTER INSERT ON $DB_logs.safe FOR EACH ROW INSERT INTO $DB_logs.unused VALUES (1)",
+			},
+			"$DB_logs.front, $DB_logs.record, $DB_logs.safe",
 		},
 		{
 			"FULLTEXT indexes", schema.WrongData,
@@ -352,6 +357,39 @@ func mysqlHazards() []hazard {
 			"LOCK IN SHARE MODE", schema.WrongData,
 			[]string{procedure("exclusive", "SELECT n FROM item FOR UPDATE")}, []string{procedure("shared", "SELECT n FROM item LOCK IN SHARE MODE")}, "procedure shared",
 		})
+}
+
+// What only looks like the start of a comment or string must not hide the code after it.
+func TestQuotesAndCommentsHideNoCodeOfPostgreSQL(t *testing.T) {
+	d := newPostgres(t)
+	for i, before := range []string{
+		`UPDATE item SET "user's" = 1;`, `UPDATE item SET "a--b" = 1;`, `/* a /* b */ don't */`,
+		`PERFORM $q$image/*$q$;`, `PERFORM $q1$don't$q1$;`, `PERFORM E'it\'s', 'image/*';`, `PERFORM 'C:\', a$b$c;`,
+	} {
+		d.do(d.root, function(fmt.Sprint("hidden", i), before+" PERFORM pg_advisory_lock(1); /* done */ PERFORM 'a'"))
+	}
+	d.do(d.root,
+		function("mentions", `/* a /* b */ pg_advisory_lock(1) */ PERFORM E'\' pg_advisory_lock(1)'`),
+		function("quoted", `NOTIFY "order-events"; LOCK item, log IN SHARE MODE; PERFORM "set_config"('app.tenant', 'a', true)`),
+		function("accented", "NOTIFY commandé"),
+		"CREATE EXTENSION tcn", "CREATE TRIGGER tell AFTER INSERT ON item FOR EACH ROW EXECUTE FUNCTION triggered_change_notification()")
+
+	findings := d.checkAs(d.name)
+	d.wantFinding(findings, "session-level advisory locks", schema.WrongData, "function public.hidden0(), function public.hidden1(), function public.hidden2(), "+
+		"function public.hidden3(), function public.hidden4(), function public.hidden5(), function public.hidden6()")
+	d.wantFinding(findings, "NOTIFY and LISTEN", schema.Refused, "function public.accented(), function public.quoted(), trigger tell on table public.item")
+	d.wantFinding(findings, "LOCK TABLE", schema.WrongData, "function public.quoted()")
+	d.wantFinding(findings, "setting app.tenant", schema.Refused, "function public.quoted()")
+}
+
+func TestQuotesAndCommentsHideNoCodeOfMySQL(t *testing.T) {
+	d := newMySQL(t)
+	for i, before := range []string{"DO 'image/*';\n", `DO "image/*";`, "DO 'order #1';", "/**/", "\n--\n"} {
+		d.do(d.root, procedure(fmt.Sprint("hidden", i), before+" DO RELEASE_LOCK('a'); /* done */\nDO 1"))
+	}
+	d.do(d.root, procedure("mentions", "SELECT release_lock_at FROM item; # don't RELEASE_LOCK('a')\n/* RELEASE_LOCK('a') */ DO 1"))
+
+	d.wantFinding(d.checkAs("root"), "RELEASE_LOCK", schema.WrongData, "procedure hidden0, procedure hidden1, procedure hidden2, procedure hidden3, procedure hidden4")
 }
 
 func TestHazardsOfMySQL(t *testing.T) {

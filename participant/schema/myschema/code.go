@@ -33,7 +33,8 @@ func (c code) String() string { return c.kind + " " + c.name }
 const statement = `(?i)(?:^|;|\b(?:begin|atomic|then|else|do|loop|repeat|sqlexception)\b)\s*`
 
 var (
-	comment = regexp.MustCompile(`(?m)(^|[\s;])(--\s|#).*$|(?s:/\*[^!M].*?\*/)`)
+	// commentOrString takes a string to end on its line, so that a lost escape affects only that line.
+	commentOrString = regexp.MustCompile(`(?m)'[^'\n]*'|"[^"\n]*"|\x60[^\x60\n]*\x60|(--[ \t\r]|--$|\B#).*$|(?s:/\*([^!M].*?)??\*/)`)
 
 	startsTransaction = regexp.MustCompile(statement + `start\s+transaction\b`)
 	endsTransaction   = regexp.MustCompile(statement + `(commit\b|rollback(\s+work)?\s*(;|$|\sand\s)|set\s+(session\s+|@@(session\.)?)?autocommit\b|truncate\s+[^\s(]|` +
@@ -43,6 +44,7 @@ var (
 
 	createsTemporary = regexp.MustCompile(`(?i)\bcreate\s+(or\s+replace\s+)?temporary\s+table\b`)
 	takesUserLock    = regexp.MustCompile(`(?i)\b(get_lock|release_all_locks)\s*\(`)
+	releasesLock     = regexp.MustCompile(`(?i)\brelease_lock\s*\(`)
 	takesSharedLock  = regexp.MustCompile(`(?i)\block\s+in\s+share\s+mode\b`)
 	setsUserVariable = regexp.MustCompile(`(?i)\b(set|into)\s+@\w|@\w+\s*:=`)
 	optimizesTable   = regexp.MustCompile(`(?i)\boptimize\s+tables?\s`)
@@ -101,8 +103,8 @@ var (
 		Fix:         "use ALTER TABLE … FORCE, with LOCK=SHARED in MariaDB, and ANALYZE TABLE",
 	}
 	otherDatabases = schema.Finding{
-		Category: schema.NotAnalyzed, Subject: "routines of other databases", Page: schema.DynamicSQL.Page, HidesEscapes: true,
-		Consequence: "the code of this database calls them, and they may write to nontransactional tables",
+		Category: schema.NotAnalyzed, Subject: "code of other databases", Page: schema.DynamicSQL.Page, HidesEscapes: true,
+		Consequence: "the code of this database uses these routines, views or tables with triggers, which may write to nontransactional tables",
 		Fix:         "run 'concordat database check' on those databases too",
 	}
 )
@@ -127,10 +129,19 @@ func (c checker) readCode(ctx context.Context, f *schema.Findings) (all []code, 
 		if source.String == "" {
 			f.Add(schema.Unreadable, "the source of "+next.kind+"s")
 		}
-		next.source = strings.ReplaceAll(comment.ReplaceAllString(source.String, "$1 "), "`", "")
+		next.source = strings.ReplaceAll(withoutComments(source.String), "`", "")
 		all = append(all, next)
 	}, c.Database, c.Database, c.Database, c.Database)
 	return all, err
+}
+
+func withoutComments(source string) string {
+	return commentOrString.ReplaceAllStringFunc(source, func(token string) string {
+		if isQuoted := strings.ContainsAny(token[:1], "'\"`"); isQuoted {
+			return token
+		}
+		return " "
+	})
 }
 
 // checkCode adds a finding for each kind of hazard in the database's code.
@@ -194,8 +205,12 @@ func (c code) swallowsRefusal() bool {
 }
 
 func (c code) releasesUserLock() bool {
-	return strings.Contains(strings.ToLower(c.source), "release_lock")
+	return releasesLock.MatchString(c.source)
 }
+
+// selectTablesWithCode selects a database's views, and its tables that have triggers. It takes the database's name twice.
+const selectTablesWithCode = `SELECT table_name FROM information_schema.views WHERE table_schema = ?
+	UNION ALL SELECT event_object_table FROM information_schema.triggers WHERE event_object_schema = ?`
 
 var systemDatabases = []string{"mysql", "sys", "information_schema", "performance_schema"}
 
@@ -207,7 +222,7 @@ func (c checker) checkOtherDatabases(ctx context.Context, all []code, f *schema.
 	}
 
 	used := map[string][]string{} // the names of objects in lower case, by database
-	var routines []string
+	var unanalyzed []string
 	for _, code := range all {
 		for _, match := range qualifiedName.FindAllStringSubmatch(code.source, -1) {
 			keyword, qualifier, object, hasParenthesis := strings.ToLower(strings.Join(strings.Fields(match[1]), " ")), match[2], match[3], match[4] != ""
@@ -221,7 +236,7 @@ func (c checker) checkOtherDatabases(ctx context.Context, all []code, f *schema.
 			isColumn := isQualifier("new") || isQualifier("old")
 			switch i := slices.IndexFunc(visible, isQualifier); {
 			case keyword == "call", hasParenthesis && !isWritten:
-				routines = append(routines, qualifier+"."+object)
+				unanalyzed = append(unanalyzed, qualifier+"."+object)
 			case i >= 0:
 				used[visible[i]] = append(used[visible[i]], strings.ToLower(object))
 			case isWritten && !isColumn:
@@ -229,7 +244,6 @@ func (c checker) checkOtherDatabases(ctx context.Context, all []code, f *schema.
 			}
 		}
 	}
-	f.Report(otherDatabases, routines)
 
 	var tables []string
 	for database, objects := range used {
@@ -250,7 +264,18 @@ func (c checker) checkOtherDatabases(ctx context.Context, all []code, f *schema.
 		if err != nil {
 			return err
 		}
+
+		withCode, err := column(ctx, c.db, selectTablesWithCode, database, database)
+		if err != nil {
+			return err
+		}
+		for _, table := range withCode {
+			if slices.Contains(objects, strings.ToLower(table)) {
+				unanalyzed = append(unanalyzed, database+"."+table)
+			}
+		}
 	}
+	f.Report(otherDatabases, unanalyzed)
 
 	hazard := nontransactionalTables
 	hazard.Subject += " of other databases"

@@ -86,8 +86,8 @@ var codeHazards = []struct {
 }{
 	{&sessionLocks, regexp.MustCompile(`\bpg_(try_)?advisory_lock(_shared)?"?\s*\(`), false},
 	{&transactionLocks, regexp.MustCompile(`\bpg_(try_)?advisory_xact_lock(_shared)?"?\s*\(`), true},
-	{&tableLocks, regexp.MustCompile(statement + `lock\s+(table\s|only\s|[\w".%]+\s*(;|'|\sin\s))`), true},
-	{&notifications, regexp.MustCompile(`\bpg_notify"?\s*\(|` + statement + `(notify|listen|unlisten)\s+([\w"%*]+\s*[;,']|')`), false},
+	{&tableLocks, regexp.MustCompile(statement + `lock\s+(table\s|only\s|"|[\pL\w".%]+\s*([;,']|\s(in|nowait)\b))`), true},
+	{&notifications, regexp.MustCompile(`\b(pg_notify|triggered_change_notification)"?\s*\(|` + statement + `(notify|listen|unlisten)\s+([\pL\w%*]+\s*[;,'$]|['"])`), false},
 	{&temporaryTables, regexp.MustCompile(`\bcreate\s+(or\s+replace\s+)?(global\s+|local\s+)?temp(orary)?\s|\binto\s+temp(orary)?\s+table\s|\bpg_temp"?\.`), false},
 	{&heldCursors, regexp.MustCompile(`\bcursor\s+with\s+hold\b`), false},
 	{&innerCommits, regexp.MustCompile(`(?:^|;|\b(?:begin|then|else|loop)\b)\s*(commit|rollback)\s*(;|\sand\s)`), false},
@@ -147,12 +147,15 @@ var (
 var remoteExtensions = []string{"dblink", "http", "pg_background"}
 
 var (
-	commentOrString = regexp.MustCompile(`(?s)--[^\n]*|/\*.*?\*/|'[^']*'`)
-	unusualQuotes   = regexp.MustCompile(`\$[a-z_]*\$|\\'`)
-	raiseMessage    = regexp.MustCompile(`\braise\s+\w*\s*('[^']*')+`)
-	declarations    = regexp.MustCompile(`(?s)^\s*(<<\w+>>\s*)?declare\b.*?\bbegin\b`)
-	execute         = regexp.MustCompile(`(?:;|\b(?:begin|then|else|loop|in|query|for)\b)\s*execute\b`)
-	call            = regexp.MustCompile(`(\w+)"?\s*\(`)
+	// token matches a line comment, a string, a quoted name, or the start of a block comment or of a dollar-quoted string.
+	token = regexp.MustCompile(`(?s)--[^\n]*|\be'(?:[^'\\]|\\.|'')*'|'[^']*'|"[^"]*"|/\*|\B\$(?:[\pL_][\pL\w]*)?\$`)
+	// lineComment matches the comments that are recognizable in text that may not be SQL.
+	lineComment = regexp.MustCompile(`(?m)(^|\s)--[^'\n]*$|^\s*--.*$`)
+
+	raiseMessage = regexp.MustCompile(`\braise\s+\w*\s*('[^']*')+`)
+	declarations = regexp.MustCompile(`(?s)^\s*(<<\w+>>\s*)?declare\b.*?\bbegin\b`)
+	execute      = regexp.MustCompile(`(?:;|\b(?:begin|then|else|loop|in|query|for)\b)\s*execute\b`)
+	call         = regexp.MustCompile(`(\w+)"?\s*\(`)
 )
 
 // analyze searches the source, and sets the hazards and calls.
@@ -189,19 +192,7 @@ func (c *code) analyze(source string) {
 
 // executableText removes what only mentions statements: comments, messages, and all strings unless the code executes some.
 func executableText(source string) (text string, isDynamic bool) {
-	withoutComments := commentOrString.ReplaceAllStringFunc(source, func(token string) string {
-		if token[0] == '\'' {
-			return token
-		}
-		return " "
-	})
-
-	// With other quotes, an apostrophe may not begin a string, and what seems to be a string may be code.
-	text = withoutComments
-	if !unusualQuotes.MatchString(text) {
-		text = commentOrString.ReplaceAllString(text, "''")
-	}
-
+	withoutComments, text := strip(source)
 	if isDynamic = execute.MatchString(text); isDynamic {
 		text = withoutComments
 	}
@@ -209,6 +200,56 @@ func executableText(source string) (text string, isDynamic bool) {
 
 	// A variable may have the name of a statement, as in "notify boolean;".
 	return declarations.ReplaceAllStringFunc(text, func(section string) string { return strings.ReplaceAll(section, ";", " ") }), isDynamic
+}
+
+// strip returns the source without its comments, and also without its strings. Dollar-quoted strings stay, because they
+// often hold code, as in a DO statement.
+func strip(source string) (withoutComments, withoutStrings string) {
+	var full, bare strings.Builder
+	for {
+		match := token.FindStringIndex(source)
+		if match == nil {
+			return full.String() + source, bare.String() + source
+		}
+		before, found, rest := source[:match[0]], source[match[0]:match[1]], source[match[1]:]
+
+		inFull, inBare := found, found
+		switch found[0] {
+		case '-':
+			inFull, inBare = " ", " "
+		case '/':
+			inFull, inBare = " ", " "
+			rest = afterComment(rest)
+		case '$':
+			var body string
+			body, rest, _ = strings.Cut(rest, found)
+			inFull = found + lineComment.ReplaceAllString(body, "") + found
+			inBare = inFull
+		case '\'', 'e':
+			inBare = "''"
+		}
+
+		full.WriteString(before + inFull)
+		bare.WriteString(before + inBare)
+		source = rest
+	}
+}
+
+// afterComment skips the rest of a block comment. Such comments nest.
+func afterComment(source string) string {
+	for depth := 1; depth > 0 && source != ""; {
+		switch {
+		case strings.HasPrefix(source, "/*"):
+			depth++
+			source = source[2:]
+		case strings.HasPrefix(source, "*/"):
+			depth--
+			source = source[2:]
+		default:
+			source = source[1:]
+		}
+	}
+	return source
 }
 
 func readCode(ctx context.Context, conn *pgx.Conn) (all []*code, err error) {

@@ -56,12 +56,12 @@ sources (catalog, id, source) AS MATERIALIZED (
 	) AS texts (catalog, id, source)
 ),
 uses (catalog, id, name, changed, local) AS (
-	SELECT catalog, id, match[1], false, NULL::boolean FROM sources, regexp_matches(source, '\mcurrent_setting\s*\(\s*''+(\w+\.[\w.]+)''', 'g') AS match
+	SELECT catalog, id, match[1], false, NULL::boolean FROM sources, regexp_matches(source, '\mcurrent_setting"?\s*\(\s*''+(\w+\.[\w.]+)''', 'g') AS match
 	UNION
 	-- The second pattern skips the first two arguments, which may have two levels of parentheses.
 	SELECT catalog, id, coalesce(substring(arguments FROM '^''+([\w.]+)''+(?:::text)?\s*,'), ''), true,
 		substring(arguments FROM '^(?:[^()]|\((?:[^()]|\([^()]*\))*\))*,\s*''?(true|false|t(?='')|f(?=''))''?\s*\)')::boolean
-	FROM sources, regexp_split_to_table(source, '\mset_config\s*\(\s*') WITH ORDINALITY AS calls (arguments, number)
+	FROM sources, regexp_split_to_table(source, '\mset_config"?\s*\(\s*') WITH ORDINALITY AS calls (arguments, number)
 	WHERE strpos(source, 'set_config') > 0 AND number > 1
 	UNION
 	-- The SET of an UPDATE follows the name of a table, and so does not match.
