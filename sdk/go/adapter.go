@@ -164,8 +164,9 @@ type Try struct {
 // The adapter API is unstable and may change in any release.
 type Reply struct {
 	// Status is the HTTP status, or 0 if there was no response. An RPC adapter must preserve the statuses listed in
-	// [Answer], and may use 500 for all other errors. Statuses 0, 502, 503 and 504 indicate an outage: if the run then
-	// rolls back, the library reports the outage to the cluster as the cause.
+	// [Answer]. For any other error of a call, it should use a 4xx status if the service declined, and 500 if something
+	// broke. Statuses 0, 502, 503 and 504 indicate an outage: if the run then rolls back, the library reports the
+	// outage to the cluster as the cause.
 	Status int
 	// Receipts contains all values of [ReceiptsHeader].
 	Receipts []string

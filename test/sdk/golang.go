@@ -76,6 +76,20 @@ var goCases = []Case{
 		c.Transaction(Try(Op("grpc", y.Add(1), Fail(500))), Op("grpc", x.Add(1), c.InRun(1, c.Replies(409, "failed conflict")))).OK()
 		x.Is(101)
 	}},
+	{Name: "Go/a gRPC call that is declined is not counted as a fault", Once: true, Run: func(c *C) {
+		k := newNameStats(c)
+		k.declines(Op("grpc", Fail(404)))
+		k.breaks("SERVICE_ERROR", Op("grpc", Fail(500)))
+	}},
+	{Name: "Go/a panic is counted as a fault, and propagates", Once: true, Run: func(c *C) {
+		k := newNameStats(c)
+		for _, before := range []Step{c.Row("a").Add(1), Op("cancel")} {
+			r, err := c.App.Post(c.Context(), "/run", nil, k.with(Transaction(before, Op("panic"))))
+			c.Check(err != nil || r.Status == 500 && r.Runs == 0, "the panic is lost: %+v", r)
+			k.want.faults++
+			k.check("PANIC")
+		}
+	}},
 	{Name: "Go/a serializable run goes on after a gRPC call without a response, but not after a failed one", Once: true, Run: func(c *C) {
 		nobody := Op("grpc").With("to", []string{fmt.Sprint("127.0.0.1:", freePort(c))})
 		c.Script(Serializable(Try(nobody))).OK("other")

@@ -33,6 +33,7 @@ func rpcVariants() []Variant {
 			"headers/behind nginx*":                                      "no HTTP cache is on the way",
 			"H4/a sender leaves a connection*":                           "the client balances, and not a proxy by connection",
 			"L14/a rollback lists*":                                      "a report names an RPC by its interface, and only approximates an HTTP status",
+			"L14/a 5xx status counts*":                                   "the cases of Dubbo and gRPC cover their declines",
 			"L7/the framework's own hook*":                               "JDBC has no hooks",
 		})
 		return more
@@ -87,6 +88,17 @@ func commitsAndRollsBack(c *C) {
 var javaRPCCases = []Case{
 	{Name: "Dubbo/calls commit, roll back and hold", Only: withDubbo, Run: commitsAndRollsBack},
 	{Name: "gRPC/calls commit, roll back and hold", Only: withGRPC, Run: commitsAndRollsBack},
+
+	{Name: "Dubbo/a provider's exception is not counted as a fault", Only: withDubbo, Run: func(c *C) {
+		rpc, k := rpcTo(c, c.App), newNameStats(c)
+		k.declines(rpc(Fail(500)))
+		k.declines(rpc(Fail(500)).With("how", "rpcException"))
+	}},
+	{Name: "gRPC/a call that is declined is not counted as a fault", Only: withGRPC, Run: func(c *C) {
+		rpc, k := rpcTo(c, c.App), newNameStats(c)
+		k.declines(rpc(Fail(404)))
+		k.breaks("SERVICE_ERROR", rpc(Fail(500)))
+	}},
 
 	{Name: "RPC/the client's balancer finds a hold among two replicas", Only: withRPC, Thorough: true, Run: func(c *C) {
 		rpc := rpcTo(c, c.App, c.Peer(c.Pools))

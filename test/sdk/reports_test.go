@@ -24,7 +24,7 @@ type callerReport struct {
 	}
 	OmittedCalls int `json:"omitted_calls"`
 
-	Rejections []struct {
+	Rejections, Successes []struct {
 		Name  string
 		Count int
 	}
@@ -153,7 +153,7 @@ var reportCases = []Case{
 		x := c.Row("a")
 		k := rejects(c, nil)
 		c.Check(len(k.sent(report)) == 1, "a rejection has sent a report of its own: %v", k.sent(report))
-		k.transaction(x.Read()).OK() // this sends no report, so it must leave the counts alone
+		k.transaction(x.Read()).OK() // this sends no report, so it must leave the rejections alone
 		k.transaction(Fail(500)).Fails("other")
 		k.hasReported(report)
 
@@ -175,7 +175,7 @@ var reportCases = []Case{
 		r := k.lastReport(report)
 		c.Check(r.Failure == "CLUSTER_ERROR" && r.Rejections == nil, "%+v", r)
 	}},
-	{Name: "L14/a submitted transaction has a report only for rejections", Once: true, Run: func(c *C) {
+	{Name: "L14/a submitted transaction has a report only for counts", Once: true, Run: func(c *C) {
 		k := rejects(c, nil)
 		submitted := k.with(Op("submit", counter(Unique("key")).add()))
 		c.Script(submitted, submitted).OK()
@@ -184,7 +184,7 @@ var reportCases = []Case{
 		for i := range bodies {
 			c.Must(json.Unmarshal(k.sent(submit)[i].Body, &bodies[i]))
 		}
-		c.Check(len(bodies[0].Report) == 1 && bytes.Contains(bodies[0].Report["rejections"], []byte(k.name)) && bodies[1].Report == nil, "the reports are %s", bodies)
+		c.Check(bodies[0].Report["name"] == nil && bytes.Contains(bodies[0].Report["rejections"], []byte(k.name)) && bodies[1].Report == nil, "the reports are %s", bodies)
 	}},
 	{Name: "L14/rejected submitted transactions have a fixed name", Once: true, Run: func(c *C) {
 		// After a long wait for a leader, the limit is at its minimum.
@@ -326,6 +326,56 @@ var reportCases = []Case{
 		for _, failure := range reported(c.Row("a").Add(1)) {
 			c.Check(slices.Contains([]string{"UNAVAILABLE", "EXHAUSTED", "RUN_TIMEOUT"}, failure), "a database that is down is reported as %s", failure)
 		}
+	}},
+	{Name: "L14/a 5xx status counts as a fault, and a 4xx status does not", Layer: AdapterRule, Run: func(c *C) {
+		k := newNameStats(c)
+		k.breaks("SERVICE_ERROR", c.Call(Fail(500)))
+		k.declines(c.Call(Fail(402)))
+		k.declines(Try(c.Call(Fail(500))), c.Call(Fail(402)))
+
+		// The middleware keeps the handler's status, although the run has failed.
+		k.declines(c.Call(c.Row("a").Add(1), Op("set_rollback_only"), Fail(402)))
+		k.declines(c.Call(Op("transaction", Fail(402))))
+	}},
+	{Name: "L14/invalid SQL counts as a fault if it was the last statement", Run: func(c *C) {
+		x := c.Row("a")
+		missingColumn := Query("a", "SELECT missing FROM accounts")
+		k := newNameStats(c)
+		at := k.breaks("INVALID_SQL", x.Add(1), missingColumn).GetDependency()
+		c.Check(at == c.A.Participants[0], "the fault is at %q", at)
+		k.breaks("INVALID_SQL", Exec("a", "UPDATE accounts SET WHERE"))
+		k.breaks("INVALID_SQL", Try(missingColumn), Op("set_rollback_only"))
+		k.breaks("INVALID_SQL", Begin("a", x.Add(1), Begin("a", missingColumn))) // the ORM then rolls back to its savepoint
+
+		k.declines(Try(missingColumn), x.Read(), Fail(402))
+		k.declines(Try(missingColumn), c.Row("b").Read(), Fail(402))
+		k.declines(Try(missingColumn), x.Insert(1)) // a duplicate key
+		if c.Engine.IsPostgres() {
+			k.declines(Exec("a", "INSERT INTO documents VALUES ('mallory')"))  // 42501, from row-level security
+			k.breaks("INVALID_SQL", Begin("a", Try(missingColumn), x.Exec(1))) // the aborted transaction refuses the update
+		}
+	}},
+	{Name: "L14/successes without the cluster travel in the next report, and count as commits", Once: true, Run: func(c *C) {
+		x := c.Row("a")
+		k := newNameStats(c)
+		once := k.with(Transaction(x.Add(1)).With("id", Unique(k.name+"-")))
+		c.Script(k.with(Transaction()), k.with(Transaction(x.Read())), k.with(InOnePhase(x.Add(1))), once).OK(Any)
+		k.want.commits = 4
+		k.check("")
+
+		c.Script(once).Fails("already-committed")
+		c.Script(k.with(Transaction(x.Read()))).OK(Any)
+		k.want.commits++
+		k.declines(Fail(402))
+		x.Is(102)
+
+		p := proxy(c, nil)
+		c.Script(p.with(Transaction(x.Read()).With("name", "browse")), p.with(InOnePhase(x.Add(1)).With("name", "browse"))).OK(Any)
+		c.Check(len(p.sent(submit))+len(p.sent(report)) == 0, "a success has sent a request")
+		c.Script(p.with(Op("submit", counter(Unique("key")).add()))).OK()
+		got := fmt.Sprint(p.lastReport(submit).Successes)
+		c.Check(got == "[{browse 2}]", "the successes are %s", got)
+		x.Is(103)
 	}},
 	{Name: "L14/a report that fails or hangs changes nothing, and is not repeated", Once: true, Run: func(c *C) {
 		for _, answer := range []Handler{

@@ -9,6 +9,9 @@
 //
 // A handler's work is prepared if it returns no error, and rolled back otherwise. Streams cannot take part, so open
 // them with a context from concordat.Outside.
+//
+// To decline a call, return a status such as NOT_FOUND or FAILED_PRECONDITION. An error without a status becomes UNKNOWN,
+// which the cluster's statistics count as a fault.
 package concordatgrpc
 
 import (
@@ -137,7 +140,17 @@ var grpcCodes = map[int]codes.Code{
 	http.StatusInternalServerError: codes.Internal,
 }
 
-// httpStatus is the inverse of grpcCodes, for the result of an outgoing call.
+// callStatuses overrides httpStatus for an application's call, so that the caller's report tells a service that declines
+// (4xx) from one that is broken (5xx). It does not apply to the End RPC, whose status decides whether the run is retried.
+var callStatuses = map[codes.Code]int{
+	codes.Canceled:      499, // Client Closed Request
+	codes.NotFound:      http.StatusNotFound,
+	codes.AlreadyExists: http.StatusConflict,
+	codes.OutOfRange:    http.StatusBadRequest,
+	codes.Unimplemented: http.StatusNotImplemented,
+}
+
+// httpStatus is the inverse of grpcCodes, for the result of an outgoing RPC.
 func httpStatus(err error) int {
 	for httpStatus, code := range grpcCodes {
 		if code == status.Code(err) {
@@ -238,7 +251,9 @@ func call(ctx context.Context, method string, req, resp any, conn *grpc.ClientCo
 	c.Send = func(ctx context.Context, try concordat.Try) concordat.Reply {
 		var trailer metadata.MD
 		err = invoke(withHeader(ctx, try.Header), method, req, resp, conn, append([]grpc.CallOption{grpc.Trailer(&trailer)}, options...)...)
-		return reply(method, trailer, err)
+		r := reply(method, trailer, err)
+		r.Status = cmp.Or(callStatuses[status.Code(err)], r.Status)
+		return r
 	}
 
 	if failure := c.Do(ctx); failure != nil {

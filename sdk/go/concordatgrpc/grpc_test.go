@@ -2,9 +2,11 @@ package concordatgrpc
 
 import (
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"net"
+	"os"
 	"slices"
 	"strings"
 	"testing"
@@ -101,6 +103,50 @@ func TestCalls(t *testing.T) {
 		if status.Code(err) != c.code || c.code == codes.Unknown && !errors.Is(err, c.failure) || !errors.Is(r.Err(), c.failure) || fmt.Sprint(r.Effects.Summary().Receipts) != c.receipts {
 			t.Errorf("%+v: got %v, the failure %v and %v", c, err, r.Err(), r.Effects.Summary().Receipts)
 		}
+	}
+}
+
+func TestReportedStatuses(t *testing.T) {
+	var shared struct {
+		GRPC []struct {
+			Code      codes.Code
+			Call      int
+			EndOfHold int `json:"end_of_hold"`
+		}
+	}
+	text, err := os.ReadFile("../../testdata/reports.json")
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := json.Unmarshal(text, &shared); err != nil || len(shared.GRPC) == 0 {
+		t.Fatalf("no cases: %v", err)
+	}
+
+	for _, c := range shared.GRPC {
+		answer := status.Error(c.Code, "own")
+		service := start(t, joining(t, concordat.Route{Incoming: concordat.Accept}), func(context.Context) error { return answer })
+		r := run(t)
+		_, _ = service.Check(r.Context(), nil)
+		if got := r.Calls.Log.Calls()[0].Status; got != c.Call || r.Err() != nil || r.Failures.Unavailable() != (got == 503) {
+			t.Errorf("%v: got the status %d and the failure %v, want %d", c.Code, got, r.Err(), c.Call)
+		}
+		if got := httpStatus(answer); got != c.EndOfHold {
+			t.Errorf("%v: got the status %d at the end of a hold, want %d", c.Code, got, c.EndOfHold)
+		}
+	}
+}
+
+func TestCanceledCallIsReportedAsUnanswered(t *testing.T) {
+	r := run(t)
+	ctx, cancel := context.WithCancel(r.Context())
+	hangs := start(t, nil, func(ctx context.Context) error {
+		cancel()
+		<-ctx.Done()
+		return ctx.Err()
+	})
+	_, _ = hangs.Check(ctx, nil)
+	if got := r.Calls.Log.Calls()[0].Status; got != 0 || r.Failures.Unavailable() {
+		t.Errorf("got the status %d, and unavailable = %v", got, r.Failures.Unavailable())
 	}
 }
 

@@ -10,7 +10,6 @@ import pytest
 
 from concordat import OverloadedError
 from concordat._internal.caller.limiter import SUBMITTED, Limiter
-from concordat._internal.caller.rejections import Rejections
 from concordat._internal.runtime import Asyncio, Threads, drive
 
 HOUR = 3600
@@ -35,16 +34,6 @@ def virtual_loop(monkeypatch: pytest.MonkeyPatch) -> Iterator[asyncio.AbstractEv
         monkeypatch.setattr(loop, "time", lambda: selector.now)
         monkeypatch.setattr("concordat._internal.caller.limiter.time", SimpleNamespace(monotonic=loop.time))
         yield loop
-
-
-def test_rejections_are_bounded_and_taken_once() -> None:
-    rejections, long = Rejections(), "é" * 100
-    for name in ["first." + long, *(f"name{i}" for i in range(1000)), "second." + long]:
-        rejections.add(name)
-
-    want = [(long, 2), *((f"name{i}", 1) for i in range(14)), ("(other)", 986)]
-    assert rejections.take() == {"rejections": [{"name": name, "count": count} for name, count in want]}
-    assert rejections.take() == {}
 
 
 def test_cancelled_wait_leaves_no_state() -> None:

@@ -5,10 +5,14 @@ import json
 from pathlib import Path
 from typing import Any
 
+import psycopg
+import pymysql  # type: ignore[import-untyped]
 import pytest
 
 from concordat._internal.branch.mysql import MYSQL
 from concordat._internal.branch.postgres import POSTGRES
+from concordat._internal.branch.sqlerror import is_invalid_sql
+from concordat._internal.caller.counts import Unreported
 from concordat._internal.cluster.credentials import verify_node
 from concordat._internal.localtx.sqltext.sqltext import PLAIN_WORDS, analyze
 from concordat._internal.wire.signing import load_keys, verify_request
@@ -18,6 +22,34 @@ HEADERS = json.loads((TESTDATA / "headers.json").read_text())
 IDENTITIES = json.loads((TESTDATA / "identities.json").read_text())
 STATEMENTS = json.loads((TESTDATA / "statements.json").read_text())["cases"]
 PLAIN_READS = json.loads((TESTDATA / "plain-reads.json").read_text())
+REPORTS = json.loads((TESTDATA / "reports.json").read_text())
+
+
+@pytest.mark.parametrize("case", REPORTS["counts"], ids=lambda case: case["name"])
+def test_counts_are_bounded_and_taken_once(case: dict[str, Any]) -> None:
+    unreported = Unreported()
+    counts = getattr(unreported, case["field"])
+    for entry in case["add"]:
+        counts.add(entry["name"], entry["count"])
+    for i in range(case["further"]):
+        counts.add(f"name{i}")
+
+    got = {entry["name"]: entry["count"] for entry in unreported.take()[case["field"]]}
+    assert len(got) == case["entries"]
+    assert got.items() >= case["want"].items()
+    assert unreported.take() == {}
+
+
+@pytest.mark.parametrize("case", REPORTS["sql"], ids=lambda case: case["name"])
+def test_invalid_sql(case: dict[str, Any]) -> None:
+    if "number" not in case:
+        assert is_invalid_sql(psycopg.errors.lookup(case["state"])()) == case["invalid"]
+        return
+
+    error = pymysql.OperationalError(case["number"], case["name"])
+    assert is_invalid_sql(error) == case["invalid"]  # as from a driver that hides the SQLSTATE
+    vars(error)["sqlstate"] = case["state"]
+    assert is_invalid_sql(error) == case["invalid"]
 
 
 @pytest.mark.parametrize("uri", IDENTITIES["nodes"] + IDENTITIES["others"] + IDENTITIES["unrelated"])

@@ -5,23 +5,10 @@ import { ConcordatError } from "concordat";
 import express from "express";
 import fastify from "fastify";
 import { Limiter, SUBMITTED } from "../dist/caller/limiter.js";
-import { Rejections } from "../dist/caller/rejections.js";
 import { listen } from "./support.js";
 
 const HOUR = 3_600_000;
 const atOnce = { leaderWait: 0, maxWait: 1 };
-
-test("rejections are bounded, and reported once", () => {
-  const rejections = new Rejections();
-  const long = "é".repeat(100);
-  const names = Array.from({ length: 1000 }, (_, i) => `name${i}`);
-  for (const name of [`first.${long}`, ...names, `second.${long}`]) rejections.add(name);
-
-  const once = names.slice(0, 14).map((name) => ({ name, count: 1 }));
-  const want = [{ name: long, count: 2 }, ...once, { name: "(other)", count: 986 }];
-  assert.deepEqual(rejections.moveInto({ retries: 1 }), { retries: 1, rejections: want });
-  assert.equal(rejections.moveInto(undefined), undefined);
-});
 
 test("a cancelled wait leaves no state", async () => {
   const limiter = new Limiter();

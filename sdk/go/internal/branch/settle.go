@@ -53,7 +53,10 @@ func (b *Branch) Rollback(ctx context.Context) {
 // PostgreSQL, a pool normally learns the name from its first receipt, so a query is needed only if a request fails
 // before then. The query must follow the rollback, because an aborted transaction rejects all queries.
 func (b *Branch) learnParticipant(ctx context.Context) {
-	if f := b.scope.Failures.Failure(); f == nil || f.Pool != b.Pool || f.Participant() != "" || b.Dialect.selectParticipant == "" {
+	f := b.scope.Failures.Failure()
+	causedFailure := f != nil && f.Pool == b.Pool && f.At == ""
+	rejectedSQL := b.scope.InCaller && b.scope.Failures.InvalidSQL() == b.Pool
+	if !causedFailure && !rejectedSQL || b.Pool.ParticipantName() != "" || b.Dialect.selectParticipant == "" {
 		return
 	}
 	if name, _ := first(b.Conn.Query(ctx, b.Dialect.selectParticipant)); wire.ValidParticipant(name) {

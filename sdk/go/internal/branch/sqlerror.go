@@ -26,17 +26,18 @@ const (
 	stateSettingChanged = "YC005" // a setting was changed in a way that a savepoint cannot emulate
 	stateListsSettings  = "YC006" // the branch began without saving the settings listed in concordat.setting
 
-	stateNotSupported         = "0A000"
-	stateReadOnly             = "25006"
-	stateInFailedTransaction  = "25P02"
-	stateIdleTimeout          = "25P03"
-	stateUndefinedSchema      = "3F000"
-	stateSerializationFailure = "40001"
-	stateDeadlock             = "40P01"
-	stateUndefinedObject      = "42704"
-	stateUndefinedFunction    = "42883"
-	stateOutOfMemory          = "53200" // also raised when max_prepared_transactions is reached
-	stateLockNotAvailable     = "55P03"
+	stateNotSupported          = "0A000"
+	stateReadOnly              = "25006"
+	stateInFailedTransaction   = "25P02"
+	stateIdleTimeout           = "25P03"
+	stateUndefinedSchema       = "3F000"
+	stateSerializationFailure  = "40001"
+	stateDeadlock              = "40P01"
+	stateInsufficientPrivilege = "42501"
+	stateUndefinedObject       = "42704"
+	stateUndefinedFunction     = "42883"
+	stateOutOfMemory           = "53200" // also raised when max_prepared_transactions is reached
+	stateLockNotAvailable      = "55P03"
 )
 
 // MariaDB and MySQL error numbers.
@@ -94,6 +95,15 @@ func IsWriteInReadOnly(err error) bool { return hasState(err, stateReadOnly) }
 
 // IsAborted reports whether a statement was refused because an earlier one had failed.
 func IsAborted(err error) bool { return hasState(err, stateInFailedTransaction) }
+
+// IsInvalidSQL reports whether the database rejected a statement for its syntax, or for a name that does not exist. A
+// missing privilege does not count, because row-level security declines requests with that error.
+func IsInvalidSQL(err error) bool {
+	const syntaxErrorOrAccessRuleViolation = "42"
+
+	state := SQLState(err)
+	return strings.HasPrefix(state, syntaxErrorOrAccessRuleViolation) && state != stateInsufficientPrivilege
+}
 
 // FailureOf maps a database error to a failure of the run, or to nil for an ordinary error. It infers the database type
 // from the error, so it also works with mocks and before the dialect is known.

@@ -1,8 +1,10 @@
 package branch
 
 import (
+	"encoding/json"
 	"errors"
 	"fmt"
+	"os"
 	"testing"
 )
 
@@ -14,6 +16,39 @@ type (
 
 func (bunError) Field(name byte) string { return map[byte]string{'C': "55P03"}[name] }
 func (oldPQError) Get(name byte) string { return map[byte]string{'C': "YC001"}[name] }
+
+// pgxError mimics an error of pgx with this SQLSTATE.
+type pgxError string
+
+func (e pgxError) Error() string    { return "ERROR" }
+func (e pgxError) SQLState() string { return string(e) }
+
+func TestInvalidSQL(t *testing.T) {
+	var shared struct {
+		SQL []struct {
+			Name, State string
+			Number      int
+			Invalid     bool
+		}
+	}
+	text, err := os.ReadFile("../../../testdata/reports.json")
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := json.Unmarshal(text, &shared); err != nil || len(shared.SQL) == 0 {
+		t.Fatalf("no cases: %v", err)
+	}
+
+	for _, c := range shared.SQL {
+		var err error = pgxError(c.State)
+		if c.Number != 0 {
+			err = fmt.Errorf("%s %d (%s): %s", "Error", c.Number, c.State, c.Name)
+		}
+		if IsInvalidSQL(err) != c.Invalid {
+			t.Errorf("%s: want invalid = %v", c.Name, c.Invalid)
+		}
+	}
+}
 
 func TestErrorsOfDrivers(t *testing.T) {
 	for err, want := range map[error]string{

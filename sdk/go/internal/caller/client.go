@@ -24,14 +24,15 @@ type Client struct {
 	keys     wire.Keys
 	tracer   wire.Tracer
 	limiter  limiter
-	rejected rejections
 	suspects suspects // the transaction names that recently hit a lock timeout; see locktimeout.go
 	warned   sync.Map // the transaction names for which the subtransaction warning has been logged
+
+	rejections, successes counts // for the next report; see counts.go
 }
 
 // NewClient returns a client that commits through the given cluster, and signs calls with the first key.
 func NewClient(at *cluster.Client, keys wire.Keys, tracer wire.Tracer) *Client {
-	return &Client{cluster: at, keys: keys, tracer: tracer}
+	return &Client{cluster: at, keys: keys, tracer: tracer, rejections: counts{maxEntries: maxRejections}, successes: counts{maxEntries: maxSuccesses}}
 }
 
 // Options configure one transaction. See the corresponding With functions in package concordat.

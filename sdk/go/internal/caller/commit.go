@@ -50,6 +50,7 @@ func (t *transaction) commit(ctx context.Context, st *cluster.Status, r *request
 		if sum.Exposed { // a failed call, whether ours or a service's, may have left a branch behind
 			t.release(ctx, st, r)
 		}
+		t.countSuccess()
 		return cluster.Result{ID: t.ID, Committed: true}, false, nil
 	}
 
@@ -124,6 +125,7 @@ const reasonOnePhase = "ONE_PHASE"
 // onePhaseResult converts the outcome of a one-phase commit into the application's result.
 func (t *transaction) onePhaseResult(outcome branch.OnePhaseOutcome) (cluster.Result, error) {
 	if outcome.Committed {
+		t.countSuccess()
 		return cluster.Result{ID: t.ID, Committed: true, OnePhase: true}, nil
 	}
 

@@ -18,6 +18,9 @@ import (
 const (
 	maxReportedName  = 100 // characters
 	maxReportedCalls = 16
+
+	failurePanic      = "PANIC"
+	failureInvalidSQL = "INVALID_SQL"
 )
 
 var (
@@ -32,12 +35,16 @@ var (
 
 // classify returns the failure code for a run that ended before its Submit. own is the function's error, if any.
 //
-// A failure that the library recorded takes precedence, followed by cancellation, timeouts and outages. The application
-// is blamed only if none of these explains the rollback.
+// A panic takes precedence, followed by a failure that the library recorded, cancellation, timeouts, outages and invalid
+// SQL. The rollback is the application's choice only if none of these explains it.
 func classify(ctx context.Context, r *request.Request, own error) string {
 	switch f := r.Failures.Overriding(own); {
+	case own == errPanicked:
+		return failurePanic
 	case f != nil && f.Kind == wire.ErrRollbackOnly && r.Failures.Unavailable():
 		return "UNAVAILABLE"
+	case f != nil && f.Kind == wire.ErrRollbackOnly && r.Failures.InvalidSQL() != nil:
+		return failureInvalidSQL
 	case f != nil:
 		return cmp.Or(conflictNames[f.Conflict], failureNames[f.Kind])
 	case canceled(ctx):
@@ -46,6 +53,8 @@ func classify(ctx context.Context, r *request.Request, own error) string {
 		return "RUN_TIMEOUT"
 	case r.Failures.Unavailable():
 		return "UNAVAILABLE"
+	case r.Failures.InvalidSQL() != nil:
+		return failureInvalidSQL
 	}
 	return "APPLICATION_ERROR"
 }
@@ -57,7 +66,9 @@ func canceled(ctx context.Context) bool { return errors.Is(ctx.Err(), context.Ca
 func (t *transaction) noteFailure(st *cluster.Status, r *request.Request, failure string) {
 	t.unlogged = st
 	t.lastFailure = cluster.FailureReport{Failure: failure}
-	if f := r.Failures.Failure(); f != nil {
+	if pool := r.Failures.InvalidSQL(); pool != nil && failure == failureInvalidSQL {
+		t.lastFailure.Participant = pool.ParticipantName()
+	} else if f := r.Failures.Failure(); f != nil {
 		t.lastFailure.Participant = f.Participant()
 	}
 }
@@ -85,21 +96,34 @@ func (t *transaction) noteCommitFailure(ctx context.Context, st *cluster.Status,
 
 // shortName truncates a name from the front, because a function's name starts with its long package path.
 func shortName(name string) string {
+	if len(name) <= maxReportedName {
+		return name
+	}
 	characters := []rune(name)
 	return string(characters[max(len(characters)-maxReportedName, 0):])
 }
 
 // report returns the report for a Submit, or nil if there is nothing to report. It takes the client's unreported
-// rejections, so the result must be sent.
+// counts, so the result must be sent.
 func (t *transaction) report() *cluster.Report {
-	rejections := t.rejected.take()
+	rejections, successes := t.rejections.take(), t.successes.take()
 	if !t.submitted {
-		return &cluster.Report{Name: shortName(t.Name), Duration: cluster.Seconds(time.Since(t.begun)), Retries: t.retries, FailureReport: t.lastFailure, Rejections: rejections}
+		return &cluster.Report{
+			Name: shortName(t.Name), Duration: cluster.Seconds(time.Since(t.begun)), Retries: t.retries, FailureReport: t.lastFailure,
+			Rejections: rejections, Successes: successes,
+		}
 	}
-	if rejections == nil {
+	if rejections == nil && successes == nil {
 		return nil
 	}
-	return &cluster.Report{Rejections: rejections}
+	return &cluster.Report{Rejections: rejections, Successes: successes}
+}
+
+// countSuccess records that the transaction has succeeded without a Submit.
+func (t *transaction) countSuccess() {
+	if !t.submitted {
+		t.successes.add(t.Name, 1)
+	}
 }
 
 // reportWithCalls returns the summary for a rollback, which also lists the last run's most recent calls.
@@ -121,7 +145,9 @@ func (t *transaction) reportRollback(ctx context.Context) {
 		return
 	}
 
-	if canceled(ctx) { // the application wants to stop, so do not make it wait
+	// After a cancellation, the application wants to stop, so do not make it wait. A panic, however, may end the process
+	// before another goroutine has sent the report.
+	if canceled(ctx) && t.lastFailure.Failure != failurePanic {
 		go t.cluster.Report(ctx, st, t.ID, t.reportWithCalls())
 	} else {
 		t.cluster.Report(ctx, st, t.ID, t.reportWithCalls()) // wait, because the process may be about to exit

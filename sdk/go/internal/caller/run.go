@@ -125,7 +125,7 @@ func (t *transaction) admit(ctx context.Context) (*permit, error) {
 		return nil, (&wire.Error{ID: t.ID}).Because(ctx.Err())
 	}
 
-	t.rejected.add(name)
+	t.rejections.add(name, 1)
 	return nil, &wire.Error{ID: t.ID, Kind: wire.ErrOverloaded, Message: "the transaction was not started, because its concurrency limit was reached; try again later. The cause: " + resource}
 }
 
@@ -167,9 +167,13 @@ func (t *transaction) warnOfSubtransactions(r *request.Request) {
 	}
 }
 
-// work calls f and prepares its work. After an error or panic, it calls rollback with the error that f returned.
+// errPanicked stands for the error of a function that did not return.
+var errPanicked = errors.New("it panicked")
+
+// work calls f and prepares its work. After an error or panic, it calls rollback with the error that f returned, or with
+// errPanicked.
 func (t *transaction) work(ctx context.Context, r *request.Request, f func(context.Context) error, rollback func(own error)) (retry bool, err error) {
-	var own error
+	own := errPanicked // replaced by any normal return
 	prepared := false
 	defer func() {
 		if !prepared {

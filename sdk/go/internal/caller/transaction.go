@@ -2,7 +2,6 @@ package caller
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"time"
 
@@ -49,7 +48,7 @@ func (t *transaction) join(ctx context.Context, r *request.Request, f func(conte
 		return err
 	}
 
-	err = errors.New("it panicked") // replaced by any normal return
+	err = errPanicked // replaced by any normal return
 	defer func() {
 		if err != nil {
 			_ = r.SetRollbackOnly(wire.NestedFunctionFailed, err)

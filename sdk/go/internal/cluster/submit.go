@@ -42,7 +42,8 @@ type Report struct {
 	Retries  int    `json:"retries,omitempty"`
 	FailureReport
 
-	Rejections []Rejection `json:"rejections,omitempty"`
+	Rejections []Count `json:"rejections,omitempty"` // not admitted by the concurrency limit
+	Successes  []Count `json:"successes,omitempty"`  // succeeded without the cluster
 
 	// Calls are listed only in a separate Report request, never in a Submit.
 	Calls        []CallReport `json:"calls,omitempty"`
@@ -57,8 +58,8 @@ type CallReport struct {
 	Receipt  string `json:"receipt,omitempty"`
 }
 
-// A Rejection counts the transactions of one name that the concurrency limit did not admit.
-type Rejection struct {
+// A Count is a number of earlier transactions with one name, which sent no request of their own.
+type Count struct {
 	Name  string `json:"name"`
 	Count uint32 `json:"count"`
 }

@@ -80,6 +80,12 @@ func (scope *Scope) Do(ctx context.Context, from Source, batch []sqltext.SQL, se
 		b := s.branch
 		b.last = s
 
+		// An invalid statement is no longer the application's last, unless this one only follows from its error: an
+		// ORM's rollback to a savepoint, or a statement that the aborted transaction will refuse.
+		if followsFromError := s.tx.aborted || len(s.traits.Savepoints) > 0; !followsFromError {
+			b.scope.Failures.SetInvalidSQL(nil)
+		}
+
 		// Record a failure in advance, in case send panics. End replaces it with the real result.
 		s.err = errors.New("it panicked")
 		s.unseen.Store(true)
@@ -275,6 +281,9 @@ func (s *Statement) End(err error, seen bool) {
 	s.unseen.Store(err != nil && !seen)
 
 	b := s.branch
+	if branch.IsInvalidSQL(err) {
+		b.scope.Failures.SetInvalidSQL(b.Pool)
+	}
 
 	// Errors such as deadlocks fail the whole run. Others, such as constraint violations, are left to the application.
 	switch f := b.FailureOf(branch.Final(err)); {

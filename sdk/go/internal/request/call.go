@@ -164,7 +164,7 @@ func (cs *Calls) send(ctx context.Context, c Call, e *effect) (status int, err e
 	reply, response, err := hold.Exchange{
 		From: &cs.sender, Send: c.Send, Method: c.Method, Header: c.Header, Repeatable: c.Repeatable || cs.sender.Holding, Tickets: tickets,
 	}.Run(ctx)
-	cs.Log.End(logged, reply.Status, response)
+	cs.Log.End(logged, reply.ReportedStatus(), response)
 
 	if gaveUp := (*wire.Failure)(nil); errors.As(err, &gaveUp) {
 		return 0, cs.fail(gaveUp, reply, "")

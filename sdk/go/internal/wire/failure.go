@@ -45,8 +45,11 @@ type Failure struct {
 	// fetch it from the database, which is possible only after the failed branch has rolled back. In that case At is
 	// empty, and Pool supplies the name later.
 	At   string
-	Pool interface{ ParticipantName() string }
+	Pool Pool
 }
+
+// A Pool knows the name of its database's participant, or returns "" until it does.
+type Pool interface{ ParticipantName() string }
 
 // Participant returns the participant in which the failure occurred, or "".
 func (f *Failure) Participant() string {

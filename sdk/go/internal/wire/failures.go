@@ -24,6 +24,7 @@ type Failures struct {
 	failure         *Failure
 	veto            *Failure // becomes the failure if the application reports success
 	handlerWasClean bool     // the handler returned before any failure was recorded
+	invalidSQL      Pool     // where the last statement was rejected as invalid, or nil
 }
 
 // NestedFunctionFailed is the failure message recorded when a nested transaction function fails.
@@ -120,6 +121,21 @@ func (fs *Failures) MarkUnavailable() { fs.unavailable.Store(true) }
 
 // Unavailable reports whether MarkUnavailable was called.
 func (fs *Failures) Unavailable() bool { return fs.unavailable.Load() }
+
+// SetInvalidSQL records that the pool's database has rejected the application's last statement as invalid. A nil pool
+// clears the record. Like MarkUnavailable, it affects only the caller's report.
+func (fs *Failures) SetInvalidSQL(at Pool) {
+	fs.mu.Lock()
+	defer fs.mu.Unlock()
+	fs.invalidSQL = at
+}
+
+// InvalidSQL returns the pool that was last passed to SetInvalidSQL.
+func (fs *Failures) InvalidSQL() Pool {
+	fs.mu.Lock()
+	defer fs.mu.Unlock()
+	return fs.invalidSQL
+}
 
 // MarkSlowPool records that the request waited long for a connection, whether or not it got one.
 func (fs *Failures) MarkSlowPool() { fs.slowPool.Store(true) }

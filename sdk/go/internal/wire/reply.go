@@ -28,6 +28,18 @@ type Reply struct {
 	ConnectFailed bool
 }
 
+// statusCanceled is the status of an RPC that was canceled.
+const statusCanceled = 499
+
+// ReportedStatus returns the status for the caller's report, which is 0 if no service has answered. An RPC client gives
+// a call that the application has canceled a status of its own.
+func (reply Reply) ReportedStatus() int {
+	if reply.Status == statusCanceled && len(reply.Receipts) == 0 {
+		return 0
+	}
+	return reply.Status
+}
+
 // A SendFunc sends one request through an adapter's client.
 type SendFunc func(context.Context, Try) Reply
 

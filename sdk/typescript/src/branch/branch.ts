@@ -28,6 +28,7 @@
 import type { EventEmitter } from "node:events";
 import { race } from "../support/time.js";
 import { messageOf } from "../wire/errors.js";
+import type { InvalidSql } from "../wire/failures.js";
 import { MAX_TIMEOUT, millis, qualifierOf } from "../wire/names.js";
 import type { BranchState, Dialect, Protocol } from "./dialect.js";
 import { type IsolationLevel, isolationIn, isStricter } from "./isolation.js";
@@ -76,6 +77,8 @@ export class Branch implements BranchState {
   lost?: Error;
   /** Whether the request's failure occurred in this database. */
   causedFailure = false;
+  /** The last statement that this database rejected as invalid. */
+  invalidSql?: InvalidSql;
   /** Whether the application declared that this work shares no rows with the run's other branches in the database. */
   independent = false;
   /** The branch's isolation level. Undefined if it uses the session's default and that has not been queried yet. */

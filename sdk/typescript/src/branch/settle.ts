@@ -28,7 +28,14 @@ export async function close(branch: Branch): Promise<void> {
     // write would run in a new database transaction and could overwrite a concurrent update, so record the read to let
     // the library detect this case (see reads.ts).
     if (branch.mayHaveRead) await noteProtectedReads(branch);
-    if (branch.causedFailure) await noteFailedParticipant(branch);
+
+    // Let the caller name this database when it reports the rollback.
+    const { failures, inCaller } = branch.scope;
+    if (branch.causedFailure) {
+      const name = await participantName(branch);
+      failures.participant ??= name;
+    }
+    if (branch.invalidSql && inCaller) branch.invalidSql.participant = await participantName(branch);
   }
   branch.release();
 }
@@ -44,10 +51,10 @@ export async function cleanUp(branch: Branch): Promise<void> {
   }
 }
 
-/** Records that this database caused the failure, so that the caller can name it when reporting the rollback. */
-async function noteFailedParticipant(branch: Branch): Promise<void> {
+/** Returns the name of the participant, if it can be found out. The branch must have ended. */
+async function participantName(branch: Branch): Promise<string | undefined> {
   const name = branch.pool.participant ?? (await branch.protocol.participant?.().catch(() => ""));
-  if (name && isParticipant(name)) branch.scope.failures.participant ??= name;
+  return name && isParticipant(name) ? name : undefined;
 }
 
 /** Commits or rolls back a prepared branch. If this fails, the database's agent settles the branch instead. */

@@ -77,6 +77,15 @@ export function isFromDatabase(error: unknown): boolean {
   return Boolean(codes(error).state);
 }
 
+/**
+ * Reports whether the database rejected a statement for its syntax, or for a name that does not exist. A missing
+ * privilege (42501) does not count, because row-level security declines requests with that error.
+ */
+export function isInvalidSql(error: unknown): boolean {
+  const { state = "" } = codes(error);
+  return state.startsWith("42") && state !== "42501";
+}
+
 /** Reports whether the database refused to begin a branch because the same run already has one there. */
 export function isSecondCall(error: unknown): boolean {
   return codes(error).state === "YC001";

@@ -14,9 +14,9 @@ import { duration, within } from "../support/time.js";
 import { checkId } from "../wire/names.js";
 import { loadSigningKeys } from "../wire/signing.js";
 import { ClusterCoordinator } from "./commit.js";
+import { Unreported } from "./counts.js";
 import { Limiter } from "./limiter.js";
 import { LockTimeouts } from "./lock-timeout.js";
-import { Rejections } from "./rejections.js";
 import { callSite } from "./report.js";
 import { DEFAULT_DEADLINE, MAX_DEADLINE, Transaction } from "./retry.js";
 import { testMode } from "./test-mode.js";
@@ -47,7 +47,7 @@ export class Client {
   readonly #options: ClusterOptions;
   readonly #signingKey?: KeyObject;
   readonly #limiter = new Limiter();
-  readonly #rejections = new Rejections();
+  readonly #unreported = new Unreported();
   readonly #lockTimeouts = new LockTimeouts();
   readonly #warned = new Set<string>();
   #cluster?: ClusterCoordinator;
@@ -62,7 +62,7 @@ export class Client {
   #coordinator(): Coordinator {
     if (testMode.cluster) return testMode.cluster;
 
-    this.#cluster ??= new ClusterCoordinator(new Cluster(new Transport(this.#options)), this.#rejections);
+    this.#cluster ??= new ClusterCoordinator(new Cluster(new Transport(this.#options)), this.#unreported);
     return this.#cluster;
   }
 
@@ -70,7 +70,7 @@ export class Client {
     const client = {
       coordinator: this.#coordinator(),
       limiter: this.#limiter,
-      rejections: this.#rejections,
+      unreported: this.#unreported,
       lockTimeouts: this.#lockTimeouts,
       warned: this.#warned,
       signingKey: this.#signingKey,

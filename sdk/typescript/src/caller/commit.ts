@@ -14,7 +14,7 @@ import type { Request } from "../request/request.js";
 import { within } from "../support/time.js";
 import { ConcordatError, messageOf } from "../wire/errors.js";
 import { MAX_RECEIPTS, participantOf, randomName } from "../wire/names.js";
-import type { Rejections } from "./rejections.js";
+import type { Unreported } from "./counts.js";
 import type { Report } from "./report.js";
 import { type Coordinator, type Decision, type Outcome, type Result, Retry, type RunPlan } from "./transaction.js";
 
@@ -24,12 +24,12 @@ export class ClusterCoordinator implements Coordinator {
 
   constructor(
     readonly cluster: Cluster,
-    private readonly rejections: Rejections,
+    private readonly unreported: Unreported,
   ) {}
 
   async begin(plan: RunPlan, signal: AbortSignal): Promise<Decision> {
     const status = await this.cluster.ready(signal, plan.id);
-    const decision = new ClusterDecision(this.cluster, this.rejections, status, plan, signal);
+    const decision = new ClusterDecision(this.cluster, this.unreported, status, plan, signal);
     await decision.checkChosenId();
     return decision;
   }
@@ -54,7 +54,7 @@ class ClusterDecision implements Decision {
 
   constructor(
     private readonly cluster: Cluster,
-    private readonly rejections: Rejections,
+    private readonly unreported: Unreported,
     private readonly status: Status,
     private readonly plan: RunPlan,
     private readonly signal: AbortSignal,
@@ -120,12 +120,12 @@ class ClusterDecision implements Decision {
   }
 
   report(report: Report): Promise<void> {
-    return this.cluster.tryOnce(`/${this.id}:report`, { report: this.rejections.moveInto(report) });
+    return this.cluster.tryOnce(`/${this.id}:report`, { report: this.unreported.moveInto(report) });
   }
 
   async commit(request: Request, report: Report): Promise<Result> {
     const { id, plan } = this;
-    if (request.onePhase) return onePhaseResult(id, request.onePhase);
+    if (request.onePhase) return this.#countSuccess(onePhaseResult(id, request.onePhase));
 
     const body: Submission = {
       id,
@@ -145,13 +145,19 @@ class ClusterDecision implements Decision {
     const nothingToCommit = body.receipts.length + body.own_receipts.length + body.branches.length === 0;
     if (nothingToCommit) {
       if (request.exposed) await this.#release(request); // a failed call may have left a branch
-      return resultOf(id, {});
+      return this.#countSuccess(resultOf(id, {}));
     }
 
-    body.report = this.rejections.moveInto(plan.onlyPayloads ? undefined : report);
+    body.report = this.unreported.moveInto(plan.onlyPayloads ? undefined : report);
     const answer = await this.#submit(request, body);
     checkHeuristic(id, answer);
     return resultOf(id, answer);
+  }
+
+  /** Records that the transaction has succeeded without a Submit, and returns its result. */
+  #countSuccess(result: Result): Result {
+    if (!this.plan.onlyPayloads) this.unreported.successes.add(this.plan.label);
+    return result;
   }
 
   /** Sends the Submit, and applies the decision to the caller's own branches. Returns only if the run committed. */

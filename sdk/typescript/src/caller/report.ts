@@ -25,7 +25,7 @@ const MAX_NAME = 100;
 const MAX_CALLS = 16;
 
 /** Returns the end of a long name, which is its most specific part. */
-export const shortName = (name: string) => [...name].slice(-MAX_NAME).join("");
+export const shortName = (name: string) => (name.length > MAX_NAME ? [...name].slice(-MAX_NAME).join("") : name);
 
 /** Converts milliseconds to the cluster's duration format, such as "1.250s". */
 export const formatDuration = (ms: number) => `${(ms / 1000).toFixed(3)}s`;
@@ -60,15 +60,22 @@ const CONFLICTS: Record<ConflictKind, string> = {
 
 /** Returns the failure code to report for a run that failed before it asked the cluster to commit. */
 export function failureOf({ failures, signal }: Request, error: unknown): string {
-  const { conflict = "other", unavailable } = failures;
+  const { conflict = "other", unavailable, invalidSql } = failures;
+  const rootCause = unavailable ? "UNAVAILABLE" : invalidSql && "INVALID_SQL";
 
   // A failure that the library recorded, such as a deadlock, takes precedence over the function's own error.
   const failure = failures.overriding(error);
   if (failure?.kind === "conflict") return CONFLICTS[conflict];
-  if (failure?.kind === "rollback-only" && unavailable) return "UNAVAILABLE";
+  if (failure?.kind === "rollback-only" && rootCause) return rootCause;
   if (failure) return failure.kind.toUpperCase().replace("-", "_");
-  if (!signal.aborted) return unavailable ? "UNAVAILABLE" : "APPLICATION_ERROR";
+  if (!signal.aborted) return rootCause ?? "APPLICATION_ERROR";
   return signal.reason instanceof ConcordatError && signal.reason.kind === "timeout" ? "RUN_TIMEOUT" : "CANCELED";
+}
+
+/** Returns the participant to report with the result of `failureOf`. Call it after the rollback. */
+export function participantAtFault({ failures }: Request, failure: string): string | undefined {
+  if (failure === "INVALID_SQL") return failures.invalidSql?.participant;
+  return failures.failure?.participant ?? failures.participant;
 }
 
 /** Returns the file and line from which a function was called, such as "checkout.js:12". */

@@ -182,7 +182,7 @@ export class Transaction<T> {
     } catch (error) {
       if (options.signal?.aborted) throw error;
       if (!lastError) {
-        client.rejections.add(name);
+        client.unreported.rejections.add(name);
         throw error;
       }
 

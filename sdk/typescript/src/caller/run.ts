@@ -12,10 +12,10 @@ import { race } from "../support/time.js";
 import type { LoggedCall } from "../wire/call-log.js";
 import { ConcordatError } from "../wire/errors.js";
 import { participantOf, randomName } from "../wire/names.js";
+import type { Unreported } from "./counts.js";
 import type { Limiter, Permit } from "./limiter.js";
 import type { LockTimeouts } from "./lock-timeout.js";
-import type { Rejections } from "./rejections.js";
-import { type Failure, failureOf, type Report } from "./report.js";
+import { type Failure, failureOf, participantAtFault, type Report } from "./report.js";
 import { type Coordinator, type Decision, type Result, Retry, type RunPlan, type Work } from "./transaction.js";
 
 /**
@@ -30,7 +30,7 @@ const TEST_TIMEOUT = 3_600_000;
 export interface Shared {
   coordinator: Coordinator;
   limiter: Limiter;
-  rejections: Rejections;
+  unreported: Unreported;
   lockTimeouts: LockTimeouts;
   /**
    * The names of the transactions that have already triggered the warning about too many PostgreSQL subtransactions.
@@ -108,7 +108,7 @@ export class Run<T> {
       await request.drainBriefly();
       await decision.rollBack(request);
       this.attempt.permit.exhausted = request.failures.exhaustedResource;
-      this.history.failure = { failure, participant: request.failure?.participant ?? request.failures.participant };
+      this.history.failure = { failure, participant: participantAtFault(request, failure) };
       await request.effects.runCallbacks("rollback");
       throw reported;
     });

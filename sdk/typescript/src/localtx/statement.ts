@@ -3,7 +3,7 @@
 // branch must be prepared, and whether its connection can safely return to the pool.
 
 import type { Branch } from "../branch/branch.js";
-import { conflictOf, isRefusedCommit } from "../branch/sql-error.js";
+import { conflictOf, isInvalidSql, isRefusedCommit } from "../branch/sql-error.js";
 import { Snapshot } from "./snapshot.js";
 import { type Statement, UNKNOWN_SETTING } from "./sqltext/sqltext.js";
 
@@ -72,10 +72,14 @@ export class Statements {
     try {
       const result = await branch.send(query);
       branch.modifiedRows ||= statement.modifiesRows;
+      branch.scope.failures.invalidSql = undefined;
       return result;
     } catch (cause) {
       branch.seemsWritten = true;
       this.noteMayHaveWritten();
+
+      branch.invalidSql = isInvalidSql(cause) ? {} : undefined;
+      branch.scope.failures.invalidSql = branch.invalidSql;
 
       // A conflict fails the whole run. The exception is a lock timeout that the application asked for, as with NOWAIT
       // (the `own-wait` trait), because the application expects to handle that error.

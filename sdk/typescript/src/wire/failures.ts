@@ -20,6 +20,11 @@ export type ConflictKind = keyof typeof CONFLICTS;
 
 export const isConflictKind = (word: string): word is ConflictKind => Object.hasOwn(CONFLICTS, word);
 
+/** A statement that the database rejected as invalid. Its branch fills in the participant after the rollback. */
+export interface InvalidSql {
+  participant?: string;
+}
+
 /**
  * Collects the failures of one request. The lower layers share this object, so that they can fail the run without
  * depending on the request itself.
@@ -36,6 +41,8 @@ export class Failures {
   participant?: string;
   /** Whether a database or service was unavailable. This is used only for diagnostics, and does not fail the run. */
   unavailable = false;
+  /** Set if the application's last statement was invalid. This too is used only for diagnostics. */
+  invalidSql?: InvalidSql;
   /** Whether the request waited long for a connection, whether or not it got one. */
   slowPool = false;
   /** The first reason passed to `forbidSuccess`. */

@@ -25,6 +25,8 @@ import (
 // grpcReplicas returns the addresses of two replicas of a gRPC service in this process.
 var grpcReplicas func() ([]string, error)
 
+var grpcCodes = map[failure]codes.Code{http.StatusNotFound: codes.NotFound, http.StatusInternalServerError: codes.Internal, http.StatusServiceUnavailable: codes.Unavailable}
+
 // grpcConns has a connection for each list of replicas, which it uses in turn.
 var grpcConns sync.Map
 
@@ -36,8 +38,8 @@ func init() {
 	})
 }
 
-// serveGRPC starts a replica. Its one method runs a list of steps, and returns the report. Status 503 of the step fail
-// becomes UNAVAILABLE.
+// serveGRPC starts a replica. Its one method runs a list of steps, and returns the report. The statuses 404, 500 and
+// 503 of the step fail become NOT_FOUND, INTERNAL and UNAVAILABLE.
 func serveGRPC(level sql.IsolationLevel) (string, error) {
 	replica, err := concordat.NewService(concordat.ServiceConfig{Name: "grpc", Default: concordat.Route{Incoming: concordat.Accept, Isolation: level}})
 	if err != nil {
@@ -51,8 +53,9 @@ func serveGRPC(level sql.IsolationLevel) (string, error) {
 		if err == nil {
 			err = scope{report: results}.run(ctx, steps)
 		}
-		if errors.Is(err, failure(http.StatusServiceUnavailable)) {
-			err = status.Error(codes.Unavailable, err.Error())
+		failed, _ := errors.AsType[failure](err)
+		if code, ok := grpcCodes[failed]; ok {
+			err = status.Error(code, err.Error())
 		}
 		return wrapperspb.Bytes(results.encode()), err
 	}

@@ -39,6 +39,7 @@ from .sqlerror import (
     COMMITTED_BY_APPLICATION,
     CONFLICTS,
     IMPLICIT_COMMIT,
+    IN_FAILED_TRANSACTION,
     NO_ROUTINE,
     REFUSED,
     REPORTS_ROLLBACK,
@@ -46,8 +47,9 @@ from .sqlerror import (
     can_follow_commit,
     error_code,
     is_disconnection,
+    is_invalid_sql,
 )
-from .state import RunState
+from .state import InvalidSql, RunState
 from .statement import Statement
 
 T = TypeVar("T")
@@ -121,6 +123,7 @@ class Branch(ABC):
         self._independent = False
         self.twin: Database | None = None  # another pool for the same database, used by the same request or hold
         self._failure: Failure | None = None  # the run's failure, if this database caused it
+        self._invalid_sql: InvalidSql | None = None  # the last statement that this database rejected as invalid
         self.is_writer = False  # a statement in this or an earlier call looked like a write
         # True if a statement has changed the session's state, for example with SET.
         self.changed_session = False
@@ -248,6 +251,8 @@ class Branch(ABC):
                     self._settled = self._settle(commit)
                 if self._failure:
                     self._failure.participant = self._participant_name()
+                if self._invalid_sql and self.state.in_caller:
+                    self._invalid_sql.participant = self._participant_name()
 
                 # Do not reuse a held connection whose session was changed. For example, if one call runs SET ROLE and
                 # the next runs RESET ROLE, rolling back the second call would leave the role set.
@@ -427,6 +432,11 @@ class Branch(ABC):
         try:
             yield
         except Exception as error:
+            if is_invalid_sql(error):
+                self.state.invalid_sql = self._invalid_sql = InvalidSql()
+            elif error_code(error) != IN_FAILED_TRANSACTION:  # that only follows from an earlier error
+                self.state.invalid_sql = None
+
             # A lock timeout normally fails the run, but not if the application asked for it, as with NOWAIT.
             expects_timeout = self._limits_own_waits or "own-wait" in statement.traits
             if not (expects_timeout and CONFLICTS.get(error_code(error)) == LOCK_TIMEOUT):
@@ -442,6 +452,8 @@ class Branch(ABC):
                 self._interrupt = None
         self._limits_own_waits |= "own-wait" in statement.traits and statement.changes_settings
         self._changed_rows |= statement.is_dml
+        if not statement.savepoint:  # an ORM rolls back to its savepoint after an error
+            self.state.invalid_sql = None
 
     def notice(self, error: Exception) -> None:
         """Fail the run if a database error requires it. The application might otherwise catch and hide the error."""

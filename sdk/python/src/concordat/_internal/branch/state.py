@@ -11,12 +11,20 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 
 from ..runtime import Runtime
 from ..wire.errors import JOB_ADVICE, Error, NoTransactionError, RollbackOnlyError, RunTimeoutError
 from ..wire.failure import Failure
 from ..wire.signing import TransactionHeader
 from .isolation import Isolation
+
+
+@dataclass
+class InvalidSql:
+    """A statement that the database rejected as invalid. Its branch fills in the participant after the rollback."""
+
+    participant: str = ""
 
 
 class RunState:
@@ -65,6 +73,8 @@ class RunState:
         # True if a database or service was unavailable. If the run then fails, the diagnostic report to the cluster
         # gives an outage as the cause.
         self.unavailable = False
+        # Set if the application's last statement was invalid. This too affects only the report.
+        self.invalid_sql: InvalidSql | None = None
         # True if the request waited long for a connection, whether or not it got one.
         self.slow_pool = False
         self.ended = False  # the request accepts no more work

@@ -287,7 +287,7 @@ def _begin(client: Client | None, runtime: Runtime, options: Options) -> Transac
     client, attempts = client or default_client(), Attempts(runtime, options)
     process = os.getpid()
     limiter = client._limiters.get(process) or client._limiters.setdefault(process, Limiter())
-    committer = Committer(client._cluster, attempts, limiter.rejections)
+    committer = Committer(client._cluster, attempts, limiter.unreported)
     return Transaction(attempts, committer, client._keys, client._deadlocks, limiter)
 
 

@@ -19,8 +19,8 @@ from ..cluster.nodes import Json, Status
 from ..runtime import Backoff
 from ..wire.errors import AbortedError, AlreadyCommittedError, ClusterError, ConflictError, Error, UnknownOutcomeError
 from ..wire.names import participant_of
+from .counts import Unreported
 from .options import Outcome, Result
-from .rejections import Rejections
 from .report import Report
 from .run import Attempts, RequestedCommit, RetryError, Run
 
@@ -44,15 +44,15 @@ def _outcome(id: str, answer: Json) -> Outcome:
 class Committer:
     """Talks to the cluster on behalf of one transaction. Its methods raise RetryError if a new run may succeed."""
 
-    def __init__(self, cluster: Cluster, attempts: Attempts, rejections: Rejections) -> None:
+    def __init__(self, cluster: Cluster, attempts: Attempts, unreported: Unreported) -> None:
         self._cluster = cluster
         self._attempts = attempts
-        self._rejections = rejections
+        self._unreported = unreported
         # The id that the application chose as an idempotency key, or None if the library generates the ids.
         self._chosen_id = attempts.options.id
         # The cluster's status at the start of the current run, or None before the first run.
         self._start: Status | None = None
-        self.report = Report(cluster, attempts, rejections)
+        self.report = Report(cluster, attempts, unreported)
 
     async def get(self, id: str) -> Outcome:
         self._start = await self._cluster.admit(self._attempts.runtime, self._attempts.deadline)
@@ -105,7 +105,7 @@ class Committer:
     async def submit_payloads(self, branches: list[Json], id: str, since: str) -> Result[None]:
         """Commit a transaction that consists only of payloads."""
         body: Json = {"since": since, "branches": branches}
-        if report := self._rejections.take():
+        if report := self._unreported.take():
             body["report"] = report
 
         tries = Tries()
@@ -126,6 +126,7 @@ class Committer:
                 raise self._unknown_in_one_phase(run)
 
             if run.one_phase is OnePhaseOutcome.COMMITTED:  # even if the run has since timed out or been cancelled
+                self.report.count_success()
                 result = Result(None, run.id, one_phase=True)
             elif prepared and not run.cancelled:
                 self.report.is_logged = True
@@ -186,6 +187,7 @@ class Committer:
     async def _commit(self, run: Run) -> Result[None]:
         """Submit a prepared run, and apply the cluster's decision to the caller's own branches."""
         if not run.all_receipts() and not run.payloads:
+            self.report.count_success()
             return Result(None, run.id)
 
         own, tries = run.own_receipts(), Tries()

@@ -19,7 +19,7 @@ from ..context import ENCLOSED, context
 from ..log import logger
 from ..runtime import Runtime
 from ..wire.errors import OverloadedError
-from .rejections import Rejections
+from .counts import Unreported
 
 # Submitted transactions share one name. They use no pool that could report exhaustion, so their limit is finite from
 # the start. Each costs the cluster a TLS handshake, so the limit grows back as slowly as it can within a minute.
@@ -52,7 +52,7 @@ class Limiter:
     """Grants permits to the threads and tasks of one process."""
 
     def __init__(self) -> None:
-        self.rejections = Rejections()
+        self.unreported = Unreported()
         self._mutex = threading.Lock()
         self._limits: dict[str, _Limit] = {}  # only for the names that have a run in progress
         self._rejected = 0  # the runs that were not admitted, of all names

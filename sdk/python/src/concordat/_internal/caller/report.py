@@ -9,11 +9,12 @@ from __future__ import annotations
 
 import time
 
+from ..branch.state import RunState
 from ..cluster.client import Cluster
 from ..cluster.nodes import Json
 from ..wire.call_log import CallLog, LoggedCall
 from ..wire.errors import AbortedError, AlreadyCommittedError, UnknownOutcomeError
-from .rejections import MAX_NAME, Rejections
+from .counts import MAX_NAME, Unreported
 from .run import Attempts
 
 _MAX_CALLS = 16
@@ -27,10 +28,10 @@ def _describe(call: LoggedCall) -> Json:
 class Report:
     """Collects the diagnostics for one transaction, across all its runs."""
 
-    def __init__(self, cluster: Cluster, attempts: Attempts, rejections: Rejections) -> None:
+    def __init__(self, cluster: Cluster, attempts: Attempts, unreported: Unreported) -> None:
         self._cluster = cluster
         self._attempts = attempts
-        self._rejections = rejections
+        self._unreported = unreported
         self._last_failure: Json = {}
 
         # The id and the outgoing calls of the most recent run.
@@ -49,8 +50,8 @@ class Report:
         }
 
     def body_to_send(self) -> Json:
-        """Return the report for a request that is about to be sent. It takes the client's unreported rejections."""
-        return self.body() | self._rejections.take()
+        """Return the report for a request that is about to be sent. It takes the client's unreported counts."""
+        return self.body() | self._unreported.take()
 
     def _body_with_calls(self) -> Json:
         calls = self.last_calls.calls
@@ -59,6 +60,19 @@ class Report:
 
     def note_failure(self, kind: str, participant: str = "") -> None:
         self._last_failure = {"failure": kind, **({"participant": participant} if participant else {})}
+
+    def note_unexplained_failure(self, state: RunState, kind: str, participant: str = "") -> None:
+        """Record APPLICATION_ERROR or ROLLBACK_ONLY, unless an outage or invalid SQL explains the failure."""
+        if state.unavailable:
+            self.note_failure("UNAVAILABLE", participant)
+        elif state.invalid_sql:
+            self.note_failure("INVALID_SQL", state.invalid_sql.participant)
+        else:
+            self.note_failure(kind, participant)
+
+    def count_success(self) -> None:
+        """Record that the transaction has succeeded without a Submit."""
+        self._unreported.successes.add(self._attempts.options.name)
 
     async def send_rollback(self, error: BaseException) -> None:
         """Report a rollback that the cluster has not logged, so that ``tx list`` and the console can show it."""

@@ -245,7 +245,7 @@ class Transaction:
             return await self._limiter.acquire(self._attempts.runtime, name, now - arrived, self._max_wait(now))
         except OverloadedError as error:
             if not self._last_error:
-                self._limiter.rejections.add(name)
+                self._limiter.unreported.rejections.add(name)
                 error.id = self._chosen_id
                 raise
 
@@ -315,7 +315,7 @@ class Transaction:
         # The run was rolled back. Raise the function's own exception, unless the library has recorded a deeper cause.
         if raised and not run.state.failure_overrides(raised):
             self._report.was_raised_by_function = True
-            self._report.note_failure("UNAVAILABLE" if run.state.unavailable else "APPLICATION_ERROR")
+            self._report.note_unexplained_failure(run.state, "APPLICATION_ERROR")
             if isinstance(raised, Exception) and not run.in_test_mode:
                 _add_note(raised, f"concordat: transaction {id} was rolled back")
             raise raised
@@ -341,8 +341,10 @@ class Transaction:
 
     def _record_failure(self, run: Run, failure: Failure) -> None:
         """Add the failure to the report for the cluster, and track suspected deadlocks and duplicate calls."""
-        is_outage = failure.kind is RollbackOnlyError and run.state.unavailable
-        self._report.note_failure("UNAVAILABLE" if is_outage else failure.reported_kind, failure.participant)
+        if failure.kind is RollbackOnlyError:
+            self._report.note_unexplained_failure(run.state, failure.reported_kind, failure.participant)
+        else:
+            self._report.note_failure(failure.reported_kind, failure.participant)
 
         if failure.is_lock_timeout and run.detects_deadlocks:
             self._deadlocks.add(self._attempts.options.name)

@@ -13,8 +13,8 @@ from ..cluster.nodes import Json
 from ..request.testmode import Mode
 from ..wire.errors import AlreadyCommittedError, ClusterError, ConflictError
 from .commit import Committer
+from .counts import Unreported
 from .options import Outcome, Result
-from .rejections import Rejections
 from .run import Attempts, RetryError, Run
 
 
@@ -22,7 +22,7 @@ class CommitterInTestMode(Committer):
     """A Committer that simulates the cluster in memory."""
 
     def __init__(self, mode: Mode, attempts: Attempts) -> None:
-        super().__init__(Cluster([]), attempts, Rejections())
+        super().__init__(Cluster([]), attempts, Unreported())
         self._mode = mode
 
     async def get(self, id: str) -> Outcome:

@@ -76,6 +76,7 @@ final class Grpc extends Rpc {
             400, Status.INVALID_ARGUMENT,
             401, Status.UNAUTHENTICATED,
             403, Status.PERMISSION_DENIED,
+            404, Status.NOT_FOUND,
             405, Status.UNIMPLEMENTED,
             409, Status.ABORTED,
             421, Status.FAILED_PRECONDITION,

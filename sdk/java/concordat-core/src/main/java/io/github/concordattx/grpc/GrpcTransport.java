@@ -85,12 +85,8 @@ final class GrpcTransport<Q, R> implements Transport<GrpcTransport.Outcome<R>> {
 
         // The only message without a body is the library's request to prepare or roll back the hold.
         Outcome<R> outcome = message.hasBody() ? call(headers, ofRun) : endHold(headers, ofRun);
-        return new Response<>(
-                outcome,
-                Wire.toHttp(outcome.status),
-                Wire.headers(outcome.trailers),
-                outcome.status::toString,
-                () -> {});
+        int status = message.hasBody() ? Wire.callToHttp(outcome.status) : Wire.toHttp(outcome.status);
+        return new Response<>(outcome, status, Wire.headers(outcome.trailers), outcome.status::toString, () -> {});
     }
 
     void cancel(Throwable cause) {

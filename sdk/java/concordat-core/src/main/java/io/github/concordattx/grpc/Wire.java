@@ -54,10 +54,26 @@ final class Wire {
             421, Status.Code.FAILED_PRECONDITION,
             429, Status.Code.RESOURCE_EXHAUSTED);
 
+    /**
+     * Overrides {@link #toHttp} for an application's call, so that the caller's report tells a service that declines
+     * (4xx) from one that is broken (5xx). It does not apply to the request that ends a hold, whose status decides
+     * whether the run is retried.
+     */
+    private static final Map<Status.Code, Integer> CALL_STATUSES = Map.of(
+            Status.Code.CANCELLED, 499,
+            Status.Code.NOT_FOUND, 404,
+            Status.Code.ALREADY_EXISTS, 409,
+            Status.Code.OUT_OF_RANGE, 400,
+            Status.Code.UNIMPLEMENTED, 501);
+
     private Wire() {}
 
     static Status toStatus(int httpStatus) {
         return CODES.getOrDefault(httpStatus, Status.Code.INTERNAL).toStatus();
+    }
+
+    static int callToHttp(Status status) {
+        return CALL_STATUSES.getOrDefault(status.getCode(), toHttp(status));
     }
 
     static int toHttp(Status status) {

@@ -54,6 +54,15 @@ final class Tries {
             answered = receipts != null || !isOutage(response.getException());
         }
 
+        /**
+         * Returns whether the service method ran and threw an exception, which is how a Dubbo provider declines. Dubbo's
+         * own errors have no receipts. The request that ends a hold runs no such method, and its status decides whether
+         * the run is retried.
+         */
+        private boolean hasDeclined() {
+            return !succeeded && receipts != null && !invocation.getMethodName().equals(Wire.END_OF_HOLD);
+        }
+
         /** Detects timeouts and network errors, which the Triple protocol reports as synthetic responses. */
         private static boolean isOutage(Throwable error) {
             return error instanceof RpcException e && (e.isTimeout() || e.isNetwork());
@@ -134,7 +143,7 @@ final class Tries {
             case "refused" -> 403;
             case "elsewhere" -> 421;
             case "busy" -> 429;
-            default -> 500;
+            default -> last.hasDeclined() ? 422 : 500;
         };
     }
 }

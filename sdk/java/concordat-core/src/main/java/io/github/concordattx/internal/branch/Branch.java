@@ -115,6 +115,8 @@ public final class Branch {
     private boolean independent;
     /** The run's first failure in this database, or null. */
     private Failure ownFailure;
+    /** The last statement that this database rejected as invalid, or null. */
+    private RunState.InvalidSql invalidSql;
 
     /** Whether an earlier call in the same hold began the database transaction. */
     private volatile boolean continued;
@@ -331,6 +333,11 @@ public final class Branch {
                 // The branch was not refused, so the error means that the connection was lost. That may have happened
                 // during the application's own statement, so give the application the driver's original error.
                 throw e;
+            }
+
+            if (!Dialect.followsFromEarlierError(e)) {
+                invalidSql = Dialect.isInvalidSql(e) ? new RunState.InvalidSql() : null;
+                run.setInvalidSql(invalidSql);
             }
 
             // Conflicts fail the run, except for a lock timeout that the application asked for, as with NOWAIT. The
@@ -733,6 +740,9 @@ public final class Branch {
         }
         if (ownFailure != null && ownFailure.participant().isEmpty()) {
             run.locate(ownFailure, dialect.participant());
+        }
+        if (invalidSql != null && run.role == RunState.Role.CALLER) {
+            invalidSql.participant = dialect.participant();
         }
     }
 

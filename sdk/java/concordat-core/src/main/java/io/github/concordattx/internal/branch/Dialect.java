@@ -249,6 +249,20 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
         return List.of();
     }
 
+    /**
+     * Returns whether the database rejected a statement for its syntax, or for a name that does not exist. A missing
+     * privilege (42501) does not count, because row-level security declines requests with that error.
+     */
+    static boolean isInvalidSql(SQLException error) {
+        String state = error.getSQLState();
+        return state != null && state.startsWith("42") && !state.equals("42501");
+    }
+
+    /** Returns whether a statement was refused because an earlier one had aborted the transaction. */
+    static boolean followsFromEarlierError(SQLException error) {
+        return "25P02".equals(error.getSQLState());
+    }
+
     /** After the branch has ended, returns the name of its participant, or "" if that is unknown. */
     String participant() {
         return receipt != null ? receipt.participant() : Objects.requireNonNullElse(pool.participant, "");

@@ -21,19 +21,19 @@ import java.util.Map;
 public final class ClusterCoordinator implements Coordinator {
     private final ClusterClient cluster;
     private final Tracing tracing;
-    private final Rejections rejections = new Rejections();
+    private final Unreported unreported = new Unreported();
     private final Retry retry;
 
     public ClusterCoordinator(ClusterClient cluster, Keys keys, Tracing tracing) {
         this.cluster = cluster;
-        retry = new Retry(cluster, keys, rejections);
+        retry = new Retry(cluster, keys, unreported);
         this.tracing = tracing;
     }
 
     /** Runs a transaction function, with all its retries, inside one tracing span. */
     @Override
     public <T, E extends Throwable> Result<T> call(Options options, Work<T, E> function) throws E {
-        Report report = new Report(options.name(), rejections);
+        Report report = new Report(options.name(), unreported);
         Trace trace = Trace.start(tracing, "concordat.transaction", null);
 
         boolean committed = false;
@@ -73,7 +73,7 @@ public final class ClusterCoordinator implements Coordinator {
         String id = options.idFor(status);
 
         Map<String, Object> body = Run.submission(id, options.id() != null, status, payloads);
-        Map<String, Object> report = rejections.take();
+        Map<String, Object> report = unreported.take();
         if (!report.isEmpty()) {
             body.put("report", report);
         }

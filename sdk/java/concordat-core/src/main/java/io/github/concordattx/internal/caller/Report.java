@@ -6,6 +6,7 @@ import io.github.concordattx.internal.request.Request;
 import io.github.concordattx.internal.support.Timers;
 import io.github.concordattx.internal.wire.CallLog;
 import io.github.concordattx.internal.wire.Failure;
+import io.github.concordattx.internal.wire.RunState;
 import io.github.concordattx.internal.wire.Trace;
 import io.github.concordattx.internal.wire.UnknownOutcomes;
 import java.math.BigDecimal;
@@ -23,7 +24,7 @@ final class Report {
     private static final int MAX_CALLS = 16;
 
     private final String name;
-    private final Rejections rejections;
+    private final Unreported unreported;
     private final long start = Timers.now();
     private int runs;
     /** The kind of the latest failure, such as DEADLOCK, or null. It is kept even if a retry commits. */
@@ -39,9 +40,9 @@ final class Report {
     /** Whether a separate report is needed, because the cluster has no record of the latest run's rollback. */
     private boolean mustReport;
 
-    Report(String name, Rejections rejections) {
+    Report(String name, Unreported unreported) {
         this.name = shortName(name);
-        this.rejections = rejections;
+        this.unreported = unreported;
     }
 
     /** Truncates a long name at the front, because a qualified method name is most specific at its end. */
@@ -61,8 +62,11 @@ final class Report {
     /** Records an exception thrown by the transaction function, or an interrupt or exception during the prepare. */
     void functionFailed(Request request, Throwable error) {
         boolean cancelled = Thread.currentThread().isInterrupted() || error instanceof InterruptedException;
-        String kind = request.run.wasUnavailable() ? "UNAVAILABLE" : "APPLICATION_ERROR";
-        set(cancelled ? "CANCELED" : kind, "", true);
+        if (cancelled) {
+            set("CANCELED", "", true);
+        } else {
+            setUnexplained(request.run, "APPLICATION_ERROR", "");
+        }
     }
 
     /** Records a failure raised by the library or the cluster, and whether the cluster still needs to be told. */
@@ -80,9 +84,12 @@ final class Report {
         } else if (request.run.hasTimedOut()) {
             set("RUN_TIMEOUT", "", true);
         } else if (request.run.failure() != null) {
-            Failure.Kind kind = request.run.failure().kind();
-            boolean isOutage = kind == Failure.Kind.ROLLBACK_ONLY && request.run.wasUnavailable();
-            set(isOutage ? "UNAVAILABLE" : kind.name(), request.run.failure().participant(), true);
+            Failure recorded = request.run.failure();
+            if (recorded.kind() == Failure.Kind.ROLLBACK_ONLY) {
+                setUnexplained(request.run, recorded.kind().name(), recorded.participant());
+            } else {
+                set(recorded.kind().name(), recorded.participant(), true);
+            }
         } else if (error instanceof ConcordatException.Conflict refused) {
             // The run itself recorded no failure, so this conflict is the cluster's refusal to commit it.
             set(Failure.Kind.OTHER_CONFLICT.name(), refused.participant(), true);
@@ -92,13 +99,30 @@ final class Report {
         }
     }
 
+    /** Records that the transaction has succeeded without a Submit. */
+    void countSuccess() {
+        unreported.successes.add(name, 1);
+    }
+
+    /** Records APPLICATION_ERROR or ROLLBACK_ONLY, unless an outage or invalid SQL explains the failure. */
+    private void setUnexplained(RunState run, String kind, String where) {
+        RunState.InvalidSql invalidSql = run.invalidSql();
+        if (run.wasUnavailable()) {
+            set("UNAVAILABLE", where, true);
+        } else if (invalidSql != null) {
+            set("INVALID_SQL", invalidSql.participant, true);
+        } else {
+            set(kind, where, true);
+        }
+    }
+
     private void set(String kind, String where, boolean unknownToCluster) {
         failure = kind;
         participant = where;
         mustReport = unknownToCluster;
     }
 
-    /** Returns the summary for a request that is about to be sent. It takes the client's unreported rejections. */
+    /** Returns the summary for a request that is about to be sent. It takes the client's unreported counts. */
     Map<String, Object> toJson() {
         String duration = formatDuration(Timers.now() - start);
         Map<String, Object> fields = new HashMap<>(Map.of("name", name, "duration", duration, "retries", runs - 1));
@@ -106,7 +130,7 @@ final class Report {
             fields.put("failure", failure);
             fields.put("participant", participant);
         }
-        fields.putAll(rejections.take());
+        fields.putAll(unreported.take());
         return fields;
     }
 

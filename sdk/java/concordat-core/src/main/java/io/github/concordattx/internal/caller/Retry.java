@@ -35,16 +35,16 @@ final class Retry {
 
     private final ClusterClient cluster;
     private final Keys keys;
-    private final Rejections rejections;
+    private final Unreported unreported;
     private final LockTimeouts lockTimeouts = new LockTimeouts();
     private final Limiter limiter = new Limiter(Timers::now);
     /** The warnings already logged, keyed by transaction name and message. */
     private final Set<String> warned = ConcurrentHashMap.newKeySet();
 
-    Retry(ClusterClient cluster, Keys keys, Rejections rejections) {
+    Retry(ClusterClient cluster, Keys keys, Unreported unreported) {
         this.cluster = cluster;
         this.keys = keys;
-        this.rejections = rejections;
+        this.unreported = unreported;
     }
 
     <T, E extends Throwable> Result<T> run(Options options, Work<T, E> function, Report report, Trace trace) throws E {
@@ -177,7 +177,7 @@ final class Retry {
             return limiter.acquire(name, options.id(), now - arrived, maxWait(options, deadline - now, isRetry));
         } catch (ConcordatException.Overloaded e) {
             if (!isRetry) {
-                rejections.add(name);
+                unreported.rejections.add(name, 1);
             }
             throw e;
         }

@@ -183,6 +183,7 @@ final class Run {
             giveUpIfFailed();
         }
         outcome = Outcome.COMMIT;
+        report.countSuccess();
         return ofBranch.committed();
     }
 
@@ -277,6 +278,7 @@ final class Run {
         // A run that only read has nothing for the cluster to decide.
         if (!hasReceipts && request.effects.payloads().isEmpty()) {
             outcome = Outcome.COMMIT;
+            report.countSuccess();
             return List.of();
         }
 
@@ -376,7 +378,7 @@ final class Run {
             body.put("own_receipts", texts(ownReceipts));
         }
 
-        // The cluster ignores the report of a repeated Submit, so that must not take any newer rejections.
+        // The cluster ignores the report of a repeated Submit, so that must not take any newer counts.
         if (submittedReport == null) {
             submittedReport = report.toJson();
         }

@@ -158,7 +158,7 @@ public final class Session {
 
     /** Executes an application statement. {@code statement} is null for driver methods that do not use one. */
     public <T> T execute(SqlText text, Statement statement, Work<T, SQLException> method) throws SQLException {
-        return use(() -> {
+        T result = use(() -> {
             admit(text);
             branch.beforeStatement(text);
             local.calls.beforeStatement(branch, text);
@@ -175,6 +175,11 @@ public final class Session {
             }
             return overlap.execute(this, open, text, statement, method);
         });
+
+        if (text.savepoints().isEmpty()) { // An ORM rolls back to its savepoint after an error.
+            run.setInvalidSql(null);
+        }
+        return result;
     }
 
     private SavepointTransaction openTransaction() {

@@ -146,8 +146,9 @@ public final class Call {
         try {
             answer = new Exchange<>(request.sender, target, transport, request.run.timeLeft())
                     .send(known.values(), null);
-            if (!target.gaveNoResponse(answer.response().status(), answer.header())) {
-                logged.noteResponse(answer.response().status(), answer.header());
+            int status = answer.response().status();
+            if (!target.gaveNoResponse(status, answer.header()) && !target.wasCancelled(status, answer.header())) {
+                logged.noteResponse(status, answer.header());
             }
         } catch (Exchange.NotAccepted e) {
             request.run.checkTimeout();

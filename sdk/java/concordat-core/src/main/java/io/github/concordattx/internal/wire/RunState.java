@@ -34,6 +34,11 @@ public final class RunState {
         TEST
     }
 
+    /** A statement that the database rejected as invalid. Its branch fills in the participant after the rollback. */
+    public static final class InvalidSql {
+        public volatile String participant = "";
+    }
+
     private static final long MIN_POOL_WAIT = 1000;
 
     public final Role role;
@@ -56,6 +61,8 @@ public final class RunState {
      * console attributes a rollback to the outage rather than to the application. It does not affect the outcome.
      */
     private volatile boolean unavailable;
+    /** Null unless the application's last statement was invalid. This too affects only the report. */
+    private volatile InvalidSql invalidSql;
     /** Whether the request waited long for a connection, whether or not it got one. */
     private volatile boolean slowPool;
     /** Logs a warning, at most once per route or transaction name. */
@@ -103,6 +110,14 @@ public final class RunState {
 
     public void markUnavailable() {
         unavailable = true;
+    }
+
+    public InvalidSql invalidSql() {
+        return invalidSql;
+    }
+
+    public void setInvalidSql(InvalidSql lastStatement) {
+        invalidSql = lastStatement;
     }
 
     public void markSlowPool() {

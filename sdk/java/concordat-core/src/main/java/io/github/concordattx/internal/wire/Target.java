@@ -60,6 +60,11 @@ public record Target(URI uri, String method, Map<String, List<String>> headers, 
         return isRpc() && status == 503 && header.equals(ResponseHeader.MISSING);
     }
 
+    /** Returns whether the client cancelled an RPC before any service had answered it. */
+    public boolean wasCancelled(int status, ResponseHeader header) {
+        return isRpc() && status == 499 && header.equals(ResponseHeader.MISSING);
+    }
+
     /**
      * Returns a redirect's target. Cross-origin redirects are rejected, to protect the signed header and credentials.
      */
