@@ -81,11 +81,11 @@ func (m *manager) listApplications(ctx context.Context) ([]receipt.Branch, error
 		return nil, err
 	}
 
-	var list []receipt.Branch
-	for _, name := range names {
-		if b, ok := receipt.ParseBranch(name); ok && m.owner.Load().Whose(b) == sqlbranch.Ours {
-			list = append(list, b)
-		}
+	list := m.ownApplications(names)
+	if scanned && m.markersCompleteOn.Load() != markers.instance {
+		var unmarked []receipt.Branch
+		unmarked, err = m.unmarkedApplications(ctx, markers.instance)
+		list = append(list, slices.DeleteFunc(unmarked, func(b receipt.Branch) bool { return markers.branches[b.Name] })...)
 	}
 
 	// Both steps look markers up by their keys, which is fast even if a scan is not.
@@ -99,6 +99,37 @@ func (m *manager) listApplications(ctx context.Context) ([]receipt.Branch, error
 		return list, nil
 	}
 	return list, err
+}
+
+// ownApplications returns the branches of this cluster and participant among names.
+func (m *manager) ownApplications(names []string) (list []receipt.Branch) {
+	for _, name := range names {
+		if b, ok := receipt.ParseBranch(name); ok && m.owner.Load().Whose(b) == sqlbranch.Ours {
+			list = append(list, b)
+		}
+	}
+	return list
+}
+
+// unmarkedApplications asks the server for the prepared branches that have no marker, as on a damaged copy. It may include
+// one that has rolled back within maxListingAge. If there are none, scans suffice for as long as the instance runs.
+func (m *manager) unmarkedApplications(ctx context.Context, instance string) ([]receipt.Branch, error) {
+	all, err := m.sharedRecover(ctx, time.Now().Add(-maxListingAge))
+	if err != nil {
+		return nil, err
+	}
+
+	branches := m.ownApplications(applicationNames(all))
+	written, err := m.readWrittenMarkers(ctx, m.control, among(branches))
+	if err != nil {
+		return nil, err
+	}
+
+	branches = slices.DeleteFunc(branches, func(b receipt.Branch) bool { return written[b.Name] })
+	if len(branches) == 0 {
+		m.markersCompleteOn.Store(instance)
+	}
+	return branches, nil
 }
 
 // withoutEnded removes the branches that have committed or rolled back. After an error it removes none.

@@ -398,6 +398,7 @@ func TestDeletingMarkersMeetsNoBranch(t *testing.T) {
 // Confirming and listing cause no XA RECOVER on MySQL. On MariaDB only the list does.
 func TestApplicationBranchesNeedNoXARecover(t *testing.T) {
 	a := newApplication(t)
+	a.mustList() // the first call asks the server
 	before := xaRecovers(t)
 	committed, undone := a.prepare(), a.prepare()
 	a.mustList(committed, undone)

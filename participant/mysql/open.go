@@ -109,6 +109,7 @@ type manager struct {
 	// These let the agent do without XA RECOVER.
 	markerScans, entryScans scanSchedule
 	recoveredOn             atomic.Value // string: the instance that allPrepared has last asked for its branches
+	markersCompleteOn       atomic.Value // string: the instance on which every prepared application branch had a marker
 	shared                  sharedListing
 	idle                    idleTransactions
 

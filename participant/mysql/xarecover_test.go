@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/concordat-tx/concordat/participant/internal/sqldb"
 	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/test/support/branchtest"
 	"github.com/concordat-tx/concordat/test/support/eventually"
@@ -34,7 +35,8 @@ func TestPeriodicCallsNeedNoXARecover(t *testing.T) {
 	insert := func(key string) string { return "INSERT INTO counts VALUES ('" + key + "', 1)" }
 	finished := sqlWork("finished", 1, plain(insert("finished")))
 	held := sqlWork("held", 2, plain(insert("held")))
-	mustHold(t, a.m) // the first call asks the server
+	mustHold(t, a.m) // the first calls ask the server
+	a.mustList()
 
 	calls := countXARecovers(t, func() {
 		branch := a.prepare()
@@ -102,6 +104,31 @@ func TestRecoveryFindsBranchWithoutEntry(t *testing.T) {
 	eventually.True(t, "the agent that was running finds it after the restart", func() bool {
 		held, _ := m.Held(t.Context())
 		return len(held) == 1 && held[0].Ref == w.Ref
+	})
+}
+
+func TestRecoveryFindsBranchWithoutMarker(t *testing.T) {
+	a := newApplication(t)
+	t.Cleanup(func() { rollBackAll(t) })
+	branch := a.prepare()
+	a.mustSettle(done, abortOf(branch))
+
+	c, err := a.db.Conn(t.Context())
+	must(t, err)
+	gtrid, bqual := branch.XID()
+	xid := fmt.Sprintf("'%s','%s'", gtrid, bqual)
+	mustExec(t, c, "XA START "+xid, "INSERT INTO counts VALUES ('k', 1)", "XA END "+xid, "XA PREPARE "+xid)
+	discard(c)
+
+	a.mustList(branch)
+	a.mustList(branch) // for as long as it is prepared
+
+	eventually.True(t, "it is rolled back, and no longer listed", func() bool {
+		_, err := a.m.SettleApplications(t.Context(), []sqldb.ApplicationDecision{abortOf(branch)})
+		must(t, err)
+		list, err := a.m.PreparedApplications(t.Context())
+		must(t, err)
+		return len(list) == 0
 	})
 }
 
