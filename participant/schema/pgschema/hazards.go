@@ -116,8 +116,8 @@ func selectNames(ctx context.Context, conn *pgx.Conn, query string) (names []str
 // checkSchema finds out whether the database is set up, and whether setup would accept the schema that it has.
 func (c *checker) checkSchema(ctx context.Context, conn *pgx.Conn, source schema.Source, f *schema.Findings) error {
 	installed, err := readInstalled(ctx, conn)
-	if _, isNewer := source.Pending(installed); isNewer != nil {
-		err = unusableSchema{isNewer}
+	if _, tooNew := source.Pending(installed); tooNew != nil {
+		err = unusableSchema{tooNew}
 	}
 
 	_, isUnusable := errors.AsType[unusableSchema](err)

@@ -14,8 +14,8 @@ const (
 	nameWeight   weight = 9
 	callerWeight weight = 1
 
-	// The score is high at that of ten faults. It stops growing at that of twenty, so that a bounded number of other results
-	// brings it back to 0, however long the streak was.
+	// The score is high once it equals the weight of ten faults. It stops growing at the weight of twenty, so that a bounded
+	// number of other results brings it back to 0, however long the streak was.
 	highFaults, maxFaults = 10, 20
 	// calm is how long a streak outlasts a high score. Faults often come in clusters, as from a service in a crash loop,
 	// and a busy application clears its score between them.
