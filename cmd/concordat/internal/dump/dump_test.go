@@ -81,16 +81,20 @@ func TestSnapshotOutlastsTransactionTimeout(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	config.RuntimeParams["transaction_timeout"] = "1h"
 
 	conn, err := pgschema.Dial(t.Context(), config)
-	if err != nil && strings.Contains(err.Error(), "unrecognized configuration parameter") {
-		t.Skip("the setting is new in PostgreSQL 17")
-	}
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer conn.Close(t.Context())
+
+	set, err := conn.Exec(t.Context(), "SELECT set_config(name, '1h', false) FROM pg_settings WHERE name = 'transaction_timeout'")
+	if err != nil {
+		t.Fatal(err)
+	}
+	if set.RowsAffected() == 0 {
+		t.Skip("the setting is new in PostgreSQL 17")
+	}
 
 	if err := (&postgres{conn: conn}).openSnapshot(t.Context()); err != nil {
 		t.Fatal(err)
