@@ -39,6 +39,17 @@ func TestSetupFindsSettings(t *testing.T) {
 	}
 }
 
+func TestCommentsNeitherHideNorSuggestSettings(t *testing.T) {
+	d := newPostgres(t)
+	d.do(d.root,
+		function("after_string", "RAISE NOTICE '-- login'; SET LOCAL app.first = 1"),
+		function("interrupted", "SET LOCAL -- don't keep it\napp.second = 1"),
+		function("promote", "UPDATE users -- all of them\nSET role = 'admin'"))
+
+	must(d, d.setup())
+	d.want(d.root, listedSettings, "app.first\napp.second")
+}
+
 func TestSetupDeclaresScopes(t *testing.T) {
 	d := newPostgres(t)
 	d.do(d.root, function("log_in", "SET LOCAL app.login = 1"))

@@ -64,11 +64,11 @@ uses (catalog, id, name, changed, local) AS (
 	FROM sources, regexp_split_to_table(source, '\mset_config"?\s*\(\s*') WITH ORDINALITY AS calls (arguments, number)
 	WHERE strpos(source, 'set_config') > 0 AND number > 1
 	UNION
-	-- The SET of an UPDATE follows the name of a table, and so does not match.
+	-- The SET of an UPDATE follows the name of a table, and so does not match. Line comments are removed, but not from strings.
 	SELECT catalog, id, CASE match[2] WHEN 'schema' THEN 'search_path' WHEN 'time' THEN 'timezone' WHEN 'authorization' THEN 'session_authorization'
 			WHEN 'characteristics' THEN 'default_transaction_read_only' ELSE match[2] END,
 		true, match[1] IS NOT NULL
-	FROM sources, regexp_matches(regexp_replace(source, '--[^\n]*', ';', 'g'),
+	FROM sources, regexp_matches(regexp_replace(source, '(''[^''\n]*'')|--[^\n]*', '\1 ', 'g'),
 		'(?:^|[;''$/]|\m(?:begin|then|else|loop))\s*(?:re)?set\s+(local\s+)?(?:session\s+)*"?([\w.]*\w)["\s=;'']', 'g') AS match
 	UNION
 	-- EXECUTE 'SET ' || name, or EXECUTE format('SET LOCAL app.%s ...').
