@@ -326,7 +326,7 @@ func mysqlHazards() []hazard {
 		{"RELEASE_LOCK", schema.WrongData, nil, []string{procedure("guarded", "DO GET_LOCK('a', 1); DELETE FROM item; DO RELEASE_LOCK('a')")}, "procedure guarded"},
 		{
 			"OPTIMIZE TABLE", schema.Other,
-			[]string{procedure("statistics", "ANALYZE TABLE item")}, []string{"CREATE EVENT nightly ON SCHEDULE EVERY 1 YEAR DISABLE DO OPTIMIZE TABLE item"}, "event nightly",
+			[]string{"CREATE EVENT statistics ON SCHEDULE EVERY 1 DAY DISABLE DO ANALYZE TABLE item"}, []string{"CREATE EVENT nightly ON SCHEDULE EVERY 1 YEAR DISABLE DO OPTIMIZE TABLE item"}, "event nightly",
 		},
 		{"dynamic SQL", schema.NotAnalyzed, nil, []string{procedure("built", "PREPARE s FROM @text; EXECUTE s")}, "procedure built"},
 		{
@@ -380,6 +380,41 @@ func TestQuotesAndCommentsHideNoCodeOfPostgreSQL(t *testing.T) {
 	d.wantFinding(findings, "NOTIFY and LISTEN", schema.Refused, "function public.accented(), function public.quoted(), trigger tell on table public.item")
 	d.wantFinding(findings, "LOCK TABLE", schema.WrongData, "function public.quoted()")
 	d.wantFinding(findings, "setting app.tenant", schema.Refused, "function public.quoted()")
+}
+
+func TestRareFormsOfPostgreSQL(t *testing.T) {
+	d := newPostgres(t)
+	d.do(d.root,
+		"CREATE FUNCTION scratch() RETURNS void LANGUAGE sql AS 'SELECT 1 AS n INTO TEMP scratch'",
+		"CREATE FUNCTION measure() RETURNS void LANGUAGE plpgsql AS 'DECLARE temp int; BEGIN SELECT 1 INTO temp FROM pg_class; END'",
+		function("export", "COPY (SELECT 1) TO PROGRAM 'true'"),
+		function("save", "COPY (SELECT 1) TO '/dev/null'"),
+		function("load", "COPY item FROM '/dev/null'"),
+		function("emit", "PERFORM pg_logical_emit_message(false, 'outbox', 'a')"),
+		function("emit_at_commit", "PERFORM pg_logical_emit_message(true, 'outbox', 'a')"),
+		function("quoted", `SET LOCAL "app"."quoted" = 1`),
+		function("forget", "RESET ALL"),
+		"CREATE TABLE checked (n text CONSTRAINT remember CHECK (set_config('app.checked', n, true) <> ''))")
+
+	findings := d.checkAs(d.name)
+	d.wantFinding(findings, "temporary tables", schema.Refused, "function public.scratch()")
+	d.wantFinding(findings, "nontransactional output", schema.WrongData, "function public.emit(), function public.export(), function public.save()")
+	d.wantFinding(findings, "setting app.quoted", schema.Refused, "function public.quoted()")
+	d.wantFinding(findings, "setting app.checked", schema.Refused, "constraint remember on table public.checked")
+	d.wantFinding(findings, "computed settings", schema.WrongData, "function public.forget()")
+}
+
+func TestRareFormsOfMySQL(t *testing.T) {
+	d := newMySQL(t)
+	d.do(d.root, "CREATE DATABASE $DB_logs", "CREATE TABLE $DB_logs.`audit-log` (n int) ENGINE=MyISAM", "CREATE TABLE $DB_logs.ansi (n int) ENGINE=MyISAM",
+		procedure("dashed", "INSERT INTO $DB_logs.`audit-log` VALUES (1)"),
+		procedure("statistics", "ANALYZE TABLE item"),
+		procedure("unlogged", "SET sql_log_bin = 0"),
+		"SET sql_mode = 'ANSI_QUOTES'", procedure("quoted", `INSERT INTO "$DB_logs"."ansi" VALUES (1)`), "SET sql_mode = DEFAULT")
+
+	findings := d.checkAs("root")
+	d.wantFinding(findings, "nontransactional tables of other databases", schema.WrongData, "$DB_logs.ansi (MyISAM), $DB_logs.audit-log (MyISAM)")
+	d.wantFinding(findings, "procedures that end the transaction", schema.Refused, "procedure statistics, procedure unlogged")
 }
 
 func TestQuotesAndCommentsHideNoCodeOfMySQL(t *testing.T) {

@@ -32,12 +32,15 @@ func (c code) String() string { return c.kind + " " + c.name }
 // escapes in its strings, so their ends are unknown, and they cannot be removed.
 const statement = `(?i)(?:^|;|\b(?:begin|atomic|then|else|do|loop|repeat|sqlexception)\b)\s*`
 
+// identifier captures a name whose backquotes have been removed.
+const identifier = `([\pL\pN_$]+(?:-[\pL\pN_$]+)*)`
+
 var (
 	// commentOrString takes a string to end on its line, so that a lost escape affects only that line.
 	commentOrString = regexp.MustCompile(`(?m)'[^'\n]*'|"[^"\n]*"|\x60[^\x60\n]*\x60|(--[ \t\r]|--$|\B#).*$|(?s:/\*([^!M].*?)??\*/)`)
 
 	startsTransaction = regexp.MustCompile(statement + `start\s+transaction\b`)
-	endsTransaction   = regexp.MustCompile(statement + `(commit\b|rollback(\s+work)?\s*(;|$|\sand\s)|set\s+(session\s+|@@(session\.)?)?autocommit\b|truncate\s+[^\s(]|` +
+	endsTransaction   = regexp.MustCompile(statement + `(commit\b|rollback(\s+work)?\s*(;|$|\sand\s)|set\s+(session\s+|@@(session\.)?)?(autocommit|sql_log_bin)\b|truncate\s+[^\s(]|analyze\s+tables?\s|` +
 		`(create|alter|drop|rename)\s+(or\s+replace\s+|unique\s+)?(table|index|view|database|schema)\s)`)
 	errorHandler = regexp.MustCompile(`(?is)\bhandler\s+for\s+[^;]*?\bsqlexception\b\s*(begin\b.*?\bend\s*;|[^;]*;)`)
 	passesError  = regexp.MustCompile(`(?i)\b(rollback|resignal|signal)\b`)
@@ -51,7 +54,7 @@ var (
 	executes         = regexp.MustCompile(statement + `(prepare\s+\w+\s+from|execute\s+immediate)\b`)
 
 	// qualifiedName matches DATABASE.OBJECT with the word before it and a parenthesis after it. It also matches ALIAS.COLUMN.
-	qualifiedName = regexp.MustCompile(`(?i)(?:(delete\s+from|key\s+update|\w+)\s+)?([\pL\pN_$]+(?:-[\pL\pN_$]+)*)\s*\.\s*([\pL\pN_$]+)(\s*\()?`)
+	qualifiedName = regexp.MustCompile(`(?i)(?:(delete\s+from|key\s+update|\w+)\s+)?"?` + identifier + `(?:"\."|\s*\.\s*)` + identifier + `(\s*\()?`)
 )
 
 var (
@@ -59,7 +62,7 @@ var (
 
 	innerCommits = schema.Finding{
 		Category: schema.Refused, Subject: "procedures that end the transaction", Page: codePage,
-		Consequence: "their START TRANSACTION, COMMIT, ROLLBACK, TRUNCATE, DDL or change of autocommit fails inside a distributed transaction",
+		Consequence: "their START TRANSACTION, COMMIT, ROLLBACK, TRUNCATE, ANALYZE TABLE, DDL or change of autocommit or sql_log_bin fails inside a distributed transaction",
 		Fix:         "call them outside distributed transactions, or let their caller commit",
 	}
 	swallowedErrors = schema.Finding{

@@ -88,8 +88,9 @@ var codeHazards = []struct {
 	{&transactionLocks, regexp.MustCompile(`\bpg_(try_)?advisory_xact_lock(_shared)?"?\s*\(`), true},
 	{&tableLocks, regexp.MustCompile(statement + `lock\s+(table\s|only\s|"|[\pL\w".%]+\s*([;,']|\s(in|nowait)\b))`), true},
 	{&notifications, regexp.MustCompile(`\b(pg_notify|triggered_change_notification)"?\s*\(|` + statement + `(notify|listen|unlisten)\s+([\pL\w%*]+\s*[;,'$]|['"])`), false},
-	{&temporaryTables, regexp.MustCompile(`\bcreate\s+(or\s+replace\s+)?(global\s+|local\s+)?temp(orary)?\s|\binto\s+temp(orary)?\s+table\s|\bpg_temp"?\.`), false},
+	{&temporaryTables, regexp.MustCompile(`\bcreate\s+(or\s+replace\s+)?(global\s+|local\s+)?temp(orary)?\s|\binto\s+temp(orary)?\s+(table\s|\w+\s*(;|\sfrom\s))|\bpg_temp"?\.`), false},
 	{&heldCursors, regexp.MustCompile(`\bcursor\s+with\s+hold\b`), false},
+	{&nontransactionalOutput, regexp.MustCompile(statement + `copy\b[^;]*\sto\s+(program\s|['%])|\bpg_logical_emit_message"?\s*\(\s*false\b`), false},
 	{&innerCommits, regexp.MustCompile(`(?:^|;|\b(?:begin|then|else|loop)\b)\s*(commit|rollback)\s*(;|\sand\s)`), false},
 }
 
@@ -128,6 +129,11 @@ var (
 		Category: schema.Refused, Subject: "procedures that end the transaction", Page: codePage,
 		Consequence: "their COMMIT or ROLLBACK fails inside a distributed transaction",
 		Fix:         "call them outside distributed transactions, or let their caller commit",
+	}
+	nontransactionalOutput = schema.Finding{
+		Category: schema.WrongData, Subject: "nontransactional output", Page: codePage, HidesEscapes: true,
+		Consequence: "what this code sends with COPY … TO or a nontransactional pg_logical_emit_message survives a rollback, and a retry repeats it",
+		Fix:         "insert a row that a job reads after the commit",
 	}
 	remoteCalls = schema.Finding{
 		Category: schema.WrongData, Subject: "remote calls", Page: schema.Manual("guides/postgres.md#foreign-tables"), HidesEscapes: true,

@@ -36,7 +36,7 @@ func canCompare(setting string) bool {
 
 // sqlSettingUses lists the settings that the database's own code changes, and the custom ones that it reads: a statement
 // may change those under a computed name. The empty name stands for all that the code itself computes.
-// Printing a view, policy or default locks its table, so it prints only those whose parse tree has one of the functions.
+// Printing a view, policy, default or constraint locks its table, so it prints only those whose parse tree has one of the functions.
 // It skips temporary objects, which every role may create.
 const sqlSettingUses = `WITH trees (pattern) AS (
 	SELECT ':funcid (' || string_agg(oid::text, '|') || ') ' FROM pg_proc WHERE proname IN ('current_setting', 'set_config') AND pronamespace = 'pg_catalog'::regnamespace
@@ -53,6 +53,8 @@ sources (catalog, id, source) AS MATERIALIZED (
 		WHERE concat(polqual, polwithcheck) ~ pattern AND polrelid NOT IN (TABLE temporary_tables)
 		UNION ALL SELECT pg_attrdef.tableoid, oid, pg_get_expr(adbin, adrelid) FROM pg_attrdef, trees
 		WHERE adbin::text ~ pattern AND adrelid NOT IN (TABLE temporary_tables)
+		UNION ALL SELECT pg_constraint.tableoid, oid, pg_get_expr(conbin, conrelid) FROM pg_constraint, trees
+		WHERE conbin::text ~ pattern AND conrelid NOT IN (TABLE temporary_tables)
 	) AS texts (catalog, id, source)
 ),
 uses (catalog, id, name, changed, local) AS (
@@ -66,9 +68,9 @@ uses (catalog, id, name, changed, local) AS (
 	UNION
 	-- The SET of an UPDATE follows the name of a table, and so does not match. Line comments are removed, but not from strings.
 	SELECT catalog, id, CASE match[2] WHEN 'schema' THEN 'search_path' WHEN 'time' THEN 'timezone' WHEN 'authorization' THEN 'session_authorization'
-			WHEN 'characteristics' THEN 'default_transaction_read_only' ELSE match[2] END,
+			WHEN 'characteristics' THEN 'default_transaction_read_only' WHEN 'all' THEN '' ELSE match[2] END,
 		true, match[1] IS NOT NULL
-	FROM sources, regexp_matches(regexp_replace(source, '(''[^''\n]*'')|--[^\n]*', '\1 ', 'g'),
+	FROM sources, regexp_matches(regexp_replace(replace(source, '"."', '.'), '(''[^''\n]*'')|--[^\n]*', '\1 ', 'g'),
 		'(?:^|[;''$/]|\m(?:begin|then|else|loop))\s*(?:re)?set\s+(local\s+)?(?:session\s+)*"?([\w.]*\w)["\s=;'']', 'g') AS match
 	UNION
 	-- EXECUTE 'SET ' || name, or EXECUTE format('SET LOCAL app.%s ...').
