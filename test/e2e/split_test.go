@@ -40,7 +40,7 @@ func TestOperatorFindsASplit(t *testing.T) {
 
 	d.shell(commitByHand, "BANK="+postgres.DSN(name, name))
 	eventually.True(t, "the alert names the transaction", alerted)
-	expectAll(t, d.shell("! concordat doctor --nodes "+d.Nodes+" --credentials "+d.OperatorCredentials), "BROKEN", "split bank")
+	expectAll(t, d.shell("! concordat doctor --nodes "+d.Nodes+" --credentials "+d.OperatorCredentials), "BROKEN  cluster, split: participant bank")
 	expectAll(t, d.operate("tx", "explain", "transfer-1"), "bank has COMMITTED the branch transfer-1:run00001:", "--acknowledge")
 	expectAll(t, d.shell("concordat tx list --needs-operator --nodes "+d.Nodes+" --credentials "+d.OperatorCredentials), "split transactions at bank", "transfer-1")
 	if n := markers(); n != "1" {

@@ -154,7 +154,7 @@ func TestDamagedCredentials(t *testing.T) {
 		}
 		eventually.True(t, "doctor reports the alerts", func() bool {
 			status, stdout, _ := command(t, "concordat", "doctor", "--nodes", c.Nodes[0].RPC)
-			return status == 0 && strings.Count(stdout, "certificate node/n1") == failed && strings.Count(stdout, "seats needs new credentials") == failed
+			return status == 0 && strings.Count(stdout, "node/n1, certificate") == failed && strings.Count(stdout, "seats needs new credentials") == failed
 		})
 	}
 	files := map[string][]byte{}

@@ -121,7 +121,7 @@ SELECT set_config('idle_in_transaction_session_timeout',
 
 // begin starts the transaction that will request the lock.
 func (l *drainLock) begin(ctx context.Context) error {
-	if _, err := l.request.Exec(ctx, sqlBegin+"; "+sqlLocalSettings+"; SET LOCAL statement_timeout = 0; "+LocalNoTransactionTimeout); err != nil {
+	if _, err := l.request.Exec(ctx, sqlBegin+"; "+sqlLocalSettings+"; SET LOCAL statement_timeout = 0; "+LocalNoTransactionTimeout(l.request)); err != nil {
 		return err
 	}
 	if err := l.request.QueryRow(ctx, "SELECT pg_backend_pid()").Scan(&l.pid); err != nil {

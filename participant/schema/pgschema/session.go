@@ -25,9 +25,16 @@ const safePath = "pg_catalog, pg_temp"
 // LocalSafePath makes the search path safe until the end of the transaction, as a connection of Dial requires.
 const LocalSafePath = "SET LOCAL search_path = " + safePath
 
-// LocalNoTransactionTimeout exempts a transaction that must last from transaction_timeout, a setting that servers
-// before PostgreSQL 17 do not have. It follows LocalSafePath.
-const LocalNoTransactionTimeout = "SELECT set_config(name, '0', true) FROM pg_settings WHERE name = 'transaction_timeout'"
+// LocalNoTransactionTimeout returns the statement that exempts a transaction that must last from transaction_timeout.
+// It takes no snapshot. It is empty for a server before PostgreSQL 17, which has no such setting.
+func LocalNoTransactionTimeout(conn *pgx.Conn) string {
+	var major int
+	_, _ = fmt.Sscanf(conn.PgConn().ParameterStatus("server_version"), "%d", &major) // an unknown version counts as old
+	if major < 17 {
+		return ""
+	}
+	return "SET LOCAL transaction_timeout = 0"
+}
 
 // sqlLocalSettings follows every BEGIN of this package. Applications queue behind a statement that waits for a lock, so it
 // must not wait long.

@@ -28,7 +28,7 @@ ORDER BY nspname, relname`
 // sqlPostgresBegin begins the session's only transaction. Its settings are local, so that none stays behind in a pooler.
 // With row_security off, a policy causes an error instead of hiding rows.
 const sqlPostgresBegin = `BEGIN ISOLATION LEVEL READ COMMITTED, READ ONLY; ` + pgschema.LocalSafePath + `;
-SET LOCAL row_security = off; SET LOCAL extra_float_digits = 3; ` + pgschema.LocalNoTransactionTimeout + `;
+SET LOCAL row_security = off; SET LOCAL extra_float_digits = 3;
 SET LOCAL statement_timeout = 0; SET LOCAL idle_in_transaction_session_timeout = 0; SET LOCAL lock_timeout = %d`
 
 // sqlPostgresUndo releases the locks that were taken since the savepoint, and makes the transaction usable after an error.
@@ -53,7 +53,8 @@ func connectPostgres(ctx context.Context, db devdb.Database) (session, error) {
 	}
 
 	p := postgres{conn}
-	if _, err := conn.Exec(ctx, fmt.Sprintf(sqlPostgresBegin, waitLimit.Milliseconds())); err != nil {
+	begin := fmt.Sprintf(sqlPostgresBegin, waitLimit.Milliseconds()) + "; " + pgschema.LocalNoTransactionTimeout(conn)
+	if _, err := conn.Exec(ctx, begin); err != nil {
 		p.close()
 		return nil, err
 	}

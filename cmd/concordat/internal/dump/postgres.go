@@ -52,8 +52,8 @@ func connectPostgres(ctx context.Context, db Database, j *job) error {
 
 func (p *postgres) openSnapshot(wait context.Context) error {
 	// The transaction must last until pg_dump has adopted its snapshot, whatever the server's timeouts are.
-	const begin = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SET LOCAL idle_in_transaction_session_timeout = 0; " +
-		pgschema.LocalSafePath + "; " + pgschema.LocalNoTransactionTimeout
+	begin := "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SET LOCAL idle_in_transaction_session_timeout = 0; " +
+		pgschema.LocalSafePath + "; " + pgschema.LocalNoTransactionTimeout(p.conn)
 	if _, err := p.conn.Exec(wait, begin); err != nil {
 		return err
 	}
