@@ -126,6 +126,8 @@ func TestDevRunsACommand(t *testing.T) {
 			return launch(t, home, slices.Concat([]string{"dev", s.flag, "shop=" + s.dsn, "--"}, command)...)
 		}
 
+		s.execute(t, "ALTER TABLE orders ADD PRIMARY KEY (n)") // dev would warn of a table without one
+
 		t.Log("the command crashes, and leaves a branch that would stay prepared for 30 s")
 		expectStatus(t, dev(home, s.leaky("crash", "INSERT INTO orders VALUES (10)")...), 7)
 		s.expectNothingPrepared(t)
