@@ -4,6 +4,7 @@ import asyncio
 import functools
 import importlib
 import json
+import os
 import pickle
 import subprocess
 import sys
@@ -148,6 +149,38 @@ with socket.create_server(("127.0.0.1", 0)) as listener:
     gevent.joinall([gevent.spawn(client.run, int) for _ in range(2)], raise_error=True)
 """
     subprocess.check_call([sys.executable, "-c", program], cwd=Path(concordat.__file__).parents[1])
+
+
+def test_a_forked_process_does_not_wait_for_the_submit_of_its_parent() -> None:
+    program = """
+import os, pytest, queue, threading, time, concordat
+from concordat._internal.cluster.client import Tries
+from concordat._internal.runtime import Threads, drive
+from test_client import Leader, ThreadingHTTPServer
+
+submits = queue.Queue()
+
+class Silent(Leader):
+    def do_POST(self):  # closes the connection without a response
+        submits.put(self.path)
+
+node = ThreadingHTTPServer(("127.0.0.1", 0), Silent)
+threading.Thread(target=node.serve_forever, daemon=True).start()
+client = concordat.Client([f"http://127.0.0.1:{node.server_port}"])
+
+submit = client._cluster.submit(Threads(), None, {"id": "a"}, time.monotonic() + 60, Tries(stop_runs=True))
+threading.Thread(target=drive, args=[submit], daemon=True).start()
+for _ in range(2):  # the client resends the Submit once it has noticed the missing response
+    submits.get()
+
+if os.fork():
+    with pytest.raises(concordat.ClusterError, match="still unanswered"):
+        client.run(int, deadline=0.1)
+    os._exit(os.waitstatus_to_exitcode(os.wait()[1]))
+client.run(int, deadline=10)
+"""
+    path = os.pathsep.join([str(Path(concordat.__file__).parents[1]), str(Path(__file__).parent)])
+    subprocess.run([sys.executable, "-c", program], env={**os.environ, "PYTHONPATH": path}, check=True, timeout=60)
 
 
 @concordat.testing.enable()

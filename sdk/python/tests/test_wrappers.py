@@ -1,9 +1,12 @@
 """Tests that wrapped objects keep the application's configuration and instrumentation (L12)."""
 
 import asyncio
+import copy
+import functools
 import io
+import pickle
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 from unittest.mock import Mock, patch
 
@@ -50,6 +53,7 @@ def mock_service(package: Any) -> Any:
 
 class ServiceAdapter(requests.adapters.HTTPAdapter):
     def send(self, request: Any, *args: Any, **options: Any) -> requests.Response:
+        self.request = request
         self.options = options
         response = requests.Response()
         response.status_code, response.raw = 200, io.BytesIO()
@@ -127,6 +131,57 @@ def test_httpx_calls_later_instrumentation(package: Any, kind: str, name: str) -
         call()
         assert receipts(handle(call)) == f"1 {RECEIPT}"
     assert seen.count(client) == 2
+
+
+def basic_auth(user: str) -> str:
+    request = next(httpx.BasicAuth(user, "").auth_flow(httpx.Request("GET", "http://other")))
+    return request.headers["Authorization"]
+
+
+@pytest.mark.parametrize("package", [httpx, httpx2])
+@pytest.mark.parametrize("kind", ["Client", "AsyncClient"])
+def test_a_copy_of_an_httpx_client_has_its_own_credentials_and_propagates(package: Any, kind: str) -> None:
+    sent = []
+
+    def service(request: Any) -> Any:
+        sent.append(request.headers["Authorization"])
+        return package.Response(200, headers=reply_headers(request))
+
+    def call(client: Any) -> object:
+        response = client.post("http://other")
+        return asyncio.run(response) if kind == "AsyncClient" else response
+
+    original = concordat.httpx.wrap(getattr(package, kind)(transport=package.MockTransport(service), auth=("ann", "")))
+    second = copy.copy(original)
+    second.auth = ("bob", "")
+    third = concordat.httpx.wrap(copy.copy(second))
+    third.auth = ("eve", "")
+
+    for client, user in (original, "ann"), (second, "bob"), (third, "eve"):
+        sent.clear()
+        call(client)
+        assert receipts(handle(functools.partial(call, client))) == f"1 {RECEIPT}"
+        assert sent == [basic_auth(user)] * 2
+
+
+@pytest.mark.parametrize("duplicate", [copy.copy, copy.deepcopy, lambda session: pickle.loads(pickle.dumps(session))])
+def test_a_copy_of_a_session_has_its_own_credentials_and_propagates(
+    session: requests.Session, duplicate: Callable[[requests.Session], Any]
+) -> None:
+    session.auth = ("ann", "")
+    other = duplicate(session)
+    adapter: Any = other.adapters["http://"]
+    other.auth = ("bob", "")
+
+    assert type(other) is requests.Session
+    assert receipts(handle(lambda: other.post("http://other"))) == f"1 {RECEIPT}"
+    assert adapter.request.headers["Authorization"] == basic_auth("bob")
+
+
+def test_a_copy_keeps_a_method_that_was_replaced_on_the_object() -> None:
+    client = httpx.Client()
+    vars(client)["send"] = send = Mock()
+    assert copy.copy(concordat.httpx.wrap(client)).get("http://other") is send.return_value
 
 
 @pytest.mark.parametrize("name", ["do_begin", "set_isolation_level"])

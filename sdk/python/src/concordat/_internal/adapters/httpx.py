@@ -19,7 +19,7 @@ from ..request.call import OutgoingCall, register_client
 from ..request.context import in_transaction
 from ..wire.errors import Error
 from ..wire.signing import RECEIPTS_HEADER, TRANSACTION_HEADER
-from .overrides import overridden
+from .overrides import overridden, override
 
 ClientT = TypeVar("ClientT")
 
@@ -28,7 +28,7 @@ def wrap(client: ClientT) -> ClientT:
     """Make a Client or AsyncClient propagate the active transaction, and return the same client.
 
     The client keeps its configuration. In a transaction, a call's timeouts are capped at the run's remaining time, and
-    calling a service that does not participate raises MissingReceiptError.
+    calling a service that does not participate raises MissingReceiptError. The result of ``copy.copy`` is wrapped too.
 
     Raises:
         TypeError: The argument is not a client from a supported version of httpx or httpx2.
@@ -41,7 +41,7 @@ def wrap(client: ClientT) -> ClientT:
 
     register_client()
     if not isinstance(select, _Selector):
-        vars(client).update(_transport_for_url=_Selector(client), send=_as_one_call(client))
+        override(client, wrap, _transport_for_url=_Selector(client), send=_as_one_call(client))
     return client
 
 

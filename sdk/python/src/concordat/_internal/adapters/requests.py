@@ -21,7 +21,7 @@ from ..hold.exchange import Answer, Transmission
 from ..request.call import OutgoingCall, register_client
 from ..request.context import in_transaction
 from ..wire.signing import RECEIPTS_HEADER, TRANSACTION_HEADER
-from .overrides import overridden
+from .overrides import overridden, override
 
 SessionT = TypeVar("SessionT", bound=requests.Session)
 
@@ -31,7 +31,7 @@ def wrap(session: SessionT) -> SessionT:
 
     The session's transport adapters keep working, including any that are mounted later. In a transaction, a call's
     timeouts are capped at the run's remaining time, and calling a service that does not participate raises
-    MissingReceiptError.
+    MissingReceiptError. Copies that the modules ``copy`` and ``pickle`` make are wrapped too.
     """
     register_client()
     get_adapter = overridden(session, "get_adapter")
@@ -53,7 +53,7 @@ def wrap(session: SessionT) -> SessionT:
         with OutgoingCall() if in_transaction() and not follows_redirect else nullcontext():
             return send(request, **options)
 
-    vars(session).update(get_adapter=get_joining_adapter, send=send_without_copied_header)
+    override(session, wrap, get_adapter=get_joining_adapter, send=send_without_copied_header)
     return session
 
 

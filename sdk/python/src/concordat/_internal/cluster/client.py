@@ -15,6 +15,7 @@ import math
 import os
 import threading
 import time
+from collections import defaultdict
 from collections.abc import Sequence
 from concurrent import futures
 from contextlib import suppress
@@ -55,7 +56,9 @@ class Cluster:
         self._detectors: dict[int, FailureDetector] = {}  # keyed by process id
         # The time and the error of the last search that found no usable node.
         self._last_failed_search: tuple[float, TryError] | None = None
-        self._unanswered: set[object] = set()  # one token for each unanswered Submit that is being resent
+        # One token for each unanswered Submit that is being resent, keyed by process id. A forked child does not resend
+        # its parent's Submits, so it would never remove their tokens.
+        self._unanswered: defaultdict[int, set[object]] = defaultdict(set)
         self.overloaded_at = -math.inf  # when a node last answered OVERLOADED
 
     def invalidate_status(self, failed: Node | None = None) -> None:
@@ -76,7 +79,7 @@ class Cluster:
         backoff, problem = Backoff(runtime, deadline), ""
         while True:
             try:
-                if not self._unanswered:
+                if not self._unanswered[os.getpid()]:
                     return self._fresh() or await runtime.block(functools.partial(self._find, deadline))
             except TryError as error:
                 if not error.repeatable:
@@ -137,7 +140,7 @@ class Cluster:
                     tries.sent |= last.sent
                     tries.unanswered |= last.unanswered
                     if last.unanswered and last.repeatable and tries.stop_runs:
-                        self._unanswered.add(token)
+                        self._unanswered[os.getpid()].add(token)
                 if last.details.get("reason") == "OVERLOADED":  # a search or a quick resend would add to the load
                     self.overloaded_at = time.monotonic()
                     backoff.skip_to_longest()
@@ -148,7 +151,7 @@ class Cluster:
                     raise ClusterError(str(last), id, last.details) from last.__cause__
                 status = None
         finally:
-            self._unanswered.discard(token)
+            self._unanswered[os.getpid()].discard(token)
 
     async def report(self, runtime: Runtime, id: str, report: Json) -> None:
         """Tell the cluster why a run rolled back. Send the report once, wait at most 1 s, and ignore errors."""

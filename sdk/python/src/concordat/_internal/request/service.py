@@ -23,6 +23,7 @@ import os
 import re
 import threading
 import time
+from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
@@ -116,7 +117,7 @@ class Service:
             )
 
         self._ordinal = next(_ordinals)
-        self._mutex = threading.Lock()
+        self._mutexes: defaultdict[int, threading.Lock] = defaultdict(threading.Lock)  # keyed by process id
         self._holders: dict[int, Holder] = {}  # keyed by process id
         self._stopping = False
 
@@ -267,7 +268,7 @@ class Service:
 
     def _holder(self, arrival: Arrival) -> Holder:
         """Return this process's registry of holds. It is created on first use, because the server may fork."""
-        with self._mutex:
+        with self._mutexes[os.getpid()]:  # an inherited lock may be held by a thread that no longer exists
             if os.getpid() not in self._holders:
                 name = self._name or re.sub("[^A-Za-z0-9._-]", "-", arrival.service_name)[:64]
                 self._holders[os.getpid()] = Holder(name, self._ordinal)
