@@ -66,24 +66,41 @@ final class HttpClientConfiguration {
 
             if (REST_CLIENT) {
                 for (String place : List.of("web.client.", "restclient.")) {
-                    register(registry, place + "RestClientCustomizer", ConcordatInterceptor::addTo);
-                    register(registry, place + "RestTemplateCustomizer", ConcordatInterceptor::addTo);
+                    register(registry, place + "RestClientCustomizer", "restCustomizer");
+                    register(registry, place + "RestTemplateCustomizer", "restCustomizer");
                 }
             }
             if (CONNECTOR_BUILDER != null) {
                 for (String place : List.of("web.reactive.function.client.", "webclient.")) {
-                    register(registry, place + "WebClientCustomizer", ConcordatExchangeFilter::addTo);
+                    register(registry, place + "WebClientCustomizer", "webClientCustomizer");
                 }
             }
         }
 
         /** Registers a bean that implements the named customizer interface, if this Spring Boot version includes it. */
-        private static void register(BeanDefinitionRegistry registry, String name, Consumer<Object> customizer) {
+        private static void register(BeanDefinitionRegistry registry, String name, String factoryMethod) {
             Class<?> type = bootType(name);
             if (type == null) {
                 return;
             }
 
+            // Spring AOT can generate code for a factory method, but not for an instance supplier.
+            RootBeanDefinition bean = new RootBeanDefinition(Customizers.class);
+            bean.setFactoryMethodName(factoryMethod);
+            bean.getConstructorArgumentValues().addIndexedArgumentValue(0, type);
+            bean.setTargetType(type);
+            registry.registerBeanDefinition("concordat" + type.getSimpleName(), bean);
+        }
+
+        static <T> T restCustomizer(Class<T> type) {
+            return implement(type, ConcordatInterceptor::addTo);
+        }
+
+        static <T> T webClientCustomizer(Class<T> type) {
+            return implement(type, ConcordatExchangeFilter::addTo);
+        }
+
+        private static <T> T implement(Class<T> type, Consumer<Object> customizer) {
             MethodInterceptor customize = call -> {
                 if (AopUtils.isToStringMethod(call.getMethod())) {
                     return "Concordat's " + type.getSimpleName();
@@ -91,9 +108,7 @@ final class HttpClientConfiguration {
                 customizer.accept(call.getArguments()[0]);
                 return null;
             };
-            RootBeanDefinition bean = new RootBeanDefinition(type);
-            bean.setInstanceSupplier(() -> ProxyFactory.getProxy(type, customize));
-            registry.registerBeanDefinition("concordat" + type.getSimpleName(), bean);
+            return ProxyFactory.getProxy(type, customize);
         }
     }
 
