@@ -40,7 +40,9 @@ func TenantFrom(tenant func(context.Context) string) DBOption {
 // must be 1 to 64 characters from [a-z0-9-], or wrapping the pool panics.
 func WithParticipant(name string) DBOption { return func(p *branch.Pool) { p.Participant = name } }
 
-// WrapDB returns a pool whose statements join the run carried by their context. Outside a run, it behaves like db.
+// WrapDB returns a pool whose statements join the run carried by their context. Outside a run, it behaves like db,
+// except that [sql.Conn.Raw] exposes this package's connection instead of the driver's. A library that asserts the
+// driver's type there, as some migration tools do, needs db itself. Your own code can call [Raw].
 //
 // The database must be PostgreSQL (pgx, lib/pq or bun's pgdriver), MySQL or MariaDB (go-sql-driver/mysql 1.7 or later).
 // Support for MariaDB is experimental.

@@ -103,7 +103,7 @@ func ExampleNewService() {
 		Default: concordat.Route{MaxTimeout: 5 * time.Second},
 		Routes: map[string]concordat.Route{
 			"POST /charges": {Incoming: concordat.Require, Isolation: sql.LevelSerializable},
-			"POST /quotes":  {Incoming: concordat.Accept},
+			"POST /quotes":  {Incoming: concordat.Require},
 		},
 	})
 	if err != nil {
