@@ -8,6 +8,7 @@ import (
 	"path/filepath"
 	"regexp"
 	"slices"
+	"strings"
 	"testing"
 
 	"github.com/concordat-tx/concordat/test/support/document"
@@ -53,7 +54,10 @@ func startNextJS(c *C, orders *Row) *App {
 
 	_, env := appCommand(c, c.Language, c.Variant, c.Pools, port, append(c.System.appSettings(), "NODE_ENV=production", "NEXT_TELEMETRY_DISABLED=1", fmt.Sprint("ROW=", orders.ID)))
 	c.Must(Command(dir, "npm", "install", "--prefer-offline", "--no-audit", filepath.Join(Root(), "sdk/typescript/concordat.tgz")))
-	c.Must(Command(dir, "env", slices.Concat(env, []string{"node_modules/.bin/next", "build"})...))
+
+	// A build, as in a Dockerfile, has no cluster and no credentials.
+	buildEnv := slices.DeleteFunc(slices.Clone(env), func(variable string) bool { return strings.HasPrefix(variable, "CONCORDAT_") })
+	c.Must(Command(dir, "env", slices.Concat(buildEnv, []string{"node_modules/.bin/next", "build"})...))
 
 	address := fmt.Sprint("127.0.0.1:", port)
 	server := newProcess(c, "nextjs", []string{"sh", "-c", `cd "$0" && exec node server.mjs`, dir}, env, false)
