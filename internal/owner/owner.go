@@ -1,8 +1,10 @@
 // Package owner keeps other users from redirecting a process that runs as root. Its functions do nothing for any other
 // user.
 //
-// Whoever can write to a directory can replace its files with symbolic links, which root would follow to any place on
-// the machine. A command that works in a data directory opens too many files to guard each one, so it calls Become. A
+// A user who can write to a directory can replace its files with symbolic links, and so make a command that runs as root
+// overwrite any file (a symlink attack).
+//
+// A command that works in a data directory opens too many files to guard each one, so it calls Become. A
 // command that only creates a few files calls CheckLinks, and creates them with O_EXCL or O_NOFOLLOW.
 package owner
 

@@ -14,7 +14,8 @@ import (
 // If every interactive transaction fails before its Submit, the log shows nothing, and the cluster looks idle. So the
 // alerts follow the callers' reports.
 //
-// A caller can forge reports. So each source has its own streak, which nobody else's reports can change, and its own alert.
+// A compromised caller can forge reports. The table therefore keeps a separate streak and alert for each source, so that one
+// caller's reports can neither raise nor clear the alert of another.
 
 // maxAlertNames limits the names in the alert failing_transactions.
 const maxAlertNames = 5
