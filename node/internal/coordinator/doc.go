@@ -7,5 +7,7 @@
 // A part never gets the Leadership, and imports only the parts that come before it in docs/design/architecture.md.
 // Start reading at Runner.Submit in package transactions.
 //
+// Most tests of the parts are in test/inprocess and test/sim, which run whole clusters.
+//
 // Rules such as P3 are in docs/design/protocol.md. The terms are in docs/design/terms.md.
 package coordinator

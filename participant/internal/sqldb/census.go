@@ -75,12 +75,14 @@ func (c *CensusCollector) Collect(to chan<- prometheus.Metric) {
 	gauge := func(d *prometheus.Desc, v float64, labels ...string) {
 		to <- prometheus.MustNewConstMetric(d, prometheus.GaugeValue, v, labels...)
 	}
-	oneIf := map[bool]float64{true: 1}
+
 	census := c.census()
-	gauge(describeUp, oneIf[census != nil])
 	if census == nil {
+		gauge(describeUp, 0)
 		return
 	}
+	gauge(describeUp, 1)
+
 	if capacity := census.GetCapacity(); capacity > 0 {
 		gauge(describeCapacity, float64(capacity))
 	}

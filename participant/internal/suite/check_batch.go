@@ -55,7 +55,7 @@ func (t *checkRun) mixedBatch(after func()) {
 		if !results[i] {
 			t.settle(d.branch, d.commit) // as the leader does
 		} else if t.settleModel(d.branch, d.commit) != done {
-			t.fail(fmt.Sprintf("its %s of %s", verbs[d.commit], d), "false, because that call would not return SETTLED_DONE", "true")
+			t.fail(fmt.Sprintf("its %s of %s", verb(d.commit), d), "false, because that call would not return SETTLED_DONE", "true")
 		}
 	}
 	after()

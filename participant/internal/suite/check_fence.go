@@ -105,7 +105,7 @@ func (t *checkRun) rejectsAll(what string, reason rpc.ErrorReason, change func(f
 	change(fence)
 	t.expectError("Prepare "+what, t.vote(fresh, withFence(fence)).err, reason)
 	for _, commit := range []bool{true, false} {
-		t.expectError(verbs[commit]+" "+what, t.ack(fence, held, commit).err, reason)
+		t.expectError(verb(commit)+" "+what, t.ack(fence, held, commit).err, reason)
 	}
 	if _, err := t.sendBatch(fence, decision{held, false}); rpc.ReasonOf(err) != rpc.ReasonUnimplemented {
 		t.expectError("SettleBatch "+what, err, reason)

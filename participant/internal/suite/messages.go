@@ -218,8 +218,13 @@ func (t *checkRun) transact(b branch) {
 
 const done = pb.Settled_SETTLED_DONE
 
-// verbs names the request for a decision, by whether it commits.
-var verbs = map[bool]string{true: "Commit", false: "Rollback"}
+// verb names the request for a decision.
+func verb(commit bool) string {
+	if commit {
+		return "Commit"
+	}
+	return "Rollback"
+}
 
 // ack is the response to a Commit or Rollback.
 type ack struct {
@@ -268,12 +273,12 @@ func (t *checkRun) settleWithFence(fence *pb.Fence, b branch, commit bool) {
 	switch {
 	case want == pb.Settled_SETTLED_UNSPECIFIED:
 		if rpc.ReasonOf(got.err) != rpc.ReasonOtherHeld {
-			t.fail(verbs[commit]+" of "+b.String(), "the error OTHER_HELD (UNAVAILABLE)", "%s", got)
+			t.fail(verb(commit)+" of "+b.String(), "the error OTHER_HELD (UNAVAILABLE)", "%s", got)
 		}
 	case want == pb.Settled_HEURISTIC_HAZARD && got.settled == pb.Settled_HEURISTIC_ROLLBACK && !committed && b.Attempt.Less(t.highestFloor()):
 		// The branch is forgotten, but the participant may still be able to prove the rollback.
 	case got.settled != want:
-		t.fail(verbs[commit]+" of "+b.String(), want.String(), "%s", got)
+		t.fail(verb(commit)+" of "+b.String(), want.String(), "%s", got)
 	}
 	t.compareHeld(b.ID)
 }
