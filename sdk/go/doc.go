@@ -214,8 +214,7 @@
 // it, no transactional request can commit. With gin, pass c.Request.Context() rather than c to statements. Echo 5 and
 // Fiber are not supported.
 //
-// An adapter for another framework needs only [Service.Join], [Call] and [InTransaction].
-// This adapter API is unstable: it may change in any release.
+// To support another framework, write an adapter with [github.com/concordat-tx/concordat/sdk/go/adapter].
 //
 // # Heuristics
 //

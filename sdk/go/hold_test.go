@@ -11,6 +11,9 @@ import (
 	"strings"
 	"sync/atomic"
 	"testing"
+
+	"github.com/concordat-tx/concordat/sdk/go/internal/request"
+	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
 // newService returns a service whose routes all take part, unless config names some.
@@ -147,7 +150,7 @@ func TestTransactionOfAnEarlierCallCannotReachTheHold(t *testing.T) {
 }
 
 func TestAdapterThatCannotEndAHold(t *testing.T) {
-	call := Call{Send: func(context.Context, Try) Reply { t.Error("sent"); return Reply{} }}
+	call := request.Call{Send: func(context.Context, wire.Try) wire.Reply { t.Error("sent"); return wire.Reply{} }}
 	_, err := newWorld(t).Transaction(background, call.Do, WithHold())
 	mentions(t, err, "cannot hold")
 }

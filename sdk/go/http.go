@@ -6,6 +6,12 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/adapters/nethttp"
 )
 
+// The headers that callers and services exchange.
+const (
+	TransactionHeader = "Concordat-Transaction" // sent with a request
+	ReceiptsHeader    = "Concordat-Receipts"    // returned in the response
+)
+
 // Middleware lets the routes in [ServiceConfig] take part in their callers' transactions. Wrap your router with it, or
 // pass it to Echo's WrapMiddleware. A request without a transaction can use wrapped pools as usual, and its work
 // commits on its own. If a request has a transaction header, but the header cannot be verified or the route is not

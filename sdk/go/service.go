@@ -77,6 +77,10 @@ type ServiceConfig struct {
 // A Service joins the transactions of its callers. It is safe for concurrent use, and never talks to the cluster.
 type Service struct{ service *request.Service }
 
+func init() {
+	request.ServiceOf = func(public any) *request.Service { return public.(*Service).service }
+}
+
 // NewService creates a Service. It returns an error for an invalid configuration, such as a missing or short key, or a
 // pattern with a host or an :id wildcard. Like [http.ServeMux.Handle], it panics if a pattern is malformed or conflicts
 // with another. Tests need no key if they call [NewTestClient] first.

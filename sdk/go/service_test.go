@@ -59,7 +59,7 @@ func TestDotSegmentsAreRefusedAlsoIfAllRoutesTakePart(t *testing.T) {
 	service, err := NewService(ServiceConfig{Default: Route{Incoming: Accept}})
 	must(t, err)
 
-	_, _, answer := service.Join(background, "GET", "/open/%2e%2e/other", http.Header{TransactionHeader: {newHeaderFor("GET")}})
+	_, _, answer := service.service.Join(background, "GET", "/open/%2e%2e/other", http.Header{TransactionHeader: {newHeaderFor("GET")}})
 	equal(t, "refused", answer != nil && answer.Status == http.StatusForbidden, true)
 }
 

@@ -20,7 +20,7 @@ var update = flag.Bool("update", false, "rewrite api.txt, and the messages in do
 
 // public are the packages that users import, apart from the protos in rpc/pb. Those for participants are unstable.
 var public = []string{
-	"sdk/go", "sdk/go/concordatpgx", "sdk/go/concordatgrpc", "sdk/go/concordatotel", "sdk/go/concordatgin", "sdk/go/concordatecho",
+	"sdk/go", "sdk/go/adapter", "sdk/go/concordatpgx", "sdk/go/concordatgrpc", "sdk/go/concordatotel", "sdk/go/concordatgin", "sdk/go/concordatecho",
 	"participant", "participant/postgres", "participant/mysql", "participant/kv", "participant/tcc",
 	"participant/resource", "participant/conformance",
 }

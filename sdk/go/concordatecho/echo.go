@@ -8,7 +8,7 @@ package concordatecho
 import (
 	"github.com/labstack/echo/v4"
 
-	concordat "github.com/concordat-tx/concordat/sdk/go"
+	"github.com/concordat-tx/concordat/sdk/go/adapter"
 )
 
 // ReportErrors makes e roll back a request whose handler returns an error or panics. If a handler writes a success
@@ -24,7 +24,7 @@ func ReportErrors(e *echo.Echo) {
 	// That hides the panic from watch, so report failures from the error handler too.
 	handleError := e.HTTPErrorHandler
 	e.HTTPErrorHandler = func(err error, c echo.Context) {
-		failed := concordat.WatchHandler(c.Request().Context(), c.Path())
+		failed := adapter.WatchHandler(c.Request().Context(), c.Path())
 		failed()
 		handleError(err, c)
 	}
@@ -34,7 +34,7 @@ func ReportErrors(e *echo.Echo) {
 // request as failed.
 func watch(next echo.HandlerFunc) echo.HandlerFunc {
 	return func(c echo.Context) error {
-		failed := concordat.WatchHandler(c.Request().Context(), c.Path())
+		failed := adapter.WatchHandler(c.Request().Context(), c.Path())
 		succeeded := false // stays false if the handler panics
 		defer func() {
 			if !succeeded {

@@ -14,6 +14,7 @@ import (
 	"github.com/gin-gonic/gin"
 
 	concordat "github.com/concordat-tx/concordat/sdk/go"
+	"github.com/concordat-tx/concordat/sdk/go/adapter"
 )
 
 // ReportErrors is a middleware that rolls back a request after a panic or c.Error. If a handler writes a success status
@@ -31,7 +32,7 @@ func ReportErrors(c *gin.Context) {
 		return
 	}
 
-	failed := concordat.WatchHandler(ctx, c.FullPath())
+	failed := adapter.WatchHandler(ctx, c.FullPath())
 	if inTransaction {
 		c.Writer = watchedWriter{c.Writer, failed}
 	}

@@ -29,6 +29,7 @@ import (
 	"google.golang.org/protobuf/types/known/emptypb"
 
 	concordat "github.com/concordat-tx/concordat/sdk/go"
+	"github.com/concordat-tx/concordat/sdk/go/adapter"
 )
 
 const (
@@ -71,7 +72,7 @@ func Register(registrar grpc.ServiceRegistrar, service *concordat.Service) {
 	end := func(_ any, ctx context.Context, _ func(any) error, _ grpc.UnaryServerInterceptor) (any, error) {
 		// If the request asks to end a hold, Join ends the hold and returns the response to send. A nil answer means
 		// that the request asked for something else.
-		_, incoming, answer := service.Join(ctx, http.MethodOptions, "/", incomingHeader(ctx))
+		_, incoming, answer := adapter.Join(ctx, service, http.MethodOptions, "/", incomingHeader(ctx))
 		if incoming != nil {
 			incoming.Close()
 		}
@@ -90,7 +91,7 @@ func Register(registrar grpc.ServiceRegistrar, service *concordat.Service) {
 // receipts trailer, the call returns concordat.ErrMissingReceipt. To call a server that does not take part in
 // transactions, use a context from concordat.Outside.
 func DialOptions() []grpc.DialOption {
-	concordat.RegisterClient()
+	adapter.RegisterClient()
 	return []grpc.DialOption{grpc.WithChainUnaryInterceptor(call), grpc.WithChainStreamInterceptor(openStream)}
 }
 
@@ -99,7 +100,7 @@ type server struct{ service *concordat.Service }
 // serve is the unary server interceptor. The library works in terms of HTTP, so an RPC is presented to it as a POST to
 // the method's name, with status 200 for success and 500 for an error.
 func (s server) serve(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (resp any, err error) {
-	ctx, incoming, answer := s.service.Join(ctx, http.MethodPost, info.FullMethod, incomingHeader(ctx))
+	ctx, incoming, answer := adapter.Join(ctx, s.service, http.MethodPost, info.FullMethod, incomingHeader(ctx))
 	if answer != nil { // the library answers the call itself, for example to refuse it
 		return nil, send(ctx, *answer)
 	}
@@ -164,7 +165,7 @@ func httpStatus(err error) int {
 }
 
 // send puts the answer's receipts in the trailer, and returns its error as a gRPC status.
-func send(ctx context.Context, answer concordat.Answer) error {
+func send(ctx context.Context, answer adapter.Answer) error {
 	if answer.Receipts != "" {
 		_ = grpc.SetTrailer(ctx, metadata.Pairs(receiptsKey, answer.Receipts)) // fails only if the caller is gone
 	}
@@ -216,7 +217,7 @@ func (s server) serveStream(implementation any, stream grpc.ServerStream, info *
 
 	// Call Join anyway, to mark the context as belonging to a request without a transaction. By default, a wrapped pool
 	// rejects any context that the library has not marked, which would leave the handler unable to use its database.
-	ctx, _, answer := s.service.Join(stream.Context(), http.MethodPost, info.FullMethod, nil)
+	ctx, _, answer := adapter.Join(stream.Context(), s.service, http.MethodPost, info.FullMethod, nil)
 	if answer != nil {
 		return send(ctx, *answer)
 	}
@@ -247,8 +248,8 @@ func withHeader(ctx context.Context, header http.Header) context.Context {
 // collects the receipts from the trailer.
 func call(ctx context.Context, method string, req, resp any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker, options ...grpc.CallOption) (err error) {
 	host := path.Base(conn.Target()) // strips the resolver from a target such as dns:///seats:443
-	c := concordat.Call{Method: http.MethodPost, Host: host, Header: outgoingHeader(ctx), Repeatable: true, EndHold: holdEnder(method, conn, invoke, options)}
-	c.Send = func(ctx context.Context, try concordat.Try) concordat.Reply {
+	c := adapter.Call{Method: http.MethodPost, Host: host, Header: outgoingHeader(ctx), Repeatable: true, EndHold: holdEnder(method, conn, invoke, options)}
+	c.Send = func(ctx context.Context, try adapter.Try) adapter.Reply {
 		var trailer metadata.MD
 		err = invoke(withHeader(ctx, try.Header), method, req, resp, conn, append([]grpc.CallOption{grpc.Trailer(&trailer)}, options...)...)
 		r := reply(method, trailer, err)
@@ -264,10 +265,10 @@ func call(ctx context.Context, method string, req, resp any, conn *grpc.ClientCo
 
 // holdEnder returns a function that ends a hold. The function uses the same connection and credentials as the call that
 // began the hold.
-func holdEnder(firstMethod string, conn *grpc.ClientConn, invoke grpc.UnaryInvoker, firstOptions []grpc.CallOption) func(context.Context, concordat.Try) concordat.Reply {
+func holdEnder(firstMethod string, conn *grpc.ClientConn, invoke grpc.UnaryInvoker, firstOptions []grpc.CallOption) func(context.Context, adapter.Try) adapter.Reply {
 	const method = "/" + holdsService + "/" + endMethod
 
-	return func(ctx context.Context, try concordat.Try) concordat.Reply {
+	return func(ctx context.Context, try adapter.Try) adapter.Reply {
 		if conn.GetState() == connectivity.Shutdown { // report a permanent error, since a retry would fail too
 			return reply(method, nil, status.Error(codes.InvalidArgument, "the ClientConn is closed; keep it open until the transaction has ended"))
 		}
@@ -293,8 +294,8 @@ func holdEnder(firstMethod string, conn *grpc.ClientConn, invoke grpc.UnaryInvok
 }
 
 // reply translates the result of an RPC for the library. Status 0 means that there was no response.
-func reply(method string, trailer metadata.MD, err error) concordat.Reply {
-	r := concordat.Reply{Status: httpStatus(err), Receipts: trailer[receiptsKey], Target: method, Describe: func() string { return status.Convert(err).String() }}
+func reply(method string, trailer metadata.MD, err error) adapter.Reply {
+	r := adapter.Reply{Status: httpStatus(err), Receipts: trailer[receiptsKey], Target: method, Describe: func() string { return status.Convert(err).String() }}
 
 	// gRPC also reports timeouts and network errors as a status, although no service has responded.
 	if r.Status == http.StatusServiceUnavailable && len(r.Receipts) == 0 {
@@ -312,9 +313,9 @@ func openStream(ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientCon
 	// No transaction is active, but Call.Do is still needed, because it returns an error if ctx belongs to a run that
 	// has ended. For outside work, it also removes any transaction header that the application copied into the
 	// metadata.
-	c := concordat.Call{Header: outgoingHeader(ctx), Send: func(ctx context.Context, try concordat.Try) concordat.Reply {
+	c := adapter.Call{Header: outgoingHeader(ctx), Send: func(ctx context.Context, try adapter.Try) adapter.Reply {
 		stream, err = open(withHeader(ctx, try.Header), desc, conn, method, options...)
-		return concordat.Reply{}
+		return adapter.Reply{}
 	}}
 	if failure := c.Do(ctx); failure != nil {
 		return nil, failure

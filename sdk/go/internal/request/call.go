@@ -46,7 +46,7 @@ func newCalls(scope *branch.Scope, turns *localtx.Turns, effects *Effects, usedP
 	return cs
 }
 
-// Call is a call to a service. See concordat.Call for the fields.
+// Call is a call to a service. See adapter.Call for the fields.
 type Call struct {
 	Method, Host  string
 	Header        http.Header

@@ -19,7 +19,7 @@ import (
 var HasWrapped atomic.Bool
 
 // An Incoming is a request whose transaction the service has joined. It is not safe for concurrent use. See
-// concordat.IncomingRequest for the methods.
+// adapter.IncomingRequest for the methods.
 type Incoming struct {
 	request      *Request
 	service      string // the service's name; may be empty

@@ -32,7 +32,7 @@ func (c ServiceConfig) takesPart() bool {
 	return c.Default.takesPart() || slices.ContainsFunc(slices.Collect(maps.Values(c.Routes)), Route.takesPart)
 }
 
-// Joined is an adapter's interface to a request in a transaction. See concordat.IncomingRequest for the methods.
+// Joined is an adapter's interface to a request in a transaction. See adapter.IncomingRequest for the methods.
 type Joined interface {
 	Matched(pattern string)
 	Finish(status int) Answer
@@ -48,6 +48,10 @@ type Service struct {
 	holder *hold.Holder // the holds that this process keeps open
 	tracer wire.Tracer
 }
+
+// ServiceOf unwraps a *concordat.Service for the package adapter. The package concordat sets it, and so need not
+// export a method that applications would see.
+var ServiceOf func(public any) *Service
 
 // NewService validates the configuration and returns a Service.
 func NewService(config ServiceConfig) (_ *Service, err error) {
@@ -71,7 +75,7 @@ func NewService(config ServiceConfig) (_ *Service, err error) {
 // Drain refuses new holds and waits for the open ones to end. If ctx ends first, it rolls them back.
 func (s *Service) Drain(ctx context.Context) error { return s.holder.Drain(ctx) }
 
-// An Answer is the response that an adapter must send. See concordat.Answer for the fields.
+// An Answer is the response that an adapter must send. See adapter.Answer for the fields.
 type Answer struct {
 	Status   int
 	Receipts string
@@ -96,7 +100,7 @@ func newAnswer(status int, receipts string, err error) *Answer {
 
 // Join verifies a request's header and joins its transaction. If it returns an Answer, the adapter must send that
 // instead of running the handler. Otherwise the handler runs with the returned context. If the returned Joined is not
-// nil, the adapter must use it to finish the request afterwards. See concordat.Service.Join for details.
+// nil, the adapter must use it to finish the request afterwards. See adapter.Join for details.
 func (s *Service) Join(ctx context.Context, method, path string, headers http.Header) (context.Context, Joined, *Answer) {
 	transaction := headers[wire.TransactionName]
 

@@ -12,14 +12,14 @@ import (
 // the adapter a Try and gets back a Reply. RPC adapters translate their results to HTTP statuses, so the rules in this
 // file apply to every transport.
 
-// Try contains the instructions for sending a call once. See concordat.Try for the fields.
+// Try contains the instructions for sending a call once. See adapter.Try for the fields.
 type Try struct {
 	Header        http.Header
 	KeepBody      bool
 	NewConnection bool
 }
 
-// Reply is the response to a Try. See concordat.Reply for the fields.
+// Reply is the response to a Try. See adapter.Reply for the fields.
 type Reply struct {
 	Status        int
 	Receipts      []string

@@ -16,7 +16,7 @@ import (
 // therefore report failures through WatchHandler. This file also detects a missing adapter, so that the middleware can
 // refuse to commit work that may have failed.
 
-// WatchHandler lets a framework adapter report a handler's failure. See concordat.WatchHandler.
+// WatchHandler lets a framework adapter report a handler's failure. See adapter.WatchHandler.
 func WatchHandler(ctx context.Context, pattern string) (failed func()) {
 	outcome, ok := ctx.Value(handlerOutcomeKey{}).(*handlerOutcome)
 	if !ok {

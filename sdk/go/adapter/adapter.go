@@ -1,33 +1,29 @@
-package concordat
+// Package adapter is the API for writing an adapter, which connects an HTTP or RPC framework to the library.
+// Applications that use net/http or one of the supplied modules do not need it.
+//
+// A server adapter calls [Join] before each handler and [IncomingRequest.Finish] after it. A client adapter describes
+// each outgoing request as a [Call], and [Call.Do] adds the signed transaction header and collects the receipts from
+// the response.
+//
+// This package is unstable and may change in any release.
+package adapter
 
 import (
 	"context"
 	"net/http"
 
+	concordat "github.com/concordat-tx/concordat/sdk/go"
 	"github.com/concordat-tx/concordat/sdk/go/internal/adapters/nethttp"
 	"github.com/concordat-tx/concordat/sdk/go/internal/request"
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
-// This file is the API for writing an adapter, which connects an HTTP or RPC framework to the library. A server adapter
-// calls Service.Join before each handler and IncomingRequest.Finish after it. A client adapter describes each outgoing
-// request as a Call, and Call.Do adds the signed transaction header and collects the receipts from the response.
-// Applications that use net/http or one of the supplied modules need none of this.
-
-// The headers that callers and services exchange.
-const (
-	TransactionHeader = "Concordat-Transaction" // sent with a request
-	ReceiptsHeader    = "Concordat-Receipts"    // returned in the response
-)
-
 // An Answer is the response that a framework adapter must send.
-//
-// The adapter API is unstable and may change in any release.
 type Answer struct {
 	// Status is the HTTP status. The library itself generates 200, 400, 403, 409, 421, 429 and 500.
 	Status int
-	// Receipts is the value of [ReceiptsHeader], or empty if the header must be omitted. When you send it over HTTP,
-	// also replace the handler's Cache-Control value with "no-store", because the response may contain data
+	// Receipts is the value of [concordat.ReceiptsHeader], or empty if the header must be omitted. When you send it
+	// over HTTP, also replace the handler's Cache-Control value with "no-store", because the response may contain data
 	// that never commits.
 	Receipts string
 	// Err, if not nil, replaces the handler's response. Send its text as the body.
@@ -35,33 +31,29 @@ type Answer struct {
 }
 
 // Join verifies a request's transaction header and joins the transaction. It is intended for adapters of frameworks
-// that cannot use [Service.Middleware]. Call it for every request, including OPTIONS, on the handler's goroutine and
-// before routing and authentication. The method and path select the [Route]. Pass the path escaped, as in the request
-// line, and use POST for an RPC.
+// that cannot use [concordat.Service.Middleware]. Call it for every request, including OPTIONS, on the handler's
+// goroutine and before routing and authentication. The method and path select the [concordat.Route]. Pass the path
+// escaped, as in the request line, and use POST for an RPC.
 //
 // If Join returns an Answer, send it and do not run the handler. Statuses 421 and 429 ask the client to resend the
 // request. Drain the request body before sending either, or a client that is still uploading may see a broken
 // connection instead of the status.
 //
-// If there is no Answer, run the handler with the returned context and with [TransactionHeader] removed. If the handler
-// forwarded that header, the next service would prepare work whose receipts nobody collects, so that work would never
-// commit.
+// If there is no Answer, run the handler with the returned context and with [concordat.TransactionHeader] removed. If
+// the handler forwarded that header, the next service would prepare work whose receipts nobody collects, so that work
+// would never commit.
 //
 // The IncomingRequest is nil if there is no transaction, if the route ignores it, or if an outer adapter has already
 // joined it. If it is not nil, call Finish before sending the first byte of the response, and then call Close.
-//
-// The adapter API is unstable and may change in any release.
-func (s *Service) Join(ctx context.Context, method, path string, headers http.Header) (context.Context, *IncomingRequest, *Answer) {
-	ctx, incoming, answer := s.service.Join(ctx, method, path, headers)
+func Join(ctx context.Context, service *concordat.Service, method, path string, headers http.Header) (context.Context, *IncomingRequest, *Answer) {
+	ctx, incoming, answer := request.ServiceOf(service).Join(ctx, method, path, headers)
 	if incoming == nil {
 		return ctx, nil, (*Answer)(answer)
 	}
 	return ctx, &IncomingRequest{incoming}, nil
 }
 
-// An IncomingRequest is a request in a caller's transaction; see [Service.Join]. It is not safe for concurrent use.
-//
-// The adapter API is unstable and may change in any release.
+// An IncomingRequest is a request in a caller's transaction; see [Join]. It is not safe for concurrent use.
 type IncomingRequest struct{ incoming request.Joined }
 
 // Finish ends the request's work. If the HTTP status is below 400, the work is prepared, or kept open in a hold.
@@ -94,23 +86,19 @@ func (in *IncomingRequest) Close() {
 	in.incoming.Close()
 }
 
-// WatchHandler lets an adapter report handler failures that [Service.Middleware] cannot see. In some frameworks, a
-// handler can write a success status and then fail without changing that status. The concordatgin and concordatecho
-// modules use this function.
+// WatchHandler lets an adapter report handler failures that [concordat.Service.Middleware] cannot see. In some
+// frameworks, a handler can write a success status and then fail without changing that status. The concordatgin and
+// concordatecho modules use this function.
 //
 // Call it with the request's context before the handler runs, and call the returned function after an error or panic.
 // The request then rolls back regardless of its status. Outside a transaction, the returned function does nothing. The
 // pattern argument is the same as for [IncomingRequest.Matched].
-//
-// The adapter API is unstable and may change in any release.
 func WatchHandler(ctx context.Context, pattern string) (failed func()) {
 	return nethttp.WatchHandler(ctx, pattern)
 }
 
-// A Call is one request to a service. It is intended for adapters of clients that cannot use [Transport]. Following a
-// redirect counts as a separate call.
-//
-// The adapter API is unstable and may change in any release.
+// A Call is one request to a service. It is intended for adapters of clients that cannot use [concordat.Transport].
+// Following a redirect counts as a separate call.
 type Call struct {
 	// Method is the HTTP method, which is covered by the signature. Empty means GET. Use POST for an RPC.
 	Method string
@@ -127,11 +115,11 @@ type Call struct {
 	Repeatable bool
 	// EndHold tells the service to prepare or roll back its hold, by sending an OPTIONS request with no body to the
 	// call's URL. EndHold may be called from any goroutine until the transaction ends. If it is nil, the call fails in
-	// transactions that use [WithHold].
+	// transactions that use [concordat.WithHold].
 	EndHold func(context.Context, Try) Reply
 
-	// Redirects contains the [ReceiptsHeader] values of the redirect responses that led to this call. If the call
-	// fails, the work of the redirected requests does not commit either.
+	// Redirects contains the [concordat.ReceiptsHeader] values of the redirect responses that led to this call. If the
+	// call fails, the work of the redirected requests does not commit either.
 	Redirects []string
 	// CrossOrigin reports whether a redirect changed the scheme, host or port of the original request. In a
 	// transaction, such a call fails rather than reveal the signed header.
@@ -142,14 +130,11 @@ type Call struct {
 //
 // The library uses this information to detect a misconfigured service. If a service has wrapped neither a pool nor a
 // client, its writes could commit outside the transaction. In such a service, the library therefore fails transactional
-// requests that are likely to write: POST, PUT, PATCH and DELETE requests, and any request to a [Require] route.
-//
-// The adapter API is unstable and may change in any release.
+// requests that are likely to write: POST, PUT, PATCH and DELETE requests, and any request to a [concordat.Require]
+// route.
 func RegisterClient() { request.HasWrapped.Store(true) }
 
 // A Try contains the instructions for sending a [Call] once.
-//
-// The adapter API is unstable and may change in any release.
 type Try struct {
 	// Header replaces all headers of the request. If it is nil, send the request unchanged.
 	Header http.Header
@@ -160,15 +145,13 @@ type Try struct {
 }
 
 // A Reply describes the response to a [Try].
-//
-// The adapter API is unstable and may change in any release.
 type Reply struct {
 	// Status is the HTTP status, or 0 if there was no response. An RPC adapter must preserve the statuses listed in
 	// [Answer]. For any other error of a call, it should use a 4xx status if the service declined, and 500 if something
 	// broke. Statuses 0, 502, 503 and 504 indicate an outage: if the run then rolls back, the library reports the
 	// outage to the cluster as the cause.
 	Status int
-	// Receipts contains all values of [ReceiptsHeader].
+	// Receipts contains all values of [concordat.ReceiptsHeader].
 	Receipts []string
 	// Target identifies the request in error messages, as in "GET https://seats/12A". Omit anything that may be secret,
 	// such as the query string.
@@ -192,7 +175,7 @@ func (c Call) Do(ctx context.Context) error {
 //
 // The application now believes that the call failed, so the call's writes must not commit. The same applies to earlier
 // requests in its redirect chain. If any of these requests wrote data, the calling handler or transaction function
-// fails with [ErrRollbackOnly], even if it reports success.
+// fails with [concordat.ErrRollbackOnly], even if it reports success.
 //
 // The application also receives an error if its HTTP client refuses to follow a redirect. If your adapter cannot tell
 // whether the client will follow a redirect, you can assume that it will not, and call Undelivered. If the client then
