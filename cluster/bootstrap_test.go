@@ -16,6 +16,7 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/cluster/datadir"
+	"github.com/concordat-tx/concordat/cluster/internal/transport"
 	"github.com/concordat-tx/concordat/test/support/eventually"
 	"github.com/concordat-tx/concordat/test/support/seed"
 )
@@ -272,4 +273,43 @@ func (c *testCluster) supervise(random *rand.Rand) {
 			_ = c.tryStart(node)
 		}
 	}
+}
+
+// The handshake of a correct peer rules these answers out, but the node does not rely on that.
+func TestWaitingNodeChecksTheAnswers(t *testing.T) {
+	withNodes(t, 2, func(t *testing.T, c *testCluster) {
+		c.start(c.nodes[0])
+		r := c.nodes[0].replica
+		answerWith := func(code transport.RefusalCode, named datadir.InitialMember) []answer {
+			a := answer{Peer: c.peers[1]}
+			a.Refusal = &RefusedError{}
+			a.Refusal.Code = code
+			a.Peers = []string{"n1", "n2"}
+			a.InitialMembers = []datadir.InitialMember{named}
+			return []answer{a}
+		}
+
+		self := datadir.InitialMember{ID: "n1", Incarnation: r.dir.Identity().Incarnation}
+		for name, answers := range map[string][]answer{
+			"a bootstrap of an earlier disk": answerWith(transport.Waiting, datadir.InitialMember{ID: "n1", Incarnation: "earlier"}),
+			"a bootstrap of another node":    answerWith(transport.Waiting, datadir.InitialMember{ID: "n3", Incarnation: self.Incarnation}),
+			"an objection":                   answerWith(transport.OtherIncarnation, self),
+		} {
+			if entered, err := r.enterIfNamed(answers); entered {
+				t.Errorf("the node has entered a cluster after %s: %v", name, err)
+			}
+		}
+
+		check(t, r.checkBootstrap(nil, answerWith(transport.Waiting, self)))
+		wantRefusal(t, r.checkBootstrap(nil, answerWith(transport.OtherVersion, self)))
+	})
+}
+
+// A node that was meant to join a cluster has no peers. It must not become a cluster of its own.
+func TestBootstrapNeedsPeers(t *testing.T) {
+	withNodes(t, 0, func(t *testing.T, c *testCluster) {
+		node := c.newNode("n1")
+		c.start(node)
+		wantRefusal(t, node.replica.Bootstrap(nil), "has no --peers")
+	})
 }

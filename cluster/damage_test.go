@@ -79,6 +79,7 @@ func TestDamagedDirectory(t *testing.T) {
 					tc.want[i] = strings.Replace(tc.want[i], "#", fmt.Sprint(first), 1)
 				}
 				wantError(t, c.tryStart(node), tc.want...)
+				mustNotRecover(t, node, tc.want...)
 			})
 		})
 	}
@@ -132,6 +133,7 @@ func TestDamagedSnapshot(t *testing.T) {
 				c.kill(node)
 				damage(t, filepath.Join(node.dir, datadir.SnapshotsDir, list[0].ID, tc.file), tc.change)
 				wantError(t, c.tryStart(node), filepath.Join(node.dir, datadir.SnapshotsDir), tc.want)
+				mustNotRecover(t, node, tc.want)
 			})
 		})
 	}
@@ -156,6 +158,7 @@ func TestDamageInsideAValidSnapshotFile(t *testing.T) {
 		_, err = sink.Write([]byte("CCDSNAP\x01 but then nonsense"))
 		check(t, errors.Join(err, sink.Close()))
 		wantError(t, c.tryStart(node), filepath.Join(node.dir, datadir.SnapshotsDir), "cannot be restored")
+		mustNotRecover(t, node, datadir.SnapshotsDir)
 	})
 }
 
@@ -217,4 +220,35 @@ func snapshot(t *testing.T, node *testNode) {
 	if node.replica.Status().SnapshotIndex == 0 {
 		t.Fatal("no snapshot")
 	}
+}
+
+// P15. The state must not skip the entry that has failed.
+func TestFailedReplicaAppliesNothing(t *testing.T) {
+	withCluster(t, 1, func(t *testing.T, c *testCluster) {
+		r := c.nodes[0].replica
+		r.Kill(errors.New("an entry is damaged"))
+		entry, err := fsm.EncodeBatch(0, []*fsmpb.Command{announcement("next")})
+		check(t, err)
+		if _, err := r.machine.apply(&raft.Log{Index: r.applied() + 2, Term: c.nodes[0].term(), Data: entry}); err == nil || announced(r)["next"] {
+			t.Errorf("the next entry was applied: %v", err)
+		}
+	})
+}
+
+// The log of another cluster under this node's identity would be replicated to this cluster.
+func TestLogOfAnotherCluster(t *testing.T) {
+	withCluster(t, 1, func(t *testing.T, c *testCluster) {
+		node := c.nodes[0]
+		id := node.replica.Status().ClusterID
+		c.kill(node)
+		damage(t, filepath.Join(node.dir, datadir.NodeFile), flip(id))
+		c.mustNotRun(node, "its files were mixed up")
+	})
+}
+
+// mustNotRecover checks that the offline commands refuse the data of a node too.
+func mustNotRecover(t *testing.T, node *testNode, parts ...string) {
+	t.Helper()
+	_, err := ReadState(node.dir)
+	wantError(t, err, parts...)
 }

@@ -6,8 +6,11 @@ import (
 	"testing"
 	"time"
 
+	"github.com/hashicorp/go-hclog"
+
 	"github.com/concordat-tx/concordat/cluster/datadir"
 	"github.com/concordat-tx/concordat/cluster/internal/logstore"
+	"github.com/concordat-tx/concordat/cluster/internal/transport"
 )
 
 func TestWipedNodeIsRefusedAtStart(t *testing.T) {
@@ -72,4 +75,20 @@ func TestNodeOfAnotherCluster(t *testing.T) {
 			}
 		}
 	})
+}
+
+// Only a refusal that concerns this node's own data or program stops it.
+func TestRefusalsThatStopANode(t *testing.T) {
+	for code, stops := range map[transport.RefusalCode]bool{
+		transport.OtherIncarnation: true, transport.OlderCopy: true, transport.AlreadyRunning: true, transport.OlderRelease: true, transport.Removed: true,
+		transport.NotReady: false, transport.UnknownNode: false, transport.OtherCluster: false,
+	} {
+		r := &Replica{fail: newFailure(hclog.NewNullLogger(), nil)}
+		refused := &RefusedError{}
+		refused.Code = code
+		r.onRefused(refused)
+		if stopped := r.fail.error() != nil; stopped != stops {
+			t.Errorf("%s: stopped is %t", code, stopped)
+		}
+	}
 }

@@ -7,6 +7,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"time"
 
 	"github.com/concordat-tx/concordat/test/support/eventually"
 )
@@ -126,5 +127,20 @@ func TestVerifyLeader(t *testing.T) {
 		eventually.Within(t, waitLimit, "end of the leadership", func() bool {
 			return errors.Is(leader.replica.VerifyLeader(limited(t)), ErrNotLeading)
 		})
+	})
+}
+
+// A node that has lost the leadership and regained it may not have applied the entries of the leader in between.
+func TestVerifyLeaderOfAnEarlierTerm(t *testing.T) {
+	withCluster(t, 3, func(t *testing.T, c *testCluster) {
+		leader := c.leader().replica
+		leader.leading.Store(&Leadership{Term: c.leader().term() - 1}) // RunLeadership has yet to notice
+
+		for name, verified := range map[string]time.Time{"its own round": {}, "the round of another caller": time.Now().Add(time.Hour)} {
+			leader.verified = verified
+			if err := leader.VerifyLeader(limited(t)); !errors.Is(err, ErrNotLeading) {
+				t.Errorf("after %s: %v", name, err)
+			}
+		}
 	})
 }

@@ -2,9 +2,11 @@ package cluster
 
 import (
 	"errors"
+	"fmt"
 	"math"
 	"slices"
 	"testing"
+	"time"
 
 	"github.com/hashicorp/raft"
 
@@ -222,4 +224,127 @@ func TestUncertainDecisions(t *testing.T) {
 			t.Errorf("%d entries: %v uncertain and %d finished, want %v and %d", i+1, s.Uncertain, s.Machine.FinishedCount(), step.uncertain, step.finished)
 		}
 	}
+}
+
+// A new member under the id of a voter takes that voter's place, and has none of its entries.
+func TestAddLearnerReplacesNoVoterUnasked(t *testing.T) {
+	withCluster(t, 3, func(t *testing.T, c *testCluster) {
+		leader, stopped := c.leader(), c.follower()
+		c.kill(stopped)
+		before := leader.replica.members()
+		for _, tc := range []struct {
+			node    *testNode
+			replace bool
+			want    error
+		}{
+			{leader, true, ErrChangeRefused},
+			{c.follower(), true, ErrChangeRefused},
+			{stopped, false, ErrIDInUse},
+		} {
+			_, err := leader.replica.AddLearner(limited(t), Peer{tc.node.id, newAddress()}, "request", tc.replace)
+			if after := leader.replica.members(); !errors.Is(err, tc.want) || !slices.Equal(after, before) {
+				t.Errorf("%s: %v, want %v; members %v", tc.node.id, err, tc.want, after)
+			}
+		}
+	})
+}
+
+func TestMembersAreLimited(t *testing.T) {
+	withCluster(t, 1, func(t *testing.T, c *testCluster) {
+		for n := 2; n <= maxMembers+1; n++ {
+			_, err := c.leader().replica.AddLearner(limited(t), Peer{fmt.Sprint("n", n), newAddress()}, "request", false)
+			if refused := errors.Is(err, ErrChangeRefused); refused != (n > maxMembers) {
+				t.Errorf("member %d: %v", n, err)
+			}
+		}
+	})
+}
+
+// A delayed removal must not hit the node that has joined under the same id since.
+func TestRemovalSparesALaterMember(t *testing.T) {
+	withCluster(t, 1, func(t *testing.T, c *testCluster) {
+		leader := c.leader().replica
+		joined, err := leader.AddLearner(limited(t), Peer{"n2", newAddress()}, "request", false)
+		check(t, err)
+		wantError(t, leader.RemoveMember(limited(t), "n1", joined, true), "only voter") // a learner does not count
+
+		for _, tc := range []struct {
+			before  uint64
+			members int
+		}{{joined, 2}, {joined + 1, 1}} {
+			check(t, leader.RemoveMember(limited(t), "n2", tc.before, false))
+			if members := leader.members(); len(members) != tc.members {
+				t.Errorf("n2 has joined at %d; after a removal before %d, the members are %v", joined, tc.before, members)
+			}
+		}
+	})
+}
+
+// A removed node whose identity is not revoked could join again.
+func TestNoRemovalWithoutTheRevocation(t *testing.T) {
+	withRevocations(t, 3, func(t *testing.T, c *testCluster) {
+		leader := c.leader().replica
+		leader.proposer.disable() // membership changes bypass it
+		err := leader.RemoveMember(limited(t), c.follower().id, math.MaxUint64, false)
+		if members := leader.members(); err == nil || len(members) != 3 {
+			t.Errorf("got %v, and the members are %v", err, members)
+		}
+	})
+}
+
+// As a voter, such a learner would be needed for every commit of this cluster.
+func TestLearnerThatCannotVoteIsNotPromoted(t *testing.T) {
+	for name, start := range map[string]func(c *testCluster, learner *testNode){
+		"it lacks entries": func(c *testCluster, learner *testNode) {
+			c.adjust = func(cfg *Config) {
+				cfg.Disk = func(_, operation string, call func() error) error {
+					if operation == "write log entries" {
+						<-time.After(diskDeadline / 2)
+					}
+					return call()
+				}
+			}
+			c.start(learner)
+		},
+		"it has stopped": func(c *testCluster, learner *testNode) {
+			leader := c.leader().replica
+			leader.changing <- struct{}{} // delays the promotion
+			c.start(learner)
+			c.converged()
+			c.kill(learner)
+			<-leader.changing
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withCluster(t, 1, func(t *testing.T, c *testCluster) {
+				learner := c.newNode("n2")
+				c.addLearner(learner)
+				start(c, learner)
+				<-time.After(3 * catchUpRound)
+				if voters := c.nodes[0].replica.voters(); len(voters) != 1 {
+					t.Errorf("the voters are %v", voters)
+				}
+			})
+		})
+	}
+}
+
+// P14. Participants and clients tell a recovered cluster from the lost one by its generation and its indexes.
+func TestNewGenerationFollowsTheOld(t *testing.T) {
+	withCluster(t, 1, func(t *testing.T, c *testCluster) {
+		node := c.nodes[0]
+		lost := node.replica.dir.Identity()
+		c.kill(node)
+		stored, err := ReadState(node.dir)
+		check(t, err)
+		wantError(t, StartGeneration(node.dir, node.id, stored.Machine, 1), "generation", "more than 1")
+		wantError(t, StartGeneration(node.dir, "n1#7", stored.Machine, 0), "id")
+
+		c.recoverFrom(node)
+		c.start(node)
+		id := node.replica.dir.Identity()
+		if index := c.announce("y").Index; index < stored.LastIndex+1<<32 || id.Incarnation == lost.Incarnation || id.Timeline == lost.Timeline {
+			t.Errorf("the log has entry %d after %d, and the node is %+v after %+v", index, stored.LastIndex, id, lost)
+		}
+	})
 }

@@ -13,6 +13,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/concordat-tx/concordat/cluster"
 	"github.com/concordat-tx/concordat/cluster/datadir"
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/fsm/fsmpb"
@@ -109,5 +110,80 @@ func TestRestoreRefusesARevokedNode(t *testing.T) {
 	}
 	if err := Restore(m, path, "n2", ""); err != nil {
 		t.Error(err)
+	}
+}
+
+// point returns the state of a restore point with the database "bank".
+func point(t *testing.T) *fsm.Machine {
+	file, _ := example(t)
+	m, _, err := Read(bytes.NewReader(file))
+	if err != nil {
+		t.Fatal(err)
+	}
+	register := &fsmpb.RegisterParticipant{Name: "bank", Endpoints: []string{"host:1"}, Incarnation: "old"}
+	entry, err := fsm.EncodeBatch(1, []*fsmpb.Command{{Kind: &fsmpb.Command_RegisterParticipant{RegisterParticipant: register}}})
+	if _, applyErr := m.Apply(8, 1, entry); err != nil || applyErr != nil {
+		t.Fatal(err, applyErr)
+	}
+	return m
+}
+
+// The databases change only after all checks, the directory only after the databases, and only a repetition may find it in use.
+func TestRestorePoint(t *testing.T) {
+	path := t.TempDir()
+	for _, step := range []struct {
+		name, node, database, incarnation string
+		databaseErr                       error
+		changesDatabase, succeeds         bool
+	}{
+		{"an invalid node", "n1#7", "bank", "new", nil, false, false},
+		{"a database that fails", "n1", "bank", "new", errors.New("down"), true, false},
+		{"the return", "n1", "bank", "new", nil, true, true},
+		{"its repetition", "n1", "bank", "new", nil, false, true},
+		{"another node", "n2", "bank", "new", nil, false, false},
+		{"another incarnation", "n1", "bank", "newer", nil, false, false},
+		{"another database", "n1", "shop", "new", nil, false, false},
+	} {
+		changed := false
+		err := RestorePoint(point(t), map[string]string{step.database: step.incarnation}, path, step.node, "", func() error {
+			changed = true
+			return step.databaseErr
+		})
+		if changed != step.changesDatabase || (err == nil) != step.succeeds {
+			t.Errorf("%s: %v; the database has changed: %t", step.name, err, changed)
+		}
+	}
+}
+
+// The participants still belong to the original cluster, which may be running.
+func TestRestoredClusterKnowsNoEndpoints(t *testing.T) {
+	for name, restore := range map[string]func(path string) error{
+		"backup": func(path string) error { return Restore(point(t), path, "n1", "") },
+		"point": func(path string) error {
+			return RestorePoint(point(t), nil, path, "n1", "", func() error { return nil })
+		},
+	} {
+		path := t.TempDir()
+		restoreErr := restore(path)
+		stored, err := cluster.ReadState(path)
+		if err := errors.Join(restoreErr, err); err != nil {
+			t.Fatal(err)
+		}
+		if p := stored.Machine.Participant("bank"); len(p.Endpoints) > 0 || stored.Machine.Generation() != 2 {
+			t.Errorf("%s: generation %d has %+v", name, stored.Machine.Generation(), p)
+		}
+	}
+}
+
+// Damaged data may still be newer than the backup.
+func TestRestoreKeepsDataThatItCannotRead(t *testing.T) {
+	for _, name := range []string{datadir.NodeFile, datadir.LogFile, datadir.SnapshotsDir} {
+		path := t.TempDir()
+		if err := os.WriteFile(filepath.Join(path, name), []byte("damaged"), 0o600); err != nil {
+			t.Fatal(err)
+		}
+		if err := Restore(point(t), path, "n1", ""); err == nil || !strings.Contains(err.Error(), "cannot be checked") {
+			t.Errorf("%s: %v", name, err)
+		}
 	}
 }

@@ -137,3 +137,58 @@ func TestHungWriteBlocksNoReader(t *testing.T) {
 		t.Error("the readers wait for the disk")
 	}
 }
+
+// Each of these would weaken the checks by which peers detect a wiped or restored node.
+func TestDamagedRecordsAreRefused(t *testing.T) {
+	const (
+		node  = `{"format":1,"id":"n1","incarnation":"i1","bootstrapped":true,"starts":{"count":3,"ids":["a","b"]}}`
+		peers = `{"format":1,"peers":{"n2":{"incarnation":"i2","start":3,"start_id":"x"}}}`
+	)
+	for _, tc := range []struct{ file, old, new, want string }{
+		{NodeFile, `"format":1`, `"format":2`, "has format 2"},
+		{NodeFile, `"i1"`, `""`, "no incarnation"},
+		{NodeFile, `"count":3`, `"count":1`, "start history"},
+		{NodeFile, `["a","b"]`, `[]`, "start history"},
+		{NodeFile, `3,"ids":[`, `999,"ids":[` + strings.Repeat(`"a",`, MaxStarts), "start history"},
+		{NodeFile, `bootstrapped`, `bootstrappee`, "unknown field"},
+		{NodeFile, `]}}`, `]}}}`, "unexpected data"},
+		{PeersFile, `"format":1`, `"format":2`, "has format 2"},
+		{PeersFile, `"i2"`, `""`, "no incarnation for peer"},
+		{PeersFile, `"start":3`, `"start":"3"`, "is damaged"},
+		{PeersFile, peers, `{"format":1}`, "no peers"},
+	} {
+		dir := t.TempDir()
+		files := map[string]string{NodeFile: node, PeersFile: peers}
+		files[tc.file] = strings.Replace(files[tc.file], tc.old, tc.new, 1)
+		for name, content := range files {
+			if err := os.WriteFile(filepath.Join(dir, name), []byte(content), 0o600); err != nil {
+				t.Fatal(err)
+			}
+		}
+		if _, err := Open(dir, "n1"); err == nil || !strings.Contains(err.Error(), tc.want) {
+			t.Errorf("%s with %.40s: %v, want %q", tc.file, tc.new, err, tc.want)
+		}
+	}
+}
+
+// A new identity beside old data would hide that the node has lost its history.
+func TestDataWithoutAnIdentityAreRefused(t *testing.T) {
+	for _, name := range []string{LogFile, SnapshotsDir, PeersFile} {
+		dir := t.TempDir()
+		if err := os.WriteFile(filepath.Join(dir, name), nil, 0o600); err != nil {
+			t.Fatal(err)
+		}
+		if _, err := Open(dir, "n1"); err == nil || !strings.Contains(err.Error(), "has "+name+" but no "+NodeFile) {
+			t.Errorf("%s: %v", name, err)
+		}
+	}
+	if _, err := Open(t.TempDir(), ""); err == nil {
+		t.Error("an offline command has created a node without an id")
+	}
+}
+
+func TestReplaceFileReportsAFailedRename(t *testing.T) {
+	if err := ReplaceFile(t.TempDir(), nil); err == nil {
+		t.Error("a directory was replaced")
+	}
+}

@@ -34,3 +34,25 @@ func TestInterruptedReset(t *testing.T) {
 		}
 	}
 }
+
+func TestFailedResetChangesNothing(t *testing.T) {
+	dir := t.TempDir()
+	d := mustOpen(t, dir)
+	failure := errors.New("the node cannot join")
+	err := errors.Join(d.Close(), Reset(dir, func(string) (Identity, error) { return Identity{ID: "n1"}, failure }))
+	if after := mustOpen(t, dir).Identity(); !errors.Is(err, failure) || after.Incarnation != d.Identity().Incarnation {
+		t.Errorf("got %v, and the identity %+v after %+v", err, after, d.Identity())
+	}
+}
+
+// The directory has some of the old files and some of the new ones.
+func TestOpenFailsIfItCannotCompleteAReset(t *testing.T) {
+	dir := t.TempDir()
+	occupied := filepath.Join(dir, resetMovingOut, previousDir, NodeFile)
+	if err := errors.Join(mustOpen(t, dir).Close(), os.MkdirAll(occupied, 0o700)); err != nil {
+		t.Fatal(err)
+	}
+	if _, err := Open(dir, "n1"); err == nil {
+		t.Error("the directory was opened")
+	}
+}

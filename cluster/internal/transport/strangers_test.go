@@ -1,9 +1,11 @@
 package transport
 
 import (
+	"errors"
 	"fmt"
 	"io"
 	"net"
+	"os"
 	"strings"
 	"testing"
 	"time"
@@ -205,5 +207,70 @@ func TestRefusalOfAnOutdatedHello(t *testing.T) {
 	}
 	if len(e.refused) > 0 {
 		t.Errorf("the node stops: %v", <-e.refused)
+	}
+}
+
+// Each case differs in one respect from the hello of the member n2, which is accepted.
+func TestEveryReasonToRefuseAHello(t *testing.T) {
+	named := func(e *endpoint, h *hello) {
+		h.Waits = true
+		check(t, e.dir.Update(func(i *datadir.Identity) {
+			i.InitialMembers = []datadir.InitialMember{{ID: "n2", Incarnation: "i"}, {ID: "n3", Incarnation: "j"}}
+		}))
+	}
+	for name, tc := range map[string]struct {
+		want   RefusalCode
+		change func(e *endpoint, h *hello)
+	}{
+		"a member":                    {"", func(*endpoint, *hello) {}},
+		"the id of a member as name":  {NotReady, func(_ *endpoint, h *hello) { h.Node = "n2#7" }},
+		"no incarnation":              {NotReady, func(_ *endpoint, h *hello) { h.Incarnation = "" }},
+		"a long incarnation":          {NotReady, func(_ *endpoint, h *hello) { h.Incarnation = strings.Repeat("i", 65) }},
+		"more starts than it counts":  {NotReady, func(_ *endpoint, h *hello) { h.Starts.Count = 0 }},
+		"another timeline":            {OtherTimeline, func(_ *endpoint, h *hello) { h.Timeline = "t" }},
+		"before the members are read": {NotReady, func(e *endpoint, _ *hello) { e.layer.Ready = func() bool { return false } }},
+		"a stranger of no cluster":    {UnknownNode, func(_ *endpoint, h *hello) { h.Node, h.ClusterID = "n4", "" }},
+		"a record that is not stored": {NotReady, func(e *endpoint, _ *hello) { check(t, os.Mkdir(e.dir.File(datadir.PeersFile), 0o700)) }},
+
+		"empty, and named by the bootstrap": {Waiting, named},
+		"empty, and another disk":           {OtherIncarnation, func(e *endpoint, h *hello) { named(e, h); h.Incarnation = "j" }},
+		"empty, although it has run":        {OtherIncarnation, func(e *endpoint, h *hello) { e.record(t, *h); named(e, h) }},
+	} {
+		e, h := newMember(t), helloOf("n2", 0)
+		tc.change(e, &h)
+		var got RefusalCode
+		if refused := e.layer.check(h, ""); refused != nil {
+			got = refused.Code
+		}
+		if got != tc.want {
+			t.Errorf("%s: %q, want %q", name, got, tc.want)
+		}
+	}
+}
+
+// The latest configuration may be older than the committed one that a snapshot has brought.
+func TestRemovedNodeHasNoRightsOfAMember(t *testing.T) {
+	e := newMember(t)
+	e.members.Store([]string{"n1", "removed"})
+	if e.layer.isAuthorized("removed") || e.layer.isVerifiedMember(helloOf("removed", 0)) {
+		t.Error("it may send Raft's messages, or stop this node")
+	}
+}
+
+// Without this check, any node could vote as any other.
+func TestHelloMustMatchTheCertificate(t *testing.T) {
+	for _, tc := range []struct {
+		certified string
+		err       error
+		accepted  bool
+	}{{"n2", nil, true}, {"n3", nil, false}, {"", errors.New("the certificate is revoked"), false}} {
+		n1, _ := newEndpoint(t, "n1"), newEndpoint(t, "n2")
+		n1.layer.Secure = func(raw net.Conn, _ bool) (net.Conn, string, error) {
+			t.Cleanup(func() { _ = raw.Close() })
+			return raw, tc.certified, tc.err
+		}
+		if err := n1.Probe("n2", timeout); (err == nil) != tc.accepted {
+			t.Errorf("%+v: %v", tc, err)
+		}
 	}
 }

@@ -447,3 +447,33 @@ func TestConnectionsAreClosedWhenCloseReturns(t *testing.T) {
 		t.Errorf("a write after Close returned %v", err)
 	}
 }
+
+// A leader's reads and its promotions of learners rely on Progress.
+func TestOnlyAnAcknowledgementOfItsTermIsProgress(t *testing.T) {
+	n1, n2 := newEndpoint(t, "n1"), newEndpoint(t, "n2")
+	send := func(term, index uint64, resp raft.AppendEntriesResponse) {
+		n2.respond(func(any) any { return &resp })
+		req := &raft.AppendEntriesRequest{RPCHeader: anonymous, Term: term, PrevLogEntry: index}
+		check(t, n1.AppendEntries("n2", n2.LocalAddr(), req, &raft.AppendEntriesResponse{}))
+	}
+	send(4, 8, raft.AppendEntriesResponse{Term: 4, Success: true})
+	send(5, 3, raft.AppendEntriesResponse{Term: 5, Success: true})
+	acknowledged := n1.Progress("n2", 5)
+
+	send(5, 9, raft.AppendEntriesResponse{Term: 5})
+	send(5, 9, raft.AppendEntriesResponse{Term: 6, Success: true})
+	send(4, 9, raft.AppendEntriesResponse{Term: 4, Success: true})
+	if got := n1.Progress("n2", 5); got != acknowledged || got.Match != 3 {
+		t.Errorf("the progress is %+v, and was %+v", got, acknowledged)
+	}
+}
+
+// The commit index of a node that no longer leads describes the log of another leader.
+func TestFormerLeaderSendsNoNotice(t *testing.T) {
+	n1, _ := newEndpoint(t, "n1"), newEndpoint(t, "n2")
+	n1.layer.Config.Dial = func(context.Context, string) (net.Conn, error) {
+		t.Error("the notice was sent")
+		return nil, net.ErrClosed
+	}
+	n1.sendNotice("n2", "n2", raft.AppendEntriesRequest{RPCHeader: anonymous, Term: 5, PrevLogEntry: 3})
+}
