@@ -37,6 +37,7 @@ func TestStolenSession(t *testing.T) {
 	for name, forged := range map[string]string{
 		"extended":                  strings.Replace(session, date, expires.Add(time.Hour).UTC().Format(time.RFC3339), 1),
 		"of another token":          strings.Replace(session, token.ID, other.ID, 1),
+		"of a revoked token":        strings.Replace(session, token.ID, "revoked", 1),
 		"with another key":          NewSession(secret, "other", expires),
 		"expired":                   NewSession(secret, "key", time.Now().Add(-time.Second)),
 		"signed with the hash":      signed(ed25519.NewKeyFromSeed(hash)),

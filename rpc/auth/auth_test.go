@@ -282,3 +282,56 @@ func TestDirectoryWithoutCA(t *testing.T) {
 	_, err = FindServer(t.TempDir(), n2, nil, []string{"192.0.2.1:7101"})
 	wantError(t, err, "concordat cert issue node n2")
 }
+
+// A participant or a client has a valid certificate of the same cluster, but must never speak Raft.
+func TestOnlyNodesSpeakRaft(t *testing.T) {
+	ca := must(NewCA())
+	node, other := must(ca.Issue(Request{Identity: n1})), must(ca.Issue(Request{Identity: seats}))
+	for _, nodeDials := range []bool{true, false} {
+		l := bufconn.Listen(1 << 16)
+		dialed := make(chan net.Conn)
+		go func() { dialed <- must(l.Dial()) }()
+		accepted := must(l.Accept())
+		otherEnd := <-dialed
+
+		go func() {
+			_, _, _ = other.SecureRaft(otherEnd, !nodeDials)
+			_ = otherEnd.Close()
+		}()
+		_, _, err := node.SecureRaft(accepted, nodeDials)
+		wantError(t, err, "names participant/seats, not a node")
+	}
+}
+
+// A process that ran with the certificate of another would get that one's rights.
+func TestServerNeedsItsOwnCredentials(t *testing.T) {
+	d := newDirectory(t, n1)
+	_, err := FindServer(d.File(n1), n2, nil, nil)
+	wantError(t, err, "names node/n1, but this process is node/n2")
+}
+
+// A step out of order would lock processes out, or keep trusting the CA that is being replaced.
+func TestRotationKeepsItsOrder(t *testing.T) {
+	d := newDirectory(t, n1)
+	wantError(t, d.SwitchCA(), "there is no new CA")
+	check(d.AddCA(nil))
+	wantError(t, d.AddCA(must(newCA(must(d.CA()).domain()))), "another CA was added")
+	wantError(t, d.RemoveCA(), "still in use")
+	check(d.SwitchCA())
+	wantError(t, d.AddCA(nil), "not finished")
+}
+
+// A client's certificate with a host name could pass for a server where only host names are checked.
+func TestIssueChecksTheRequest(t *testing.T) {
+	ca := must(NewCA())
+	for want, r := range map[string]Request{
+		"except for a node": {Identity: Admin, Hosts: []string{"example.com"}},
+		"without a port":    {Identity: n1, Hosts: []string{"example.com:1"}},
+		"a-z0-9-":           {Identity: Participant.Named("Seats")},
+		"role":              {Identity: Role("root").Named("a")},
+		"name":              {Identity: Client.Named("x/operator/admin")},
+	} {
+		_, err := ca.Issue(r)
+		wantError(t, err, want)
+	}
+}

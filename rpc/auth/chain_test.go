@@ -186,6 +186,7 @@ func TestCompanyCertificates(t *testing.T) {
 		"only for servers":     {west.issue(id, func(c *x509.Certificate) { c.ExtKeyUsage = c.ExtKeyUsage[1:] }), "key usage clientAuth"},
 		"a CA":                 {root.below("ca", id, time.Hour), "CA:FALSE"},
 		"irrevocable":          {west.issue(id, func(c *x509.Certificate) { c.SerialNumber = new(big.Int) }), "serial number"},
+		"a long serial number": {west.issue(id, func(c *x509.Certificate) { c.SerialNumber = new(big.Int).Lsh(big.NewInt(1), 160) }), "serial number"},
 		"another trust domain": {west.issue("spiffe://example.org/concordat/production/node/n2", nil), "another cluster"},
 		"another cluster":      {west.issue("spiffe://example.com/concordat/staging/node/n2", nil), "another cluster"},
 		"a longer path":        {west.issue(production+"/x/node/n2", nil), "another cluster"},
@@ -266,6 +267,13 @@ func TestSubordinate(t *testing.T) {
 	}
 	_, err := load(east)
 	wantError(t, err, "exactly one URI")
+	_, err = load(east.issue(production, nil))
+	wantError(t, err, "needs CA:TRUE")
+	_, err = load(east.below("upper", production, time.Hour).below("lower", production, time.Hour))
+	wantError(t, err, "only the first certificate")
+	_, err = load(east.below("expired", production, -time.Minute))
+	wantError(t, err, "cannot issue valid certificates")
+
 	d := Directory(t.TempDir())
 	first := must(load(east.below("first", production, time.Hour)))
 	check(d.CreateWith(first))
