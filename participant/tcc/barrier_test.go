@@ -445,3 +445,50 @@ func TestHeuristics(t *testing.T) {
 		}))
 	}
 }
+
+// P6. The journal is asked again in the write that prepares the branch.
+func TestJournalChangesDuringTheTry(t *testing.T) {
+	w := work("t", 1)
+	for name, change := range map[string]func(a *agent) error{
+		"the floor rises":              func(a *agent) error { return a.Forget(t.Context(), work("t", 2).Attempt, nil) },
+		"the reservation is cancelled": func(a *agent) error { return a.update(w.ID, func(r *record) { r.findOpen(w.Ref).Cancelled = true }) },
+		"the reservation is gone":      func(a *agent) error { return a.update(w.ID, func(r *record) { r.removeOpen(w.Ref) }) },
+	} {
+		s, a := newAgent(t)
+		s.setHooks(func(string, string, http.ResponseWriter) bool { return change(a) != nil }, nil)
+		v, err := a.Prepare(t.Context(), w)
+		if held, _ := a.Held(t.Context()); v.Kind == pb.Vote_VOTE_PREPARED || len(held) > 0 {
+			t.Errorf("%s: %+v, %v; held are %v", name, v, err, held)
+		}
+	}
+}
+
+// I1. A try that follows the cancel of its key could reserve again at a service that has forgotten the key.
+func TestNoTryFollowsACancel(t *testing.T) {
+	s, a := newAgent(t)
+	w := work("t", 1)
+	s.setHooks(dropCalls(callTry, 1), nil)
+	a.wantTransient(w)
+	must(t, a.update(w.ID, func(r *record) { r.findOpen(w.Ref).Cancelled = true })) // as the sweeper does without a tombstone
+
+	a.wantVote(w, pb.Vote_VOTE_ABORTED, pb.Reason_SUPERSEDED)
+	s.wantEvents(w)
+}
+
+// Without the whole response, the result in the vote would be wrong.
+func TestTruncatedResponseIsNoSuccess(t *testing.T) {
+	s, a := newAgent(t)
+	s.setHooks(nil, func(_, _ string, w http.ResponseWriter) bool {
+		w.Header().Set("Content-Length", "3")
+		fmt.Fprint(w, "12")
+		return true
+	})
+	a.wantTransient(work("t", 1), "read the body")
+}
+
+// Anybody could sign a call with an empty secret.
+func TestOpenNeedsASecret(t *testing.T) {
+	if _, err := Open(t.Context(), Options{Name: "seats", URL: "http://localhost", Dir: t.TempDir()}); err == nil || !strings.Contains(err.Error(), "Secret") {
+		t.Errorf("got %v", err)
+	}
+}

@@ -86,6 +86,7 @@ func TestCancelOfAnUnknownKey(t *testing.T) {
 		"the payload is not valid":         {tries: []hook{respond(422)}, ends: true},
 		"the service fails":                {tries: []hook{respond(500), respond(500)}, ends: true},
 		"a proxy loses the service":        {tries: []hook{respond(502)}},
+		"a proxy gives up":                 {tries: []hook{respond(408)}},
 		"a try is not answered":            {tries: []hook{lose, respond(500)}},
 		"a try is not answered at the end": {tries: []hook{respond(500), lose}},
 		"the try succeeds":                 {tries: []hook{respond(500), nil}},

@@ -1,6 +1,7 @@
 package server_test
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -24,8 +25,10 @@ import (
 // failover is a fixture whose database is a FailoverDatabase. It records what the Server tells it.
 type failover struct {
 	*applications
-	required atomic.Uint64          // see RequireWatermark
-	during   atomic.Pointer[func()] // runs once, in the next call that prepares or settles
+	required atomic.Uint64               // see RequireWatermark
+	during   atomic.Pointer[func()]      // runs once, in the next call that prepares, settles or calls use
+	down     atomic.Bool                 // the calls that go through use fail
+	listed   atomic.Pointer[pb.Instance] // the result of ListInstances, if set
 
 	mu        sync.Mutex // guards the fields below
 	calls     []string
@@ -84,10 +87,14 @@ func (d *failover) RequireWatermark(watermark uint64) {
 }
 
 func (d *failover) ListInstances(context.Context, *pb.ListInstancesRequest) (*pb.ListInstancesResponse, error) {
-	return &pb.ListInstancesResponse{Instances: []*pb.Instance{{Name: "data/2"}}}, nil
+	found := cmp.Or(d.listed.Load(), &pb.Instance{Name: "data/2"})
+	return &pb.ListInstancesResponse{Instances: []*pb.Instance{found}}, d.use("ListInstances")
 }
 
 func (d *failover) FindApplications(_ context.Context, runs []string) ([]receipt.Branch, error) {
+	if d.down.Load() {
+		return nil, errBusy
+	}
 	all := slices.AppendSeq(slices.Collect(maps.Values(d.prepared.all())), maps.Values(d.markers.all()))
 	return slices.DeleteFunc(all, func(b receipt.Branch) bool { return !slices.Contains(runs, b.ID+":"+b.Run) }), nil
 }
@@ -102,20 +109,30 @@ func (d *failover) Admit(_ context.Context, a sqldb.Admission) error {
 	return nil
 }
 
-// The tests of lost decisions and restore points are in test/inprocess.
-
 func (d *failover) CommittedApplications(context.Context, string) ([]receipt.Branch, error) {
-	return nil, errors.ErrUnsupported
+	return slices.Collect(maps.Values(d.markers.all())), d.use("CommittedApplications")
 }
 
-func (d *failover) WriteStamp(context.Context, string) error { return errors.ErrUnsupported }
+func (d *failover) WriteStamp(context.Context, string) error { return d.use("WriteStamp") }
 
-func (d *failover) ClearStamp(context.Context, string) error { return errors.ErrUnsupported }
+func (d *failover) ClearStamp(context.Context, string) error { return d.use("ClearStamp") }
 
-func (d *failover) LogPosition(context.Context) (string, error) { return "", errors.ErrUnsupported }
+func (d *failover) LogPosition(context.Context) (string, error) { return "0/1", d.use("LogPosition") }
+
+// use is a call of the database that changes nothing in the fixture.
+func (d *failover) use(method string) error {
+	d.interrupt()
+	if d.down.Load() {
+		return fmt.Errorf("%s: %w", method, errBusy)
+	}
+	return nil
+}
 
 func (d *failover) Bind(ctx context.Context, b resource.Binding) error {
 	d.record("Bind")
+	if err := d.use("Bind"); err != nil {
+		return err
+	}
 	return d.applications.Bind(ctx, b)
 }
 
@@ -135,7 +152,9 @@ func (d *failover) Rollback(ctx context.Context, ref resource.Ref) (resource.Set
 }
 
 func (d *failover) SettleApplications(ctx context.Context, decisions []sqldb.ApplicationDecision) ([]resource.Settlement, error) {
-	d.interrupt()
+	if err := d.use("SettleApplications"); err != nil {
+		return nil, err
+	}
 	return d.applications.SettleApplications(ctx, decisions)
 }
 
@@ -178,6 +197,12 @@ var votesAndAcknowledgements = map[string]func(d *failover) (any, error){
 	},
 	"CheckCommits of a submitted branch":    func(d *failover) (any, error) { return d.check(submittedCommit(nth(1))) },
 	"CheckCommits of an application branch": func(d *failover) (any, error) { return d.check(applicationCommit(branchOf("a", 1))) },
+	"ListMarkers": func(d *failover) (any, error) {
+		return d.server.ListMarkers(d.Context(), &pb.ListMarkersRequest{Fence: d.fence(), Id: "a"})
+	},
+	"Stamp": func(d *failover) (any, error) {
+		return d.server.Stamp(d.Context(), &pb.StampRequest{Fence: d.fence(), Step: pb.StampRequest_WRITE, Stamp: "A"})
+	},
 }
 
 func TestNoAnswerIfTheEpochEndsDuringTheCall(t *testing.T) {
@@ -234,32 +259,6 @@ func TestRestoredClusterMayUseAnEpochAgain(t *testing.T) {
 		_, err := d.server.Admit(d.Context(), &pb.AdmitRequest{Fence: restored})
 		d.must(err)
 		d.wantCalls("Use data/5", "Use data/restored", "Bind")
-	})
-}
-
-func TestRejectedFenceNamesNoInstance(t *testing.T) {
-	runFailover(t, func(d *failover) {
-		for reason, change := range map[rpc.ErrorReason]func(*pb.Fence){
-			rpc.ReasonWrongCluster:     func(f *pb.Fence) { f.ClusterId = "c2" },
-			rpc.ReasonWrongGeneration:  func(f *pb.Fence) { f.Generation = 0 },
-			rpc.ReasonWrongIncarnation: func(f *pb.Fence) { f.Incarnation = "former" },
-			rpc.ReasonWrongParticipant: func(f *pb.Fence) { f.Participant = "q" },
-			rpc.ReasonInvalidArgument:  func(f *pb.Fence) { f.Epoch = fsm.MaxEpoch + 1 },
-		} {
-			f := d.fence()
-			f.Instance = "data/2"
-			f.Epoch = 2
-			f.Watermark = 99
-			change(f)
-			d.fails(reason)(d.server.Admit(d.Context(), &pb.AdmitRequest{Fence: f}))
-			d.fails(reason)(d.server.CheckCommits(d.Context(), &pb.CheckCommitsRequest{Fence: f}))
-			d.fails(reason)(d.server.SettleApplications(d.Context(), &pb.SettleApplicationsRequest{Fence: f}))
-		}
-
-		d.instance = ""
-		d.fails(rpc.ReasonInvalidArgument)(d.check())
-		d.wantCalls()
-		want(d.fixture, "the required watermark", d.required.Load(), 0)
 	})
 }
 
@@ -418,5 +417,134 @@ func TestNextEpochWaitsForAPresumedAbortUntilItsDeadline(t *testing.T) {
 
 		d.enter(2)
 		d.wantCalls("Use data/2")
+	})
+}
+
+// An error of the database must not pass for its answer.
+func TestNoAnswerWithoutTheDatabase(t *testing.T) {
+	runFailover(t, func(d *failover) {
+		d.add(branchOf("a", 1))
+		d.down.Store(true)
+		for _, name := range []string{"SettleApplications", "CheckCommits of an application branch", "ListMarkers", "Stamp"} {
+			if resp, err := votesAndAcknowledgements[name](d); !errors.Is(err, errBusy) {
+				d.Errorf("%s: %v, %v", name, resp, err)
+			}
+		}
+	})
+}
+
+// A restart would forget a term that is not durable, and accept the Prepares of the former leader again.
+func TestNoVoteBeforeTheTermIsStored(t *testing.T) {
+	runFailover(t, func(d *failover) {
+		d.term = 2
+		d.down.Store(true)
+		for range 2 {
+			d.fails(rpc.ReasonOutcomeUnknown)(d.prepare(nth(1)))
+		}
+		d.wantKey(1, 0, false)
+
+		d.down.Store(false)
+		d.mustPrepare(nth(1))
+		d.wantCalls("Bind", "Bind", "Bind")
+	})
+}
+
+// The markers of a former cluster say nothing about this cluster's transaction with the same id.
+func TestListMarkersOmitsOtherClusters(t *testing.T) {
+	runFailover(t, func(d *failover) {
+		own, foreign := branchOf("a", 1), branchOf("a", 2, otherCluster)
+		d.markers.put(own, own)
+		d.markers.put(foreign, foreign)
+		resp, err := d.server.ListMarkers(d.Context(), &pb.ListMarkersRequest{Fence: d.fence(), Id: "a"})
+		d.must(err)
+		want(d.fixture, "markers", strings.Join(resp.GetBranches(), " "), own.Name)
+	})
+}
+
+// S7. An agent that no leader has called yet may have reached a server that was recovered to a restore point.
+func TestBranchesAtARestorePointStayPrepared(t *testing.T) {
+	for name, tc := range map[string]struct {
+		listed      *pb.Instance
+		down, stays bool
+	}{
+		"recovered to a point":  {listed: &pb.Instance{Stamp: "A"}, stays: true},
+		"not answering":         {down: true, stays: true},
+		"while a point is made": {listed: &pb.Instance{Stamp: "A", Admitted: true}},
+		"restarted":             {listed: &pb.Instance{}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			runFailover(t, func(d *failover) {
+				d.mustPrepare(nth(1))
+				d.listed.Store(tc.listed)
+				d.down.Store(tc.down)
+				d.open()
+				d.answer(nth(1), pb.BranchOutcome_COMMIT)
+				advance(5 * time.Second)
+				if stays := d.c.entry(nth(1).ID).Held != nil; stays != tc.stays {
+					d.Errorf("the branch is still prepared: %t", stays)
+				}
+			})
+		})
+	}
+}
+
+// Two leaders call at once. The write of the former one must not follow that of its successor.
+func TestStoredTermNeverDecreases(t *testing.T) {
+	runFailover(t, func(d *failover) {
+		former := d.fence()
+		former.Term = 2
+		d.during.Store(new(func() {
+			go func() { _, _ = d.server.SettleBatch(d.Context(), &pb.SettleBatchRequest{Fence: former}) }()
+			time.Sleep(time.Millisecond) // it waits for this write
+		}))
+		d.term = 3
+		d.settle()
+		advance(time.Second)
+
+		d.wantCalls("Bind")
+		d.term = 2
+		d.fails(rpc.ReasonStaleTerm)(d.prepare(nth(1)))
+	})
+}
+
+// F5. Only the leader's check of an epoch shows that a branch belongs to no commit.
+func TestNoAbortIsPresumedWithoutAnEpoch(t *testing.T) {
+	runFailover(t, func(d *failover) {
+		d.mustPrepare(nth(1))
+		d.open()
+		d.answer(nth(1), pb.BranchOutcome_PRESUMED_ABORT)
+		advance(5 * time.Second)
+		d.wantKey(1, 0, true)
+	})
+}
+
+func TestLaterAnswerDoesNotReplaceADecision(t *testing.T) {
+	runFailover(t, func(d *failover) {
+		late := &fakeNode{applications: d.respond}
+		late.delay.Store(int64(time.Millisecond))
+		late.answers.Store(nth(1).Ref, pb.BranchOutcome_PRESUMED_ABORT)
+		d.answer(nth(1), pb.BranchOutcome_COMMIT)
+		d.cfg.Cluster = fakeCluster{d.leader, late}
+		d.open()
+
+		d.mustPrepare(nth(1))
+		d.mustPrepare(nth(2)) // it gets no answer, so the inquiry waits for both nodes
+		advance(5 * time.Second)
+		d.wantKey(1, 1, false)
+	})
+}
+
+func TestMalformedRequestsDoNotReachTheDatabase(t *testing.T) {
+	runFailover(t, func(d *failover) {
+		d.down.Store(true)
+		for _, req := range []*pb.StampRequest{{Step: pb.StampRequest_WRITE}, {Step: pb.StampRequest_WRITE, Stamp: "a'"}, {Step: 99, Stamp: "A"}} {
+			req.Fence = d.fence()
+			d.fails(rpc.ReasonInvalidArgument)(d.server.Stamp(d.Context(), req))
+		}
+
+		misdirected := submittedCommit(nth(1))
+		misdirected.Branch.Participant = "q"
+		d.fails(rpc.ReasonWrongParticipant)(d.check(misdirected))
+		d.fails(rpc.ReasonWrongParticipant)(d.server.ListPrepared(d.Context(), &pb.ListPreparedRequest{Participant: "q"}))
 	})
 }

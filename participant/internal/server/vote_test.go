@@ -179,3 +179,20 @@ func TestBudget(t *testing.T) {
 		})
 	}
 }
+
+// ABORTED says that nothing is prepared, which only a successful rollback shows.
+func TestNoVoteIfALargeResultStaysPrepared(t *testing.T) {
+	for name, rollback := range map[string]settleFunc{
+		"fails":    func(context.Context, resource.Ref) (resource.Settlement, error) { return resource.Done, errBusy },
+		"declines": func(context.Context, resource.Ref) (resource.Settlement, error) { return resource.Settlement{}, nil },
+	} {
+		subtest(t, name, func(f *fixture) {
+			f.rm.prepare = func(context.Context, resource.Work) (resource.Vote, error) {
+				return resource.Prepared(make([]byte, fsm.MaxResultBytes+1)), nil
+			}
+			f.rm.rollback = rollback
+			f.open()
+			f.fails(rpc.ReasonOutcomeUnknown)(f.prepare(nth(1)))
+		})
+	}
+}

@@ -16,6 +16,8 @@ import (
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/cockroachdb/pebble/v2/vfs/errorfs"
+
+	"github.com/concordat-tx/concordat/participant/internal/journalpb"
 )
 
 // TestPowerLoss clones the disk at random writes, keeping part of the unsynced data. Every clone must contain
@@ -252,5 +254,84 @@ func TestTruncatedFile(t *testing.T) {
 	}
 	if detected[".log"] == 0 || detected[".sst"] == 0 || detected["MANIFEST-"] < 4 {
 		t.Errorf("detected: %v", detected)
+	}
+}
+
+// The cluster registers the incarnation, and would refuse a store that came back with another.
+func TestIdentitySurvivesAPowerLoss(t *testing.T) {
+	disk := initDisk(t, vfs.NewCrashableMem())
+	s := mustOpen(t, testOptions(disk))
+	again := mustOpen(t, testOptions(disk.CrashClone(vfs.CrashCloneCfg{})))
+	if again.incarnation != s.incarnation {
+		t.Errorf("the incarnation was %s, and is %s", s.incarnation, again.incarnation)
+	}
+}
+
+// The kernel may write the marks or the directory first. In neither case may a mark name a missing file, or more of it
+// than is durable: Open would take that for damage.
+func TestMarksAreNeverAheadOfTheirFiles(t *testing.T) {
+	const path = dir + "/MANIFEST-999999"
+	for name, sync := range map[string]func(vfs.File) error{"Sync": vfs.File.Sync, "SyncData": vfs.File.SyncData} {
+		disk := initDisk(t, vfs.NewCrashableMem())
+		s := mustOpen(t, testOptions(disk))
+		mustSurvive := func(after string) {
+			t.Helper()
+			again, err := Open(dir, testOptions(disk.CrashClone(vfs.CrashCloneCfg{})))
+			if err != nil {
+				t.Fatalf("%s, after %s: %v", name, after, err)
+			}
+			must(t, again.Close())
+		}
+
+		f, err := s.disk.Create(path, manifestCategory)
+		must(t, err)
+		_, err = f.Write([]byte("content"))
+		must(t, errors.Join(err, sync(f), f.Close(), s.disk.marks.Sync()))
+		mustSurvive("the first mark")
+
+		must(t, s.disk.Remove(path))
+		parent, err := disk.OpenDir(dir)
+		must(t, err)
+		must(t, errors.Join(parent.Sync(), parent.Close()))
+		mustSurvive("the removal")
+	}
+}
+
+// A record that is taken for a missing one would lose a vote or a fence.
+func TestUndecodableRecordStopsOpen(t *testing.T) {
+	for name, damage := range map[string]func(*Tx) error{
+		"journal":     func(tx *Tx) error { return tx.set(spaceJournal, "a", []byte{0xFF}) },
+		"binding":     func(tx *Tx) error { return tx.set(spaceMeta, keyBinding, []byte{0xFF}) },
+		"incarnation": func(tx *Tx) error { return tx.set(spaceMeta, keyIncarnation, nil) },
+	} {
+		o := testOptions(initDisk(t, vfs.NewMem()))
+		s := mustOpen(t, o)
+		must(t, errors.Join(put(s, "a=1"), s.update(damage, func() {}), s.Close()))
+		if _, err := Open(dir, o); !errors.Is(err, ErrCorrupt) {
+			t.Errorf("%s: %v", name, err)
+		}
+	}
+}
+
+// P15. The update may have written a part of its changes to the batch.
+func TestFatalUpdateWritesNothing(t *testing.T) {
+	o := testOptions(initDisk(t, vfs.NewMem()))
+	s := mustOpen(t, o)
+	err := s.update(func(tx *Tx) error {
+		return errors.Join(tx.putRecord("a", Record{TCC: &journalpb.Reservations{Key: "1"}}), ErrCorrupt)
+	}, func() {})
+
+	read := func(*Tx) error { return nil }
+	_, identityErr := s.Identity(t.Context())
+	_, heldErr := s.Held(t.Context())
+	for i, err := range []error{err, put(s, "b=1"), s.View(read), s.Latest(read), identityErr, heldErr} {
+		if !errors.Is(err, ErrCorrupt) {
+			t.Errorf("call %d: %v", i, err)
+		}
+	}
+
+	must(t, s.Close())
+	if got := contents(t, mustOpen(t, o)); got != "" {
+		t.Errorf("the store has %s", got)
 	}
 }
