@@ -116,3 +116,31 @@ func TestDeferredTriggersInSchemasThatARoleMayNotUse(t *testing.T) {
 
 	a.fails(asTenant("y", asOther, "INSERT INTO door VALUES (3)"), "YC005", "a.t", "GRANT USAGE ON SCHEMA a TO "+other)
 }
+
+// The trigger of a transaction that has committed must not see the tenant of a later one.
+func TestDeferredTriggersOfEarlierTransactions(t *testing.T) {
+	t.Parallel()
+	a, _ := withTriggers(t, logged("late", "late", "DEFERRED"))
+	const insert, check = "INSERT INTO late VALUES (1)", "CALL concordat.check_earlier_triggers()"
+
+	a.begin("k").do(insert)
+	a.fails(check, "YC005", "public.late may still have to run")
+
+	a.begin("k").do(insert, "CALL concordat.run_earlier_triggers()")
+	a.wantLog("late:1:public")
+
+	// The trigger of an open transaction waits for that one's commit.
+	a.do(insert, check, "CALL concordat.run_earlier_triggers()", sqlSuspend)
+	a.wantLog("")
+}
+
+// Without the counters of a table, nothing shows that it is unchanged since its triggers last ran.
+func TestDeferredTriggersWithoutTrackCounts(t *testing.T) {
+	t.Parallel()
+	owner, _ := withTriggers(t, logged("late", "late", "DEFERRED"))
+	a := app{t, connect(t, server.AdminDSN(owner.text("SELECT current_database()")))}
+	a.do("SET search_path = public", "SET track_counts = off")
+
+	a.begin("k").do(asTenant("x", "INSERT INTO late VALUES (1)"), asTenant("y", "INSERT INTO late VALUES (2)"))
+	a.wantLog("late:1:x:public late:2:y:public")
+}

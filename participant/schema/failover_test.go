@@ -321,8 +321,11 @@ func TestReadOnlyServerIsNeitherListedNorAdmitted(t *testing.T) {
 			d.Errorf("reconnect %t: %v", reconnect, resp)
 		}
 	}
-	if err := a.Admit(d.Context(), sqldb.Admission{Binding: branchtest.Binding, Instance: found.GetName(), Epoch: 2}); err == nil {
-		d.Error("a read-only server was admitted")
+	if err := a.Admit(d.Context(), sqldb.Admission{Binding: branchtest.Binding, Instance: found.GetName(), Epoch: 2}); !errors.Is(err, sqldb.ErrAdmission) {
+		d.Errorf("the admission of a read-only server: %v", err)
+	}
+	if err := a.WriteStamp(d.Context(), "A"); !errors.Is(err, sqldb.ErrStamp) {
+		d.Errorf("the stamp on a read-only server: %v", err)
 	}
 }
 
@@ -593,5 +596,54 @@ func TestCheckOfARestoredSnapshot(t *testing.T) {
 		d.wantSettlement(a, presumedAbortOf(orphan), resource.Done)
 		d.commit(a, d.prepare())
 		d.wantItems(5)
+	})
+}
+
+// A database that was set up again has none of the participant's commits, so the cluster must never turn to it.
+func TestOtherIncarnationIsNotListed(t *testing.T) {
+	withAgent(t, func(d *database, a agent) {
+		d.do(d.root, "UPDATE $.participant SET incarnation = 'another'")
+		for _, reconnect := range []bool{false, true} {
+			if resp, _ := a.ListInstances(d.Context(), &pb.ListInstancesRequest{Reconnect: reconnect}); len(resp.GetInstances()) > 0 {
+				d.Errorf("reconnect %t: %v", reconnect, resp)
+			}
+		}
+	})
+}
+
+// The watermark of one participant says nothing about the commits of another in the same database.
+func TestMarkersOfAnotherParticipantAreNotListed(t *testing.T) {
+	withAgent(t, func(d *database, a agent) {
+		d.wantSettlement(a, commitOf(d.prepare()), resource.Done)
+		d.do(d.root, "UPDATE $.marker SET participant = 'q'")
+
+		markers, markersErr := a.Markers(d.Context(), "", 10)
+		committed, err := a.CommittedApplications(d.Context(), "t")
+		if err := errors.Join(markersErr, err); err != nil || len(markers)+len(committed) > 0 {
+			d.Errorf("listed %v and %v, %v", markers, committed, err)
+		}
+	})
+}
+
+// P8. Another process may have forgotten the tombstones below the higher floor.
+func TestStoredFloorNeverDecreases(t *testing.T) {
+	withAgent(t, func(d *database, a agent) {
+		low, late, high := newWork(), newWork(), newWork()
+		for _, floor := range []resource.Work{high, low} {
+			must(d, a.Forget(d.Context(), floor.Attempt, nil))
+		}
+		branchtest.MustAbort(d, a, late, pb.Reason_SUPERSEDED, "below the floor")
+	})
+}
+
+// The name of a branch has the agent's cluster, so the agents of the database's cluster would never settle it.
+func TestNoBranchInTheDatabaseOfAnotherCluster(t *testing.T) {
+	withAgent(t, func(d *database, a agent) {
+		if !d.isPostgres {
+			return
+		}
+		d.do(d.root, "UPDATE $.participant SET cluster_id = 'c2'")
+		_, err := a.Prepare(d.Context(), newWork())
+		d.mentions(err, `belong to cluster "c2"`)
 	})
 }

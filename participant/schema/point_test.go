@@ -43,6 +43,11 @@ func TestStamp(t *testing.T) {
 			d.Errorf("the position is %q, %v", position, err)
 		}
 
+		// A server that was recovered to the point must keep its stamp.
+		d.do(d.root, "UPDATE $.participant SET instance = 'original'")
+		wantRefused("a removal on another instance", a.ClearStamp(d.Context(), "A"))
+		branchtest.Admit(d, a, branchtest.Binding)
+
 		must(d, a.ClearStamp(d.Context(), "A"))
 		wantRefused("a second removal", a.ClearStamp(d.Context(), "A"))
 		wantStamp("")
