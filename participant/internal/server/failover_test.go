@@ -495,7 +495,7 @@ func TestStoredTermNeverDecreases(t *testing.T) {
 		former.Term = 2
 		d.during.Store(new(func() {
 			go func() { _, _ = d.server.SettleBatch(d.Context(), &pb.SettleBatchRequest{Fence: former}) }()
-			time.Sleep(time.Millisecond) // it waits for this write
+			advance(0) // it waits for this write
 		}))
 		d.term = 3
 		d.settle()
