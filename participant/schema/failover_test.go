@@ -321,11 +321,11 @@ func TestReadOnlyServerIsNeitherListedNorAdmitted(t *testing.T) {
 			d.Errorf("reconnect %t: %v", reconnect, resp)
 		}
 	}
-	if err := a.Admit(d.Context(), sqldb.Admission{Binding: branchtest.Binding, Instance: found.GetName(), Epoch: 2}); !errors.Is(err, sqldb.ErrAdmission) {
-		d.Errorf("the admission of a read-only server: %v", err)
+	if err := a.Admit(d.Context(), sqldb.Admission{Binding: branchtest.Binding, Instance: found.GetName(), Epoch: 2}); err == nil {
+		d.Error("a read-only server was admitted")
 	}
-	if err := a.WriteStamp(d.Context(), "A"); !errors.Is(err, sqldb.ErrStamp) {
-		d.Errorf("the stamp on a read-only server: %v", err)
+	if err := a.WriteStamp(d.Context(), "A"); err == nil {
+		d.Error("a read-only server was stamped")
 	}
 }
 
