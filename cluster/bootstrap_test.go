@@ -95,6 +95,7 @@ func TestBootstrapChecksEveryPeer(t *testing.T) {
 		n3.withPeers()
 		c.start(n3)
 		check(t, n3.replica.Bootstrap(nil))
+		wantRefusal(t, n3.replica.Bootstrap([]string{"n1"}), "n1 is not a member")
 		wantRefusal(t, n1.replica.Bootstrap(nil), "node n3 belongs to cluster")
 	})
 }

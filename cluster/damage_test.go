@@ -57,10 +57,10 @@ func TestDamagedDirectory(t *testing.T) {
 		change     func([]byte) []byte // nil: the file is lost
 		want       []string
 	}{
-		{"empty log", datadir.LogFile, cut(0), []string{"/" + datadir.LogFile}},
+		{"empty log", datadir.LogFile, cut(0), []string{"/" + datadir.LogFile, "is empty", advice}},
 		{"log cut inside the header", datadir.LogFile, cut(100), []string{"/" + datadir.LogFile}},
 		{"log cut to its headers", datadir.LogFile, cut(8192), []string{"/" + datadir.LogFile}},
-		{"log cut to four pages", datadir.LogFile, cut(4 * 4096), []string{"/" + datadir.LogFile}},
+		{"log cut to four pages", datadir.LogFile, cut(4 * 4096), []string{"/" + datadir.LogFile, "was truncated", advice}},
 		{"half a log", datadir.LogFile, cut(1 << 30), []string{"/" + datadir.LogFile}},
 		{"a flipped bit in a command", datadir.LogFile, flip("flip-this-one"), []string{"/" + datadir.LogFile, "log entry #", "CRC-32C"}},
 		// Raft's encoding names an entry's fields, and the decoder skips unknown names.

@@ -348,3 +348,42 @@ func TestNewGenerationFollowsTheOld(t *testing.T) {
 		}
 	})
 }
+
+// A node that does not lead, or whose members are outdated, must not report a change as done.
+func TestChangeNeedsTheLeaderAndTheLatestMembers(t *testing.T) {
+	withCluster(t, 3, func(t *testing.T, c *testCluster) {
+		if err := c.follower().replica.RemoveMember(limited(t), "n9", math.MaxUint64, false); !errors.Is(err, raft.ErrNotLeader) {
+			t.Errorf("on a follower: %v", err)
+		}
+		leader := c.leader().replica
+		if err := leader.RemoveMember(limited(t), c.leader().id, math.MaxUint64, false); !errors.Is(err, ErrRemovesLeader) {
+			t.Errorf("the leader's own removal: %v", err)
+		}
+
+		outdated := leader.committed()
+		follower, _ := find(outdated.members, c.follower().id)
+		c.addLearner(c.newNode("n4"))
+		wantError(t, leader.remove(limited(t), outdated, follower), "configuration changed")
+		wantError(t, leader.put(limited(t), outdated, follower), "configuration changed")
+	})
+}
+
+// Until its log arrives, a new member knows the revoked nodes only from its join.
+func TestJoiningNodeRefusesRevokedNodes(t *testing.T) {
+	withRevocations(t, 2, func(t *testing.T, c *testCluster) {
+		removed := c.follower()
+		check(t, c.remove(removed, false))
+		c.kill(removed)
+		joining := c.newNode("n3")
+		c.addLearner(joining)
+		c.kill(c.leader())
+
+		c.start(joining)
+		check(t, datadir.Reset(removed.dir, func(string) (datadir.Identity, error) {
+			return datadir.Identity{ID: removed.id, Joined: 999999, ClusterID: joining.replica.dir.Identity().ClusterID}, nil
+		}))
+		removed.withPeers(joining)
+		c.start(removed)
+		wantError(t, removed.replica.trans.Probe(joining.replica.self, transportTimeout), "no member names it")
+	})
+}

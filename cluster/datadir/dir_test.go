@@ -192,3 +192,14 @@ func TestReplaceFileReportsAFailedRename(t *testing.T) {
 		t.Error("a directory was replaced")
 	}
 }
+
+// A node that keeps restarting while a peer is down must still have a history that its peers accept.
+func TestStartsStayValid(t *testing.T) {
+	var s Starts
+	for range MaxStarts + 1 {
+		s = s.Next()
+	}
+	if !s.Valid() {
+		t.Errorf("%d starts with %d ids are not valid", s.Count, len(s.IDs))
+	}
+}

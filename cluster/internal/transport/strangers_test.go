@@ -274,3 +274,12 @@ func TestHelloMustMatchTheCertificate(t *testing.T) {
 		}
 	}
 }
+
+// An address may have passed to another member. What that one answers was not meant for this call.
+func TestRefusalAtAnOutdatedAddressStopsNobody(t *testing.T) {
+	n1, n3 := newEndpoint(t, "n1"), newEndpoint(t, "n3")
+	n3.version.Store(fsm.MaxVersion + 1)
+	if err := n1.Probe("n2", timeout); err == nil || len(n1.refused) > 0 {
+		t.Errorf("got %v; %d refusals took effect", err, len(n1.refused))
+	}
+}

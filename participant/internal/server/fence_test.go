@@ -50,7 +50,10 @@ func TestRefusals(t *testing.T) {
 		{"long id", rpc.ReasonInvalidArgument, false, func(p *pb.PrepareRequest) { p.Branch.Id = strings.Repeat("a", 49) }},
 		{"short digest", rpc.ReasonInvalidArgument, false, func(p *pb.PrepareRequest) { p.Branch.Digest = p.Branch.Digest[1:] }},
 		{"digest of another payload", rpc.ReasonInvalidArgument, true, func(p *pb.PrepareRequest) { p.Payload = []byte("add other") }},
-		{"large payload", rpc.ReasonInvalidArgument, true, func(p *pb.PrepareRequest) { p.Payload = make([]byte, 64<<10+1) }},
+		{"large payload", rpc.ReasonInvalidArgument, true, func(p *pb.PrepareRequest) {
+			p.Payload = make([]byte, 64<<10+1)
+			p.Branch = branchref.ToProto(work("t11", 11, string(p.Payload)).Ref, "p")
+		}},
 		{"priority newer than the attempt", rpc.ReasonInvalidArgument, true, func(p *pb.PrepareRequest) { p.Priority.Sequence = 12 }},
 	}
 	for _, tt := range tests {
