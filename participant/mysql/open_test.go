@@ -39,6 +39,7 @@ func TestOpenRefuses(t *testing.T) {
 		"no such port":     {"x:" + secret + "@tcp(127.0.0.1:mariadb3)/bank", "port", false},
 		"bad option":       {dsn + "?parseTime=" + secret, "must have the form", false},
 		"many statements":  {dsn + "?multiStatements=true", "multiStatements", false},
+		"local files":      {dsn + "?allowAllFiles=true", "allowAllFiles", false},
 		"wrong password":   {strings.Replace(dsn, server, "x"+server, 1), "1045", false},
 		"unknown user":     {"ann:" + secret + server + "/" + name, either("1045", "Error 1"), false}, // MySQL feigns a random login method
 		"unknown database": {mariaDB.DSN(name, secret, "nowhere"), "104", false},

@@ -172,3 +172,31 @@ func TestMigrationDrainMustSeeAllSessions(t *testing.T) {
 	d.mentions(d.drain(d.Context(), schema.Drain{Migration: true}), "needs the PROCESS privilege")
 	d.commit(a, d.prepare())
 }
+
+// The tool may send more DDL at any time, however idle the server looks.
+func TestMigrationDrainStaysClosedWhileItsToolRuns(t *testing.T) {
+	d := newMySQL(t)
+	d.setUpAndServe()
+	err := d.drain(d.Context(), schema.Drain{Migration: true, Task: func(context.Context, schema.Drained) error { return schema.ErrToolRunning }})
+	d.mentions(err, schema.ErrToolRunning.Error())
+	d.prepareFails("YC002", "drain --migration")
+}
+
+// Another drain may have closed the server since this one has looked, or a proxy may have replaced this one's session.
+func TestClosingForAMigrationChecksAgain(t *testing.T) {
+	d := newMySQL(t)
+	d.setUpAndServe()
+	admin := d.admin()
+	defer admin.Close()
+	wantRefusal := func(want error) {
+		t.Helper()
+		if _, err := admin.(schema.Migrator).CloseForMigration(d.Context()); !errors.Is(err, want) {
+			t.Errorf("got %v, want %v", err, want)
+		}
+	}
+
+	must(d, d.drain(d.Context(), schema.Drain{KeepClosed: true}))
+	wantRefusal(schema.ErrClosed)
+	must(d, d.setup())
+	wantRefusal(schema.ErrLockLost)
+}

@@ -103,3 +103,17 @@ func TestReturnToAPoint(t *testing.T) {
 		d.mentions(refused("p", "A"), "a cluster has used it since")
 	})
 }
+
+// A server that is still recovering has passed the stamp, but may go on beyond the point.
+func TestReadOnlyServerIsNotAtThePoint(t *testing.T) {
+	d := newMySQL(t)
+	a := d.setUpAndServe()
+	must(d, errors.Join(a.WriteStamp(d.Context(), "A"), a.Close()))
+	admin := d.admin()
+	defer admin.Close()
+
+	d.do(d.root, "SET GLOBAL read_only = ON")
+	defer d.do(d.root, "SET GLOBAL read_only = OFF")
+	_, err := schema.CheckPoint(d.Context(), admin, "p", "A", "n1")
+	d.mentions(err, "wait until its recovery has reached the target")
+}
