@@ -106,23 +106,23 @@ func (m *Machine) noteRun(id, run string) {
 
 // checkRun rejects a Begin if it lists an application branch of another run, or if its run was refused. A run must also
 // carry a since value, so that a late Begin is still rejected after its refusal has expired (A6).
-func (m *Machine) checkRun(c *fsmpb.Begin) Result {
+func (m *Machine) checkRun(c *fsmpb.Begin) *Result {
 	id := c.GetId()
 	run := c.GetRun()
 	for i, b := range c.GetBranches() {
 		if b.GetApplication() && (run == "" || !strings.HasPrefix(string(b.GetPayload()), id+":"+run+":")) {
-			return malformed(fmt.Sprintf("branches[%d]: a branch of this id and run", i))
+			return new(malformed(fmt.Sprintf("branches[%d]: a branch of this id and run", i)))
 		}
 	}
 
 	switch {
 	case run == "": // the transaction is not interactive
 	case !c.GetHasSince():
-		return malformed("since: required with a run")
+		return new(malformed("since: required with a run"))
 	case m.refusal(id, run) != NotRefused:
-		return rejection(KindRunRefused, run)
+		return new(rejection(KindRunRefused, run))
 	}
-	return Result{}
+	return nil
 }
 
 // OnlyApplications reports whether all branches of c are application branches. Such branches are already prepared,
