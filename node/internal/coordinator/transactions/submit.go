@@ -9,7 +9,6 @@ import (
 	"github.com/concordat-tx/concordat/node/internal/coordinator/history"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/interactive"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/replicated"
-	"github.com/concordat-tx/concordat/node/internal/twophase"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/access"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -32,90 +31,57 @@ func (rn *Runner) Submit(ctx context.Context, req *pb.SubmitRequest) (View, erro
 	if err != nil {
 		return View{}, err
 	}
+	rn.rememberHolds(ctx, req)
 
-	interactive := req.GetRun() != ""
-	if interactive && req.GetHeld() {
-		rn.Runs.RememberHeldRun(ctx, req.GetId(), req.GetRun())
-	}
-
-	view, err := rn.submit(ctx, s)
-
-	// An id that was aborted before it began matches any content. But that is not the outcome of this run, which may have
-	// committed earlier and been forgotten. If the caller were told ABORT, it would roll back its own branches (A6).
-	if err == nil && interactive && view.Record.Refused {
-		return View{}, idReused(req.GetId(), view.Record)
-	}
-
-	view.Own = s.own
-	return view, err
-}
-
-// submission is a parsed Submit.
-type submission struct {
-	req      *pb.SubmitRequest
-	receipts []interactive.PreparedBranch
-	// content distinguishes a retry from another transaction with the same id.
-	content fsm.Digest
-	// digests has one entry for each branch: payloads, then receipts, then own receipts. own is the last part.
-	digests, own []fsm.Digest
-}
-
-func (rn *Runner) newSubmission(req *pb.SubmitRequest) (submission, error) {
-	receipts, err := rn.Runs.ParseSubmit(req)
-	if err != nil {
-		return submission{}, err
-	}
-
-	content, digests := twophase.ContentDigest(twophase.Branches(req))
-	if req.GetRun() != "" && len(receipts) == 0 {
-		// Receipts name their run. Without any, two runs with equal payloads would be mistaken for retries of each other.
-		content = fsm.DigestOf(append(content[:], req.GetRun()...))
-	}
-
-	own := digests[len(digests)-len(req.GetOwnReceipts()):]
-	return submission{req: req, receipts: receipts, content: content, digests: digests, own: own}, nil
-}
-
-// submit begins the transaction if its id is new. Otherwise the request is a retry, or reuses the id by mistake.
-func (rn *Runner) submit(ctx context.Context, s submission) (View, error) {
-	req := s.req
-	caller := access.CallerOf(ctx)
-
-	t, finished, attached, err := rn.lookUp(caller.String(), req, s.receipts, s.content)
+	t, finished, attached, err := rn.lookUp(access.CallerOf(ctx).String(), s)
 	switch {
 	case err != nil:
 		return View{}, err
-
 	case finished != nil:
-		// The record is from this node's state. If another node leads by now, the id may have expired and been used again.
-		if err := rn.State.Verify(ctx); err != nil {
-			return View{}, err
-		}
-		if !finished.HasContent(s.content) {
-			return View{}, idReused(req.GetId(), finished)
-		}
-		return View{Record: finished}, nil
-
+		return s.answer(rn.repeatOutcome(ctx, s, finished))
 	case attached:
-		if t.digest != s.content {
-			rec, _, _ := t.state()
-			return View{}, idReused(req.GetId(), rec)
-		}
-		return rn.awaitVerified(ctx, t, req.GetWait(), s.own...)
+		return s.answer(rn.attach(ctx, s, t))
 	}
 
+	// The id is new. This needs no Verify: a quorum logs the decision during this call, which proves the leadership.
+	t.noteCaller(ctx, s)
+	t.begin(s)
+	return s.answer(rn.await(ctx, t, req.GetWait(), s.own...))
+}
+
+// repeatOutcome answers a Submit whose id belongs to a finished transaction.
+func (rn *Runner) repeatOutcome(ctx context.Context, s submission, finished *fsm.Txn) (View, error) {
+	// The record is from this node's state. If another node leads by now, the id may have expired and been used again.
+	if err := rn.State.Verify(ctx); err != nil {
+		return View{}, err
+	}
+	if !finished.HasContent(s.content) {
+		return View{}, idReused(s.req.GetId(), finished)
+	}
+	return View{Record: finished}, nil
+}
+
+// attach answers a Submit whose id belongs to a running transaction.
+func (rn *Runner) attach(ctx context.Context, s submission, t *transaction) (View, error) {
+	if t.digest != s.content {
+		rec, _, _ := t.state()
+		return View{}, idReused(t.id, rec)
+	}
+	return rn.awaitVerified(ctx, t, s.req.GetWait(), s.own...)
+}
+
+// noteCaller keeps the trace, the own branches and the report of the Submit that begins t.
+func (t *transaction) noteCaller(ctx context.Context, s submission) {
 	t.span = tracing.FromContext(ctx)
 	t.own = s.own
-	if report := req.GetReport(); report != nil {
-		rn.Reports.NoteCounts(caller, report)
-		if hasOnlyCounts := req.GetRun() == "" && report.GetName() == ""; !hasOnlyCounts {
-			t.report = rn.Reports.Clean(caller, report)
+
+	if report := s.req.GetReport(); report != nil {
+		caller := access.CallerOf(ctx)
+		t.runner.Reports.NoteCounts(caller, report)
+		if hasOnlyCounts := s.req.GetRun() == "" && report.GetName() == ""; !hasOnlyCounts {
+			t.report = t.runner.Reports.Clean(caller, report)
 		}
 	}
-
-	// This needs no Verify: a quorum logs the decision during this call, which proves the leadership.
-	t.begin(s)
-	return rn.await(ctx, t, req.GetWait(), s.own...)
 }
 
 // awaitVerified waits like await and then verifies the leadership. A leader that was paused
@@ -130,8 +96,8 @@ func (rn *Runner) awaitVerified(ctx context.Context, t *transaction, wait pb.Wai
 
 // lookUp returns the running transaction with the request's id (attached), or its finished record, or else a new
 // transaction that the caller must begin. Limits apply only to new ids, so they never reject a retry (P10).
-func (rn *Runner) lookUp(submitter string, req *pb.SubmitRequest, receipts []interactive.PreparedBranch, content fsm.Digest) (t *transaction, finished *fsm.Txn, attached bool, err error) {
-	id := req.GetId()
+func (rn *Runner) lookUp(submitter string, s submission) (t *transaction, finished *fsm.Txn, attached bool, err error) {
+	id := s.req.GetId()
 	rn.mu.Lock()
 	defer rn.mu.Unlock()
 
@@ -142,20 +108,14 @@ func (rn *Runner) lookUp(submitter string, req *pb.SubmitRequest, receipts []int
 		return t, nil, true, nil
 	}
 
-	names := make([]string, 0, len(req.GetBranches())+len(receipts))
-	for _, b := range req.GetBranches() {
-		names = append(names, b.GetParticipant())
-	}
-	for _, a := range receipts {
-		names = append(names, a.ParticipantName)
-	}
+	names := s.participants()
 	records := make([]*fsm.Participant, len(names))
 
 	// A transaction is removed from the map only after its record is finished, so with rn.mu held it cannot be
 	// missed in both places.
 	rn.State.Replica.View(func(m *fsm.Machine) {
 		if finished = m.TxnOrOutcome(id); finished == nil {
-			err = rn.checkNewID(m, req, receipts)
+			err = rn.checkNewID(m, s.req, s.receipts)
 		}
 		for i, name := range names {
 			records[i] = m.Participant(name)
@@ -165,11 +125,11 @@ func (rn *Runner) lookUp(submitter string, req *pb.SubmitRequest, receipts []int
 		return nil, finished, false, err
 	}
 
-	bytes, err := rn.admit(submitter, req, receipts, names, records)
+	bytes, err := rn.admit(submitter, s.req, s.receipts, names, records)
 	if err != nil {
 		return nil, nil, false, err
 	}
-	return rn.addLocked(id, submitter, content, names, bytes), nil, false, nil
+	return rn.addLocked(id, submitter, s.content, names, bytes), nil, false, nil
 }
 
 // await waits for the decision and, with Wait_COMPLETED, for the acknowledgements of all branches but the
