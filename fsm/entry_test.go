@@ -6,6 +6,7 @@ import (
 	"errors"
 	"hash/crc32"
 	"math"
+	"slices"
 	"strings"
 	"testing"
 
@@ -125,5 +126,16 @@ func TestEntryIsABatch(t *testing.T) {
 func TestEncodeRefusesInvalidUTF8(t *testing.T) {
 	if _, err := EncodeBatch(1, []*fsmpb.Command{refuse("a\xffb")}); err == nil {
 		t.Error("EncodeBatch accepted invalid UTF-8")
+	}
+}
+
+// Commands that were logged in another term than their own are rejected, so a recovery must not count them as decisions.
+func TestDecisionsOfAnEntry(t *testing.T) {
+	a := Attempt{Generation: 1, Term: 2, Sequence: 1}
+	entry := encode(t, 2, begin("begun", a, "a"), commit("decided", a), refuse("refused"), beginRun("run", "r", a, 0, "a=1"))
+	for term, want := range map[uint64][]string{2: {"decided", "refused", "run"}, 3: nil} {
+		if ids, proposed, err := Decisions(entry, term); err != nil || proposed != (want != nil) || !slices.Equal(ids, want) {
+			t.Errorf("logged in term %d: got %v, %t, %v", term, ids, proposed, err)
+		}
 	}
 }

@@ -307,3 +307,65 @@ func TestNewGeneration(t *testing.T) {
 		t.Errorf("an ordinary Establish changed the generation to %d", f.m.Generation())
 	}
 }
+
+// The leader makes these checks too, but its state may change between a check and the command's turn in the log.
+func TestCommandsAreCheckedAgainWhenTheyApply(t *testing.T) {
+	receipt := func(f *fixture, epoch uint32) *fsmpb.Command {
+		c := beginRun("t", "r", f.attempt(), f.index, "bank=a")
+		c.GetBegin().Branches[0].Epoch = epoch
+		return c
+	}
+	afterALoss := func(f *fixture, c *fsmpb.Command) *fsmpb.Command {
+		f.accept(claim("a", 1, 1))
+		return c
+	}
+	inNextEpoch := func(f *fixture, c *fsmpb.Command) *fsmpb.Command {
+		f.commitAtBank("committed")
+		f.accept(abort("aborted", f.begin("aborted", "bank"), VoteNone))
+		f.advance("elsewhere", Committed)
+		f.failOver(0)
+		return c
+	}
+
+	for name, c := range map[string]struct {
+		command func(*fixture) *fsmpb.Command
+		want    RejectionKind
+	}{
+		"a receipt of a later epoch":    {func(f *fixture) *fsmpb.Command { return receipt(f, 2) }, KindOldEpoch},
+		"a receipt before an admission": {func(f *fixture) *fsmpb.Command { f.failOver(0); return receipt(f, 2) }, KindOldEpoch},
+		"a receipt of an earlier epoch": {func(f *fixture) *fsmpb.Command { return receipt(f, 0) }, KindOldEpoch},
+
+		"an abort of an id that may be lost": {func(f *fixture) *fsmpb.Command { return afterALoss(f, refuse("t")) }, KindExpired},
+		"the same with the since of a call": {func(f *fixture) *fsmpb.Command {
+			return afterALoss(f, refuseSince("t", SinceOfCall(Since(2, f.index+1))))
+		}, KindExpired},
+		"an admission from before a loss": {func(f *fixture) *fsmpb.Command { return afterALoss(f, admit("bank", 1, true)) }, KindOldEpoch},
+		"a claim without a description": {func(*fixture) *fsmpb.Command {
+			c := claim("a", 1, 1)
+			c.GetClaim().Description = ""
+			return c
+		}, KindMalformed},
+		"a claim of an invalid name":     {func(*fixture) *fsmpb.Command { return claim("A", 1, 1) }, KindMalformed},
+		"an acknowledgement of no claim": {func(*fixture) *fsmpb.Command { return acknowledgeClaim("unknown", true) }, KindParticipantUnknown},
+
+		"an epoch that has begun":        {func(*fixture) *fsmpb.Command { return startEpoch("bank", 1, 0) }, KindOldEpoch},
+		"an epoch beyond the limit":      {func(*fixture) *fsmpb.Command { return startEpoch("bank", MaxEpoch+1, 0) }, KindMalformed},
+		"an epoch without a database":    {func(*fixture) *fsmpb.Command { return startEpoch("a", 1, 0) }, KindParticipantUnknown},
+		"a watermark beyond the log":     {func(f *fixture) *fsmpb.Command { return raiseWatermark("bank", 1, f.m.Position()+1) }, KindMalformed},
+		"a watermark before admission":   {func(f *fixture) *fsmpb.Command { return inNextEpoch(f, raiseWatermark("bank", 2, 1)) }, KindOldEpoch},
+		"a watermark of the last epoch":  {func(f *fixture) *fsmpb.Command { return inNextEpoch(f, raiseWatermark("bank", 1, 1)) }, KindOldEpoch},
+		"an admission of the last epoch": {func(f *fixture) *fsmpb.Command { return inNextEpoch(f, admit("bank", 1, true)) }, KindOldEpoch},
+
+		"a check after the admission":  {func(f *fixture) *fsmpb.Command { f.commitAtBank("t"); return recordCheck("bank", 1, "t", 2) }, KindOldEpoch},
+		"a check of the last epoch":    {func(f *fixture) *fsmpb.Command { return inNextEpoch(f, recordCheck("bank", 1, "committed", 2)) }, KindOldEpoch},
+		"the loss of an unknown id":    {func(f *fixture) *fsmpb.Command { return inNextEpoch(f, recordCheck("bank", 2, "unknown", 1)) }, KindNotFound},
+		"the loss of an abort":         {func(f *fixture) *fsmpb.Command { return inNextEpoch(f, recordCheck("bank", 2, "aborted", 1)) }, KindNotFound},
+		"the loss of another's commit": {func(f *fixture) *fsmpb.Command { return inNextEpoch(f, recordCheck("bank", 2, "elsewhere", 1)) }, KindNotFound},
+	} {
+		t.Run(name, func(t *testing.T) {
+			f := newFixture(t)
+			f.addDatabase()
+			f.reject(c.command(f), c.want)
+		})
+	}
+}

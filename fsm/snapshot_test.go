@@ -2,12 +2,15 @@ package fsm
 
 import (
 	"bytes"
+	"encoding/binary"
 	"errors"
 	"fmt"
 	"io"
 	"reflect"
 	"testing"
 	"testing/iotest"
+
+	"google.golang.org/protobuf/proto"
 
 	"github.com/concordat-tx/concordat/fsm/fsmpb"
 )
@@ -198,5 +201,26 @@ func TestSnapshotIsImmutable(t *testing.T) {
 	}
 	if index, _ := s.Hash(); index != s.Index() || index == f.m.Index() {
 		t.Errorf("index %d", index)
+	}
+}
+
+// A backup is a file from outside, and its author can compute checksums too.
+func TestMalformedItemsWithValidChecksums(t *testing.T) {
+	for _, item := range []*fsmpb.Item{
+		{Kind: &fsmpb.Item_Txn{Txn: []byte{0xff}}},
+		{Kind: &fsmpb.Item_KeptCommit{KeptCommit: &fsmpb.KeptCommit{Txn: []byte{0xff}}}},
+		{Kind: &fsmpb.Item_Outcomes{Outcomes: &fsmpb.Outcomes{Outcomes: make([]byte, outcomeBytes+1)}}},
+		{Kind: &fsmpb.Item_Record{Record: &fsmpb.Record{Outcome: make([]byte, outcomeBytes+1)}}},
+	} {
+		snapshot := append([]byte(snapshotMagic), MaxVersion)
+		for _, item := range []*fsmpb.Item{item, {}} {
+			frame, err := proto.Marshal(item)
+			must(t, err)
+			snapshot = binary.BigEndian.AppendUint32(snapshot, uint32(len(frame)))
+			snapshot = append(binary.BigEndian.AppendUint32(snapshot, frameChecksum(frame)), frame...)
+		}
+		if _, err := Restore(bytes.NewReader(snapshot)); !errors.Is(err, ErrCorrupt) {
+			t.Errorf("%v: got %v", item, err)
+		}
 	}
 }
