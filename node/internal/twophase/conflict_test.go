@@ -115,3 +115,14 @@ func TestPreparedInOrder(t *testing.T) {
 		t.Errorf("%s is blamed", got)
 	}
 }
+
+// The result of the Begin can arrive after that of a Restart. It must not bring the old attempt back (P3).
+func TestRecordOfAnEarlierAttemptIsIgnored(t *testing.T) {
+	begun, restarted := preparing("a"), preparing("a")
+	restarted.Attempt.Sequence++
+	d, _ := New(config(), restarted, 1)
+	expect(t, "the Begin", d.OnApplied(2, begun))
+	if d.Record() != restarted {
+		t.Errorf("the driver has returned to attempt %s", d.Record().Attempt)
+	}
+}

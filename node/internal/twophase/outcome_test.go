@@ -1,9 +1,14 @@
 package twophase
 
 import (
+	"cmp"
 	"testing"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/fsm/fsmpb"
+	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -27,6 +32,59 @@ func TestOutcomeOfUnknownAttempt(t *testing.T) {
 		}
 		if o := Outcome(fsm.New(), &pb.OutcomesRequest{Participant: "a"}, b, false, attempts.View(a)); o.Answer != 0 || o.Finished {
 			t.Errorf("an attempt %s: a follower answers %v", name, o)
+		}
+	}
+}
+
+// Any node may report a decision. Every other answer about a record needs the leader (P7).
+func TestOutcomeOfALoggedAttempt(t *testing.T) {
+	attempt := fsm.Attempt{Generation: 1, Term: 1, Sequence: 1}
+	rec := &fsm.Txn{ID: "t", Attempt: attempt, Branches: make([]fsm.Branch, 1)}
+	register := func(database bool) *fsmpb.Command {
+		return &fsmpb.Command{Kind: &fsmpb.Command_RegisterParticipant{RegisterParticipant: &fsmpb.RegisterParticipant{Name: "a", Endpoints: []string{"a:1"}, Database: database}}}
+	}
+	begin := &fsmpb.Command{Kind: &fsmpb.Command_Begin{Begin: &fsmpb.Begin{Id: "t", Attempt: AttemptLog(attempt), Branches: []*fsmpb.BeginBranch{{Participant: "a"}}}}}
+	commit, abort := OperatorDecideCommand(rec, true), OperatorDecideCommand(rec, false)
+	finish := FinishCommand(rec, func(int) fsm.Settled { return fsm.SettledDone })
+	forget := &fsmpb.Command{Kind: &fsmpb.Command_Forget{Forget: &fsmpb.Forget{Retention: &fsmpb.Retention{}}}}
+
+	type log = []*fsmpb.Command
+	for name, c := range map[string]struct {
+		log        log
+		asker      string
+		want       pb.BranchOutcome_Answer
+		finished   bool // the participant may forget the branch
+		onlyLeader bool
+	}{
+		"undecided":                     {log: log{register(false), begin}, want: pb.BranchOutcome_WAIT, onlyLeader: true},
+		"committing":                    {log: log{register(false), begin, commit}, want: pb.BranchOutcome_COMMIT},
+		"aborting":                      {log: log{register(false), begin, abort}, want: pb.BranchOutcome_ABORT},
+		"committed":                     {log: log{register(false), begin, commit, finish}, want: pb.BranchOutcome_COMMIT, finished: true},
+		"committed above the watermark": {log: log{register(true), begin, commit, finish}, want: pb.BranchOutcome_COMMIT},
+		"forgotten":                     {log: log{register(false), begin, commit, finish, forget}, want: pb.BranchOutcome_FORGOTTEN, finished: true, onlyLeader: true},
+		"the branch of another":         {log: log{register(false), begin, commit}, asker: "b", want: pb.BranchOutcome_MISMATCH},
+		"not begun, asked by another":   {asker: "b", want: pb.BranchOutcome_MISMATCH},
+	} {
+		entry, err := fsm.EncodeBatch(1, append(log{{Kind: &fsmpb.Command_Establish{Establish: &fsmpb.Establish{ClusterId: "cluster"}}}}, c.log...))
+		m := fsm.New()
+		if err == nil {
+			_, err = m.Apply(1, 1, entry)
+		}
+		if err != nil {
+			t.Fatal(err)
+		}
+
+		digest := fsm.DigestOf(nil)
+		b := &pb.BranchRef{Id: "t", Participant: "a", Digest: digest[:], Attempt: rpc.AttemptProto(attempt)}
+		for _, leads := range []bool{true, false} {
+			want := &pb.BranchOutcome{Branch: b}
+			if leads || !c.onlyLeader {
+				want.Answer = c.want
+				want.Finished = c.finished
+			}
+			if got := Outcome(m, &pb.OutcomesRequest{Participant: cmp.Or(c.asker, "a")}, b, leads, pb.BranchOutcome_ABORT); !proto.Equal(got, want) {
+				t.Errorf("%s, at the leader %t: got %v, want %v", name, leads, got, want)
+			}
 		}
 	}
 }
