@@ -5,9 +5,11 @@ import (
 	"os"
 	"path/filepath"
 	"testing"
+	"time"
 
 	"github.com/concordat-tx/concordat/cluster/backup"
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -106,5 +108,25 @@ func TestRestoreKeepsLaterBranches(t *testing.T) {
 		_, err := env.client.AcknowledgeClaim(env.ctx(), &pb.AcknowledgeClaimRequest{Name: "payments"})
 		env.must(err)
 		env.waitUntil("the alert ends", func() bool { return env.alert("history_lost", "payments") == nil })
+	})
+}
+
+// A backup must have everything that was committed before it was requested.
+func TestLaggingNodeCreatesNoBackup(t *testing.T) {
+	forEachCase(t, map[string]time.Duration{"it still knows its leader": 0, "it knows none": 10 * time.Second}, func(t *testing.T, lag time.Duration) {
+		env := newEnv(t, options{nodes: 3}, "p")
+		follower := env.follower()
+		conn := env.dial(env.members[follower].address, auth.Node.Named("n1"))
+		defer conn.Close()
+		env.awaitIdle()
+
+		env.isolate(follower, blackhole)
+		env.mustCommit(request("t", pb.Wait_DECIDED, branch("p", add("x", 1))))
+		elapse(lag)
+		stream, err := pb.NewBackupsClient(conn).Create(onBehalfOf(env.ctx(), auth.Admin), &pb.CreateBackupRequest{})
+		env.must(err)
+		if _, err := stream.Recv(); err == nil || !rpc.FromError(err).Retryable() {
+			t.Errorf("got %v", err)
+		}
 	})
 }

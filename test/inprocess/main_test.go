@@ -50,6 +50,17 @@ func inVirtualTime(t *testing.T, test func(*testing.T)) {
 	})
 }
 
+// forEachCase runs a parallel subtest in virtual time for each case of a table.
+func forEachCase[C any](t *testing.T, cases map[string]C, test func(*testing.T, C)) {
+	t.Parallel()
+	for name, c := range cases {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			inVirtualTime(t, func(t *testing.T) { test(t, c) })
+		})
+	}
+}
+
 // waitUntil waits until ok holds. A condition is often only the first effect of an event, so it then lets all processes
 // finish what they can do without a message or a timer. Only the test's own goroutine may call it.
 func (env *testEnv) waitUntil(what string, ok func() bool) {

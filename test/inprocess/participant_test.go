@@ -42,6 +42,7 @@ type testParticipant struct {
 	stop    func()       // cancels the calls in flight, closes the store and clears the hooks
 	// beforeBatch delays each SettleBatch until it is closed.
 	beforeBatch atomic.Pointer[chan struct{}]
+	answer      atomic.Pointer[answerFunc]
 
 	mu       sync.Mutex // guards the fields below
 	received []message  // from the cluster, in order
@@ -133,8 +134,32 @@ func (p *testParticipant) record(ctx context.Context, req any, _ *grpc.UnaryServ
 		p.received = append(p.received, proto.Clone(m).(message))
 		p.mu.Unlock()
 	}
-	return next(ctx, req)
+
+	resp, err := next(ctx, req)
+	if answer := p.answer.Load(); answer != nil && err == nil {
+		response := proto.Clone(resp.(proto.Message))
+		return response, (*answer)(ctx, response)
+	}
+	return resp, err
 }
+
+// falsify makes a participant change its responses of one type, or fail instead. It replaces the previous change, and
+// returns the number of responses that it has changed.
+func falsify[R proto.Message](p *testParticipant, change func(R) error) (count *atomic.Int32) {
+	count = new(atomic.Int32)
+	p.answer.Store(new(answerFunc(func(_ context.Context, response proto.Message) error {
+		r, ok := response.(R)
+		if !ok {
+			return nil
+		}
+		count.Add(1)
+		return change(r)
+	})))
+	return count
+}
+
+// answerHonestly undoes falsify.
+func (p *testParticipant) answerHonestly() { p.answer.Store(nil) }
 
 // messages returns the requests received for an id, in order.
 func (p *testParticipant) messages(id string) (list []message) {

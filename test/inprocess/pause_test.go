@@ -2,11 +2,13 @@ package inprocess
 
 import (
 	"context"
+	"math"
 	"net/http"
 	"strings"
 	"testing"
 	"time"
 
+	"github.com/concordat-tx/concordat/fsm/fsmpb"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -314,5 +316,54 @@ func TestPauseOverHTTP(t *testing.T) {
 		token := `{"token": "` + strings.Split(body[strings.Index(body, `"token"`):], `"`)[3] + `"}`
 		post("resume", token, http.StatusOK)
 		post("resume", token, http.StatusConflict)
+	})
+}
+
+// What was read during a pause is not consistent if the cluster has since learnt of a transaction that is done in part (S4).
+func TestResumeFailsAfterANewProblem(t *testing.T) {
+	forEachCase(t, map[string]*fsmpb.Command{
+		"a split":  {Kind: &fsmpb.Command_RecordSplits{RecordSplits: &fsmpb.RecordSplits{Participant: "p", Branches: []string{"t:run:a"}}}},
+		"a claim":  {Kind: &fsmpb.Command_Claim{Claim: &fsmpb.Claim{Participant: "p", Description: "more", Generation: 1, SeenGeneration: math.MaxUint32}}},
+		"new data": {Kind: &fsmpb.Command_RegisterParticipant{RegisterParticipant: &fsmpb.RegisterParticipant{Name: "p", Endpoints: []string{"a:1"}, Incarnation: "new", Accept: true}}},
+	}, func(t *testing.T, problem *fsmpb.Command) {
+		env := newEnv(t, options{}, "p")
+		resume := env.pause("p")
+		env.propose(problem)
+		if resume() == nil {
+			t.Error("the pause was confirmed")
+		}
+	})
+}
+
+func TestPauseEndsOnlyByItsToken(t *testing.T) {
+	t.Parallel()
+	inVirtualTime(t, func(t *testing.T) {
+		env := newEnv(t, options{}, "p", "removed")
+		env.must(errorOf(env.client.RemoveParticipant(env.ctx(), &pb.RemoveParticipantRequest{Name: "removed"})))
+		env.wantNoPause(rpc.ReasonParticipantUnknown, "removed", "removed")
+		env.wantNoPause(rpc.ReasonParticipantUnknown, "unknown", "unknown")
+
+		resume := env.pause("p")
+		env.wantError(errorOf(env.client.Resume(env.ctx(), &pb.ResumeRequest{Token: "guess"})), rpc.ReasonConflictingState)
+		env.must(resume())
+	})
+}
+
+// A commit that is on its way to the log when a pause begins must be applied before the pause is granted (S3).
+func TestPauseWaitsForAProposedCommit(t *testing.T) {
+	t.Parallel()
+	inVirtualTime(t, func(t *testing.T) {
+		env := newApplicationEnv(t, options{nodes: 3})
+		r := env.begin("t", "bank", "shop")
+		conn := env.connectAs(auth.Node.Named("n1"))
+		leader := env.leader()
+		env.isolate(leader, blackhole)
+		env.submitAt(leader, r.request())
+		elapse(10 * latency)
+
+		pause := leaderCall{method: pb.Cluster_Pause_FullMethodName, request: &pb.PauseRequest{Participants: []string{"bank"}, LimitMs: 50}}
+		if env.forward(conn, pause) == nil {
+			t.Error("the pause was granted")
+		}
 	})
 }

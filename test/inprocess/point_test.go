@@ -222,3 +222,35 @@ func TestAbandonedStamp(t *testing.T) {
 		})
 	})
 }
+
+// A restore point is valid only if every database has confirmed every step (S6).
+func TestNoPointAfterAFailedStep(t *testing.T) {
+	failAt := func(step int) func(int, *pb.StampResponse) error {
+		return func(n int, _ *pb.StampResponse) error {
+			if n == step {
+				return errAgent
+			}
+			return nil
+		}
+	}
+	forEachCase(t, map[string]func(step int, r *pb.StampResponse) error{
+		"WRITE":  failAt(1),
+		"LOCATE": failAt(2),
+		"CLEAR":  failAt(3),
+		"a position with a command": func(_ int, r *pb.StampResponse) error {
+			r.Position = "1; reboot"
+			return nil
+		},
+		"a step that outlasts the pause": func(int, *pb.StampResponse) error {
+			time.Sleep(900 * time.Millisecond)
+			return nil
+		},
+	}, func(t *testing.T, change func(int, *pb.StampResponse) error) {
+		env := newApplicationEnv(t, options{})
+		var steps atomic.Int32
+		falsify(env.participants["bank"], func(r *pb.StampResponse) error { return change(int(steps.Add(1)), r) })
+		if point, err := pb.NewBackupsClient(env.members[0].conn).CreatePoint(env.ctx(), &pb.CreatePointRequest{Exclude: []string{"seats"}}); err == nil {
+			t.Errorf("got a point with the targets %v", point.GetTargets())
+		}
+	})
+}

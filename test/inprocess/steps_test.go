@@ -13,6 +13,7 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/fsm/fsmpb"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/cluster"
@@ -113,8 +114,20 @@ func (env *testEnv) wantError(err error, reason rpc.ErrorReason, parts ...string
 	return e
 }
 
+// errorOf returns only the error of a call.
+func errorOf(_ any, err error) error { return err }
+
 // view reads the state of node i.
 func (env *testEnv) view(i int, read func(*fsm.Machine)) { env.members[i].node.Replica().View(read) }
+
+// propose logs a command without the leader's own checks.
+func (env *testEnv) propose(c *fsmpb.Command) {
+	env.t.Helper()
+	r, err := env.members[env.leader()].node.Replica().Propose(env.ctx(), c)
+	if err != nil || r.Rejection != nil {
+		env.t.Fatalf("%v: %v, %v", c, r.Rejection, err)
+	}
+}
 
 // state returns node i's record of an id, or nil.
 func (env *testEnv) state(i int, id string) (t *fsm.Txn) {

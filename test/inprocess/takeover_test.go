@@ -2,6 +2,7 @@ package inprocess
 
 import (
 	"context"
+	"maps"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -114,5 +115,40 @@ func TestNewLeaderDefersIdleDatabases(t *testing.T) {
 				t.Errorf("the row is %v, after epoch %d", bank.Row(), epoch)
 			}
 		})
+	})
+}
+
+// A rehearsal of a restore starts with the configuration of a real node. Its agents must not take the real databases
+// from the original cluster (ADR 0040).
+func TestAgentInANodeDoesNotAttachToARestoredCluster(t *testing.T) {
+	t.Parallel()
+	inVirtualTime(t, func(t *testing.T) {
+		env := newEnv(t, options{})
+		databases := map[string]agent.Spec{}
+		restartWith := func(name string, restart func()) *hostedDatabase {
+			db := &hostedDatabase{Server: appdb.NewServer(name)}
+			databases[name] = db
+			env.members[0].cfg.Agents = &agent.Host{}
+			env.members[0].cfg.Agents.Set(maps.Clone(databases))
+			restart()
+			env.waitUntil(name+" is admitted", db.Admitted)
+			return db
+		}
+		restart := func() {
+			env.crashNodes()
+			env.startNodes()
+		}
+
+		known := restartWith("known", restart)
+		restore := env.takeBackup()
+		later := restartWith("later", restart)
+		restartWith("unused", restore) // no cluster can lose this one
+		elapse(time.Minute)
+
+		for _, db := range []*hostedDatabase{known, later} {
+			if id, err := appdb.Connect(db.Server).Identity(env.ctx()); err != nil || id.Binding.Generation != 1 {
+				t.Errorf("the database has the identity %+v, %v", id, err)
+			}
+		}
 	})
 }
