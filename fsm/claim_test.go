@@ -61,3 +61,17 @@ func TestClaims(t *testing.T) {
 		}
 	}
 }
+
+// If the numbers wrapped around, the participants would take every later leader for an old one.
+func TestNoGenerationFollowsTheLast(t *testing.T) {
+	f := newFixture(t)
+	f.accept(claim("a", 1, math.MaxUint32-1))
+	first := f.accept(claim("b", math.MaxUint32, 1)).Participant.Quarantine
+
+	f.term++
+	f.accept(claim("b", math.MaxUint32, 1))
+	if got := f.m.Participant("b").Quarantine; got != first {
+		t.Errorf("a repeated claim has replaced %+v with %+v", first, got)
+	}
+	f.reject(acknowledgeClaim("b", true), KindMalformed)
+}

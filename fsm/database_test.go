@@ -357,3 +357,69 @@ func TestAcceptedLossStaysWhenAnotherInstanceLacksMoreOfIt(t *testing.T) {
 	f.failOver(passed)
 	f.wantLosses("lost")
 }
+
+// F1. An agent deletes the proof of a commit when the leader says that no check can ask for it.
+func TestEvidenceIsNeededUntilTheWatermarkPasses(t *testing.T) {
+	f := newFixture(t)
+	f.addDatabase()
+	want := func(when, id string, want bool) {
+		t.Helper()
+		if got := f.m.NeedsEvidence(f.m.Txn(id), "bank"); got != want {
+			t.Errorf("%s: got %t", when, got)
+		}
+	}
+
+	a := f.begin("t", "a", "bank")
+	f.accept(commitInEpoch("t", a, 1))
+	f.raise()
+	want("before the Finish", "t", true)
+	f.accept(finish("t", a, SettledDone, SettledDone))
+	want("above the watermark", "t", true)
+	f.raise()
+	want("below the watermark", "t", false)
+
+	a = f.begin("aborted", "bank")
+	f.accept(abort("aborted", a, VoteNone))
+	want("an abort", "aborted", false)
+	f.accept(finish("aborted", a, SettledDone))
+
+	f.commitAtBank("last")
+	f.accept(remove("bank"))
+	want("after the removal", "last", false)
+}
+
+// F4.
+func TestWhatACheckLooksFor(t *testing.T) {
+	f := newFixture(t)
+	f.addDatabase()
+	a := f.begin("read-only", "a", "bank")
+	readOnly := commitInEpoch("read-only", a, 1)
+	readOnly.GetDecide().Votes[1].Vote = uint32(VoteReadOnly)
+	f.accept(readOnly)
+	f.commitAtBank("first")
+	f.commitAtBank("second")
+	f.failOver(0, "first", "second")
+
+	f.wantCheck(0, true, "first", "second")
+	f.wantCheck(f.m.Position(), true, "first", "second") // a server that has caught up takes them off the list
+	f.wantCheck(f.m.Position()+1, false, "first", "second")
+
+	page, next := f.m.Losses("bank", Position{}, 1)
+	rest, _ := f.m.Losses("bank", next, 2)
+	if len(page) != 1 || len(rest) != 1 || rest[0].ID != "second" {
+		t.Errorf("the list has the pages %v and %v", page, rest)
+	}
+}
+
+// F5. No check covers the commits of a lost history.
+func TestAbortIsNotPresumedForAnotherGeneration(t *testing.T) {
+	f := newFixture(t)
+	f.addDatabase()
+	a := f.begin("t", "bank")
+	f.accept(claim("a", 1, 1))
+	f.accept(startEpoch("bank", 2, 0))
+	f.accept(admit("bank", 2, false))
+	if f.m.PresumesAbort("bank", 2, a) {
+		t.Error("the abort is presumed")
+	}
+}

@@ -4,17 +4,22 @@ import (
 	"context"
 	"errors"
 	"net"
+	"net/http"
+	"net/http/httptest"
 	"strings"
 	"testing"
 	"time"
 
 	"github.com/hashicorp/go-hclog"
 	"github.com/prometheus/client_golang/prometheus"
+	"google.golang.org/grpc"
 
 	"github.com/concordat-tx/concordat/cluster"
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/node/internal/coordinator"
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/access"
+	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -145,4 +150,50 @@ func TestWatchReturnsContextError(t *testing.T) {
 			t.Errorf("got %v, want %v", err, want)
 		}
 	}
+}
+
+// Between two pages of changes, the token of a watch contains an id, which may be another tenant's.
+func TestBookmarkRevealsNoForeignID(t *testing.T) {
+	ca, err := auth.NewCA()
+	if err != nil {
+		t.Fatal(err)
+	}
+	credentials, err := ca.Issue(auth.Request{Identity: auth.Node.Named("n1")})
+	if err != nil {
+		t.Fatal(err)
+	}
+	token, secret := access.NewToken("client/shop", "", time.Now().Add(time.Hour))
+	guard := access.NewGuard(auth.Node.Named("n1"), credentials, hclog.NewNullLogger())
+	guard.SetPolicy(&fsm.Policy{
+		Version: 1, Tokens: map[string]*fsm.Token{token.ID: token},
+		Grants: map[string]*fsm.Grant{"client/shop": {Identity: "client/shop", IDPrefix: "shop-"}},
+	})
+	r := httptest.NewRequest(http.MethodGet, "https://n1/", nil)
+	r.Header.Set("Authorization", "Bearer "+secret)
+	ctx, err := guard.AdmitHTTP(r, pb.Coordinator_Watch_FullMethodName)
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	for id, want := range map[string]int{"shop-1": 1, "bank-1": 0} {
+		out := &sentEvents{ctx: ctx}
+		w := &watcher{out: out, at: fsm.Position{Index: 1, ID: id, State: fsm.Committed}}
+		if err := w.bookmark(); err != nil || len(out.events) != want {
+			t.Errorf("at %s: got %v, %v", id, out.events, err)
+		}
+	}
+}
+
+// sentEvents is the stream of a Watch.
+type sentEvents struct {
+	grpc.ServerStream
+	ctx    context.Context
+	events []*pb.WatchEvent
+}
+
+func (s *sentEvents) Context() context.Context { return s.ctx }
+
+func (s *sentEvents) Send(e *pb.WatchEvent) error {
+	s.events = append(s.events, e)
+	return nil
 }

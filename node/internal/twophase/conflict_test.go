@@ -126,3 +126,19 @@ func TestRecordOfAnEarlierAttemptIsIgnored(t *testing.T) {
 		t.Errorf("the driver has returned to attempt %s", d.Record().Attempt)
 	}
 }
+
+// Between a proposal and its result, a late vote or request must not change what a retry of that proposal says.
+func TestProposalIsNotChangedWhileItIsPending(t *testing.T) {
+	d, _ := New(config(), preparing("a"), 1)
+	expect(t, "the vote", d.OnVote(2, 0, PrepareResult{Vote: yes}), Decide)
+	d.OnAbort(3, &fsm.Reason{})
+	if !DecideCommand(d).GetDecide().GetCommit() {
+		t.Error("a request has replaced the decision")
+	}
+
+	d, _ = New(config(), preparing("a"), 1)
+	expect(t, "the conflict", d.OnVote(2, 0, PrepareResult{Vote: no, Reason: &fsm.Reason{Code: ReasonConflict}}), Restart)
+	d.OnVote(3, 0, PrepareResult{Vote: yes})
+	d.OnNotApplied(4)
+	expect(t, "the retry", d.OnTime(d.Next()), Restart)
+}
