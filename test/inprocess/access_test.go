@@ -251,3 +251,11 @@ func TestInsecureNodeKeepsItsPolicy(t *testing.T) {
 		env.wantError(errorOf(pb.NewAccessClient(conn).CreateToken(env.ctx(), &pb.CreateTokenRequest{Identity: "operator/eve"})), rpc.ReasonConflictingState, "--insecure")
 	})
 }
+
+func TestGrantLowersAnOperator(t *testing.T) {
+	forEachCase(t, map[string]auth.Role{"to a viewer": auth.Viewer, "to a client": auth.Client}, func(t *testing.T, role auth.Role) {
+		env := newEnv(t, options{})
+		ann := pb.NewAccessClient(env.grant(&pb.Grant{Identity: "operator/ann", Role: string(role)}))
+		env.wantError(errorOf(ann.CreateToken(env.ctx(), &pb.CreateTokenRequest{Identity: "operator/eve"})), rpc.ReasonPermissionDenied)
+	})
+}

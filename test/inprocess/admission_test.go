@@ -47,6 +47,8 @@ func TestCheckWithoutAResultAdmitsNothing(t *testing.T) {
 		if env.database("bank").Admitted() {
 			t.Fatal("the server is admitted")
 		}
+		accept := &pb.AcceptInstanceRequest{Name: "bank", Epoch: env.database("bank").Epoch}
+		env.wantError(errorOf(pb.NewClusterClient(env.members[0].conn).AcceptInstance(env.ctx(), accept)), rpc.ReasonParticipantUnavailable)
 
 		env.participants["bank"].answerHonestly()
 		env.awaitAlert("lost_commits", "bank")
@@ -179,6 +181,7 @@ func TestAcceptanceCoversOnlyItsEpoch(t *testing.T) {
 			}
 		}
 
+		env.wantError(errorOf(env.client.AcceptInstance(env.ctx(), &pb.AcceptInstanceRequest{Name: "bank", Instance: "other", Epoch: seen})), rpc.ReasonInvalidArgument)
 		accept(seen - 1)
 		env.dbs["bank"].Restart()
 		accept(seen)
@@ -243,5 +246,27 @@ func TestPresumedAbortOfARun(t *testing.T) {
 		if resp := ask(old, env.database("bank").Epoch); len(resp.GetDecisions()) > 0 || len(resp.GetLost()) != 1 {
 			t.Errorf("after an incomplete check: %v", resp)
 		}
+
+		// Such a branch may belong to a transaction that is done in part, so a pause must rule it out (S1).
+		falsify(env.participants["bank"], func(*pb.ListPreparedResponse) error { return errAgent })
+		env.wantNoPause(rpc.ReasonConflictingState, "did not list", "bank")
+	})
+}
+
+// A restored cluster cannot check the commits before its backup, so it trusts only a server that the backup knows as
+// admitted, or a later one (F7).
+func TestRestoredClusterDoesNotAdmitAFormerPrimary(t *testing.T) {
+	t.Parallel()
+	inVirtualTime(t, func(t *testing.T) {
+		env := newApplicationEnv(t, options{})
+		env.dbs["bank"].Restart()
+		env.transfer("t")
+		env.takeBackup()()
+		falsify(env.participants["bank"], func(r *pb.ListInstancesResponse) error {
+			r.Instances[0].Epoch = 1
+			return nil
+		})
+		env.register("bank", env.participants["bank"], false)
+		env.awaitAlert("lost_commits", "bank")
 	})
 }

@@ -129,3 +129,29 @@ func TestLostHolds(t *testing.T) {
 		})
 	})
 }
+
+// The agent ends the sessions of a run that has ended. A run that is only submitted can still commit (A9).
+func TestUndecidedRunHasNotEnded(t *testing.T) {
+	t.Parallel()
+	inVirtualTime(t, func(t *testing.T) {
+		env := newApplicationEnv(t, options{})
+		gate := env.participants["seats"].hold(prepare, nil)
+		r := env.begin("t", "bank")
+		req := r.request(branch("seats", add("x", 1)))
+		req.Held = true
+		end := env.submitAsync(req)
+		wantEnded := func(want ...string) {
+			t.Helper()
+			elapse(time.Second)
+			resp, err := env.ask(&pb.ApplicationOutcomesRequest{RunningTags: []uint32{receipt.RunTag(r.id + ":" + r.run)}})
+			if err != nil || !slices.Equal(resp.GetEndedRuns(), want) {
+				t.Errorf("got %v, %v; want %v", resp, err, want)
+			}
+		}
+
+		wantEnded()
+		gate.release()
+		env.awaitOutcome(end, pb.Outcome_COMMIT)
+		wantEnded(r.id + ":" + r.run)
+	})
+}

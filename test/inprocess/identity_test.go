@@ -38,6 +38,21 @@ func (p *testParticipant) describeAs(change func(*pb.DescribeResponse)) {
 	})
 }
 
+// claimLaterTerm makes p report a term that the first generation has not reached.
+func (p *testParticipant) claimLaterTerm() {
+	p.describeAs(func(d *pb.DescribeResponse) {
+		d.Generation = 1
+		d.Term = 99
+	})
+}
+
+// quarantine logs a claim that no generation can follow.
+func (env *testEnv) quarantine(participant string) {
+	env.t.Helper()
+	claim := &fsmpb.Claim{Participant: participant, Description: "more", Generation: env.generation(), SeenGeneration: math.MaxUint32}
+	env.propose(&fsmpb.Command{Kind: &fsmpb.Command_Claim{Claim: claim}})
+}
+
 func TestStrangerIsNotCalled(t *testing.T) {
 	cases := maps.Clone(strangers)
 	cases["it reaches no node"] = func(d *pb.DescribeResponse) { d.Alerts = []*pb.Alert{{Name: "nodes"}} }
@@ -79,11 +94,11 @@ func TestStrangerIsNotRegistered(t *testing.T) {
 
 func TestFenceThatShowsLostHistory(t *testing.T) {
 	type fence struct {
-		term                     uint64 // relative to the leader's
-		floor                    uint64 // its sequence; attempt 1 has finished, and attempt 2 is undecided
-		olderGeneration, unbound bool
-		decided                  bool // attempt 2 has finished too
-		lost                     bool
+		term                                 uint64 // relative to the leader's
+		floor                                uint64 // its sequence; attempt 1 has finished, and attempt 2 is undecided
+		olderGeneration, olderFloor, unbound bool
+		decided                              bool // attempt 2 has finished too
+		lost                                 bool
 	}
 	forEachCase(t, map[string]fence{
 		"the current one":                  {floor: 2},
@@ -92,6 +107,7 @@ func TestFenceThatShowsLostHistory(t *testing.T) {
 		"a floor after the newest attempt": {floor: 3, decided: true},
 		"a floor beyond the log":           {floor: 4, decided: true, lost: true},
 		"of an older generation":           {term: 1, floor: 9, olderGeneration: true},
+		"a floor of an older generation":   {floor: 9, olderFloor: true},
 		"of no cluster":                    {term: 1, floor: 9, unbound: true},
 	}, func(t *testing.T, c fence) {
 		env := newEnv(t, options{}, "p", "witness")
@@ -111,6 +127,9 @@ func TestFenceThatShowsLostHistory(t *testing.T) {
 			d.Floor = &pb.Attempt{Generation: 1, Term: term, Sequence: c.floor}
 			if c.olderGeneration {
 				d.Generation = 0
+			}
+			if c.olderFloor {
+				d.Floor.Generation = 0
 			}
 			if c.unbound {
 				d.ClusterId = ""
@@ -151,8 +170,14 @@ func TestFenceOfAnotherRestore(t *testing.T) {
 		env := newEnv(t, options{}, "p", "other")
 		env.takeBackup()()
 		env.register("other", env.participants["other"], false)
-		env.participants["p"].describeAs(func(d *pb.DescribeResponse) { d.Generation = 2 })
-		env.register("p", env.participants["p"], false)
+		p := env.participants["p"]
+
+		// One false report must not use up the generation numbers.
+		p.describeAs(func(d *pb.DescribeResponse) { d.Generation = 5000 })
+		env.wantError(errorOf(env.client.AddParticipant(env.ctx(), &pb.AddParticipantRequest{Name: "p", Endpoints: []string{p.address}})), rpc.ReasonWrongGeneration)
+
+		p.describeAs(func(d *pb.DescribeResponse) { d.Generation = 2 })
+		env.register("p", p, false)
 		if g := env.generation(); g != 3 {
 			t.Errorf("the generation is %d", g)
 		}
@@ -211,13 +236,8 @@ func TestReceiptWaitsForTheFirstProbe(t *testing.T) {
 
 // The leader answers only a participant whose fence it has compared with its log.
 func TestInquiryOfAnUncheckedParticipant(t *testing.T) {
-	claim := func(env *applicationEnv) {
-		env.propose(&fsmpb.Command{Kind: &fsmpb.Command_Claim{Claim: &fsmpb.Claim{
-			Participant: "bank", Description: "more", Generation: 1, SeenGeneration: math.MaxUint32,
-		}}})
-	}
 	forEachCase(t, map[string]func(*applicationEnv){
-		"quarantined": claim,
+		"quarantined": func(env *applicationEnv) { env.quarantine("bank") },
 		"detached":    func(env *applicationEnv) { env.takeBackup()() },
 		"of a newer generation": func(env *applicationEnv) {
 			env.participants["bank"].describeAs(func(d *pb.DescribeResponse) { d.Generation = 2 })
@@ -270,5 +290,39 @@ func TestCallsOfAnotherCluster(t *testing.T) {
 				}
 			}
 		}
+	})
+}
+
+// A participant can delay its answer until an operator has quarantined or removed it.
+func TestRegistrationIsCheckedAgainAfterDescribe(t *testing.T) {
+	t.Parallel()
+	inVirtualTime(t, func(t *testing.T) {
+		env := newEnv(t, options{})
+		l := env.addLiar()
+		l.describes(func(*pb.DescribeResponse) { time.Sleep(time.Second) })
+		registered := make(chan error, 1)
+		go func() { registered <- l.register() }()
+		elapse(time.Second / 2)
+		env.quarantine("liar")
+		env.wantError(<-registered, rpc.ReasonParticipantUnavailable, "quarantined")
+	})
+}
+
+func TestOnlyADatabaseHasApplicationBranches(t *testing.T) {
+	t.Parallel()
+	inVirtualTime(t, func(t *testing.T) {
+		env := newEnv(t, options{}, "seats")
+		seats := pb.NewCoordinatorClient(env.connectAs(auth.Participant.Named("seats")))
+		req := &pb.ApplicationOutcomesRequest{Participant: "seats", TimedOut: []string{nameOf(env.forgeReceipt("seats", "t", "run00001"))}}
+		env.wantError(errorOf(seats.ApplicationOutcomes(env.ctx(), req)), rpc.ReasonParticipantUnavailable)
+	})
+}
+
+func TestNodeOfAnOlderReleaseDoesNotJoin(t *testing.T) {
+	t.Parallel()
+	inVirtualTime(t, func(t *testing.T) {
+		env := newEnv(t, options{})
+		req := &pb.AddMemberRequest{Node: "n2", RaftAddress: "a:1", RequestId: "1", MaxClusterVersion: fsm.MaxVersion - 1}
+		env.wantError(errorOf(pb.NewMembershipClient(env.connectAs(auth.Node.Named("n2"))).AddMember(env.ctx(), req)), rpc.ReasonConflictingState, "version")
 	})
 }

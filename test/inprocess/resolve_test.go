@@ -2,7 +2,6 @@ package inprocess
 
 import (
 	"context"
-	"math"
 	"slices"
 	"testing"
 	"time"
@@ -56,9 +55,13 @@ func TestMarkersThatAreNoEvidence(t *testing.T) {
 		}
 
 		env.participants["shop"].answerHonestly()
-		env.propose(&fsmpb.Command{Kind: &fsmpb.Command_Claim{Claim: &fsmpb.Claim{
-			Participant: "shop", Description: "more", Generation: 2, SeenGeneration: math.MaxUint32,
-		}}})
+		env.participants["shop"].setLinks(refuse)
+		elapse(10 * time.Second)
+		wantRefused("an agent that is down")
+
+		env.participants["shop"].setLinks(pass)
+		env.awaitReachable("shop")
+		env.quarantine("shop")
 		wantRefused("a quarantined participant")
 		env.want(appdb.Prepared, r.receipts...)
 	})
@@ -138,6 +141,13 @@ func TestLostBranchesThatCannotBeCommitted(t *testing.T) {
 			env.participants["payments"].on(commit, func(context.Context, func() error) error { return errNoTrace })
 			env.wantError(errorOf(env.resolve("t", pb.Outcome_COMMIT)), rpc.ReasonConflictingState, "HEURISTIC_HAZARD")
 		})
+		env.step("seats is silent, and may hold a branch", func() {
+			env.participants["payments"].on(commit, nil)
+			falsify(env.participants["seats"], func(*pb.ListPreparedResponse) error { return errAgent })
+			if resp, err := env.resolve("t", pb.Outcome_COMMIT); resp.GetState() != pb.State_STATE_COMMITTING || !slices.Contains(resp.GetPending(), "seats") {
+				t.Errorf("got %v, %v", resp, err)
+			}
+		})
 	})
 }
 
@@ -203,5 +213,95 @@ func TestReleaseIsNotCertainDuringAClaim(t *testing.T) {
 		env.participants["seats"].describeAs(func(d *pb.DescribeResponse) { d.Generation = 2 })
 		env.awaitAlert("history_lost", "seats")
 		env.begin("during", "bank").release(pb.Outcome_OUTCOME_UNSPECIFIED)
+	})
+}
+
+// A participant still holds the attempt from before a restart. Only the newest attempt can commit (P4).
+func TestOperatorDoesNotCommitASupersededAttempt(t *testing.T) {
+	t.Parallel()
+	inVirtualTime(t, func(t *testing.T) {
+		env := newEnv(t, options{}, "p")
+		p := env.participants["p"]
+		term := env.status().GetTerm()
+		attempt := func(sequence uint64) *fsmpb.Attempt {
+			return &fsmpb.Attempt{Generation: 1, Term: term, Sequence: sequence}
+		}
+		env.propose(&fsmpb.Command{Kind: &fsmpb.Command_Begin{Begin: &fsmpb.Begin{Id: "t", Attempt: attempt(1), Branches: []*fsmpb.BeginBranch{{Participant: "p"}}}}})
+		env.propose(&fsmpb.Command{Kind: &fsmpb.Command_Restart{Restart: &fsmpb.Restart{Id: "t", Attempt: attempt(1), Next: attempt(2)}}})
+		env.takeBackup()()
+		env.register("p", p, false)
+
+		digest := fsm.DigestOf(nil)
+		old := &pb.BranchRef{Id: "t", Participant: "p", Digest: digest[:], Attempt: &pb.Attempt{Generation: 1, Term: term, Sequence: 1}}
+		falsify(p, func(r *pb.ListPreparedResponse) error {
+			r.Branches = []*pb.PreparedBranch{{Branch: old}}
+			return nil
+		})
+		env.must(errorOf(env.resolve("t", pb.Outcome_COMMIT)))
+
+		rolledBack := slices.ContainsFunc(p.messages("t"), func(m message) bool {
+			_, isRollback := m.(*pb.RollbackRequest)
+			return isRollback && proto.Equal(m.GetBranch(), old)
+		})
+		if !rolledBack {
+			t.Errorf("it has received %v", p.messages("t"))
+		}
+	})
+}
+
+// Only the agent knows that a branch is older than a restore of its database. Its id may then have committed (A7).
+func TestBranchThatItsAgentLeavesToAnOperator(t *testing.T) {
+	t.Parallel()
+	inVirtualTime(t, func(t *testing.T) {
+		env := newApplicationEnv(t, options{})
+		env.dbs["bank"].SetBusy(true)
+		restored, released := env.begin("restored", "bank"), env.begin("released", "bank")
+		released.release(pb.Outcome_ABORT)
+		falsify(env.participants["bank"], func(response proto.Message) error {
+			switch r := response.(type) {
+			case *pb.DescribeResponse:
+				r.Alerts = []*pb.Alert{{Name: "lost_decision"}}
+			case *pb.ListPreparedResponse:
+				for _, b := range r.GetBranches() {
+					b.NeedsOperator = true
+				}
+			}
+			return nil
+		})
+		env.awaitAlert("lost_decision", "bank")
+
+		env.awaitWaiting(restored.receipts...)
+		env.wantError(errorOf(env.coordinator(0).Get(env.ctx(), &pb.GetRequest{Id: restored.id})), rpc.ReasonMayHaveCommitted)
+		env.wantError(errorOf(env.coordinator(0).Check(env.ctx(), &pb.CheckRequest{Id: restored.id})), rpc.ReasonMayHaveCommitted)
+		env.wantError(errorOf(env.coordinator(0).Abort(env.ctx(), &pb.AbortRequest{Id: restored.id})), rpc.ReasonMayHaveCommitted)
+	})
+}
+
+// ID_REUSED would name the outcome ABORT, although the id may have committed before the restore (P10).
+func TestOtherContentForAnIDThatMayHaveCommitted(t *testing.T) {
+	t.Parallel()
+	inVirtualTime(t, func(t *testing.T) {
+		env := newEnv(t, options{}, "seats", "payments")
+		lost := env.loseHalfCommitted("t")[0]
+		for _, req := range []*pb.SubmitRequest{lost, request("t", pb.Wait_DECIDED, branch("seats", add("other", 1)))} {
+			env.wantError((<-env.submitAt(0, req)).err, rpc.ReasonMayHaveCommitted)
+		}
+	})
+}
+
+func TestGivingUpAParticipantLeavesOthersAlone(t *testing.T) {
+	t.Parallel()
+	inVirtualTime(t, func(t *testing.T) {
+		env := newEnv(t, options{}, "gone", "open", "doubtful")
+		env.participants["doubtful"].hold(commit, nil)
+		env.mustCommit(request("decided", pb.Wait_DECIDED, branch("doubtful", add("x", 1))))
+		_, gate, end := env.inDoubt("undecided")
+
+		env.must(errorOf(env.client.RemoveParticipant(env.ctx(), &pb.RemoveParticipantRequest{Name: "gone", GiveUp: true})))
+		gate.release()
+		env.awaitOutcome(end, pb.Outcome_COMMIT)
+		if rec := env.state(0, "decided"); !rec.Owes(0) {
+			t.Errorf("the record is %+v", rec)
+		}
 	})
 }

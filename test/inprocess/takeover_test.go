@@ -152,3 +152,26 @@ func TestAgentInANodeDoesNotAttachToARestoredCluster(t *testing.T) {
 		}
 	})
 }
+
+// A new leader defers its probes and uses the agent in its own node, but first compares that agent's fence (P14).
+func TestAgentInANodeRevealsAnOlderCopy(t *testing.T) {
+	t.Parallel()
+	inVirtualTime(t, func(t *testing.T) {
+		bank := &hostedDatabase{Server: appdb.NewServer("bank")}
+		env := newEnv(t, options{node: func(c *node.Config) {
+			c.Agents = &agent.Host{}
+			c.Agents.Set(map[string]agent.Spec{"bank": bank})
+		}})
+		commit := func(id string) *pb.TransactionResponse {
+			return env.mustCommit(request(id, pb.Wait_COMPLETED, &pb.Branch{Participant: "bank", Payload: []byte(id)}))
+		}
+		env.waitUntil("bank is admitted", bank.Admitted)
+		restore := env.copyNodes()
+		commit("lost")
+		restore()
+		env.startNodes()
+		if g := env.generation(); g != 2 {
+			t.Errorf("the leader serves in generation %d", g)
+		}
+	})
+}
