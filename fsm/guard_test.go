@@ -351,6 +351,7 @@ func TestCommandsAreCheckedAgainWhenTheyApply(t *testing.T) {
 		"an epoch that has begun":        {func(*fixture) *fsmpb.Command { return startEpoch("bank", 1, 0) }, KindOldEpoch},
 		"an epoch beyond the limit":      {func(*fixture) *fsmpb.Command { return startEpoch("bank", MaxEpoch+1, 0) }, KindMalformed},
 		"an epoch without a database":    {func(*fixture) *fsmpb.Command { return startEpoch("a", 1, 0) }, KindParticipantUnknown},
+		"losses without a database":      {func(*fixture) *fsmpb.Command { return acknowledgeLosses("a", 1) }, KindParticipantUnknown},
 		"a watermark beyond the log":     {func(f *fixture) *fsmpb.Command { return raiseWatermark("bank", 1, f.m.Position()+1) }, KindMalformed},
 		"a watermark before admission":   {func(f *fixture) *fsmpb.Command { return inNextEpoch(f, raiseWatermark("bank", 2, 1)) }, KindOldEpoch},
 		"a watermark of the last epoch":  {func(f *fixture) *fsmpb.Command { return inNextEpoch(f, raiseWatermark("bank", 1, 1)) }, KindOldEpoch},

@@ -270,3 +270,42 @@ func TestRestoredClusterDoesNotAdmitAFormerPrimary(t *testing.T) {
 		env.awaitAlert("lost_commits", "bank")
 	})
 }
+
+// The leader relies on an epoch or a watermark only after the log has it.
+func TestStepOfAnAdmissionThatIsNotLogged(t *testing.T) {
+	forEachCase(t, map[string]func(*applicationEnv){
+		"the watermark": func(*applicationEnv) {},
+		"the epoch":     func(env *applicationEnv) { env.dbs["bank"].Restart() },
+	}, func(t *testing.T, change func(*applicationEnv)) {
+		env := newApplicationEnv(t, options{nodes: 3})
+		conn := env.connectAs(auth.Node.Named("n1"))
+		falsify(env.participants["bank"], func(*pb.AdmitResponse) error { return errAgent })
+		env.transfer("t")
+
+		env.blockLog()
+		env.participants["bank"].answerHonestly()
+		change(env)
+		accept := leaderCall{method: pb.Cluster_AcceptInstance_FullMethodName, request: &pb.AcceptInstanceRequest{Name: "bank"}}
+		env.wantError(env.forward(conn, accept), rpc.ReasonParticipantUnavailable, "does not lead")
+	})
+}
+
+// SettleBatch knows only branches with a payload, and would acknowledge the Rollback of any other without settling it.
+func TestApplicationBranchesAreNoPartOfTheBacklog(t *testing.T) {
+	t.Parallel()
+	inVirtualTime(t, func(t *testing.T) {
+		env := newApplicationEnv(t, options{})
+		r := env.begin("t", "bank")
+		env.dbs["bank"].SetBusy(true)
+		req := r.request(branch("seats", addMin("x", -1, 0)))
+		req.Wait = pb.Wait_DECIDED
+		env.mustAbort(req, pb.Reason_CONDITION, "seats")
+
+		env.crashNodes()
+		env.startNodes()
+		elapse(10 * time.Second)
+		if rec := env.state(env.leader(), r.id); rec.State != fsm.Aborting {
+			t.Errorf("the transaction is %s while its branch is prepared", rec.State)
+		}
+	})
+}

@@ -47,6 +47,7 @@ func TestVerdictOnAMarker(t *testing.T) {
 	acknowledge := &fsmpb.Command{Kind: &fsmpb.Command_AcknowledgeSplits{AcknowledgeSplits: &fsmpb.AcknowledgeSplits{Id: "t"}}}
 	loseHistory := &fsmpb.Command{Kind: &fsmpb.Command_Claim{Claim: &fsmpb.Claim{Participant: "bank", Description: "more", Generation: 1}}}
 	forgetLoss := &fsmpb.Command{Kind: &fsmpb.Command_Forget{Forget: &fsmpb.Forget{LostIdsBefore: 2}}}
+	becomeDatabase := &fsmpb.Command{Kind: &fsmpb.Command_RegisterParticipant{RegisterParticipant: &fsmpb.RegisterParticipant{Name: "bank", Endpoints: []string{"bank:1"}, Database: true}}}
 	var many []string
 	for i := range fsm.MaxSplits {
 		many = append(many, fmt.Sprint("other:", i))
@@ -61,6 +62,7 @@ func TestVerdictOnAMarker(t *testing.T) {
 		"its run may still commit":          {want: keepMarker},
 		"its run is not finished":           {log: log{commit("run", name)}, want: keepMarker},
 		"its run has committed":             {log: log{commit("run", name), finish}, want: deleteMarker},
+		"a check may ask for it":            {log: log{commit("run", name), finish, becomeDatabase}, want: keepMarker},
 		"its run has committed without it":  {log: log{commit("run", "t:run:b"), finish}, want: recordSplit},
 		"another run has committed":         {log: log{commit("other", "t:other:a"), finish}, want: recordSplit},
 		"a run has left only its outcome":   {log: log{commit("run", name), finish, keepOnlyOutcomes}, want: deleteMarker},
