@@ -423,3 +423,75 @@ func TestAbortIsNotPresumedForAnotherGeneration(t *testing.T) {
 		t.Error("the abort is presumed")
 	}
 }
+
+// F4, F6.
+func TestWhatANewEpochKeeps(t *testing.T) {
+	f := newFixture(t)
+	f.addDatabase()
+	forgotten := f.begin("undecided", "bank")
+	f.commitAtBank("t")
+	f.raise()
+
+	// Only the first server of a generation is admitted by its own word.
+	start := startEpoch("bank", 2, 0)
+	start.GetStartEpoch().WasAdmitted = true
+	if d := f.accept(start).Participant.Database; d.Admitted() || d.Watermark != 0 {
+		t.Errorf("a server with an older watermark begins as %+v", d)
+	}
+
+	check := recordCheck("bank", 2, "t", 0)
+	check.GetRecordCheck().Incomplete = true
+	f.accept(check)
+	f.reject(admit("bank", 2, false), KindLossNotAccepted)
+	if d := f.accept(admit("bank", 2, true)).Participant.Database; d.UncheckedBelow != 2 || d.Incomplete || f.m.PresumesAbort("bank", 2, forgotten) {
+		t.Errorf("after an incomplete check: %+v", d)
+	}
+
+	if later := f.attempt(); !f.m.PresumesAbort("bank", 2, later) || f.m.PresumesAbort("bank", 1, later) {
+		t.Error("an abort must be presumed on the admitted server, and on no other")
+	}
+}
+
+// F7. Votes and receipts of the former data must not count for new ones.
+func TestNewIncarnationIsNotAdmitted(t *testing.T) {
+	f := newFixture(t)
+	f.addDatabase()
+	p := f.accept(registerWith("bank", func(c *fsmpb.RegisterParticipant) { c.Database, c.Incarnation, c.Accept = true, "new", true })).Participant
+	if p.Counts(1) {
+		t.Errorf("the database is %+v", p.Database)
+	}
+}
+
+// F6. An acknowledgement covers the branches that the operator has seen, of the transaction that it names.
+func TestAcknowledgementCoversOnlyWhatWasListed(t *testing.T) {
+	f := newFixture(t)
+	f.addDatabase()
+	for _, id := range []string{"first", "second"} {
+		c := beginRun(id, "r", f.attempt(), f.index, "bank=a", "bank=b")
+		for _, b := range c.GetBegin().GetBranches() {
+			b.Epoch = 1
+		}
+		f.accept(c)
+	}
+	wantListed := func(when string, want int) {
+		t.Helper()
+		if got, _ := f.m.CountLosses("bank"); got != want {
+			t.Errorf("%s: %d commits are listed, want %d", when, got, want)
+		}
+	}
+
+	f.failOver(0, "first", "second")
+	f.accept(admit("bank", 2, true))
+	if b := f.m.WithLosses(f.m.Txn("first")).Branches; b[0].Settled == Lost || b[1].Settled != Lost {
+		t.Errorf("the branches are shown as %+v", b)
+	}
+	first := acknowledgeLosses("bank", 2)
+	first.GetAcknowledgeLosses().Id = "first"
+	f.accept(first)
+	wantListed("after the acknowledgement of one", 1)
+
+	f.failOver(0, "first")
+	wantListed("after the same loss", 1)
+	f.accept(recordCheck("bank", 3, "first", 0b11))
+	wantListed("after the loss of another branch", 2)
+}

@@ -220,3 +220,27 @@ func TestQueue(t *testing.T) {
 		})
 	})
 }
+
+// The index knows only four bytes of each id's hash. An id that shares them must not get the other's outcome.
+func TestIDsWithTheSameHashPrefix(t *testing.T) {
+	var known, other string
+	seen := map[uint32]string{}
+	for i := 0; known == ""; i++ {
+		other = fmt.Sprint("t", i)
+		prefix := hashID(other).prefix()
+		known = seen[prefix]
+		seen[prefix] = other
+	}
+
+	f := newFixture(t)
+	f.advance(known, Committed)
+	for _, form := range []string{"record", "outcome"} {
+		if got := f.m.TxnOrOutcome(other); got != nil || f.m.TxnOrOutcome(known) == nil {
+			t.Errorf("beside the %s of %s, %s is %+v", form, known, other, got)
+		}
+		f.accept(forget(0, 0, 1))
+	}
+	if got := f.m.Txn(known); got != nil {
+		t.Errorf("an outcome passes for a record: %+v", got)
+	}
+}

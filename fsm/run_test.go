@@ -164,3 +164,24 @@ func TestRefusalsTakeOneShareOfTheRetention(t *testing.T) {
 		t.Errorf("refusals have displaced an outcome; %d are left", f.m.OutcomeCount())
 	}
 }
+
+// Only an operator's decision can commit an id without a Begin.
+func TestRefuseCommitsOnlyForAnOperator(t *testing.T) {
+	c := refuse("t")
+	c.GetRefuse().Commit = true
+	if x := newFixture(t).accept(c).Txn; x.State != Aborted || x.Resolved() {
+		t.Errorf("the record is %+v", x)
+	}
+}
+
+// A payload that looks like the name of a branch does not make that branch a part of the commit (A4).
+func TestRecordListsOnlyApplicationBranches(t *testing.T) {
+	f := newFixture(t)
+	x := f.accept(beginRun("t", "r", f.attempt(), f.index, "a=1", "b")).Txn
+	if !x.Lists("a", "t:r:1") || x.Lists("b", "t:r:1") || x.Lists("a", "t:r:2") || x.Lists("b", "payload") {
+		t.Errorf("the record is %+v", x)
+	}
+	if !f.m.RunUnfinished("t", "r") || f.m.RunUnfinished("t", "other") {
+		t.Error("the record counts for another run")
+	}
+}

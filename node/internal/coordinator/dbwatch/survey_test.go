@@ -2,8 +2,10 @@ package dbwatch
 
 import (
 	"testing"
+	"time"
 
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/node/internal/coordinator/replicated"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -55,6 +57,37 @@ func TestServerThatAnOperatorMeans(t *testing.T) {
 		}
 		if got, err := s.named("bank", c.named, c.database); got != s.sightings[c.want] || (err == nil) != (c.want != "") {
 			t.Errorf("%+v: got %v, %v", c, got, err)
+		}
+	}
+}
+
+// F3. No agent reaches the current instance any more. The witness is an agent that used to.
+func TestServersThatAreNotChosen(t *testing.T) {
+	d := &fsm.Database{Instance: "data/2", Epoch: 2, AdmittedEpoch: 2}
+	seen := func(name string, agents ...string) *sighting {
+		return &sighting{Instance: &pb.Instance{Name: name}, agents: agents}
+	}
+	former := seen("data/1", "witness", "other")
+	former.Admitted = true
+
+	for name, c := range map[string]struct {
+		sightings []*sighting
+		waited    time.Duration
+	}{
+		"one of two writable servers":   {[]*sighting{seen("data/3", "witness", "other"), seen("data/4", "third")}, time.Hour},
+		"a logical copy":                {[]*sighting{seen("dump/1", "witness", "other")}, time.Hour},
+		"a former primary":              {[]*sighting{former}, time.Hour},
+		"a minority without a witness":  {[]*sighting{seen("data/3", "other")}, time.Hour},
+		"a minority before others come": {[]*sighting{seen("data/3", "witness")}, time.Second},
+	} {
+		state := &replicated.State{Start: time.Now().Add(-2 * time.Hour)}
+		w := &watcher{Deps: &Deps{State: state}, witnesses: []string{"witness"}, minoritySince: state.Now() - c.waited}
+		s := survey{sightings: map[string]*sighting{}, voters: 3}
+		for _, found := range c.sightings {
+			s.sightings[found.GetName()] = found
+		}
+		if chosen := w.choose(t.Context(), d, s); chosen != nil {
+			t.Errorf("%s was chosen", name)
 		}
 	}
 }
