@@ -259,3 +259,31 @@ func TestGrantLowersAnOperator(t *testing.T) {
 		env.wantError(errorOf(ann.CreateToken(env.ctx(), &pb.CreateTokenRequest{Identity: "operator/eve"})), rpc.ReasonPermissionDenied)
 	})
 }
+
+// A grant that names no prefix must not let a client see every id, or none.
+func TestClientGetsItsNameAsPrefix(t *testing.T) {
+	t.Parallel()
+	inVirtualTime(t, func(t *testing.T) {
+		env := newEnv(t, options{})
+		for _, g := range []*pb.Grant{{Identity: "client/shop", Read: []string{"seats"}}, {Identity: "operator/ann", Role: "client"}} {
+			_, name, _ := strings.Cut(g.GetIdentity(), "/")
+			if got, err := env.client.SetGrant(env.ctx(), g); got.GetIdPrefix() != name+"-" {
+				t.Errorf("got %v, %v", got, err)
+			}
+		}
+	})
+}
+
+// A process that knows an older version of the policy gets the whole policy, and with it the revocations.
+func TestOutdatedPolicyIsReplaced(t *testing.T) {
+	t.Parallel()
+	inVirtualTime(t, func(t *testing.T) {
+		env := newEnv(t, options{})
+		old, err := env.client.GetPolicy(env.ctx(), &pb.GetPolicyRequest{})
+		env.must(err)
+		env.must(errorOf(env.client.Revoke(env.ctx(), &pb.Revocation{Identity: "viewer/ann"})))
+		if p, err := env.client.GetPolicy(env.ctx(), &pb.GetPolicyRequest{KnownVersion: new(old.GetVersion())}); len(p.GetRevoked()) != 1 {
+			t.Errorf("got %v, %v", p, err)
+		}
+	})
+}

@@ -2,6 +2,7 @@ package inprocess
 
 import (
 	"errors"
+	"fmt"
 	"slices"
 	"sync/atomic"
 	"testing"
@@ -13,6 +14,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/test/support/appdb"
 )
 
 // The steps by which the leader checks and admits a server (F1, F4, F5), each with an agent that fails at it.
@@ -306,6 +308,63 @@ func TestApplicationBranchesAreNoPartOfTheBacklog(t *testing.T) {
 		elapse(10 * time.Second)
 		if rec := env.state(env.leader(), r.id); rec.State != fsm.Aborting {
 			t.Errorf("the transaction is %s while its branch is prepared", rec.State)
+		}
+	})
+}
+
+// The row tells applications their epoch, so a server gets no branch before the leader has written it (F5).
+func TestServerGetsNoBranchesBeforeItsRowIsWritten(t *testing.T) {
+	t.Parallel()
+	inVirtualTime(t, func(t *testing.T) {
+		env := newApplicationEnv(t, options{})
+		writes := falsify(env.participants["bank"], func(*pb.AdmitResponse) error { return errAgent })
+		env.dbs["bank"].Restart()
+		env.waitUntil("the leader has tried to write it", func() bool { return writes.Load() > 0 })
+		env.mustTimeOut("bank", &pb.Branch{Participant: "bank", Payload: []byte("payload")})
+	})
+}
+
+func TestLossIsAcceptedBySettingOnlyIfAllAgentsAgree(t *testing.T) {
+	forEachCase(t, map[string][]bool{"only the first accepts": {true, false}, "only the last accepts": {false, true}}, func(t *testing.T, accepts []bool) {
+		env := newApplicationEnv(t, options{})
+		ledger := appdb.New("ledger")
+		env.dbs["ledger"] = ledger
+		for i, accept := range accepts {
+			env.addLedgerAgent(fmt.Sprint("agent", i), &configuredDB{DB: ledger, acceptsLoss: accept})
+		}
+		restore := ledger.Backup()
+		env.mustCommit(env.begin("lost", "ledger").request())
+		restore()
+		env.awaitAlert("lost_commits", "ledger")
+		if env.database("ledger").Admitted() {
+			t.Error("the server is admitted")
+		}
+	})
+}
+
+// A4. A decision of the log holds for any server, whatever its epoch.
+func TestAnswerAboutAPreparedBranch(t *testing.T) {
+	t.Parallel()
+	inVirtualTime(t, func(t *testing.T) {
+		env := newApplicationEnv(t, options{})
+		committed, aborted, released := env.begin("committed", "bank"), env.begin("aborted", "bank"), env.begin("released", "bank")
+		unlisted := committed.prepare("bank")
+		env.mustCommit(committed.request())
+		env.mustAbort(aborted.request(branch("seats", addMin("x", -1, 0))), pb.Reason_CONDITION, "seats")
+		released.release(pb.Outcome_ABORT)
+
+		bank := pb.NewCoordinatorClient(env.connectAs(auth.Participant.Named("bank")))
+		for receipt, want := range map[string]pb.Outcome{
+			committed.receipts[0]: pb.Outcome_COMMIT,
+			unlisted:              pb.Outcome_ABORT,
+			aborted.receipts[0]:   pb.Outcome_ABORT,
+			released.receipts[0]:  pb.Outcome_ABORT,
+		} {
+			req := &pb.ApplicationOutcomesRequest{ClusterId: env.status().GetClusterId(), Participant: "bank", Prepared: []string{nameOf(receipt)}}
+			resp, err := bank.ApplicationOutcomes(env.ctx(), req)
+			if d := resp.GetDecisions(); len(d) != 1 || d[0].GetOutcome() != want || d[0].GetPresumed() {
+				t.Errorf("%s: got %v, %v; want %v", receipt, resp, err, want)
+			}
 		}
 	})
 }

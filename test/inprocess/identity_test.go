@@ -8,6 +8,7 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
+	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/emptypb"
 
 	"github.com/concordat-tx/concordat/fsm"
@@ -299,7 +300,7 @@ func TestRegistrationIsCheckedAgainAfterDescribe(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		env := newEnv(t, options{})
 		l := env.addLiar()
-		l.describes(func(*pb.DescribeResponse) { time.Sleep(time.Second) })
+		l.describes(func(*pb.DescribeResponse) { <-time.After(time.Second) })
 		registered := make(chan error, 1)
 		go func() { registered <- l.register() }()
 		elapse(time.Second / 2)
@@ -324,5 +325,76 @@ func TestNodeOfAnOlderReleaseDoesNotJoin(t *testing.T) {
 		env := newEnv(t, options{})
 		req := &pb.AddMemberRequest{Node: "n2", RaftAddress: "a:1", RequestId: "1", MaxClusterVersion: fsm.MaxVersion - 1}
 		env.wantError(errorOf(pb.NewMembershipClient(env.connectAs(auth.Node.Named("n2"))).AddMember(env.ctx(), req)), rpc.ReasonConflictingState, "version")
+	})
+}
+
+// A participant can reject an old or misdirected call, and check what it may forget, only by what the leader tells it.
+func TestLeaderTellsItsPosition(t *testing.T) {
+	t.Parallel()
+	inVirtualTime(t, func(t *testing.T) {
+		env := newApplicationEnv(t, options{})
+		payloads := []*pb.Branch{{Participant: "bank", Payload: []byte("payload")}, branch("seats", add("x", 1))}
+		env.mustCommit(request("first", pb.Wait_COMPLETED, payloads...))
+		elapse(5 * time.Second)
+		d := env.database("bank")
+		st := env.status()
+		next := &pb.Attempt{Generation: 1, Term: st.GetTerm(), Sequence: 2}
+
+		submitted, err := env.coordinator(0).Outcomes(env.ctx(), &pb.OutcomesRequest{Participant: "bank"})
+		if err != nil || submitted.GetWatermark() != d.Watermark || !proto.Equal(submitted.GetFloor(), next) {
+			t.Errorf("an inquiry: %v, %v", submitted, err)
+		}
+		markers, err := env.ask(&pb.ApplicationOutcomesRequest{Committed: []string{nameOf(env.forgeReceipt("bank", "old", "run00001"))}})
+		if err != nil || markers.GetWatermark() != d.Watermark {
+			t.Errorf("an inquiry about markers: %v, %v", markers, err)
+		}
+
+		env.mustCommit(request("second", pb.Wait_COMPLETED, payloads...))
+		for _, name := range []string{"bank", "seats"} {
+			want := &pb.Fence{ClusterId: st.GetClusterId(), Generation: 1, Term: st.GetTerm(), Participant: name, Incarnation: env.info(name).GetIncarnation(), Floor: next}
+			if name == "bank" {
+				want.Instance = d.Instance
+				want.Epoch = d.Epoch
+				want.Watermark = d.Watermark
+			}
+			received := env.participants[name].messages("second")
+			if got := received[0].GetFence(); !proto.Equal(got, want) {
+				t.Errorf("the Prepare has the fence %v, want %v", got, want)
+			}
+			if got := received[1].GetFence().GetFinishedBelow(); !proto.Equal(got, next) {
+				t.Errorf("%s may forget the attempts below %v, want %v", name, got, next)
+			}
+		}
+	})
+}
+
+// A yes vote for the attempt before a restart must not count for the next one, because that branch is rolled back (P3).
+func TestLateVoteOfARestartedAttempt(t *testing.T) {
+	t.Parallel()
+	inVirtualTime(t, func(t *testing.T) {
+		env := newEnv(t, options{}, "open", "doubtful", "slow")
+		_, gate, holder := env.inDoubt("holder")
+		falsify(env.participants["slow"], func(*pb.PrepareResponse) error {
+			<-time.After(500 * time.Millisecond)
+			return nil
+		})
+		end := env.submitAsync(request("t", pb.Wait_COMPLETED, branch("doubtful", add("y-holder", 1)), branch("slow", add("z", 1))))
+		env.waitUntil("it has restarted", func() bool { return env.metric(0, "concordat_restarts_total", "") > 0 })
+		elapse(time.Second)
+
+		gate.release()
+		env.awaitOutcome(holder, pb.Outcome_COMMIT)
+		env.awaitOutcome(end, pb.Outcome_COMMIT)
+		env.participants["slow"].wantValue("z", "1")
+	})
+}
+
+// Receipts name their run. Without any, the run itself must tell a retry from the next run.
+func TestRunsWithEqualPayloadsAreNoRetries(t *testing.T) {
+	t.Parallel()
+	inVirtualTime(t, func(t *testing.T) {
+		env := newApplicationEnv(t, options{})
+		env.mustCommit(env.begin("t").request(branch("seats", add("x", 1))))
+		env.wantError((<-env.submitAt(0, env.begin("t").request(branch("seats", add("x", 1))))).err, rpc.ReasonIDReused)
 	})
 }

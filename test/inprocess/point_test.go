@@ -242,7 +242,7 @@ func TestNoPointAfterAFailedStep(t *testing.T) {
 			return nil
 		},
 		"a step that outlasts the pause": func(int, *pb.StampResponse) error {
-			time.Sleep(900 * time.Millisecond)
+			<-time.After(900 * time.Millisecond)
 			return nil
 		},
 	}, func(t *testing.T, change func(int, *pb.StampResponse) error) {

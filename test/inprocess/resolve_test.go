@@ -2,6 +2,7 @@ package inprocess
 
 import (
 	"context"
+	"fmt"
 	"slices"
 	"testing"
 	"time"
@@ -302,6 +303,70 @@ func TestGivingUpAParticipantLeavesOthersAlone(t *testing.T) {
 		env.awaitOutcome(end, pb.Outcome_COMMIT)
 		if rec := env.state(0, "decided"); !rec.Owes(0) {
 			t.Errorf("the record is %+v", rec)
+		}
+	})
+}
+
+// After a second claim, the lost history may have decided a transaction that this leader has resumed. Its timeout must
+// not abort it (ADR 0028).
+func TestQuarantineStopsResumedTransactions(t *testing.T) {
+	t.Parallel()
+	inVirtualTime(t, func(t *testing.T) {
+		env := newEnv(t, options{}, "open", "doubtful")
+		doubtful := env.participants["doubtful"]
+		doubtful.claimLaterTerm()
+		env.awaitAlert("history_lost", "doubtful")
+		env.inDoubt("t")
+		env.crashNodes()
+		env.startNodes()
+		env.awaitReachable("doubtful")
+
+		doubtful.describeAs(func(d *pb.DescribeResponse) { d.Generation, d.Term = 2, 99 })
+		env.awaitAlert("quarantined", "doubtful")
+		elapse(fsm.MaxTimeout + time.Second)
+		if rec := env.state(0, "t"); rec.State != fsm.Preparing {
+			t.Fatalf("the transaction is %s", rec.State)
+		}
+
+		env.must(errorOf(env.resolve("t", pb.Outcome_ABORT)))
+		if rec := env.state(0, "t"); !rec.State.Decided() {
+			t.Errorf("after an operator's decision, it is %s", rec.State)
+		}
+	})
+}
+
+// An operator's commit does not wait for a pause, so that pause must not be confirmed (S4).
+func TestCommitOfAnOperatorEndsAPause(t *testing.T) {
+	t.Parallel()
+	inVirtualTime(t, func(t *testing.T) {
+		env := newApplicationEnv(t, options{})
+		var r *testRun
+		env.restoreWith(func() { r = env.begin("t", "bank") })
+		env.awaitWaiting(r.receipts...)
+
+		resume := env.pause("shop")
+		env.must(env.commitRun(r.id, r.run))
+		env.wantError(resume(), rpc.ReasonConflictingState, "discard")
+	})
+}
+
+// An earlier call may have used an id that the application chose, so the since value of this call does not show that
+// the id is new (P10).
+func TestChosenIDMayBeALostOne(t *testing.T) {
+	t.Parallel()
+	inVirtualTime(t, func(t *testing.T) {
+		env := newEnv(t, options{}, "p")
+		env.takeBackup()()
+		env.register("p", env.participants["p"], false)
+		elapse(10 * time.Second) // nothing waits for an operator, but the retention has not passed
+
+		for chosen, want := range map[bool]rpc.ErrorReason{false: "", true: rpc.ReasonMayHaveCommitted} {
+			failing := request(fmt.Sprint(chosen), pb.Wait_DECIDED, branch("p", addMin("x", -1, 0)))
+			failing.ChosenId = chosen
+			failing.Since = new(env.status().GetIndex())
+			if err := (<-env.submitAt(0, failing)).err; rpc.ReasonOf(err) != want {
+				t.Errorf("chosen %t: got %v", chosen, err)
+			}
 		}
 	})
 }
