@@ -58,7 +58,7 @@ func (s server) lockWaits() string {
 func (m *manager) readBlockedSessions(ctx context.Context) ([]string, error) {
 	blocked, err := m.queryTransactions(ctx, m.server.lockWaits())
 	if errorNumber(err) != 0 {
-		return nil, nil // Diagnose reports the missing privilege
+		return nil, nil // a privilege is missing, which Diagnose reports, or see myschema.IsUnprintableStatement
 	}
 	return blocked, err
 }

@@ -40,7 +40,6 @@ const (
 	errStatementTimeout   = 1969 // MariaDB
 	errQueryTimeout       = 3024 // MySQL
 	errRoleNotGranted     = 3530 // MySQL
-	errCannotConvert      = 3854
 )
 
 const (

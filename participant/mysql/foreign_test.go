@@ -102,9 +102,6 @@ func TestOtherSessionsStatementsBreakNoQuery(t *testing.T) {
 	ctx := branchtest.Context(t)
 	eventually.True(t, "the statements wait", func() bool {
 		waits, err := a.m.runningSessions(ctx)
-		if isUnprintableStatement(err) && strings.HasPrefix(a.m.server.Version, "9.") { // see "Listing sessions fails" in server-bugs.md
-			return true
-		}
 		must(t, err)
 		return len(slices.DeleteFunc(slices.Collect(maps.Values(waits)), func(waiting bool) bool { return !waiting })) >= len(statements)
 	})
@@ -120,4 +117,21 @@ func TestOtherSessionsStatementsBreakNoQuery(t *testing.T) {
 	must(t, err)
 	_, err = a.m.censusForMetrics(ctx)
 	must(t, err)
+
+	var findings sqlbranch.Findings
+	must(t, a.m.diagnoseServer(ctx, &findings))
+	for _, f := range findings {
+		if f.GetLevel() != pb.Finding_FINE {
+			t.Errorf("doctor reports %v", f)
+		}
+	}
+
+	victim := a.conn()
+	mustExec(t, victim, "START TRANSACTION WITH CONSISTENT SNAPSHOT")
+	var id uint64
+	must(t, victim.QueryRowContext(ctx, "SELECT CONNECTION_ID()").Scan(&id))
+	if waits, err := a.m.runningSessions(ctx); err != nil || waits[id] {
+		t.Errorf("an idle session waits for a lock: %v, %v", waits, err)
+	}
+	must(t, a.m.endSession(ctx, id))
 }

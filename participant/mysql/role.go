@@ -55,10 +55,11 @@ func (m *manager) diagnoseCallers(ctx context.Context, s *session, f *sqlbranch.
 		{"performance_schema", "SELECT 1 FROM performance_schema.threads LIMIT 0", "read the statements of every user of the server", revoke("performance_schema")},
 	} {
 		err := execOn(ctx, s.conn, p.query)
-		if err != nil && !isDenied(err) {
+		isReadable := err == nil || myschema.IsUnprintableStatement(err)
+		if !isReadable && !isDenied(err) {
 			return err
 		}
-		f.Check(err != nil, pb.Finding_BROKEN, p.subject, "denied to callers", "callers could "+p.danger, p.advice)
+		f.Check(!isReadable, pb.Finding_BROKEN, p.subject, "denied to callers", "callers could "+p.danger, p.advice)
 	}
 
 	// The server lists a table if the session has any privilege on it, or on one of its columns.

@@ -125,7 +125,7 @@ func (m *manager) diagnoseServer(ctx context.Context, findings *sqlbranch.Findin
 		{pb.Finding_ADVICE, "lock waits", m.server.lockWaits()}, // for the census
 	} {
 		err := execOn(ctx, m.control, p.query)
-		if isUnprintableStatement(err) { // the server has checked the privilege before that
+		if myschema.IsUnprintableStatement(err) {
 			err = nil
 		}
 		provesNothing := errorNumber(err) == 0 || myschema.IsTimeout(err) && p.level == pb.Finding_BROKEN

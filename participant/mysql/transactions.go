@@ -14,6 +14,7 @@ import (
 	"github.com/concordat-tx/concordat/participant/internal/abort"
 	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
 	"github.com/concordat-tx/concordat/participant/resource"
+	"github.com/concordat-tx/concordat/participant/schema/myschema"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -37,7 +38,8 @@ type transactionList struct {
 	waiting map[uint64]bool // by session, whether it waits for a lock
 }
 
-// runningSessions maps each session that now has an InnoDB transaction to whether it is waiting for a lock.
+// runningSessions maps each session that now has an InnoDB transaction to whether it is waiting for a lock. It may
+// include other sessions.
 func (m *manager) runningSessions(ctx context.Context) (map[uint64]bool, error) {
 	l := &m.transactions
 	now := time.Now()
@@ -81,15 +83,32 @@ func (m *manager) readTransactions(ctx context.Context) (waiting map[uint64]bool
 			return nil
 		})
 	})
-	if isUnprintableStatement(err) {
-		err = participant.Transient(err)
+	if myschema.IsUnprintableStatement(err) {
+		waiting, err = m.readSessions(ctx)
+		return waiting, true, err
 	}
 	return waiting, fresh, err
 }
 
-// isUnprintableStatement reports whether a read of innodb_trx has failed because another session is running a statement
-// with an emoji, as in MySQL 9.7. That ends with the statement.
-func isUnprintableStatement(err error) bool { return errorNumber(err) == errCannotConvert }
+// readSessions stands in for innodb_trx while MySQL cannot show that table. It reads the performance schema, which has
+// no cache. The result has every session, even those without a transaction. A session stays there until after it has
+// left InnoDB. If that schema is off, the error lasts only as long as the statement that hides innodb_trx.
+func (m *manager) readSessions(ctx context.Context) (waiting map[uint64]bool, _ error) {
+	query := "SELECT id, PS_THREAD_ID(id) IN (SELECT requesting_thread_id FROM performance_schema.data_lock_waits) IS TRUE" +
+		" FROM " + m.server.SQLProcesslist()
+	waiting = map[uint64]bool{}
+
+	var session uint64
+	var waits bool
+	err := each(ctx, m.control, query, []any{&session, &waits}, func() error {
+		waiting[session] = waits
+		return nil
+	})
+	if err != nil {
+		return nil, participant.Transient(err)
+	}
+	return waiting, nil
+}
 
 // endSession kills a session and waits until it is gone.
 func (m *manager) endSession(ctx context.Context, session uint64) error {

@@ -27,13 +27,21 @@ func (d *database) blockItem() (unblock func()) {
 	return func() { _ = d.try(session, "UNLOCK TABLES") } // fails only after the test has ended
 }
 
+// processlist returns a table of the sessions that an emoji in a statement does not break.
+func (d *database) processlist() string {
+	if strings.Contains(d.text(d.root, "SELECT VERSION()"), "MariaDB") {
+		return "information_schema.processlist"
+	}
+	return "performance_schema.processlist"
+}
+
 // startBlocked returns once a statement waits for blockItem in a new session.
 func (d *database) startBlocked(statement string) {
 	session := d.connect(d.name)
 	id := d.text(session, "SELECT CONNECTION_ID()")
 	go func() { _ = d.try(session, statement) }() // the tests check its effect
 	eventually.True(d, "the statement waits", func() bool {
-		return d.text(d.root, "SELECT id FROM information_schema.processlist WHERE state LIKE '%metadata lock' AND id = "+id) != ""
+		return d.text(d.root, "SELECT id FROM "+d.processlist()+" WHERE state LIKE '%metadata lock' AND id = "+id) != ""
 	})
 }
 
@@ -46,6 +54,8 @@ func TestMigrationDrainOutlastsTheDDL(t *testing.T) {
 		"interrupted":              {statement: alter, interrupt: true},
 		"DDL later in a procedure": {statement: "CALL migrate()"},
 		"session of a pooler":      {statement: "/* 0002 */ " + alter, isOlderSession: true},
+		// MySQL 9.7 then shows only the first 1,024 bytes of the statement.
+		"long comment with an emoji": {statement: "/* 😀" + strings.Repeat("é", 1000) + " */ " + alter, isOlderSession: true},
 	} {
 		t.Run(name, func(t *testing.T) {
 			d := newMySQL(t)

@@ -600,6 +600,23 @@ func TestRowSecurityOnConcordatsTablesIsRefused(t *testing.T) {
 	d.commit(d.serve(), d.prepare())
 }
 
+func TestOtherAccountCannotListBranches(t *testing.T) {
+	if !myServer.IsMySQL() {
+		t.Skip("on MariaDB, every user is trusted")
+	}
+	d := newMySQL(t)
+	a := d.setUpAndServe()
+	branch := d.prepare()
+
+	d.do(d.root, "CREATE USER $DB_stranger IDENTIFIED BY '"+myServer.Password()+"'", "GRANT SELECT ON $DB.* TO $DB_stranger")
+	stranger := d.connect(d.expand("$DB_stranger"))
+	d.mentions(d.try(stranger, "XA RECOVER"), "XAER_RMERR")
+	d.mentions(d.try(stranger, "SELECT branch FROM $.marker"), "denied")
+	d.mentions(d.try(stranger, "SELECT 1 FROM performance_schema.events_transactions_current"), "denied")
+
+	d.commit(a, branch)
+}
+
 func TestSetupListsTheReadersOfMarkers(t *testing.T) {
 	if !myServer.IsMySQL() {
 		t.Skip("on MariaDB, every user is trusted")

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"regexp"
 	"time"
+	"unicode/utf8"
 
 	"github.com/concordat-tx/concordat/participant/schema"
 )
@@ -80,9 +81,12 @@ func (m *migration) Check(ctx context.Context) error {
 }
 
 // selectBusySessions omits idle sessions and the server's own threads. MariaDB shows a session that it could not inspect as Busy.
-const selectBusySessions = `SELECT id, user, host, COALESCE(info, '') FROM information_schema.processlist
+const selectBusySessions = `SELECT id, user, host, COALESCE(info, '') FROM %s
 	WHERE id <> CONNECTION_ID() AND user <> 'system user' AND (info IS NOT NULL OR command IN ('Query', 'Execute', 'Killed', 'Busy'))
 	ORDER BY id`
+
+// maxShownStatement is the number of bytes of a statement that the performance schema shows.
+const maxShownStatement = 1024
 
 // ddlKeyword matches anywhere in a statement, because a comment or SET STATEMENT may come first.
 // RENAME and TRUNCATE are absent because they copy no rows.
@@ -96,15 +100,26 @@ func (m *migration) BusySessions(ctx context.Context) (sessions []string, err er
 
 	var id uint64
 	var user, client, statement string
-	err = each(ctx, m.conn, selectBusySessions, []any{&id, &user, &client, &statement}, func() {
-		wasSuspect, wasBusy := m.busy[id]
-		isSuspect := wasSuspect || isFirstPoll && id > m.sessionThreshold || ddlKeyword.MatchString(statement)
-		isStillUnknown := statement == "" && (isFirstPoll || wasBusy)
-		if isSuspect || isStillUnknown {
-			busy[id] = isSuspect
-			sessions = append(sessions, fmt.Sprintf("session %d of %s from %s", id, Quote(user), client))
-		}
-	})
+	read := func(processlist string, truncates bool) error {
+		return each(ctx, m.conn, fmt.Sprintf(selectBusySessions, processlist), []any{&id, &user, &client, &statement}, func() {
+			mayBeTruncated := truncates && len(statement) > maxShownStatement-utf8.UTFMax
+			mayBeDDL := mayBeTruncated || ddlKeyword.MatchString(statement)
+
+			wasSuspect, wasBusy := m.busy[id]
+			isSuspect := wasSuspect || isFirstPoll && id > m.sessionThreshold || mayBeDDL
+			isStillUnknown := statement == "" && (isFirstPoll || wasBusy)
+			if isSuspect || isStillUnknown {
+				busy[id] = isSuspect
+				sessions = append(sessions, fmt.Sprintf("session %d of %s from %s", id, Quote(user), client))
+			}
+		})
+	}
+
+	// Prefer the list that shows more of each statement. If it fails in this way, it has returned no rows.
+	err = read("information_schema.processlist", false)
+	if IsUnprintableStatement(err) {
+		err = read(m.server.SQLProcesslist(), true)
+	}
 	m.busy = busy
 	return sessions, err
 }

@@ -143,6 +143,7 @@ const (
 	errQueryTimeout     = 3024 // MySQL
 	errXARolledBack     = 1402
 	errNoPassword       = 1698 // access denied
+	errCannotConvert    = 3854
 )
 
 // errorNumber returns the number of a database error, or 0 for any other err.
@@ -193,6 +194,12 @@ func pairs(ctx context.Context, db Querier, query string) (map[string]string, er
 // ReadOnly is an expression that reports whether the server is read-only. Newer releases of MariaDB show read_only as a word.
 // An Amazon Aurora reader sets only innodb_read_only.
 const ReadOnly = "(CONCAT(@@read_only) NOT IN ('0', 'OFF') OR @@innodb_read_only)"
+
+// IsUnprintableStatement reports whether a read of processlist or innodb_trx in information_schema has failed because
+// another session is running a statement with an emoji, as in MySQL 9.7. The server has checked privileges by then.
+func IsUnprintableStatement(err error) bool {
+	return errorNumber(err) == errCannotConvert
+}
 
 // IsTimeout reports whether the server has ended a statement that ran or waited too long.
 func IsTimeout(err error) bool {
