@@ -55,7 +55,7 @@ def test_cancelled_wait_leaves_no_state() -> None:
 
 def test_submitted_transactions_are_limited_from_the_start() -> None:
     limiter = Limiter()
-    for _ in range(256):
+    for _ in range(32):
         drive(limiter.acquire(Threads(), SUBMITTED, 0, 0))
     with pytest.raises(OverloadedError):
         drive(limiter.acquire(Threads(), SUBMITTED, 0, 0))
@@ -63,7 +63,7 @@ def test_submitted_transactions_are_limited_from_the_start() -> None:
 
 def test_limit_of_submitted_transactions_returns_to_its_initial_value() -> None:
     limit = drive(Limiter().acquire(Threads(), SUBMITTED, HOUR, 0)).limit
-    assert limit.value(time.monotonic() + 60) == 256
+    assert limit.value(time.monotonic() + 60) == 32
 
 
 def test_growth_does_not_overflow() -> None:

@@ -26,13 +26,13 @@ test("a cancelled wait leaves no state", async () => {
 
 test("submitted transactions are limited from the start", async () => {
   const limiter = new Limiter();
-  for (let i = 0; i < 256; i++) await limiter.acquire(SUBMITTED, atOnce);
+  for (let i = 0; i < 32; i++) await limiter.acquire(SUBMITTED, atOnce);
   await assert.rejects(limiter.acquire(SUBMITTED, atOnce), { kind: "overloaded" });
 });
 
 test("the limit of submitted transactions returns to its initial value", async () => {
   const { limit } = await new Limiter().acquire(SUBMITTED, { leaderWait: HOUR, maxWait: 1 });
-  assert.equal(limit.value(performance.now() + 60_000), 256);
+  assert.equal(limit.value(performance.now() + 60_000), 32);
 });
 
 for (const [kind, status] of [

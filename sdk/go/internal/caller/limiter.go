@@ -29,13 +29,13 @@ const (
 	warningInterval = time.Minute
 )
 
-// Submitted transactions share one limit. They use no pool that could report exhaustion, but each needs a connection to
-// the cluster, and thousands of TLS handshakes would overwhelm it. Their limit is therefore finite from the start, and
-// grows back slowly.
+// Submitted transactions share one limit. They use no pool that could report exhaustion, but a long queue at an agent
+// makes them time out, and thousands of TLS handshakes would overwhelm the cluster. Their limit is therefore finite from
+// the start, and grows back slowly.
 const (
 	submittedName       = "(submitted)"
-	submittedLimit      = 256
-	submittedGrowthStep = 7 * time.Second // the slowest that restores the limit within a minute
+	submittedLimit      = 32              // twice the branches that an agent runs at a time by default
+	submittedGrowthStep = 7 * time.Second // restores the limit in 34 s
 )
 
 // limiter holds the concurrency limits of a client's transaction names. The zero value is ready to use.

@@ -64,8 +64,8 @@ func TestLimitAdapts(t *testing.T) {
 
 func TestSubmittedTransactionsAreLimitedFromTheStart(t *testing.T) {
 	var ls limiter
-	for i := range submittedLimit + 1 {
-		if p, _ := ls.acquire(context.Background(), submittedName, 0, 0); (p != nil) != (i < submittedLimit) {
+	for i := range 33 {
+		if p, _ := ls.acquire(context.Background(), submittedName, 0, 0); (p != nil) != (i < 32) {
 			t.Fatalf("transaction %d got the permit %v", i, p)
 		}
 	}
@@ -75,7 +75,7 @@ func TestLimitOfSubmittedTransactionsReturnsToItsInitialValue(t *testing.T) {
 	l := &limit{initial: submittedLimit}
 	now := time.Now()
 	l.decrease(minLimit, "an outage", now)
-	if value := l.value(now.Add(time.Minute)); value != submittedLimit {
+	if value := l.value(now.Add(time.Minute)); value != 32 {
 		t.Errorf("after a minute, the limit is %v", value)
 	}
 }

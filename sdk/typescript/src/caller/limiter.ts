@@ -10,9 +10,12 @@ import { ConcordatError } from "../wire/errors.js";
 
 /** The name that all submitted transactions share. */
 export const SUBMITTED = "(submitted)";
-/** Submitted transactions use no pool that could report exhaustion, so their limit is finite from the start. */
-const SUBMITTED_LIMIT = 256;
-/** Each costs the cluster a TLS handshake, so their limit grows back as slowly as it can within a minute. */
+/**
+ * Submitted transactions use no pool that could report exhaustion, so their limit is finite from the start. It is
+ * twice the number of branches that an agent runs at a time by default.
+ */
+const SUBMITTED_LIMIT = 32;
+/** Each costs the cluster a TLS handshake, so their limit grows back slowly, in 34 s. */
 const SUBMITTED_GROWTH_STEP = 7000;
 
 const MIN_LIMIT = 4;

@@ -22,9 +22,9 @@ from ..wire.errors import OverloadedError
 from .counts import Unreported
 
 # Submitted transactions share one name. They use no pool that could report exhaustion, so their limit is finite from
-# the start. Each costs the cluster a TLS handshake, so the limit grows back as slowly as it can within a minute.
+# the start. Each costs the cluster a TLS handshake, so the limit grows back slowly, in 34 s.
 SUBMITTED = "(submitted)"
-_SUBMITTED_LIMIT = 256
+_SUBMITTED_LIMIT = 32  # twice the branches that an agent runs at a time by default
 _SUBMITTED_GROWTH_STEP = 7
 
 _MIN_LIMIT = 4

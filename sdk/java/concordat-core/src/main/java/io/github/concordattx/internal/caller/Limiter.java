@@ -27,9 +27,12 @@ final class Limiter {
 
     private static final System.Logger LOG = System.getLogger("io.github.concordattx.Transaction");
 
-    /** Submitted transactions use no pool that could report exhaustion, so their limit is finite from the start. */
-    private static final int SUBMITTED_LIMIT = 256;
-    /** Each costs the cluster a TLS handshake, so their limit grows back as slowly as it can within a minute. */
+    /**
+     * Submitted transactions use no pool that could report exhaustion, so their limit is finite from the start. It is
+     * twice the number of branches that an agent runs at a time by default.
+     */
+    private static final int SUBMITTED_LIMIT = 32;
+    /** Each costs the cluster a TLS handshake, so their limit grows back slowly, in 34 s. */
     private static final long SUBMITTED_GROWTH_STEP = 7000;
 
     private static final int MIN_LIMIT = 4;

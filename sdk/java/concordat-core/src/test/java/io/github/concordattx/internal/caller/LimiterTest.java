@@ -43,7 +43,7 @@ class LimiterTest {
 
     @Test
     void submittedTransactionsAreLimitedFromTheStart() {
-        acquire(256, Limiter.SUBMITTED, 0);
+        acquire(32, Limiter.SUBMITTED, 0);
         assertThatThrownBy(() -> acquire(1, Limiter.SUBMITTED, 0)).isInstanceOf(ConcordatException.Overloaded.class);
     }
 
@@ -51,7 +51,7 @@ class LimiterTest {
     void theLimitOfSubmittedTransactionsReturnsToItsInitialValue() {
         acquire(1, Limiter.SUBMITTED, HOUR);
         now += 60_000;
-        acquire(255, Limiter.SUBMITTED, 0);
+        acquire(31, Limiter.SUBMITTED, 0);
         assertThatThrownBy(() -> acquire(1, Limiter.SUBMITTED, 0)).isInstanceOf(ConcordatException.Overloaded.class);
     }
 
