@@ -304,6 +304,19 @@ for (const adapter of ["http", "fetch"]) {
   });
 }
 
+test("a copy of a wrapped axios instance uses its own settings, and propagates the transaction", async (t) => {
+  const { pool } = database();
+  const baseURL = await listenAsService(t, (req, res) => {
+    pool.query("CALL p()", () => res.json(req.headers.authorization));
+  });
+
+  const original = wrapAxios(axios.create({ baseURL, proxy: false, headers: { authorization: "original" } }));
+  const copy = original.create({ headers: { authorization: "copy" } });
+
+  const call = await serve(t, async (_req, res) => res.end((await copy.post("/")).data));
+  assert.deepEqual(await call(), [200, `1 ${RECEIPT}`, "copy"]);
+});
+
 for (const name of ["fetch", "axios with http", "axios with fetch"]) {
   test(`${name} does not commit a call whose body breaks off, but one whose body is closed or ignored`, async (t) => {
     const { pool } = database();

@@ -20,17 +20,20 @@ import {
 import { currentId } from "../index.js";
 import { watchBody } from "./nodehttp/body.js";
 import { checkVersion } from "./versions.js";
+import { markWrapped } from "./wrapped.js";
 
 /**
  * Makes an axios instance, or `axios` itself, propagate the active transaction, and returns the same instance. Calls
- * follow the same rules as this library's `fetch`. Wrap each instance separately, because `axios.create()` does not
- * copy interceptors.
+ * follow the same rules as this library's `fetch`. A copy from the instance's `create` method is wrapped too. An
+ * instance from `axios.create()` is not, even if `axios` itself is wrapped, because it may belong to another package.
  *
  * @throws {TypeError} if the axios version is not supported
  */
 export function wrap<Axios extends { interceptors: object; create: unknown }>(axios: Axios): Axios {
-  checkVersion("axios", (axios as { VERSION?: string }).VERSION); // an instance has no VERSION
+  const { VERSION } = axios as { VERSION?: string }; // an instance has no VERSION
+  checkVersion("axios", VERSION);
   registerClient();
+  if (!markWrapped(axios)) return axios;
 
   // The parameter is loosely typed and cast here, because axios's ESM and CommonJS types are incompatible.
   const instance = axios as unknown as AxiosInstance;
@@ -57,6 +60,12 @@ export function wrap<Axios extends { interceptors: object; create: unknown }>(ax
     return config;
   };
   instance.interceptors.request.use(intercept, null, { synchronous: true });
+
+  // `create` copies an instance's settings, but not its interceptors.
+  if (!VERSION) {
+    const { create } = instance;
+    instance.create = (config) => wrap(create(config));
+  }
   return axios;
 }
 
