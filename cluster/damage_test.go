@@ -252,3 +252,15 @@ func mustNotRecover(t *testing.T, node *testNode, parts ...string) {
 	_, err := ReadState(node.dir)
 	wantError(t, err, parts...)
 }
+
+// A node that has joined must not come back with an empty log either: it has acknowledged entries.
+func TestJoinedNodeThatHasLostItsLog(t *testing.T) {
+	withCluster(t, 1, func(t *testing.T, c *testCluster) {
+		node := c.newNode("n2")
+		c.join(node)
+		c.converged()
+		c.kill(node)
+		damage(t, filepath.Join(node.dir, datadir.LogFile), nil)
+		wantError(t, c.tryStart(node), "has lost the log and the votes")
+	})
+}

@@ -9,6 +9,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/hashicorp/raft"
+
+	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
@@ -140,6 +143,50 @@ func TestVerifyLeaderOfAnEarlierTerm(t *testing.T) {
 			leader.verified = verified
 			if err := leader.VerifyLeader(limited(t)); !errors.Is(err, ErrNotLeading) {
 				t.Errorf("after %s: %v", name, err)
+			}
+		}
+	})
+}
+
+// The callbacks of an entry act on the state of its leadership, so the next one must not begin before they have run.
+func TestLeadershipOutlastsItsLastEntry(t *testing.T) {
+	withNodes(t, 1, func(t *testing.T, c *testCluster) {
+		r, err := Open(c.config(c.nodes[0]))
+		check(t, err)
+		defer r.Close(limited(t))
+
+		leading, end := context.WithCancel(t.Context())
+		var completed atomic.Bool
+		r.leadOnce(leading, &Leadership{Term: 1}, func(context.Context, Leadership) {
+			r.ProposeThen(announcement("last"), 0, func(fsm.Result, error) {
+				end()
+				<-time.After(time.Second)
+				completed.Store(true)
+			})
+		})
+		if !completed.Load() {
+			t.Error("the leadership has ended first")
+		}
+	})
+}
+
+// The transport acknowledges heartbeats and sends commit notices on the word of these two.
+func TestRolesHoldOnlyForTheirTerm(t *testing.T) {
+	withCluster(t, 3, func(t *testing.T, c *testCluster) {
+		leader, follower, term := c.leader().replica, c.follower().replica, c.leader().term()
+		id := raft.ServerID(leader.self)
+		if !leader.leads(term) || !follower.follows(id, term) {
+			t.Error("the nodes deny their roles")
+		}
+		for claim, holds := range map[string]bool{
+			"the leader leads an earlier term":   leader.leads(term - 1),
+			"a follower leads":                   follower.leads(term),
+			"a follower is in an earlier term":   follower.follows(id, term-1),
+			"a follower follows another node":    follower.follows("n9", term),
+			"the leader is a follower of itself": leader.follows(id, term),
+		} {
+			if holds {
+				t.Error(claim)
 			}
 		}
 	})

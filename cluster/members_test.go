@@ -342,6 +342,9 @@ func TestNewGenerationFollowsTheOld(t *testing.T) {
 
 		c.recoverFrom(node)
 		c.start(node)
+		if term := c.announce("y").Term; term <= stored.LastTerm {
+			t.Errorf("term %d follows term %d", term, stored.LastTerm)
+		}
 		id := node.replica.dir.Identity()
 		if index := c.announce("y").Index; index < stored.LastIndex+1<<32 || id.Incarnation == lost.Incarnation || id.Timeline == lost.Timeline {
 			t.Errorf("the log has entry %d after %d, and the node is %+v after %+v", index, stored.LastIndex, id, lost)

@@ -6,6 +6,7 @@ import (
 	"path/filepath"
 	"slices"
 	"testing"
+	"time"
 
 	"github.com/concordat-tx/concordat/cluster/datadir"
 	"github.com/concordat-tx/concordat/test/support/eventually"
@@ -146,5 +147,20 @@ func TestCloneIsRefused(t *testing.T) {
 		c.kill(n3) // the original can still restart
 		c.start(n3)
 		c.replicate("z")
+	})
+}
+
+// A peer that is down knows only an earlier start. Without its token, it could not tell this directory from a copy.
+func TestStartsAreKeptForAPeerThatIsDown(t *testing.T) {
+	withCluster(t, 3, func(t *testing.T, c *testCluster) {
+		n1, n3 := c.nodes[0], c.nodes[2]
+		known := n3.replica.dir.Peer(n1.id).StartID
+		c.kill(n3, n1)
+		c.start(n1)
+		c.replicate("y")
+		<-time.After(5 * time.Second)
+		if starts := n1.replica.dir.Identity().Starts; !slices.Contains(starts.IDs, known) {
+			t.Errorf("the starts %v lack %s", starts, known)
+		}
 	})
 }

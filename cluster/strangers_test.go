@@ -4,6 +4,7 @@ import (
 	"errors"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -120,5 +121,31 @@ func TestReinstatedNodeLeadsALaggingFollower(t *testing.T) {
 		c.replicate("y")
 		c.join(c.newNode("n5")) // it replays the revocation of its leader
 		c.undisturbed(returning.term(), c.nodes...)
+	})
+}
+
+// The node checks its callers with the published policy. After a restart, it does so long before it hears from a leader.
+func TestRevocationsArePublished(t *testing.T) {
+	withRevocations(t, 3, func(t *testing.T, c *testCluster) {
+		n1, n3 := c.nodes[0], c.nodes[2]
+		var published atomic.Pointer[fsm.Policy]
+		wantRevoked := func(when string) {
+			if p := published.Swap(nil); p == nil || !p.IsRevoked("node/n3") {
+				t.Errorf("%s, the policy is %+v", when, p)
+			}
+		}
+		c.kill(n1)
+		n1.config = func(cfg *Config) { cfg.OnPolicy = published.Store }
+		c.start(n1)
+
+		check(t, c.remove(n3, false))
+		c.kill(n3)
+		c.replicate("y")
+		c.undisturbed(n1.term(), n1)
+		wantRevoked("after the removal")
+
+		c.kill(c.nodes...)
+		c.start(n1)
+		wantRevoked("after a restart")
 	})
 }

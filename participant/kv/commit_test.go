@@ -72,3 +72,17 @@ func TestTombstoneRejectsLatePrepare(t *testing.T) {
 		t.Errorf("commit of a rolled-back attempt: %v %v", got, err)
 	}
 }
+
+func TestCommitOfAnotherAttemptAppliesNothing(t *testing.T) {
+	s := newStore(t, Options{})
+	held := work("t", 2, ops(put("k", "1")))
+	mustPrepare(t, s, held)
+	if got, err := s.Commit(t.Context(), work("t", 1, ops(put("k", "1"))).Ref); err != nil || got.Settled != pb.Settled_SETTLED_UNSPECIFIED {
+		t.Errorf("got %v, %v", got, err)
+	}
+
+	rollback(t, s, held)
+	if got := value(t, s, "k"); got != "" {
+		t.Errorf("the key has the value %s", got)
+	}
+}

@@ -199,3 +199,17 @@ func TestEntryOfAnOlderGeneration(t *testing.T) {
 func attempt(sequence uint64) resource.Attempt {
 	return resource.Attempt{Generation: 1, Term: 1, Sequence: sequence}
 }
+
+// Each part of an entry refuses something, so each keeps the entry alive until the floor does that instead.
+func TestEntryKeepsWhatTheFloorDoesNotCover(t *testing.T) {
+	for _, e := range []resource.JournalEntry{
+		{Max: attempt(5)},
+		{Committed: []resource.Ref{ref(5, 0)}},
+		{Refused: []resource.Ref{ref(5, 0)}},
+	} {
+		e = e.Forget(attempt(5), e.Finished())
+		if v := e.OnPrepare(ref(5, 0), attempt(5)); e.IsZero() || v.Step != resource.Reject {
+			t.Errorf("%+v: %+v", e, v)
+		}
+	}
+}

@@ -492,3 +492,37 @@ func TestOpenNeedsASecret(t *testing.T) {
 		t.Errorf("got %v", err)
 	}
 }
+
+// A try that was not answered may have reserved, whatever the service answers to the next one.
+func TestRefusalOfALaterTryStillNeedsACancel(t *testing.T) {
+	s, a := newAgent(t)
+	w := work("t", 1)
+	s.setHooks(nil, dropCalls(callTry, 1))
+	a.wantTransient(w)
+	s.setHooks(respond(http.StatusConflict), nil)
+	a.wantVote(w, pb.Vote_VOTE_ABORTED, pb.Reason_APPLICATION)
+
+	s.setHooks(nil, nil)
+	a.wantSettled(w, false, done)
+	s.wantEvents(w, "try 200", "cancel 200")
+}
+
+// A try that has failed may have left a reservation, so a cancel that fails too proves nothing.
+func TestFailedCancelOfAFailedTryIsRetried(t *testing.T) {
+	s, a := newAgent(t)
+	w := work("t", 1)
+	s.setHooks(respond(http.StatusInternalServerError), nil)
+	a.wantTransient(w)
+	a.wantUnsettled(w, false, "500")
+	a.wantOpen(1)
+}
+
+// While another attempt is held, no tombstone can be written, so the rollback must not be acknowledged.
+func TestRollbackOfAnOpenReservationWaitsForTheHeldAttempt(t *testing.T) {
+	s, a := newAgent(t)
+	open := payload("t", 1, `{"flight":"other","seats":1}`)
+	s.setHooks(nil, dropCalls(callTry, 1))
+	a.wantTransient(open)
+	a.mustPrepare(work("t", 2))
+	a.wantSettled(open, false, pb.Settled_SETTLED_UNSPECIFIED)
+}

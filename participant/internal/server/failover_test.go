@@ -26,7 +26,7 @@ import (
 type failover struct {
 	*applications
 	required atomic.Uint64               // see RequireWatermark
-	during   atomic.Pointer[func()]      // runs once, in the next call that prepares, settles or calls use
+	during   atomic.Pointer[func()]      // runs once, in the next call of the database
 	down     atomic.Bool                 // the calls that go through use fail
 	listed   atomic.Pointer[pb.Instance] // the result of ListInstances, if set
 
@@ -78,7 +78,10 @@ func (d *failover) interrupt() {
 	}
 }
 
-func (d *failover) Use(instance string) { d.record("Use ", instance) }
+func (d *failover) Use(instance string) {
+	d.interrupt()
+	d.record("Use ", instance)
+}
 
 func (d *failover) RequireWatermark(watermark uint64) {
 	d.mu.Lock()
@@ -362,8 +365,10 @@ func TestQuestionsNameTheEpoch(t *testing.T) {
 		}
 		d.enter(7)
 		d.add(branchOf("a", 1))
+		d.mustPrepare(nth(1))
 		advance(time.Second)
 		want(d.fixture, "the epoch of the question", asked.Load(), 7)
+		want(d.fixture, "the epoch of the question about a submitted branch", d.leader.epoch.Load(), 7)
 	})
 }
 
@@ -546,5 +551,22 @@ func TestMalformedRequestsDoNotReachTheDatabase(t *testing.T) {
 		misdirected.Branch.Participant = "q"
 		d.fails(rpc.ReasonWrongParticipant)(d.check(misdirected))
 		d.fails(rpc.ReasonWrongParticipant)(d.server.ListPrepared(d.Context(), &pb.ListPreparedRequest{Participant: "q"}))
+	})
+}
+
+// F2. While the store changes its instance, a call of the old epoch could reach the new one.
+func TestEpochEndsBeforeTheInstanceChanges(t *testing.T) {
+	runFailover(t, func(d *failover) {
+		old := &pb.SettleBatchRequest{Fence: d.fence()}
+		var err error
+		d.during.Store(new(func() {
+			ctx, cancel := context.WithTimeout(d.Context(), time.Second)
+			defer cancel()
+			_, err = d.server.SettleBatch(ctx, old)
+		}))
+		d.enter(2)
+		if err == nil {
+			d.Error("a call of the old epoch was answered")
+		}
 	})
 }

@@ -290,5 +290,13 @@ func TestStoredFloorSurvivesARestart(t *testing.T) {
 		f.open()
 		f.floor = rpc.Attempt{}
 		f.fails(rpc.ReasonBelowFloor)(f.prepare(nth(9)))
+
+		// A new term is stored with its floor.
+		f.term = 2
+		f.floor = attempt(20)
+		f.mustPrepare(nth(20))
+		f.open()
+		f.floor = rpc.Attempt{}
+		f.fails(rpc.ReasonBelowFloor)(f.prepare(nth(19)))
 	})
 }

@@ -77,6 +77,7 @@ type fakeNode struct {
 	floor             atomic.Uint64           // see attempt
 	watermark         atomic.Uint64           // sent with permissions to delete
 	beforeAnswer      atomic.Pointer[func()]  // runs during each inquiry about prepared submitted branches
+	epoch             atomic.Uint32           // named by the latest such inquiry
 	calls, largest    atomic.Int64            // of all inquiries
 	applications      func(*pb.ApplicationOutcomesRequest) *pb.ApplicationOutcomesResponse
 }
@@ -100,8 +101,11 @@ func (c fakeCluster) Outcomes(ctx context.Context, node string, req *pb.Outcomes
 	if delay := time.Duration(n.delay.Load()); delay > 0 && retry.Sleep(ctx, delay) != nil {
 		return nil, ctx.Err()
 	}
-	if do := n.beforeAnswer.Load(); do != nil && len(req.GetBranches()) > 0 && !req.GetFinished() {
-		(*do)()
+	if len(req.GetBranches()) > 0 && !req.GetFinished() {
+		n.epoch.Store(req.GetEpoch())
+		if do := n.beforeAnswer.Load(); do != nil {
+			(*do)()
+		}
 	}
 	resp := &pb.OutcomesResponse{Leader: !n.follower, Term: 1, Floor: rpc.AttemptProto(attempt(n.floor.Load())), Watermark: n.watermark.Load()}
 	for _, b := range req.GetBranches() {

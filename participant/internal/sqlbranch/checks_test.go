@@ -46,17 +46,18 @@ func TestOnlyOwnBranchesAreOurs(t *testing.T) {
 }
 
 // The rollback and the takeover in a leftover overlay concern the earlier branch, not the one that is prepared now.
+// Its refusals still hold.
 func TestOverlayOfAnEarlierBranchIsNotInherited(t *testing.T) {
 	ref := func(sequence uint64) resource.Ref {
 		return resource.Ref{ID: "t", Attempt: rpc.Attempt{Generation: 1, Term: 1, Sequence: sequence}}
 	}
-	leftover := Overlay{Branch: ref(1), Attempt: ref(2).Attempt, RollbackStarted: true}
+	leftover := Overlay{Branch: ref(1), Attempt: ref(2).Attempt, RollbackStarted: true, Refused: []resource.Ref{ref(4)}}
 
 	view := Merge(resource.JournalEntry{}, &leftover, ref(3))
 	if view.RollbackStarted || view.Entry.OnCommit(ref(3)).Step != resource.Apply {
 		t.Errorf("the prepared branch cannot commit: %+v", view)
 	}
-	if o := view.BranchOverlay(); o.RollbackStarted || o.Current() != ref(3) {
+	if o := view.BranchOverlay(); o.RollbackStarted || o.Current() != ref(3) || len(o.Refused) != 1 {
 		t.Errorf("its overlay is %+v", o)
 	}
 }

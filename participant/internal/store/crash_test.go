@@ -335,3 +335,41 @@ func TestFatalUpdateWritesNothing(t *testing.T) {
 		t.Errorf("the store has %s", got)
 	}
 }
+
+// failingSyncs wraps disk, so that the syncs of the files whose names have the suffix fail.
+func failingSyncs(disk vfs.FS, suffix string) vfs.FS {
+	return errorfs.Wrap(disk, errorfs.InjectorFunc(func(op errorfs.Op) error {
+		if op.Kind == errorfs.OpFileSyncData && strings.HasSuffix(op.Path, suffix) {
+			return errorfs.ErrInjected
+		}
+		return nil
+	}))
+}
+
+func TestOpenFailsIfItCannotStoreTheIdentity(t *testing.T) {
+	if _, err := Open(dir, testOptions(failingSyncs(initDisk(t, vfs.NewMem()), ".log"))); !errors.Is(err, ErrWrite) {
+		t.Errorf("got %v", err)
+	}
+}
+
+// If the mark came back after a power loss, Open would miss the file.
+func TestFileStaysIfItsMarkCannotBeCleared(t *testing.T) {
+	const path = dir + "/999999.log"
+	for name, drop := range map[string]func(*disk) error{
+		"Remove": func(d *disk) error { return d.Remove(path) },
+		"ReuseForWrite": func(d *disk) error {
+			_, err := d.ReuseForWrite(path, path+".new", logCategory)
+			return err
+		},
+	} {
+		s := mustOpen(t, testOptions(failingSyncs(initDisk(t, vfs.NewMem()), marksName)))
+		f, err := s.disk.Create(path, logCategory)
+		must(t, err)
+		must(t, f.Close())
+
+		err = drop(&s.disk)
+		if _, missing := s.disk.Stat(path); err == nil || missing != nil || s.Failure() == nil {
+			t.Errorf("%s: %v; the file: %v; the store: %v", name, err, missing, s.Failure())
+		}
+	}
+}
