@@ -252,6 +252,29 @@ func TestSubmitAndGet(t *testing.T) {
 	equal(t, "Submit inside a run", strings.Contains(fmt.Sprint(err), "AddBranch"), true)
 }
 
+func TestGetAfterALostHistoryIsAnUnknownOutcome(t *testing.T) {
+	w := newWorld(t)
+	w.nodes[0].set("get", "409 MAY_HAVE_COMMITTED FAIL")
+	_, err := w.Get(background, "app-1")
+	is(t, err, ErrUnknownOutcome)
+}
+
+func TestNestedFunctionMayRepeatTheIDOfItsRun(t *testing.T) {
+	w := newWorld(t)
+	_, err := w.Transaction(background, func(ctx context.Context) error {
+		_, err := w.Transaction(ctx, w.write, WithID("app-1"))
+		return err
+	}, WithID("app-1"))
+	must(t, err)
+}
+
+func TestGetRefusesAnIDThatWouldChangeItsURL(t *testing.T) {
+	w := newWorld(t)
+	_, err := w.Get(background, "../cluster")
+	mentions(t, err, "../cluster")
+	equal(t, "requests", w.matching("get@|status@"), "")
+}
+
 func TestClientFindsANode(t *testing.T) {
 	w := newWorld(t, leaderless, following, leading, "drop")
 	submitted := make(chan struct{})

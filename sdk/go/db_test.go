@@ -369,6 +369,66 @@ func TestMismatchedContexts(t *testing.T) {
 	equal(t, "statements", w.matching("UPDATE"), "UPDATE")
 }
 
+func TestTransactionOfAnotherRunIsRefused(t *testing.T) {
+	w := newWorld(t)
+	_, err := w.Transaction(background, func(ctx context.Context) error {
+		tx, err := w.db.BeginTx(ctx, nil)
+		must(t, err)
+		_, err = w.Transaction(Outside(ctx), func(other context.Context) error {
+			_, _ = tx.ExecContext(other, "UPDATE a")
+			return nil
+		})
+		is(t, err, ErrRollbackOnly)
+		return tx.Commit()
+	})
+	must(t, err)
+	equal(t, "statements", w.matching("UPDATE"), "")
+}
+
+func TestOutsideWorkCannotUseTheChangedSessionOfARun(t *testing.T) {
+	w := newWorld(t)
+	_, err := w.Transaction(background, func(ctx context.Context) error {
+		conn, err := w.db.Conn(ctx)
+		must(t, err)
+		_, err = conn.ExecContext(ctx, "SET ROLE clerk")
+		must(t, err)
+		_, _ = conn.ExecContext(Outside(ctx), "UPDATE a")
+		return conn.Close()
+	})
+	is(t, err, ErrRollbackOnly)
+	equal(t, "statements", w.matching("UPDATE"), "")
+}
+
+func TestErrorsOfTheLibrarysOwnStatements(t *testing.T) {
+	for _, c := range []struct {
+		statement, state string
+		want             error
+	}{
+		{"UPDATE", "YC003", ErrRollbackOnly},
+		{markStatement, "YC003", ErrRollbackOnly},
+		{markStatement, "25P02", ErrRollbackOnly},
+		{markStatement, "53200", ErrConflict},
+	} {
+		w := newWorld(t)
+		w.database.fail(c.statement, postgresError(c.state))
+		_, err := w.Transaction(background, func(ctx context.Context) error { _ = w.write(ctx); return nil }, WithMaxRetries(0))
+		is(t, err, c.want)
+	}
+}
+
+// A level ends up in the SQL that begins a branch.
+func TestUnknownIsolationLevelIsRefused(t *testing.T) {
+	w := newWorld(t)
+	_, err := w.Transaction(background, w.write, WithIsolation(sql.LevelLinearizable))
+	mentions(t, err, "unsupported isolation level")
+
+	_, err = w.Transaction(background, func(ctx context.Context) error {
+		_, err := w.db.BeginTx(ctx, &sql.TxOptions{Isolation: sql.LevelLinearizable})
+		return err
+	})
+	mentions(t, err, "unsupported isolation level")
+}
+
 func TestBackgroundWorkIsToldToUseLocal(t *testing.T) {
 	w := newWorld(t)
 	for _, end := range []func(context.Context) error{w.write, SetRollbackOnly} {
@@ -389,6 +449,11 @@ func TestPoolIsStrictByDefault(t *testing.T) {
 	_, err = db.ExecContext(Outside(background), "UPDATE a")
 	must(t, errors.Join(err, db.Ping(), db.QueryRow("SELECT VERSION()").Scan(new(string))))
 	is(t, db.QueryRow("SELECT VERSION(), f()").Err(), ErrNoTransaction)
+
+	conn, err := db.Conn(background)
+	must(t, err)
+	is(t, Raw(background, conn, func(any) error { return nil }), ErrNoTransaction)
+	must(t, conn.Close())
 }
 
 // A deferred reset often has no context. If a strict pool refused it, the tenant would stay in the pool.

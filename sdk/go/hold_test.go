@@ -155,6 +155,36 @@ func TestAdapterThatCannotEndAHold(t *testing.T) {
 	mentions(t, err, "cannot hold")
 }
 
+func TestServiceThatCannotHold(t *testing.T) {
+	off := 0
+	elsewhere := wire.Ticket{Name: "orders", Holder: "Holder7890123456", Step: "Step567890123456"}
+	var full wire.Tickets
+	for i := range 32 {
+		full = append(full, wire.Ticket{Name: fmt.Sprint("service", i), State: wire.Busy})
+	}
+
+	for name, c := range map[string]struct {
+		config   ServiceConfig
+		tickets  wire.Tickets
+		receipts string
+	}{
+		"without a name":       {ServiceConfig{}, nil, "failed rollback-only"},
+		"with holds off":       {ServiceConfig{Name: "orders", MaxHolds: &off}, wire.Tickets{elsewhere}, receipt},
+		"beside 32 more holds": {ServiceConfig{Name: "orders"}, full, "failed rollback-only"},
+	} {
+		w := newWorld(t)
+		c.config.Default.Incoming = Accept
+		service, err := NewService(c.config)
+		must(t, err)
+		url := serve(t, service.Middleware(http.HandlerFunc(func(_ http.ResponseWriter, req *http.Request) { _ = w.write(req.Context()) })))
+
+		resp, _, err := fetch(background, url, headerOf(wire.Run{Hold: true, Tickets: c.tickets}))
+		must(t, err)
+		got, _, _ := strings.Cut(resp.Header.Get(ReceiptsHeader), ";")
+		equal(t, name, got, c.receipts)
+	}
+}
+
 func TestFailedCallStaysInItsHold(t *testing.T) {
 	w := newWorld(t)
 	url := serve(t, newService(t, ServiceConfig{}).Middleware(http.HandlerFunc(func(rw http.ResponseWriter, req *http.Request) {

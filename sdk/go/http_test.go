@@ -29,6 +29,14 @@ func newHeaderFor(method string) string {
 	return keys.Sign(method, wire.Run{ID: "a", Run: "12345678", Timeout: time.Minute, LockTimeout: time.Second, Expires: time.Now().Add(time.Minute)}).Value
 }
 
+// headerOf returns the header of a GET in a run with these options.
+func headerOf(options wire.Run) string {
+	run := options
+	run.ID, run.Run = "a", "12345678"
+	run.Timeout, run.LockTimeout, run.Expires = time.Minute, time.Second, time.Now().Add(time.Minute)
+	return keys.Sign(http.MethodGet, run).Value
+}
+
 var services = &http.Client{Transport: Transport(nil)}
 
 func serve(t testing.TB, handler http.Handler) string {
@@ -89,6 +97,9 @@ func TestMiddleware(t *testing.T) {
 			e.ResponseWriter.(http.Flusher).Flush()
 			e.Header().Set("Grpc-Status", "9")
 		}, 200, "none", ""},
+		"panic after SetRollbackOnly": {func(e env) { _ = SetRollbackOnly(e.ctx); panic("boom") }, 500, "failed rollback-only", "boom"},
+		"gRPC success":                {func(e env) { _ = e.write(e.ctx); e.Header().Set("Grpc-Status", "0") }, 200, receipt, ""},
+		"gRPC trailer":                {func(e env) { _ = e.write(e.ctx); e.Header().Set(http.TrailerPrefix+"Grpc-Status", "9") }, 200, "none", ""},
 		"SetRollbackOnly after a conflict": {func(e env) {
 			e.database.fail("UPDATE", postgresError("40P01"))
 			_ = e.write(e.ctx)

@@ -2,6 +2,7 @@ package concordat
 
 import (
 	"context"
+	"database/sql"
 	"errors"
 	"log"
 	"net/http"
@@ -10,6 +11,7 @@ import (
 	"testing"
 
 	"github.com/concordat-tx/concordat/sdk/go/internal/request"
+	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
 func TestRoutes(t *testing.T) {
@@ -59,13 +61,29 @@ func TestDotSegmentsAreRefusedAlsoIfAllRoutesTakePart(t *testing.T) {
 	service, err := NewService(ServiceConfig{Default: Route{Incoming: Accept}})
 	must(t, err)
 
-	_, _, answer := service.service.Join(background, "GET", "/open/%2e%2e/other", http.Header{TransactionHeader: {newHeaderFor("GET")}})
-	equal(t, "refused", answer != nil && answer.Status == http.StatusForbidden, true)
+	for _, path := range []string{"/open/%2e%2e/other", "/open/./a"} {
+		_, _, answer := service.service.Join(background, "GET", path, http.Header{TransactionHeader: {newHeaderFor("GET")}})
+		equal(t, path+" is refused", answer != nil && answer.Status == http.StatusForbidden, true)
+	}
 }
 
-func TestRouteWithoutIncomingIsRejected(t *testing.T) {
-	_, err := NewService(ServiceConfig{Routes: map[string]Route{"/orders": {}}})
-	mentions(t, err, "Incoming")
+func TestInvalidServiceIsRejected(t *testing.T) {
+	two, negative := 2, -1
+	for _, c := range []struct {
+		ServiceConfig
+		want string
+	}{
+		{ServiceConfig{Routes: map[string]Route{"/orders": {}}}, "Incoming"},
+		{ServiceConfig{Routes: map[string]Route{"/orders": {Incoming: Accept, Isolation: sql.LevelLinearizable}}}, "isolation"},
+		{ServiceConfig{Default: Route{Isolation: sql.LevelLinearizable}}, "isolation"},
+		{ServiceConfig{SigningKeys: []string{"short"}}, "32"},
+		{ServiceConfig{Name: "orders;read-only"}, "Name"},
+		{ServiceConfig{MaxHolds: &two}, "no name"},
+		{ServiceConfig{Name: "orders", MaxHolds: &negative}, "negative"},
+	} {
+		_, err := NewService(c.ServiceConfig)
+		mentions(t, err, c.want)
+	}
 }
 
 func TestServiceWithoutAKeyIsRejected(t *testing.T) {
@@ -138,6 +156,37 @@ func TestInnerServiceVerifiesWithItsOwnKeys(t *testing.T) {
 	resp, _, err := fetch(background, serve(t, onAllRoutes(t, inner.Middleware(http.NotFoundHandler()))), newHeader())
 	must(t, err)
 	equal(t, "status", resp.StatusCode, http.StatusForbidden)
+}
+
+func TestInnerServiceRefusesWhatItsRouteCannotDo(t *testing.T) {
+	for want, inner := range map[string]Route{
+		"does not declare": {Incoming: Accept},
+		"independent":      {Incoming: Accept, Isolation: sql.LevelSerializable, Independent: true},
+	} {
+		never := http.HandlerFunc(func(http.ResponseWriter, *http.Request) { t.Error("the handler runs") })
+		outer := newService(t, ServiceConfig{Default: Route{Isolation: sql.LevelSerializable}})
+		url := serve(t, outer.Middleware(newService(t, ServiceConfig{Default: inner}).Middleware(never)))
+
+		resp, body, err := fetch(background, url, headerOf(wire.Run{Serializable: true}))
+		must(t, err)
+		equal(t, want+": status", resp.StatusCode, http.StatusForbidden)
+		mentions(t, errors.New(body), want)
+	}
+}
+
+// A transport that calls a handler in the same process passes on the context of its own run.
+func TestHeaderOfAnotherRunIsNotServedInTheRunOfTheContext(t *testing.T) {
+	req := httptest.NewRequest("GET", "/", nil)
+	req.Header.Set(TransactionHeader, "forged")
+	resp := httptest.NewRecorder()
+	handler := onAllRoutes(t, http.HandlerFunc(func(http.ResponseWriter, *http.Request) { t.Error("the handler runs") }))
+
+	_, err := newWorld(t).Transaction(background, func(ctx context.Context) error {
+		handler.ServeHTTP(resp, req.WithContext(ctx))
+		return nil
+	})
+	must(t, err)
+	equal(t, "status", resp.Code, http.StatusForbidden)
 }
 
 func TestOuterMiddlewareSeesThePattern(t *testing.T) {

@@ -214,6 +214,21 @@ func TestLaterInterceptorGetsTheApplicationsContextAndOptions(t *testing.T) {
 	}
 }
 
+func TestStreamCannotBypassARouteThatRequiresATransaction(t *testing.T) {
+	service, err := concordat.NewService(concordat.ServiceConfig{SigningKeys: []string{keys[0]()}, Default: concordat.Route{Incoming: concordat.Require}})
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	stream, err := start(t, ServerOptions(service), nil).Watch(context.Background(), nil)
+	if err == nil {
+		_, err = stream.Recv()
+	}
+	if status.Code(err) != codes.InvalidArgument {
+		t.Errorf("got %v", err)
+	}
+}
+
 func TestStreamsTakeNoPart(t *testing.T) {
 	service := start(t, joining(t, concordat.Route{Incoming: concordat.Accept}), nil)
 	ctx := run(t).Context()

@@ -1,11 +1,14 @@
 package branch
 
 import (
+	"cmp"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"os"
 	"testing"
+
+	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
 // These types mimic the errors of bun's pgdriver and lib/pq 1.10.0.
@@ -23,29 +26,58 @@ type pgxError string
 func (e pgxError) Error() string    { return "ERROR" }
 func (e pgxError) SQLState() string { return string(e) }
 
-func TestInvalidSQL(t *testing.T) {
-	var shared struct {
-		SQL []struct {
-			Name, State string
-			Number      int
-			Invalid     bool
-		}
+// vector is an error in the test vectors that all libraries share.
+type vector struct {
+	Name, State, Conflict                     string
+	Number                                    int
+	Invalid, Disconnects, Ambiguous, Rollback bool
+}
+
+func (v vector) err() error {
+	if v.Number == 0 {
+		return pgxError(v.State)
 	}
-	text, err := os.ReadFile("../../../testdata/reports.json")
+	return fmt.Errorf("%s %d (%s): %s", "Error", v.Number, v.State, v.Name)
+}
+
+func readVectors(t *testing.T, file, field string) (vectors []vector) {
+	text, err := os.ReadFile("../../../testdata/" + file)
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := json.Unmarshal(text, &shared); err != nil || len(shared.SQL) == 0 {
+	var fields map[string]json.RawMessage
+	if err := errors.Join(json.Unmarshal(text, &fields), json.Unmarshal(fields[field], &vectors)); err != nil || len(vectors) == 0 {
 		t.Fatalf("no cases: %v", err)
 	}
+	return vectors
+}
 
-	for _, c := range shared.SQL {
-		var err error = pgxError(c.State)
-		if c.Number != 0 {
-			err = fmt.Errorf("%s %d (%s): %s", "Error", c.Number, c.State, c.Name)
+func TestInvalidSQL(t *testing.T) {
+	for _, v := range readVectors(t, "reports.json", "sql") {
+		if IsInvalidSQL(v.err()) != v.Invalid {
+			t.Errorf("%s: want invalid = %v", v.Name, v.Invalid)
 		}
-		if IsInvalidSQL(err) != c.Invalid {
-			t.Errorf("%s: want invalid = %v", c.Name, c.Invalid)
+	}
+}
+
+func TestClassesOfErrors(t *testing.T) {
+	for _, v := range readVectors(t, "database-errors.json", "errors") {
+		var conflict string
+		if f := (&Branch{}).FailureOf(v.err()); f != nil && f.Kind == wire.ErrConflict {
+			conflict = cmp.Or(f.Conflict, "other")
+		}
+		if conflict != v.Conflict {
+			t.Errorf("%s: got the conflict %q, want %q", v.Name, conflict, v.Conflict)
+		}
+		if sessionHasEnded(codes(v.err())) != v.Disconnects {
+			t.Errorf("%s: want disconnects = %v", v.Name, v.Disconnects)
+		}
+
+		for rolledBack, certain := range map[bool]bool{true: !v.Ambiguous, false: v.Rollback} {
+			b := &Branch{commitErr: v.err(), rolledBack: rolledBack}
+			if b.OnePhaseOutcome().MayHaveCommitted() == certain {
+				t.Errorf("%s, with a successful rollback = %v: want a certain outcome = %v", v.Name, rolledBack, certain)
+			}
 		}
 	}
 }
