@@ -19,6 +19,7 @@ import java.util.HashMap;
 import java.util.Map;
 import java.util.Objects;
 import java.util.Set;
+import java.util.TreeSet;
 
 /**
  * Represents one of the application's JDBC connections inside a run.
@@ -160,6 +161,7 @@ public final class Session {
     public <T> T execute(SqlText text, Statement statement, Work<T, SQLException> method) throws SQLException {
         T result = use(() -> {
             admit(text);
+            checkSavepointsExist(text);
             branch.beforeStatement(text);
             local.calls.beforeStatement(branch, text);
             if (handle.autoCommit()) {
@@ -239,6 +241,28 @@ public final class Session {
         }
         if (text.has(Trait.ADVISORY_LOCK)) {
             overlap.sharedState.takesSessionLock(this);
+        }
+    }
+
+    /**
+     * Rejects a statement that names a savepoint which this transaction has not set. In MariaDB and MySQL, the
+     * savepoints of an earlier local transaction outlive it, and a rollback to one would undo committed work.
+     */
+    private void checkSavepointsExist(SqlText text) throws SQLException {
+        if (text.savepoints().isEmpty() || !dialect.replacesSavepoints()) {
+            return;
+        }
+
+        Set<String> known = new TreeSet<>(String.CASE_INSENSITIVE_ORDER);
+        if (transaction != null) {
+            transaction.marks.forEach(mark -> known.add(mark.name()));
+        }
+        for (SqlText.SavepointCommand command : text.savepoints()) {
+            if (command.verb().equals("savepoint")) {
+                known.add(command.name());
+            } else if (!known.contains(command.name())) {
+                throw new SQLException("SAVEPOINT " + command.name() + " does not exist", "42000", 1305);
+            }
         }
     }
 
