@@ -202,10 +202,12 @@ public final class Call {
         }
 
         // To commit held work, this request must later send the ticket back and ask the service to prepare. That
-        // requires two things: this request must use holds, and the ticket must identify a call in an open hold.
-        // Otherwise, reject the response.
-        boolean ticketsAreUsable =
-                header.tickets().stream().allMatch(ticket -> request.sender.tickets.areUsed() && ticket.namesStep());
+        // requires two things: this request must use holds, and the ticket must identify a call in an open hold. A
+        // service that is busy waiting for this call cannot have issued one. Otherwise, reject the response.
+        boolean ticketsAreUsable = header.tickets().stream()
+                .allMatch(ticket -> request.sender.tickets.areUsed()
+                        && ticket.namesStep()
+                        && known.getOrDefault(ticket.service(), ticket).namesStep());
         if (!ticketsAreUsable || header.equals(ResponseHeader.MALFORMED)) {
             throw missingReceipt(answer, logged);
         }
