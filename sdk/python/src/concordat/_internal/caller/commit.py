@@ -218,7 +218,9 @@ class Committer:
         if committed and not (settled and others_awaited):
             deadline = min(self._attempts.deadline, time.monotonic() + TRY_TIMEOUT)
             with suppress(ClusterError):  # the agents commit the rest later
-                answer |= {"pending": (), **await self._submit(run.id, body, Tries(), deadline)}
+                repeated = await self._submit(run.id, body, Tries(), deadline)
+                if repeated["outcome"] == "COMMIT":  # no later answer takes the decision back
+                    answer |= {"pending": (), **repeated}
         return self._result(run.id, answer)
 
     async def _recover(self, run: Run, error: ClusterError, tries: Tries) -> Json:
