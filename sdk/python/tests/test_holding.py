@@ -269,3 +269,15 @@ def test_workers_use_no_directory_that_others_can_open(tmp_path: Path, monkeypat
     os.chmod(_private_directory(), 0o770)
     with pytest.raises(PermissionError, match="accessible to other users"):
         _private_directory()
+
+    # Now the directory is private, but belongs to another user than the one who asks.
+    stranger = os.geteuid() + 1
+    monkeypatch.setattr(os, "geteuid", lambda: stranger)
+    with pytest.raises(PermissionError, match="accessible to other users"):
+        _private_directory()
+
+
+@pytest.mark.parametrize("options", [{"service_name": "a;read-only"}, {"max_holds": -1}, {"threads": 0}])
+def test_an_invalid_option_for_holds_is_an_error(options: Any) -> None:
+    with pytest.raises(ValueError, match=next(iter(options))):
+        Service(incoming="accept", **options)

@@ -2,6 +2,7 @@
 
 import asyncio
 import re
+import time
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any
@@ -118,6 +119,37 @@ def test_without_a_list_a_branch_calls_no_routine_for_settings(service: Service)
     held = Server()
     Call(service, held, {}).send(WRITE).end()
     assert held.routines() == ["begin_branch"]
+
+
+@pytest.mark.parametrize(("delay", "expected"), [(0, ["rolled back"]), (121, [])])
+def test_a_missing_marker_proves_a_rollback_only_while_it_is_sure_to_be_kept(
+    service: Service, monkeypatch: pytest.MonkeyPatch, delay: int, expected: list[str]
+) -> None:
+    class SlowServer(Server):
+        def fetchall(self) -> list[tuple[object]]:
+            if "branch_outcome" not in self.sent[-1]:
+                return super().fetchall()
+            monkeypatch.setattr(time, "monotonic", lambda: monotonic() + delay)
+            return [("absent",)]
+
+    monotonic = time.monotonic
+    heard: list[str] = []
+    call = Call(service, SlowServer()).send(WRITE)
+    with call.incoming.context():
+        concordat.after_rollback(lambda: heard.append("rolled back"))
+    call.end()
+    asyncio.run(service.astop())
+    assert heard == expected
+
+
+def test_a_run_past_its_timeout_cannot_commit_although_its_timer_is_late(
+    service: Service, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    server, monotonic = Server(), time.monotonic
+    call = Call(service, server).send(WRITE)
+    monkeypatch.setattr(time, "monotonic", lambda: monotonic() + 61)
+    assert call.incoming.end(200) is not None
+    assert "mark_branch" not in server.routines()
 
 
 def test_a_branch_tracks_settings_once_a_statement_changes_one(service: Service) -> None:

@@ -103,6 +103,15 @@ def test_a_commit_listener_waits_for_the_global_commit_and_hears_nothing_of_a_fa
     assert shop.order(8) == [7, 8]
 
 
+@concordat.testing.enable()
+def test_a_deletion_that_is_not_flushed_forbids_the_commit(tmp_path: Path) -> None:
+    shop = Shop(tmp_path)
+    shop.order(7)
+    with pytest.raises(concordat.RollbackOnlyError):
+        concordat.Client().run(lambda: shop.session.delete(shop.session.get(Order, 7)))
+    shop.session.close()
+
+
 @pytest.mark.parametrize("in_service", [False, True])
 @concordat.testing.enable()
 def test_a_commit_listener_gets_a_session_of_the_applications_class(in_service: bool, tmp_path: Path) -> None:

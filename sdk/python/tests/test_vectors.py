@@ -9,9 +9,9 @@ import psycopg
 import pymysql  # type: ignore[import-untyped]
 import pytest
 
+from concordat._internal.branch import sqlerror
 from concordat._internal.branch.mysql import MYSQL
 from concordat._internal.branch.postgres import POSTGRES
-from concordat._internal.branch.sqlerror import is_invalid_sql
 from concordat._internal.caller.counts import Unreported
 from concordat._internal.cluster.credentials import verify_node
 from concordat._internal.localtx.sqltext.sqltext import PLAIN_WORDS, analyze
@@ -22,6 +22,7 @@ HEADERS = json.loads((TESTDATA / "headers.json").read_text())
 IDENTITIES = json.loads((TESTDATA / "identities.json").read_text())
 STATEMENTS = json.loads((TESTDATA / "statements.json").read_text())["cases"]
 PLAIN_READS = json.loads((TESTDATA / "plain-reads.json").read_text())
+ERRORS = json.loads((TESTDATA / "database-errors.json").read_text())["errors"]
 REPORTS = json.loads((TESTDATA / "reports.json").read_text())
 
 
@@ -43,13 +44,24 @@ def test_counts_are_bounded_and_taken_once(case: dict[str, Any]) -> None:
 @pytest.mark.parametrize("case", REPORTS["sql"], ids=lambda case: case["name"])
 def test_invalid_sql(case: dict[str, Any]) -> None:
     if "number" not in case:
-        assert is_invalid_sql(psycopg.errors.lookup(case["state"])()) == case["invalid"]
+        assert sqlerror.is_invalid_sql(psycopg.errors.lookup(case["state"])()) == case["invalid"]
         return
 
     error = pymysql.OperationalError(case["number"], case["name"])
-    assert is_invalid_sql(error) == case["invalid"]  # as from a driver that hides the SQLSTATE
+    assert sqlerror.is_invalid_sql(error) == case["invalid"]  # as from a driver that hides the SQLSTATE
     vars(error)["sqlstate"] = case["state"]
-    assert is_invalid_sql(error) == case["invalid"]
+    assert sqlerror.is_invalid_sql(error) == case["invalid"]
+
+
+@pytest.mark.parametrize("case", ERRORS, ids=lambda case: case["name"])
+def test_class_of_error(case: dict[str, Any]) -> None:
+    error = pymysql.OperationalError(case["number"]) if "number" in case else psycopg.errors.lookup(case["state"])()
+    code = sqlerror.error_code(error)
+    conflict = sqlerror.CONFLICTS.get(code)
+    assert ("other" if conflict == "" else conflict) == case.get("conflict")
+    assert sqlerror.is_disconnection(error) == ("disconnects" in case)
+    assert sqlerror.can_follow_commit(error) == ("ambiguous" in case)
+    assert (code in sqlerror.REPORTS_ROLLBACK) == ("rollback" in case)
 
 
 @pytest.mark.parametrize("uri", IDENTITIES["nodes"] + IDENTITIES["others"] + IDENTITIES["unrelated"])

@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import cluster from "node:cluster";
 import { once } from "node:events";
-import { chmodSync, mkdtempSync, rmSync } from "node:fs";
+import { chmodSync, chownSync, mkdtempSync, rmSync } from "node:fs";
 import { Agent, type IncomingMessage, type RequestListener, request } from "node:http";
 import { connect } from "node:net";
 import { tmpdir } from "node:os";
@@ -335,8 +335,16 @@ test("workers on one port pass a call to its holder, but not one to another addr
   assert.deepEqual((await send(other, port, { tickets, end: "prepare" })).words, ["1", RECEIPT]);
 
   // Make the socket directory accessible to other users, which must disable forwarding.
-  chmodSync(join(TMPDIR, `concordat-node-${process.getuid?.()}`), 0o777);
+  const directory = join(TMPDIR, `concordat-node-${process.getuid?.()}`);
+  chmodSync(directory, 0o777);
   assert.equal((await send(other, port, { tickets })).words?.[0], "elsewhere");
+
+  // So must another owner. Only root can arrange that.
+  if (process.getuid?.() === 0) {
+    chmodSync(directory, 0o700);
+    chownSync(directory, 1, 1);
+    assert.equal((await send(other, port, { tickets })).words?.[0], "elsewhere");
+  }
 });
 
 // The database reports only whether the branch has ever written. An earlier call's write must not be blamed on a shared

@@ -22,7 +22,7 @@ import knex from "knex";
 import mysql from "mysql2";
 import pg from "pg";
 import { DataSource } from "typeorm";
-import { database, listen, listenAsService, RECEIPT, serve, signed, summary } from "./support.js";
+import { coordinator, database, listen, listenAsService, RECEIPT, serve, signed, summary } from "./support.js";
 
 test("the events of a request's body keep its context", async (t) => {
   const { pool } = database();
@@ -124,6 +124,33 @@ test("a callback watches the branch that has written, not an earlier one on a re
   await concordat.waitForCallbacks();
   assert.match(replica.log.join(), /name_branch\(false, false\)/);
   assert.match(primary.log.join(), /name_branch\(true, true\).*branch_outcome/);
+});
+
+test("a missing marker runs a rollback callback only while the marker is sure to be kept", async (t) => {
+  const now = performance.now.bind(performance);
+  let skew = 0;
+  t.mock.method(performance, "now", () => now() + skew);
+
+  for (const [delay, expected] of [
+    [0, 1],
+    [121_000, 0],
+  ] as const) {
+    const { pool } = database((text) => {
+      if (!text.includes("branch_outcome")) return undefined;
+      skew += delay;
+      return ["absent"];
+    });
+    const callback = t.mock.fn();
+    const call = await serve(t, async (_req, res) => {
+      await pool.query("UPDATE t");
+      concordat.afterRollback(callback);
+      res.end();
+    });
+
+    await call();
+    await concordat.waitForCallbacks();
+    assert.equal(callback.mock.callCount(), expected);
+  }
 });
 
 test("a local rollback drops its own callbacks, but never silently those of another task", async (t) => {
@@ -360,6 +387,18 @@ test("outside work cannot use a connection of the run", async (t) => {
   assert.match(String(await call()), /^500,failed rollback-only,.*use the pool in outside/);
 });
 
+test("a run cannot use a connection of another run", async (t) => {
+  const { client } = await coordinator(t);
+  const { pool, log } = database();
+  await client.transaction(async () => {
+    const connection = await pool.connect();
+    const other = () => client.transaction(() => connection.query("UPDATE t"));
+    await assert.rejects(concordat.outside(other), /belongs to another request/);
+    connection.release();
+  });
+  assert.ok(!log.includes("UPDATE t"));
+});
+
 test("parameters may be reused as soon as the statement is given", async (t) => {
   const { pool, options } = database();
   const query = t.mock.method((options.Client as typeof pg.Client).prototype, "query");
@@ -592,6 +631,8 @@ test("wrong options are refused by name", async () => {
   assert.throws(() => middleware({ signingKeys: ["short"] }), /signingKeys must be at least 32/);
   assert.throws(() => middleware({ incoming: "refused" as never }), /incoming must be/);
   assert.throws(() => middleware({ isolation: "'" as never }), /isolation must be/);
+  assert.throws(() => middleware({ serviceName: "a;read-only" }), /serviceName must be/);
+  assert.throws(() => middleware({ maxHolds: -1 }), /maxHolds must be/);
   assert.throws(() => middleware({ maxTimeout: 0 }), /maxTimeout must be 1 to 60000/);
   assert.throws(() => wrap(new pg.Pool(), { participant: "a'" }), /participant must be/);
   await assert.rejects(

@@ -47,7 +47,7 @@ export function database(onStatement: (text: string) => unknown = () => {}) {
       const run = /.*begin_branch\('(.*?)'/.exec(log.join())?.[1];
       const result = { rows: text.includes("name_branch") ? [[`shop=${run}:q`]] : [] };
       if (Array.isArray(row)) result.rows.push(row);
-      if (text.includes("branch_outcome")) result.rows.push(["committed"]);
+      else if (text.includes("branch_outcome")) result.rows.push(["committed"]);
       return new Promise((resolve) => this.answer(() => (callback ? callback(null, result) : resolve(result))));
     }
   }

@@ -96,6 +96,11 @@ class SpringTransactionsTest {
             return new CompletableFuture<>();
         }
 
+        public CompletableFuture<String> failAfter(Runnable work) {
+            work.run();
+            return CompletableFuture.failedFuture(new IOException("declined"));
+        }
+
         public void run(Action<Exception> work) throws Exception {
             work.run();
         }
@@ -213,6 +218,14 @@ class SpringTransactionsTest {
 
         decline(() -> CompletableFuture.runAsync(Concordat.propagate(() -> H2.insert(source, "declined")))
                 .join());
+        assertThat(H2.rows(source)).isEmpty();
+    }
+
+    @Test
+    void aFailedFutureRollsBack() {
+        assertThatThrownBy(
+                        () -> shop.failAfter(() -> annotated.save("declined")).join())
+                .hasRootCauseMessage("declined");
         assertThat(H2.rows(source)).isEmpty();
     }
 
