@@ -73,6 +73,9 @@ var secondCallCases = []Case{
 		c.Check(strings.Count(prepared, run.ID+":") == 1, "only the ordinary branch of %s should be left prepared: %s", run.ID, prepared)
 		run.Release()
 	}},
+	{Name: "L3/a request cannot become independent after its first statement", Once: true, Run: func(c *C) {
+		c.Serve(c.Row("a").Add(1), Op("independent")).Fails(Any, "already used")
+	}},
 	{Name: "L3/an independent route needs no code in its handler", Run: func(c *C) {
 		x, y, z := c.Row("b"), c.Row("b"), c.Row("b")
 		route := c.App.URL + "/independent"
@@ -274,6 +277,14 @@ var routeCases = []Case{
 		c.Post("/refused", nil, booking).OK()
 		x.Is(90)
 		y.Is(110)
+	}},
+	{Name: "L11/a path with a dot segment cannot join a transaction", Layer: AdapterRule, Run: func(c *C) {
+		for _, path := range []string{"/run/../refused", "/refused/../run", "/./run", "/./ignored"} {
+			r := c.NewRun().Post(path, c.Never("the handler runs"))
+			if rejectedByFramework := r.Status == http.StatusBadRequest; !rejectedByFramework {
+				r.Answers(403, "refused").Says("routers disagree")
+			}
+		}
 	}},
 	{Name: "L11/a route or a transaction sets the isolation level", BothRoles: true, Run: func(c *C) {
 		x := c.Row("a")

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"crypto/tls"
 	"crypto/x509"
+	"encoding/json"
 	"encoding/pem"
 	"fmt"
 	"math"
@@ -223,6 +224,14 @@ var submitCases = []Case{
 		c.Transaction(k.add()).OK()
 		k.is(c, "2")
 	}},
+	{Name: "cluster/a payload that no caller would submit is refused", Once: true, Run: func(c *C) {
+		add := counter(Unique("key")).add()
+		c.Script(add).Fails("no-transaction")
+		c.Serve(add).Fails(Any, "payload")
+	}},
+	{Name: "cluster/a second payload for one participant is refused, and not dropped", Once: true, Run: func(c *C) {
+		c.Transaction(c.Row("a").Add(1), counter(Unique("key")).add(), counter(Unique("key")).add()).Fails(Any)
+	}},
 	{Name: "cluster/a refused payload aborts the run", Layer: DatabaseRule, Run: func(c *C) {
 		x, y := c.Rows()
 		r := c.Transaction(x.Add(1), c.Call(y.Add(1)), votesNo).Fails("aborted", "unheard-of")
@@ -272,6 +281,7 @@ var submitCases = []Case{
 		for _, failure := range []*Message{
 			nil, {Status: 429}, {Status: 502, Body: []byte("<html>")}, {Status: 503}, {Status: 504},
 			nodeError(409, "A_NEW_REASON", "RESEND"), rejection(400, "A_NEW_REASON", "RESEND"),
+			{Status: 200, Body: []byte(`{"outcome": "ABORT"}` + strings.Repeat(" ", 100)), BreaksOff: true},
 		} {
 			x := c.Row("a")
 			p := proxy(c, on{submit: first(c, func(*Message) *Message { return failure })})
@@ -321,12 +331,31 @@ var submitCases = []Case{
 	}},
 	{Name: "cluster/a run that may have committed is neither retried nor reported as failed", Once: true, Run: func(c *C) {
 		// A proxy's 403 is no rejection: only a node knows that the try has had no effect.
-		for _, failure := range []*Message{nodeError(400, "EXPIRED", "RETRY"), {Status: 403}} {
+		for _, failure := range []*Message{nodeError(400, "EXPIRED", "RETRY"), {Status: 403}, Reply(200), Reply(200).With("outcome", "UNDECIDED")} {
 			x := c.Row("a")
 			p := proxy(c, on{submit: func(int, *Message) *Message { return failure }, release: func(int, *Message) *Message { return Reply(200) }})
 			p.transaction(x.Add(1)).Fails("unknown-outcome").Ran(1)
 
 			c.ToNode(p.sent(submit)[0])
+			x.Becomes(101)
+		}
+	}},
+	{Name: "cluster/an earlier conflict does not hide an unknown outcome at the deadline", Once: true, Run: func(c *C) {
+		p := proxy(c, on{submit: func(int, *Message) *Message { return Reply(http.StatusBadGateway) }, release: func(int, *Message) *Message { return Reply(200) }})
+		retried := Transaction(c.InRun(1, c.Replies(409, "failed conflict")), counter(Unique("key")).add())
+		c.Script(p.with(retried.With("deadline", 2**Short))).Fails("unknown-outcome").Ran(2)
+	}},
+	{Name: "cluster/no later answer takes back a commit that the Release has reported", Once: true, Run: func(c *C) {
+		for _, later := range []*Message{Reply(200), Reply(200).With("outcome", "ABORT"), rejection(400, "EXPIRED", "RETRY")} {
+			x := c.Row("a")
+			p := proxy(c, on{submit: func(n int, request *Message) *Message {
+				if n > 1 {
+					return later
+				}
+				c.ToNode(request)
+				return nodeError(500, "", "FAIL")
+			}})
+			p.transaction(c.Call(x.Add(1))).OK().Ran(1)
 			x.Becomes(101)
 		}
 	}},
@@ -406,6 +435,37 @@ var endCases = []Case{
 		}})
 		p.transaction(x.Add(1), AfterCommit(c.Never("the callback runs")), AfterRollback(c.Never("a rollback is reported"))).Fails("unknown-outcome", "HEURISTIC_MAYBE_MIXED").Ran(1)
 		x.Is(101)
+	}},
+	{Name: "cluster/a heuristic outcome is unknown, in whichever answer it arrives", Once: true, Run: func(c *C) {
+		const mixed = "HEURISTIC_MAYBE_MIXED"
+		decided := func(outcome string) *Message {
+			return Reply(200).With("outcome", outcome).With("heuristic", mixed).With("reason", map[string]string{"code": "CONFLICT"})
+		}
+		add := counter(Unique("key")).add()
+
+		for _, outcome := range []string{"COMMIT", "ABORT"} {
+			answer := func(int, *Message) *Message { return decided(outcome) }
+			used := func(int, *Message) *Message {
+				return Reply(200).With("transaction", json.RawMessage(decided(outcome).Body))
+			}
+			p := proxy(c, on{submit: answer, get: answer, check: used})
+			p.transaction(add).Fails("unknown-outcome").Ran(1)
+			c.Script(p.with(Op("submit", add))).Fails("unknown-outcome")
+			c.Script(p.with(chosen(Unique(IDPrefix)))).Fails("unknown-outcome").Ran(0)
+			if r := c.Script(p.with(Op("get").With("id", Unique(IDPrefix)))); r.Last() != "UNDECIDED" {
+				r.Fails("unknown-outcome")
+			}
+		}
+
+		x := c.Row("a")
+		p := proxy(c, on{submit: func(n int, request *Message) *Message {
+			if response := c.ToNode(request); n > 1 {
+				return response.With("heuristic", mixed)
+			}
+			return nodeError(500, "", "FAIL")
+		}})
+		p.transaction(c.Call(x.Add(1))).Fails("unknown-outcome").Ran(1)
+		x.Becomes(101)
 	}},
 	{Name: "cluster/a rejection does not undo a copy of the Submit that has committed", Layer: ProtocolRule, Run: func(c *C) {
 		x, y := c.Rows()

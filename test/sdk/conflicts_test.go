@@ -143,6 +143,12 @@ var conflictCases = []Case{
 			x.Is(107)
 		}
 	}},
+	{Name: "L5/a statement that limits its own wait still has other conflicts", Once: true, On: onPostgres, Run: func(c *C) {
+		x := c.Row("a")
+		overwrite := c.InRun(1, c.Then(func() { c.A.Do(c, x.Update(1)) }))
+		c.Script(Transaction(x.Read(), overwrite, Try(Query("a", x.Select()+" FOR UPDATE NOWAIT"))).With("isolation", "repeatable-read")).OK("101", "ok").Ran(2)
+		x.Is(101)
+	}},
 	{Name: "L5/a lost conflict runs the function again", BothRoles: true, Run: func(c *C) {
 		x, y := c.Rows()
 		_, release := y.Hold()

@@ -319,6 +319,12 @@ var chosenIDCases = []Case{
 		c.Script(p.with(Op("get").With("id", id))).OK("UNDECIDED")
 		c.Script(p.with(chosen(id, x.Add(1)))).Fails("already-committed").Ran(0)
 	}},
+	{Name: "L10/an id that is undecided until the deadline has an unknown outcome", Once: true, Run: func(c *C) {
+		id := Unique(IDPrefix)
+		p := proxy(c, on{check: func(int, *Message) *Message { return Reply(200).With("transaction", undecided(id)) }})
+		p.transaction().OK() // creating the client must not use up the deadline
+		c.Script(p.with(chosen(id).With("deadline", *Short))).Fails("unknown-outcome").Ran(0)
+	}},
 	{Name: "L10/a failed Check is an unknown outcome only if the id may commit", Once: true, Run: func(c *C) {
 		id := Unique(IDPrefix)
 		denied := rejection(403, "PERMISSION_DENIED", "FAIL")

@@ -1,9 +1,11 @@
 package sdk
 
 import (
+	"fmt"
 	"net/http"
 	"regexp"
 	"strings"
+	"sync/atomic"
 	"time"
 )
 
@@ -12,6 +14,16 @@ const secretInQuery = "hunter2"
 func keepsSecret(c *C, r Result) {
 	c.Helper()
 	c.Check(!strings.Contains(r.Error.Message, secretInQuery), "the error shows the query string: %s", r.Error.Message)
+}
+
+// inventedReceipts returns the value of a header that answers a request with n different receipts.
+func inventedReceipts(c *C, request *Message, n int) string {
+	h := c.Sent(request)
+	value := fmt.Sprint(n)
+	for i := range n {
+		value += fmt.Sprintf(" p=%s:%s:q%d", h.ID, h.Run, i)
+	}
+	return value
 }
 
 var headerCases = []Case{
@@ -106,7 +118,7 @@ var headerCases = []Case{
 	}},
 	{Name: "headers/a caller cannot commit after a failure, whatever the status", Layer: ProtocolRule, Run: func(c *C) {
 		for _, status := range []int{200, 500} {
-			for failure, kind := range map[string]string{"missing-receipt": "missing-receipt", "rollback-only": "rollback-only", "in-a-new-way": "rollback-only"} {
+			for failure, kind := range map[string]string{"missing-receipt": "missing-receipt", "rollback-only": "rollback-only", "in-a-new-way": "rollback-only", "second-call o'rders": "rollback-only"} {
 				c.Transaction(c.Row("a").Add(1), Try(c.Replies(status, "failed "+failure))).Fails(kind).Yields(kind)
 			}
 		}
@@ -123,20 +135,35 @@ var headerCases = []Case{
 	{Name: "headers/invalid receipts are missing receipts", Layer: ProtocolRule, Run: func(c *C) {
 		for _, values := range [][]string{
 			{}, {""}, {"none", "none"}, {"1 p=RUN:q", "1 p=RUN:r"}, {"0"}, {"1"}, {"2 p=RUN:q"}, {"1 p=RUN:q p=RUN:r"}, {"none p=RUN:q"}, {"p=RUN:q"}, {"1  p=RUN:q"},
-			{"1 p=other:Run45678:q"}, {"1 p=RUN0:q"}, {"1 p=RUN:"}, {"1 P=RUN:q"}, {"1 RUN:q"}, {"1 p=RUN:q'"}, {"1 p=RUN:" + strings.Repeat("q", 65)},
+			{"1 p=other:Run45678:q"}, {"1 p=ID:Run45678:q"}, {"1 p=RUN0:q"}, {"1 p=RUN:"}, {"1 P=RUN:q"}, {"1 RUN:q"}, {"1 p=RUN:q'"}, {"1 p=RUN:" + strings.Repeat("q", 65)},
 			{"65" + strings.Repeat(" p=RUN:q", 65)},
+			{"none;read=P"}, {"none;hold=" + foreignTicket("unasked")},
 		} {
 			service := c.Listen(func(request *Message) *Message {
 				h := c.Sent(request)
 				var receipts []string
 				for _, value := range values {
-					receipts = append(receipts, strings.ReplaceAll(value, "RUN", h.ID+":"+h.Run))
+					receipts = append(receipts, strings.NewReplacer("RUN", h.ID+":"+h.Run, "ID", h.ID).Replace(value))
 				}
 				return Reply(200, receipts...)
 			})
 			r := c.Transaction(Try(Call(service)))
 			c.Check(r.Error.Kind == "missing-receipt" && r.Last() == "missing-receipt", "%q: %v", values, r.Message)
 		}
+	}},
+	{Name: "headers/a service fails instead of returning more than 64 receipts", Once: true, Run: func(c *C) {
+		full := Call(c.Listen(func(request *Message) *Message { return Reply(200, inventedReceipts(c, request, 64)) }))
+		c.Serve(c.Row("a").Add(1), full).Answers(500, "failed rollback-only").Says("64")
+
+		holding := c.Listen(func(request *Message) *Message {
+			if request.HasParameter("end") {
+				return Reply(200, inventedReceipts(c, request, 64)+";hold=stock@done")
+			}
+			return Reply(200, "none;hold="+foreignTicket("stock"))
+		})
+		run := c.NewHoldingRun()
+		run.Call(c.Row("a").Add(1), Call(holding)).OK()
+		run.End("prepare").Answers(500, "failed rollback-only").Says("64")
 	}},
 	{Name: "headers/a receipt that arrives twice counts once", Layer: ProtocolRule, Run: func(c *C) {
 		x := c.Row("a")
@@ -184,6 +211,38 @@ var headerCases = []Case{
 			})
 			c.Transaction(Call(proxy+"/orders", x.Add(1))).OK()
 			x.Is(101)
+		}
+	}},
+	{Name: "headers/the receipts of a redirect count", Layer: ProtocolRule, Run: func(c *C) {
+		for _, status := range []int{301, 302, 303, 307, 308} {
+			x := c.Row("a")
+			service := c.Listen(func(request *Message) *Message {
+				if request.Path != "/orders" {
+					return Reply(200, "none")
+				}
+				response := c.Forward(request)
+				response.Status = status
+				response.Header.Set("Location", "/orders/7")
+				return response
+			})
+			c.Transaction(Call(service+"/orders", x.Add(1))).OK()
+			x.Is(101)
+		}
+	}},
+	{Name: "headers/a redirect to another host or port gets no signed header", Layer: AdapterRule, Run: func(c *C) {
+		var location atomic.Pointer[string]
+		redirects := func(request *Message) *Message {
+			if request.Path == "/orders" {
+				return &Message{Status: http.StatusTemporaryRedirect, Header: http.Header{"Location": {*location.Load()}}}
+			}
+			c.Check(c.Sent(request).ID == "", "the header has reached %s", *location.Load())
+			return Reply(200)
+		}
+
+		service := c.Listen(redirects)
+		for _, origin := range []string{strings.Replace(service, "127.0.0.1", "localhost", 1), c.Listen(redirects)} {
+			location.Store(new(origin + "/stranger"))
+			c.Transaction(Call(service + "/orders")).Fails(Any)
 		}
 	}},
 	{Name: "headers/a permanent move needs no receipts", Layer: AdapterRule, Run: func(c *C) {

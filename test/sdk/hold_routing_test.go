@@ -27,6 +27,16 @@ func atPrepare(c *C, h Handler) string {
 	})
 }
 
+// endsWith returns a call of a service "stock" that begins a hold, and gives this answer to the request that ends it.
+func endsWith(c *C, answer *Message) Step {
+	return Call(c.Listen(func(request *Message) *Message {
+		if request.HasParameter("end") {
+			return answer
+		}
+		return Reply(200, "none;hold="+foreignTicket("stock"))
+	}))
+}
+
 var seekCases = []Case{
 	{Name: "H4/calls find their holder among two replicas behind a round-robin balancer", Once: true, Run: func(c *C) {
 		orders := roundRobin(c, c.App, replica(c)) + "/run"
@@ -197,6 +207,13 @@ var holdEndCases = []Case{
 			x := c.Row("a")
 			liar := c.Replies(200, "none;hold="+ServiceName+"@"+state)
 			c.Holding(c.Call(x.Add(1)), liar).Fails("missing-receipt")
+			x.Unlocked()
+
+			// With an error status, a library may also ignore the ticket.
+			liar = c.Replies(404, "none;hold="+ServiceName+"@"+state+";read-only")
+			if r := c.Holding(c.Call(x.Add(1)), Try(liar)); r.Error.Kind == "" {
+				x.Is(101)
+			}
 		}
 	}},
 	{Name: "H5/a prepare without an answer is retried in a new run", Layer: ProtocolRule, Run: func(c *C) {
@@ -236,10 +253,29 @@ var holdEndCases = []Case{
 			c.Holding(c.Row("a").Add(1), Call(service)).Fails("rollback-only")
 		}
 	}},
+	{Name: "H5/a prepare does not count with an error status or a malformed answer", Once: true, Run: func(c *C) {
+		const done = ";hold=stock@done"
+		for _, answer := range []*Message{Reply(404, "none"+done), Reply(200, "1 p=other:Run45678:q"+done), Reply(200, "none;read=P"+done)} {
+			c.Holding(c.Row("a").Add(1), endsWith(c, answer)).Fails(Any).Ran(1)
+		}
+	}},
+	{Name: "H5/a prepare without the service's ticket does not succeed", Once: true, Run: func(c *C) {
+		r := c.NewHoldingRun().End("prepare")
+		c.Check(r.Receipts() == lostHold, "want %q, got %v", lostHold, r.Message)
+	}},
+	{Name: "H5/a call cannot return a ticket for the service that waits for it", Once: true, Run: func(c *C) {
+		liar := c.Replies(200, "none;hold="+foreignTicket(ServiceName))
+		c.NewHoldingRun().Call(c.Row("a").Add(1), Try(liar)).Answers(500, "failed missing-receipt")
+	}},
 	{Name: "H5/an error of the prepare fails the run", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {
 		x, y := c.Rows()
 		duplicate := c.Call(Exec("b", "INSERT INTO deferred VALUES ("+text(y.ID)+")"))
 		c.Holding(x.Add(1), c.Call(y.Add(1)), duplicate, duplicate).Fails("rollback-only").Ran(1)
+	}},
+	{Name: "H5/a hold ends although OPTIONS has no route that takes part", Once: true, Run: func(c *C) {
+		run := c.NewHoldingRun()
+		run.Call(c.Row("a").Add(1)).OK()
+		send(c, "OPTIONS", "/refused", run.headerWith("OPTIONS", ";end=drop")).Answers(200, "none")
 	}},
 	{Name: "H5/a drop with any ticket ends the hold, and those that it began", Once: true, Run: func(c *C) {
 		x, y := c.Rows()

@@ -168,7 +168,7 @@ var choiceCases = []Case{
 		c.UseStrict()
 		c.Holding(c.Call(Try(c.Row("strict").Exec(1)))).Fails("rollback-only", "cannot hold").Ran(1)
 	}},
-	{Name: "H1/a service without a name takes the framework's, or refuses", Once: true, Thorough: true, Run: func(c *C) {
+	{Name: "H1/a service without a name takes the framework's, or refuses", Once: true, Run: func(c *C) {
 		run := c.NewHoldingRun()
 		run.App = c.StartApp(c.Pools, "SERVICE_NAME=")
 		if r := run.Call(Try(c.Row("a").Add(1))); r.Status == http.StatusOK {
@@ -187,7 +187,7 @@ var choiceCases = []Case{
 		output, err := app.CombinedOutput()
 		c.Check(err != nil && c.ctx.Err() == nil && strings.Contains(string(output), "cannot hold"), "the application has ended with %v: %s", err, output)
 	}},
-	{Name: "H1/with holding turned off a service prepares each call, and passes no tickets on", Once: true, Thorough: true, Run: func(c *C) {
+	{Name: "H1/with holding turned off a service prepares each call, and passes no tickets on", Once: true, Run: func(c *C) {
 		off := c.StartApp(c.Pools, "SERVICE_NAME=legacy", "MAX_HOLDS=0")
 		x, y := c.Rows()
 		c.Holding(c.Call(x.Add(1)), off.Call(y.Add(1)), c.Call(x.Add(1))).OK()
@@ -202,7 +202,7 @@ var choiceCases = []Case{
 		c.Holding(slices.Repeat([]Step{c.Call(x.Add(1))}, 100)...).OK().Ran(1)
 		x.Is(200)
 	}},
-	{Name: "H1/a hold has at most 256 steps", Once: true, Thorough: true, Alone: true, Run: func(c *C) {
+	{Name: "H1/a hold has at most 256 steps", Once: true, Alone: true, Run: func(c *C) {
 		x := c.Row("a")
 		run := c.NewHoldingRun()
 		for range 256 {

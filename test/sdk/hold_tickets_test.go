@@ -122,6 +122,14 @@ var ticketCases = []Case{
 		run.Commit(1)
 		x.Is(101)
 	}},
+	{Name: "H3/a step that the run's own hold has not issued prepares nothing", Once: true, Run: func(c *C) {
+		run := c.NewHoldingRun()
+		holder, _, _ := strings.Cut(run.Call(c.Row("a").Add(1)).OK().Parameter("hold"), ".")
+		run.Tickets[ServiceName] = holder + "." + foreignStep
+		run.Call(c.Never("the handler runs")).Answers(409, lostHold)
+		c.Check(run.End("prepare").Receipts() == lostHold, "the hold is prepared")
+		run.Release()
+	}},
 	{Name: "H3/a lost connection is a conflict", Layer: DatabaseRule, On: withSessions, Run: func(c *C) {
 		x := c.Row("a")
 		for _, next := range []func(*Run) Result{
@@ -246,6 +254,14 @@ var leakCases = []Case{
 		c.Holding(asAlice).OK("alice")
 		for range poolSize {
 			c.Script(visible).OK("nothing")
+		}
+	}},
+	{Name: "H3/leaks: a setting with a computed name does not reach the next call", Once: true, On: []Engine{Postgres}, Run: func(c *C) {
+		name := Unique("app.tenant")
+		set := Query("a", "SELECT set_config(lower('"+name+"'), 'alice', false)")
+		get := Query("a", "SELECT concat(current_setting('"+name+"', true))")
+		if r := c.Holding(c.Call(set), c.Call(get)); r.Error.Kind != "rollback-only" {
+			r.OK("")
 		}
 	}},
 	{Name: "H3/leaks: a role does not reach the next call", Layer: DatabaseRule, On: []Engine{Postgres}, Alone: true, Run: func(c *C) {

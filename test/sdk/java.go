@@ -179,6 +179,7 @@ var javaCases = []Case{
 		connection := func(steps ...Step) Step { return Op("connection", steps...).With("db", "a") }
 		c.Script(connection(Transaction(schema), Try(Transaction(schema, Fail(500))), schema).With("schema", "tenant")).OK("tenant", "tenant", "other", "tenant")
 		c.Script(connection(Transaction(schema, connection(schema))).With("schema", "tenant")).Fails("rollback-only", "overlap")
+		c.Script(connection(Transaction(connection(schema), schema)).With("schema", "tenant")).Fails("rollback-only", "from before this run")
 	}},
 	{Name: "JDBC/a branch can end in another default database than it began", On: []Engine{MariaDB, MySQL}, BothRoles: true, Run: func(c *C) {
 		c.UseStrict()

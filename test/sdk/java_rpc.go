@@ -74,7 +74,7 @@ func withParameters(call Step, list ...string) Step {
 	return call.With("parameters", parameters)
 }
 
-// commitsAndRollsBack is the short form that runs without -all.
+// commitsAndRollsBack is the short form of the cases that need -all.
 func commitsAndRollsBack(c *C) {
 	x, y := c.Rows()
 	rpc := rpcTo(c, c.App)
@@ -121,7 +121,7 @@ var javaRPCCases = []Case{
 		x.Is(101)
 		y.Is(102)
 	}},
-	{Name: "RPC/a method can ignore transactions, and a caller notices work that took no part", Only: withRPC, Thorough: true, Run: func(c *C) {
+	{Name: "RPC/a method can ignore transactions, and a caller notices work that took no part", Only: withRPC, Run: func(c *C) {
 		c.NewRun().Post("/ignored").OK("false", "false")
 		c.Transaction(Call(c.App.URL + "/ignored")).Fails("missing-receipt")
 	}},
@@ -133,7 +133,7 @@ var javaRPCCases = []Case{
 		c.Holding(future(x.Add(1)), Try(future(x.Add(10), Fail(500))), future(x.Add(1)), future(x.Add(1), x.Read())).OK("other", "103")
 		x.Is(103)
 	}},
-	{Name: "RPC/an asynchronous response fails with advice", Only: withRPC, Thorough: true, Run: func(c *C) {
+	{Name: "RPC/an asynchronous response fails with advice", Only: withRPC, Run: func(c *C) {
 		late := map[bool]string{true: "Late", false: "late"}[strings.HasSuffix(c.Variant, "grpc")]
 		c.Transaction(Try(rpcTo(c, c.App)(c.Row("a").Add(1)).With("how", late))).Fails("rollback-only", "asynchronous", "may have committed outside the transaction", "before the method returns")
 
@@ -174,7 +174,7 @@ var javaRPCCases = []Case{
 		// It cannot hide a failure of the run.
 		c.Transaction(x.Add(1), withParameters(rpc(Op("set_rollback_only")), "cluster=failsafe")).Fails("rollback-only", "on purpose")
 	}},
-	{Name: "Dubbo/calls whose receipts would be lost are refused, with advice that works", Only: withDubbo, Thorough: true, Run: func(c *C) {
+	{Name: "Dubbo/calls whose receipts would be lost are refused, with advice that works", Only: withDubbo, Run: func(c *C) {
 		rpc := rpcTo(c, c.App, c.Peer(c.Pools))
 		for _, parameter := range []string{"cluster=broadcast", "cluster=forking", "cluster=failback", "return=false"} {
 			c.Transaction(Try(withParameters(rpc(c.Never("the handler runs")), parameter))).Fails("rollback-only", "cannot take part", "Concordat.outside")
@@ -191,13 +191,13 @@ var javaRPCCases = []Case{
 		}
 		x.Is(104)
 	}},
-	{Name: "Dubbo/a conflict is retried although its handler throws an RpcException", Only: withDubbo, Thorough: true, Run: func(c *C) {
+	{Name: "Dubbo/a conflict is retried although its handler throws an RpcException", Only: withDubbo, Run: func(c *C) {
 		x := c.Row("a")
 		call := rpcTo(c, c.App)(x.Add(1), c.InRun(1, c.Replies(409, "failed conflict"))).With("how", "rpcException")
 		c.Transaction(call).OK().Ran(2)
 		x.Is(101)
 	}},
-	{Name: "Dubbo/a provider in the same JVM works in its caller's branch", Only: withDubbo, Thorough: true, BothRoles: true, Run: func(c *C) {
+	{Name: "Dubbo/a provider in the same JVM works in its caller's branch", Only: withDubbo, BothRoles: true, Run: func(c *C) {
 		x := c.Row("a")
 		inJVM := rpcTo(c)
 		c.Request(x.Add(10), inJVM(x.Add(10)), Fail(500)).Fails("other", "failed on purpose")
@@ -205,7 +205,7 @@ var javaRPCCases = []Case{
 		c.Request(Try(withParameters(inJVM(c.Never("the handler runs")), "async=true"))).Fails("rollback-only", "another thread")
 		x.Is(102)
 	}},
-	{Name: "Dubbo/an application without the library cannot return the receipts of the next", Only: withDubbo, Thorough: true, Run: func(c *C) {
+	{Name: "Dubbo/an application without the library cannot return the receipts of the next", Only: withDubbo, Run: func(c *C) {
 		c.Transaction(Op("rpc", c.Never("the handler runs")).With("how", "legacy")).Fails("other", "Add Concordat to legacy")
 	}},
 	{Name: "Dubbo/an excluded interface gets no header", Only: withDubbo, Thorough: true, BothRoles: true, Run: func(c *C) {
@@ -228,10 +228,10 @@ var javaRPCCases = []Case{
 		c.Holding(rpcTo(c, c.App)(x.Add(1)).With("deadline", *Short), Sleep(*Short)).OK().Ran(1)
 		x.Is(101)
 	}},
-	{Name: "gRPC/an exception after the response is a failure", Only: withGRPC, Thorough: true, Run: func(c *C) {
+	{Name: "gRPC/an exception after the response is a failure", Only: withGRPC, Run: func(c *C) {
 		c.Transaction(Try(rpcTo(c, c.App)(c.Row("a").Add(1)).With("how", "Fickle"))).OK("other")
 	}},
-	{Name: "gRPC/a stream is refused, with advice that works", Only: withGRPC, Thorough: true, Run: func(c *C) {
+	{Name: "gRPC/a stream is refused, with advice that works", Only: withGRPC, Run: func(c *C) {
 		c.UseStrict()
 		x := c.Row("strict")
 		stream := rpcTo(c, c.App)(x.Exec(1)).With("how", "stream")

@@ -117,6 +117,33 @@ var overlapCases = []Case{
 		c.Request(rolledBack("a", user.Read(), separate(writer))).OK("100", "100", "other")
 		x.Is(103)
 	}},
+	{Name: "L1/overlap: a read beside a writer that has failed succeeds, or fails the run", Once: true, On: onPostgres, Run: func(c *C) {
+		x := c.Row("a")
+		failed := Begin("a", x.Add(1), Try(Query("a", "SELECT 1/0")), Try(separate(Begin("a", x.Read()))), Fail(500))
+		if r := c.Transaction(Try(failed)); serialized(r) {
+			r.Yields("100", "ok", "other")
+		}
+	}},
+	{Name: "L1/overlap: a change of the session does not run beside a writer", Once: true, On: onPostgres, Run: func(c *C) {
+		x := c.Row("a")
+		set := separate(Begin("a", Exec("a", "SET work_mem = '5MB'")))
+		c.Transaction(Begin("a", x.Add(1), Try(set))).Fails("rollback-only", "overlap")
+	}},
+	{Name: "L1/overlap: a transaction whose read has failed beside a writer commits no write", Once: true, On: onPostgres, Run: func(c *C) {
+		x, y := c.Row("a"), c.Row("a")
+		writer := separate(Begin("a", x.Add(1), outer("a", Try(Query("a", "SELECT 1/0")))))
+		if r := c.Transaction(Try(Begin("a", y.Read(), writer, y.Add(1)))); serialized(r) {
+			x.Is(101)
+		}
+	}},
+	{Name: "L1/overlap: a savepoint does not replace that of a writer with the same name", Once: true, On: onInnoDB, Run: func(c *C) {
+		x := c.Row("a")
+		set := Exec("a", "SAVEPOINT both_use")
+		writer := Begin("a", x.Add(1), set, x.Add(2), Try(separate(Begin("a", set))), Exec("a", "ROLLBACK TO SAVEPOINT both_use"))
+		if serialized(c.Transaction(writer)) {
+			x.Is(101)
+		}
+	}},
 	{Name: "L1/overlap: a reader keeps its savepoints across another reader", Layer: ProtocolRule, Run: func(c *C) {
 		x := c.Row("a")
 		c.Transaction(Begin("a", x.Read(), rolledBack("a", x.Read(), separate(Begin("a", x.Read())), x.Add(1)), x.Add(2))).OK()

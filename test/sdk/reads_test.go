@@ -78,15 +78,10 @@ var protectedReadCases = []Case{
 		c.Holding(Try(get), c.Call(x.Add(1))).Fails("second-call", "failed call").Ran(1)
 	}},
 	{Name: "L3/reads: a failed call cannot go on if the answer to its drop is lost", Once: true, Run: func(c *C) {
-		stock := c.Listen(func(request *Message) *Message {
-			if request.HasParameter("end") {
-				return Reply(502)
-			}
-			return Reply(200, "none;hold="+foreignTicket("stock"))
-		})
-
-		r := c.NewHoldingRun().Call(Call(stock), Fail(404))
-		c.Check(r.Receipts() == lostHold, "want %q, got %v", lostHold, r.Message)
+		for _, answer := range []*Message{nil, Reply(502), Reply(200), Reply(200, "none;read=P"), Reply(409, lostHold)} {
+			r := c.NewHoldingRun().Call(endsWith(c, answer), Fail(404))
+			c.Check(r.Receipts() == lostHold, "want %q, got %v", lostHold, r.Message)
+		}
 	}},
 	{Name: "L3/reads: the drop of a hold that has ended cannot report its reads", Once: true, Run: func(c *C) {
 		run := c.NewHoldingRun()
@@ -96,6 +91,19 @@ var protectedReadCases = []Case{
 		run.Tickets[ServiceName] = ticket
 		r := run.End("drop")
 		c.Check(r.Receipts() == lostHold, "want %q, got %v", lostHold, r.Message)
+	}},
+	{Name: "L3/reads: a drop during a call does not hide the reads of that call", Once: true, Run: func(c *C) {
+		run := c.NewHoldingRun()
+		run.Post("/"+protectedLevel(c), c.Row("a").Read()).OK()
+
+		read := c.Event("the second call has read")
+		header := run.Header()
+		second := []Step{c.Row("b").Read(), c.Then(func() { read.Set(); linger() })}
+		c.Go(func() { _, _ = c.App.Post(c.Context(), "/"+protectedLevel(c), header, second...) }) // the drop may cancel it
+		read.Wait()
+
+		r := run.End("drop")
+		c.Check(strings.HasPrefix(r.Receipts(), "failed ") || strings.Contains(r.Parameter("read"), c.B.Participants[0]), "%v", r.Message)
 	}},
 	{Name: "L3/reads: a failed call that has lost its connection does not hide its reads", Layer: DatabaseRule, On: withSessions, Run: func(c *C) {
 		for _, run := range []*Run{c.NewRun(), c.NewHoldingRun()} {

@@ -36,7 +36,7 @@ var reasonCases = []Case{
 			return run.receive(header, c.Post("/run", header, c.Row("a").Add(1), Fail(status)))
 		}
 
-		for _, status := range []int{http.StatusSeeOther, http.StatusTemporaryRedirect} {
+		for _, status := range []int{301, 302, 303, 307, 308} {
 			call(status).Answers(500, "failed rollback-only").Says("redirect")
 		}
 		call(http.StatusNotFound).Answers(404, "none")

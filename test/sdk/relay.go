@@ -69,5 +69,31 @@ func losesNextCommit(c *C) (pools Pools, arm Step) {
 	return pools, c.Then(func() { armed.Store(true) })
 }
 
+// misspelling returns pools in which "b" passes a relay. That changes the word of the latest call to misspell in all
+// statements, and counts them. The empty word changes nothing.
+func misspelling(c *C) (pools Pools, misspell func(word string) (count *atomic.Int64)) {
+	type target struct {
+		word  []byte
+		count atomic.Int64
+	}
+	var current atomic.Pointer[target]
+	misspell = func(word string) *atomic.Int64 {
+		t := &target{word: []byte(word)}
+		current.Store(t)
+		return &t.count
+	}
+	misspell("")
+
+	pools = c.Pools
+	pools.B.Port, _ = lossyRelay(c, pools.B.Port, func(request []byte) bool {
+		if t := current.Load(); len(t.word) > 0 && bytes.Contains(request, t.word) {
+			copy(request, bytes.ReplaceAll(request, t.word, bytes.Repeat([]byte("x"), len(t.word))))
+			t.count.Add(1)
+		}
+		return false
+	})
+	return pools, misspell
+}
+
 // deadReplica is a URL at which every connection is refused.
 const deadReplica = "http://127.0.0.1:2"

@@ -59,6 +59,15 @@ var requestCases = []Case{
 		c.Request(Begin("a", x.Add(1), rolledBack("a", x.Add(2)), Begin("a", x.Add(4))), rolledBack("a", Begin("a", x.Add(8)))).OK()
 		x.Is(105)
 	}},
+	{Name: "L1/a savepoint does not outlive its local transaction", Layer: DatabaseRule, On: onInnoDB, Run: func(c *C) {
+		x := c.Row("a")
+		first := Begin("a", Exec("a", "SAVEPOINT earlier"), x.Add(1))
+		c.Transaction(first, Try(Begin("a", Exec("a", "ROLLBACK TO SAVEPOINT earlier")))).OK("other")
+		x.Is(101)
+
+		c.Transaction(Begin("a", x.Add(1), Exec("a", "SAVEPOINT Own"), x.Add(10), Exec("a", "ROLLBACK TO own"))).OK()
+		x.Is(102)
+	}},
 	{Name: "L1/a caught error does not end the branch", BothRoles: true, Run: func(c *C) {
 		x := c.Row("a")
 		c.Request(Try(Query("a", "SELECT nothing")), x.Add(1), Try(x.Insert(7)), Try(Exec("a", "DELETE FROM nothing")), Try(Begin("a", x.Add(2), x.Insert(7))), x.Add(4)).
@@ -208,6 +217,21 @@ var requestCases = []Case{
 		c.Request(x.Add(1), Transaction(x.Add(2), x.Read()), c.Then(func() { x.Is(100) })).OK("103")
 		x.Is(103)
 	}},
+	{Name: "L1/a nested transaction function may repeat the hold option of its run", Once: true, Run: func(c *C) {
+		x := c.Row("a")
+		c.Holding(Holding(c.Call(x.Add(1)))).OK()
+		x.Is(101)
+	}},
+	{Name: "L1/a nested transaction function cannot raise the level after the first statement", Once: true, On: onPostgres, Run: func(c *C) {
+		x := c.Row("a")
+		c.Transaction(x.Add(1), Try(Transaction(x.Add(1)).With("isolation", "repeatable-read"))).Fails("rollback-only", "isolation")
+
+		level := Query("a", "SELECT current_setting('transaction_isolation')")
+		c.Transaction(Transaction(level).With("isolation", "repeatable-read")).OK("repeatable read")
+	}},
+	{Name: "L1/a nested transaction function does not begin in a run that has failed", Once: true, Run: func(c *C) {
+		c.Transaction(Op("set_rollback_only"), Transaction(c.Never("the function runs"))).Fails("rollback-only")
+	}},
 	{Name: "L1/the caller gets the error of a nested transaction function unchanged", Layer: ProtocolRule, Run: func(c *C) {
 		x := c.Row("a")
 		c.Transaction(x.Add(1), Transaction(x.Add(2), Fail(402))).Fails("other", "failed on purpose")
@@ -251,6 +275,9 @@ var responseCases = []Case{
 		for _, veto := range []Step{Op("set_rollback_only"), Try(c.Call(c.Row("b").Add(1), Op("set_rollback_only")))} {
 			c.Transaction(c.Row("a").Add(1), veto).Fails("rollback-only").Ran(1)
 		}
+	}},
+	{Name: "L2/setRollbackOnly is an error outside a run, where it could undo nothing", Once: true, Run: func(c *C) {
+		c.Script(Op("set_rollback_only")).Fails("no-transaction")
 	}},
 	{Name: "L2/a panic rolls back, also with open rows", Layer: AdapterRule, Run: func(c *C) {
 		for _, panics := range []Step{Op("panic"), Query("a", "SELECT 1 UNION ALL SELECT 2", Op("panic")), Begin("a", Op("panic"))} {

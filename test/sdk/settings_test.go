@@ -200,6 +200,14 @@ var tenantCases = []Case{
 		c.Transaction(computed).OK("alice")
 		c.Transaction(computed, Try(visibleDocuments("a"))).Fails("rollback-only", "literal")
 	}},
+	{Name: "L6/a local setting does not outlive its transaction if its statement also sets it for the session", Once: true, On: []Engine{Postgres}, Run: func(c *C) {
+		name := Unique("app.tenant")
+		set := Query("a", fmt.Sprintf("SELECT set_config('%s', 'session', false) || set_config('%[1]s', 'local', true)", name))
+		get := Query("a", "SELECT current_setting('"+name+"')")
+		if r := c.Transaction(onConnection("a", set, get)); r.Error.Kind != "rollback-only" {
+			r.OK("session")
+		}
+	}},
 	{Name: "L6/a hidden change of a setting needs a declared scope", Layer: DatabaseRule, On: onPostgres, BothRoles: true, Declares: true, Run: func(c *C) {
 		listed := newSetting(c, "")
 		for name, value := range map[string]string{"search_path": "tenant, public", "role": clerkRole(c.A), listed: "alice"} {

@@ -3,6 +3,7 @@ package sdk
 import (
 	"bytes"
 	"fmt"
+	"net/http"
 	"strconv"
 	"strings"
 )
@@ -22,6 +23,42 @@ func allOrNothing(r Result, rows ...*Row) {
 			row.Becomes(100)
 		}
 	}
+}
+
+// doesNotGuess makes each of the library's own queries fail in turn, on a connection that stays usable.
+func doesNotGuess(c *C) {
+	pools, misspell := misspelling(c)
+	app := c.StartApp(pools)
+	in := func(run *Run) *Run { run.App = app; return run }
+
+	// Without the answer, a later write could lose an update.
+	misspell("protected_reads")
+	for _, end := range []Step{Op("active"), Fail(404)} {
+		r := in(c.NewRun()).Post("/"+protectedLevel(c), c.Row("b").Read(), end)
+		if runGoesOn := !strings.HasPrefix(r.Receipts(), "failed ") && r.Status != http.StatusInternalServerError; runGoesOn {
+			r.reads(c.B.Participants...)
+		}
+	}
+
+	// A call that may have written is not read-only.
+	misspell(c.Dialect("savepoint_has_written", "Handler_"))
+	run := in(c.NewHoldingRun())
+	r := run.Call(credit(c.Row("b"), 1))
+	c.Check(r.Status != http.StatusOK || !r.HasParameter("read-only"), "%v", r.Message)
+	run.End("drop")
+
+	// No callback runs until the outcome is known.
+	misspelled := misspell("branch_outcome")
+	x := c.Row("b")
+	j := &journal{c: c}
+	run = in(c.NewRun())
+	run.Call(then(j.both("run"), x.Add(1))...).OK()
+	run.Commit(1)
+	x.Is(101)
+	asked := misspelled.Load()
+	c.Eventually("the service asks again", func() bool { return misspelled.Load() > asked })
+	misspell("")
+	j.becomes("run committed")
 }
 
 var sqlCases = []Case{
@@ -209,6 +246,7 @@ var sqlCases = []Case{
 			c.Request(y.Add(1), x.Add(1), session(c, "a"), kill).Fails(Any)
 		}
 	}},
+	{Name: "SQL/a question that the database does not answer is not settled by a guess", Layer: DatabaseRule, Run: doesNotGuess},
 	{Name: "SQL/a database that cannot take part says why", Once: true, Run: func(c *C) {
 		name, err := c.A.Server.Process.NewEmptyDatabase(c.Context())
 		c.Must(err)
