@@ -416,6 +416,25 @@ func TestErrorsOfTheLibrarysOwnStatements(t *testing.T) {
 	}
 }
 
+// A crashing server can send any error, so only a successful rollback proves that a one-phase commit has failed.
+func TestOnePhaseCommitWhoseRollbackFails(t *testing.T) {
+	for rollback, want := range map[error]error{nil: ErrConflict, postgresError("08006"): ErrUnknownOutcome} {
+		w := newWorld(t)
+		w.database.fail("COMMIT", postgresError("40001"))
+		w.database.fail("ROLLBACK", rollback)
+		_, err := w.Transaction(background, w.write, WithOnePhaseCommit(), WithMaxRetries(0))
+		is(t, err, want)
+	}
+}
+
+func TestMalformedReceiptOfTheDatabaseDoesNotReachSQL(t *testing.T) {
+	w := newWorld(t)
+	_, w.db = openDatabase(t, w.journal, "o'rders")
+	_, err := w.Transaction(background, w.write)
+	mentions(t, err, "malformed receipt")
+	equal(t, "statements", w.matching("mark_branch"), "")
+}
+
 // A level ends up in the SQL that begins a branch.
 func TestUnknownIsolationLevelIsRefused(t *testing.T) {
 	w := newWorld(t)
