@@ -24,6 +24,8 @@ func rpcVariants() []Variant {
 			"headers/the header is valid only with its method":           noMethod,
 			"L4/a successful request that should write*":                 noMethod,
 			"L11/a route can ignore*":                                    noMethod,
+			"L11/a path with a dot segment*":                             noURL,
+			"H5/a hold ends although OPTIONS*":                           noMethod,
 			"L2/a panic after the status*":                               noBody,
 			"L2/the response is held*":                                   noBody,
 			"L2/a flush*":                                                noBody,
