@@ -261,7 +261,8 @@ public final class Session {
             if (command.verb().equals("savepoint")) {
                 known.add(command.name());
             } else if (!known.contains(command.name())) {
-                throw new SQLException("SAVEPOINT " + command.name() + " does not exist", "42000", 1305);
+                throw new SQLException(
+                        "savepoint " + command.name() + " does not exist in this transaction", "42000", 1305);
             }
         }
     }
