@@ -4,7 +4,11 @@ import (
 	"errors"
 	"fmt"
 	"math"
+	"os"
+	"path/filepath"
 	"slices"
+	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -282,14 +286,23 @@ func TestRemovalSparesALaterMember(t *testing.T) {
 
 // A removed node whose identity is not revoked could join again.
 func TestNoRemovalWithoutTheRevocation(t *testing.T) {
-	withRevocations(t, 3, func(t *testing.T, c *testCluster) {
-		leader := c.leader().replica
-		leader.proposer.disable() // membership changes bypass it
-		err := leader.RemoveMember(limited(t), c.follower().id, math.MaxUint64, false)
-		if members := leader.members(); err == nil || len(members) != 3 {
-			t.Errorf("got %v, and the members are %v", err, members)
-		}
-	})
+	for name, hinder := range map[string]func(leader *Replica){
+		"the proposal fails": func(leader *Replica) { leader.proposer.disable() }, // membership changes bypass it
+		"another change of the policy comes first": func(leader *Replica) {
+			var p *fsm.Policy
+			leader.View(func(m *fsm.Machine) { p = m.Policy().Clone() })
+			leader.ProposeThen(p.Command(), time.Hour, func(fsm.Result, error) {})
+		},
+	} {
+		withRevocations(t, 3, func(t *testing.T, c *testCluster) {
+			leader := c.leader().replica
+			hinder(leader)
+			err := leader.RemoveMember(limited(t), c.follower().id, math.MaxUint64, false)
+			if members := leader.members(); err == nil || len(members) != 3 {
+				t.Errorf("%s: got %v, and the members are %v", name, err, members)
+			}
+		})
+	}
 }
 
 // As a voter, such a learner would be needed for every commit of this cluster.
@@ -388,5 +401,45 @@ func TestJoiningNodeRefusesRevokedNodes(t *testing.T) {
 		removed.withPeers(joining)
 		c.start(removed)
 		wantError(t, removed.replica.trans.Probe(joining.replica.self, transportTimeout), "no member names it")
+	})
+}
+
+// Two members under one id would give one machine two votes.
+func TestConcurrentAddLearners(t *testing.T) {
+	withCluster(t, 3, func(t *testing.T, c *testCluster) {
+		leader := c.leader().replica
+		var calls sync.WaitGroup
+		for _, request := range []string{"a", "b"} {
+			calls.Go(func() { _, _ = leader.AddLearner(limited(t), Peer{"n4", newAddress()}, request, false) })
+		}
+		calls.Wait()
+		if members := leader.members(); len(members) != 4 {
+			t.Errorf("the members are %v", members)
+		}
+	})
+}
+
+// A recovery that skipped an entry would lose its decisions.
+func TestRecoveryNeedsEveryEntry(t *testing.T) {
+	barrier, err := fsm.EncodeBatch(0, []*fsmpb.Command{{Kind: &fsmpb.Command_Establish{Establish: &fsmpb.Establish{ClusterId: "c"}}}})
+	check(t, err)
+	for name, second := range map[string]*raft.Log{
+		"missing": {Index: 3},
+		"damaged": {Index: 2, Term: 1, Data: barrier[:len(barrier)-1]},
+	} {
+		logs := raft.NewInmemStore()
+		check(t, logs.StoreLogs([]*raft.Log{{Index: 1, Term: 1, Data: barrier}, second}))
+		if err := (&StoredState{Machine: fsm.New()}).readLog(logs, 2); err == nil || !strings.Contains(err.Error(), "entry 2") {
+			t.Errorf("%s: %v", name, err)
+		}
+	}
+
+	withNodes(t, 1, func(t *testing.T, c *testCluster) {
+		c.form(func(cfg *Config) { cfg.TrailingLogs = 2 })
+		node := c.nodes[0]
+		snapshot(t, node)
+		c.kill(node)
+		check(t, os.RemoveAll(filepath.Join(node.dir, datadir.SnapshotsDir)))
+		mustNotRecover(t, node, "entry 1")
 	})
 }

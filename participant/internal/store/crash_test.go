@@ -18,6 +18,7 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs/errorfs"
 
 	"github.com/concordat-tx/concordat/participant/internal/journalpb"
+	"github.com/concordat-tx/concordat/participant/resource"
 )
 
 // TestPowerLoss clones the disk at random writes, keeping part of the unsynced data. Every clone must contain
@@ -370,6 +371,22 @@ func TestFileStaysIfItsMarkCannotBeCleared(t *testing.T) {
 		err = drop(&s.disk)
 		if _, missing := s.disk.Stat(path); err == nil || missing != nil || s.Failure() == nil {
 			t.Errorf("%s: %v; the file: %v; the store: %v", name, err, missing, s.Failure())
+		}
+	}
+}
+
+func TestUndecodableRecordIsNotOverwritten(t *testing.T) {
+	for name, change := range map[string]func(*Store) error{
+		"UpdateRecord": func(s *Store) error {
+			return s.UpdateRecord("a", func(*Tx, *Record) (bool, error) { return true, nil }, func() {})
+		},
+		"Forget": func(s *Store) error { return s.Forget(t.Context(), resource.Attempt{}, []resource.Ref{{ID: "a"}}) },
+	} {
+		s := mustOpen(t, testOptions(initDisk(t, vfs.NewMem())))
+		must(t, put(s, "a="+strings.Repeat("v", maxCachedBytes)))
+		must(t, s.update(func(tx *Tx) error { return tx.set(spaceJournal, "a", []byte{0xFF}) }, func() {}))
+		if err := change(s); !errors.Is(err, ErrCorrupt) {
+			t.Errorf("%s: %v", name, err)
 		}
 	}
 }
