@@ -2,6 +2,7 @@ package cluster
 
 import (
 	"cmp"
+	"slices"
 	"testing"
 	"time"
 
@@ -9,6 +10,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/concordat-tx/concordat/cluster/internal/logstore"
+	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/test/support/syncs"
 )
 
@@ -27,4 +29,13 @@ func TestSnapshotIsSynced(t *testing.T) {
 			return cmp.Or(large, small, sink.Close())
 		}
 	}, state, state, meta, "snapshots: 1-1-*[0-9]")
+}
+
+// A restore or a recovery replaces the node's data with these files.
+func TestRecoveredStateIsSynced(t *testing.T) {
+	const meta = "snapshots/*.tmp/meta.json"
+	const ofTheLog = 7 // bbolt creates and extends the file, and commits the buckets and the term; Open syncs once
+	syncs.Want(t, func(dir string) func() error {
+		return func() error { return writeState(dir, Member{Peer: Peer{ID: "n1"}, Voter: true}, fsm.New()) }
+	}, append([]string{meta, "snapshots/*.tmp/state.bin", meta, "snapshots: 0-0-*[0-9]"}, slices.Repeat([]string{"raft.db"}, ofTheLog)...)...)
 }
