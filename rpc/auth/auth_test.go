@@ -249,6 +249,9 @@ func TestOneMachine(t *testing.T) {
 	t.Setenv("HOME", t.TempDir())
 	_, err := Find("")
 	wantError(t, err, "start a server")
+	_, err = FindServer("", n1, nil, []string{"192.0.2.1:7101"})
+	wantError(t, err, "may be another machine")
+
 	servers := make([]*Credentials, 6)
 	var starting sync.WaitGroup
 	for i := range servers {
@@ -334,4 +337,17 @@ func TestIssueChecksTheRequest(t *testing.T) {
 		_, err := ca.Issue(r)
 		wantError(t, err, want)
 	}
+}
+
+func TestSigningKeysStay(t *testing.T) {
+	d := newDirectory(t)
+	if first, second := must(d.SigningKeys()), must(d.SigningKeys()); first != second {
+		t.Error("the second call has replaced the keys")
+	}
+}
+
+// An error about a missing file would show the private key.
+func TestCredentialsInPlaceOfAPathAreNotShown(t *testing.T) {
+	_, err := Load(string(must(must(NewCA()).Issue(Request{Identity: n1})).PEM()))
+	wantError(t, err, "looks like a secret")
 }

@@ -1,6 +1,7 @@
 package auth
 
 import (
+	"slices"
 	"testing"
 
 	"github.com/concordat-tx/concordat/test/support/syncs"
@@ -15,4 +16,16 @@ func TestIssueSyncs(t *testing.T) {
 			return err
 		}
 	}, issuedFile, ".new-*", ".: * node-n1.pem *")
+}
+
+// A step that reported success without its files could leave credentials whose CA is lost.
+func TestCreateAndRotateSync(t *testing.T) {
+	replaced := func(files int) []string { return slices.Repeat([]string{".new-*", ".: *"}, files) }
+	syncs.Want(t, func(dir string) func() error { return Directory(dir).Create },
+		slices.Concat(replaced(1), []string{issuedFile}, replaced(3))...)
+
+	syncs.Want(t, func(dir string) func() error {
+		check(Directory(dir).Create())
+		return func() error { return Directory(dir).AddCA(nil) }
+	}, replaced(4)...)
 }
