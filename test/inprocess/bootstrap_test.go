@@ -34,7 +34,7 @@ func TestRepeatedBootstrap(t *testing.T) {
 }
 
 // A node that has lost its disk must not call a participant unknown, because the cluster may exist.
-func TestWaitingNodeDeniesNoParticipant(t *testing.T) {
+func TestWaitingNodeDeniesNothing(t *testing.T) {
 	t.Parallel()
 	inVirtualTime(t, func(t *testing.T) {
 		env := newEnv(t, options{})
@@ -42,6 +42,8 @@ func TestWaitingNodeDeniesNoParticipant(t *testing.T) {
 		env.must(os.RemoveAll(env.members[0].cfg.Cluster.DataDir))
 		env.startNodes()
 		_, err := pb.NewKVClient(env.members[0].conn).Read(env.ctx(), &pb.ReadRequest{Participant: "seats", Keys: []string{"k"}})
+		env.wantError(err, rpc.ReasonNoLeader, "empty data directory")
+		_, err = env.coordinator(0).Get(env.ctx(), &pb.GetRequest{Id: "t", Stale: true})
 		env.wantError(err, rpc.ReasonNoLeader, "empty data directory")
 	})
 }
