@@ -333,7 +333,13 @@ var submitCases = []Case{
 		// A proxy's 403 is no rejection: only a node knows that the try has had no effect.
 		for _, failure := range []*Message{nodeError(400, "EXPIRED", "RETRY"), {Status: 403}, Reply(200), Reply(200).With("outcome", "UNDECIDED")} {
 			x := c.Row("a")
-			p := proxy(c, on{submit: func(int, *Message) *Message { return failure }, release: func(int, *Message) *Message { return Reply(200) }})
+			answer := func(n int, _ *Message) *Message {
+				if n > 1 { // a library may ask again after an answer without an outcome
+					return nodeError(500, "", "FAIL")
+				}
+				return failure
+			}
+			p := proxy(c, on{submit: answer, release: func(int, *Message) *Message { return Reply(200) }})
 			p.transaction(x.Add(1)).Fails("unknown-outcome").Ran(1)
 
 			c.ToNode(p.sent(submit)[0])
