@@ -417,6 +417,7 @@ func TestCredentials(t *testing.T) {
 		"is not a URL":         {Nodes: []string{"127.0.0.1:7201"}},
 		"CONCORDAT_HTTP_NODES": {},
 		"no such file":         {Nodes: nodes, Credentials: dir + "/none"},
+		"contains no CA":       {Nodes: nodes, Token: "secret", CA: dir + "/tls.key"},
 	} {
 		if got := get(config); !strings.Contains(got, want) {
 			t.Errorf("got %q, want %q", got, want)

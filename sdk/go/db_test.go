@@ -518,3 +518,24 @@ func TestConcurrentStatementsAndOpenRows(t *testing.T) {
 	})
 	must(t, err)
 }
+
+// database/sql lets a Conn begin twice. The second transaction would take the place of the first.
+func TestConnectionHasOneTransactionAtATime(t *testing.T) {
+	w := newWorld(t)
+	insideAndOutside(t, w, func(ctx context.Context) error {
+		conn, err := w.db.Conn(ctx)
+		must(t, err)
+		defer conn.Close()
+		ctx, cancel := context.WithCancel(ctx)
+		defer cancel() // so that Close does not wait for a transaction that was replaced
+		first, err := conn.BeginTx(ctx, nil)
+		must(t, err)
+
+		err = conn.Raw(func(c any) error {
+			_, err := c.(driver.ConnBeginTx).BeginTx(ctx, driver.TxOptions{})
+			return err
+		})
+		mentions(t, err, "already in a transaction")
+		return first.Commit()
+	})
+}

@@ -2,6 +2,8 @@ package branch
 
 import (
 	"context"
+	"fmt"
+	"slices"
 	"testing"
 	"time"
 )
@@ -27,5 +29,33 @@ func TestMarkerThatIsMissingAfterItsLifeProvesNoRollback(t *testing.T) {
 	}
 	if _, known := b.AwaitOutcome(); known {
 		t.Error("the outcome is known")
+	}
+}
+
+// recordedEnd is a database that records how its branch was ended.
+type recordedEnd struct {
+	protocol
+	ends []string
+}
+
+func (p *recordedEnd) rollback(context.Context) error {
+	p.ends = append(p.ends, "rollback")
+	return nil
+}
+
+func (p *recordedEnd) settle(_ context.Context, commit bool) error {
+	p.ends = append(p.ends, fmt.Sprintf("settle(%t)", commit))
+	return nil
+}
+
+// Only the cluster's decision ends a prepared branch, and a branch that has ended may no longer have its connection.
+func TestRollbackEndsOnlyARunningBranch(t *testing.T) {
+	for state, want := range map[state][]string{running: {"rollback"}, prepared: {"settle(true)"}, done: nil} {
+		database := &recordedEnd{}
+		b := &Branch{Conn: idleConn{}, protocol: database, state: state}
+		b.Rollback(context.Background())
+		if err := b.Settle(context.Background(), true); err != nil || !slices.Equal(database.ends, want) {
+			t.Errorf("state %d: got %v, %v, want %v", state, database.ends, err, want)
+		}
 	}
 }
