@@ -367,3 +367,22 @@ func TestPauseWaitsForAProposedCommit(t *testing.T) {
 		}
 	})
 }
+
+// An operator's commit also ends a pause that still waits for earlier commits. If that pause were granted, it would hold
+// nothing back.
+func TestInterruptedPauseIsNotGranted(t *testing.T) {
+	t.Parallel()
+	inVirtualTime(t, func(t *testing.T) {
+		env := newEnv(t, options{}, "seats", "payments")
+		env.loseHalfCommitted("lost")
+		earlier := env.participants["seats"].hold(commit, nil)
+		env.mustCommit(request("earlier", pb.Wait_DECIDED, branch("seats", add("k", 1))))
+
+		paused := make(chan error, 1)
+		go func() { paused <- errorOf(env.tryPause("seats")) }()
+		elapse(time.Second)
+		env.must(errorOf(env.resolve("lost", pb.Outcome_COMMIT)))
+		earlier.release()
+		env.wantError(<-paused, rpc.ReasonConflictingState, "an operator has committed")
+	})
+}
