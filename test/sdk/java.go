@@ -131,6 +131,23 @@ var javaCases = []Case{
 		c.PostTo(app, "/run", nil, InOnePhase(y.Add(1), arm)).Fails("unknown-outcome").Ran(1)
 		y.Becomes(101)
 	}},
+	{Name: "JDBC/a savepoint stays if the rest of its batch fails", Layer: DatabaseRule, On: []Engine{MariaDB, MySQL}, Run: func(c *C) {
+		x, y := c.Rows()
+		batch := Try(Op("batch").With("db", "a").With("statements", []string{"SAVEPOINT s", x.Update(2), "DELETE FROM nothing"}))
+		rollBack := Exec("a", "ROLLBACK TO s")
+		c.Transaction(Begin("a", x.Add(1), batch, rollBack)).OK("other", "0")
+		x.Is(101)
+		c.Transaction(Begin("a", batch, c.Call(y.Add(1)), rollBack)).Fails("rollback-only")
+	}},
+	{Name: "JDBC/a savepoint of JDBC can be named in SQL", Layer: DatabaseRule, Run: func(c *C) {
+		x, y := c.Rows()
+		undone := func(step Step) Step {
+			return Op("savepoint", step).With("db", "a").With("name", "s").With("end", "rollback_in_sql")
+		}
+		c.Transaction(Begin("a", x.Add(1), undone(x.Add(2)))).OK()
+		x.Is(101)
+		c.Transaction(Begin("a", x.Add(1), undone(c.Call(y.Add(1))))).Fails("rollback-only")
+	}},
 	{Name: "JDBC/a local transaction from before the run is refused", Run: func(c *C) {
 		x := c.Row("a")
 		c.Script(Begin("a", Transaction(Try(x.Add(1))))).Fails("rollback-only", "inside the transaction function")

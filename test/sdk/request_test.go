@@ -71,6 +71,38 @@ var requestCases = []Case{
 		c.Transaction(Begin("a", y.Add(1), Exec("a", "SAVEPOINT own"), y.Add(10), Exec("a", "ROLLBACK TO SAVEPOINT own"))).OK()
 		y.Is(101)
 	}},
+	{Name: "L1/a savepoint does not outlive its local transaction, however it is sent", Layer: DatabaseRule, On: onInnoDB, Run: func(c *C) {
+		set, rollBack := Exec("a", "SAVEPOINT earlier"), Exec("a", "ROLLBACK TO earlier")
+		for _, steps := range [][2]Step{
+			{set, Begin("a", rollBack)},
+			{Begin("a", set), Begin("a", Try(Exec("a", "DELETE FROM nothing; SAVEPOINT earlier")), rollBack)},
+			{Try(Begin("a", Exec("a", "SAVEPOINT earlier; SELECT 1"))), Begin("a", Exec("a", "ROLLBACK TO earlier; SELECT 1"))},
+		} {
+			x := c.Row("a")
+			if r := c.Transaction(x.Add(1), steps[0], x.Add(2), Try(steps[1])); r.Error.Kind != "rollback-only" {
+				r.OK()
+				x.Is(103)
+			}
+		}
+	}},
+	{Name: "L1/a savepoint has one name in any letter case", Layer: DatabaseRule, On: onInnoDB, Run: func(c *C) {
+		x, y := c.Rows()
+		set, rollBack := Exec("a", "SAVEPOINT `Sp`"), Exec("a", "ROLLBACK TO Sp")
+		c.Transaction(Begin("a", x.Add(1), set, x.Add(2), rollBack)).OK()
+		x.Is(101)
+		c.Transaction(Begin("a", set, c.Call(y.Add(1)), rollBack)).Fails("rollback-only")
+	}},
+	{Name: "L1/a savepoint command among other statements lets no undone call commit", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {
+		call := c.Call(c.Row("b").Add(1))
+		set, rollBack := Exec("a", "SAVEPOINT s"), Exec("a", "ROLLBACK TO s")
+		for _, steps := range [][]Step{
+			{Exec("a", "SAVEPOINT s; SELECT 1"), call, Exec("a", "ROLLBACK TO s; SELECT 1")},
+			{Try(Exec("a", "SAVEPOINT s; DELETE FROM nothing")), call, rollBack},
+			{set, call, Try(Exec("a", "ROLLBACK TO s; SAVEPOINT t; DELETE FROM nothing")), Exec("a", "ROLLBACK TO t")},
+		} {
+			c.Transaction(Begin("a", steps...)).Fails("rollback-only")
+		}
+	}},
 	{Name: "L1/a caught error does not end the branch", BothRoles: true, Run: func(c *C) {
 		x := c.Row("a")
 		c.Request(Try(Query("a", "SELECT nothing")), x.Add(1), Try(x.Insert(7)), Try(Exec("a", "DELETE FROM nothing")), Try(Begin("a", x.Add(2), x.Insert(7))), x.Add(4)).

@@ -306,6 +306,28 @@ func (tx *Tx) planSavepoints(statements []sqltext.Savepoint) ([]savepoint, error
 	return nested, nil
 }
 
+// anticipateSavepoints records the new savepoints of a batch before it is sent, because they stay if a later statement
+// in it fails. The batch may also fail before it sets them. In MariaDB and MySQL, a savepoint of an earlier transaction
+// with the same name would then be mistaken for the new one, so it is removed.
+func (tx *Tx) anticipateSavepoints(traits sqltext.Traits) error {
+	if traits.Statements < 2 {
+		return nil
+	}
+
+	for _, s := range traits.Savepoints {
+		if s.Action != sqltext.Set || lastNamed(tx.nested, s.Name) >= 0 {
+			continue
+		}
+		if !tx.branch.Dialect.NestsSavepoints {
+			if err := tx.branch.Send("SAVEPOINT "+s.Name, "RELEASE SAVEPOINT "+s.Name); err != nil {
+				return err
+			}
+		}
+		tx.nested = append(tx.nested, tx.mark(s.Name))
+	}
+	return nil
+}
+
 // checkOpen returns sql.ErrTxDone for a transaction that has ended.
 func (tx *Tx) checkOpen() error {
 	if !tx.implicit && !slices.Contains(tx.branch.open, tx) {

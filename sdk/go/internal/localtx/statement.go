@@ -174,6 +174,9 @@ func (scope *Scope) start(s *Statement, from Source, batch []sqltext.SQL) error 
 	if err := s.enter(writer); err != nil {
 		return err
 	}
+	if err := s.tx.anticipateSavepoints(s.traits); err != nil {
+		return err
+	}
 	if err := s.keepLocks(from.Handle); err != nil {
 		return err
 	}

@@ -174,6 +174,13 @@ export class Session {
    */
   #checkAllowed({ text, traits }: Statement): void {
     if (traits.has("control")) throw this.#failControl(text);
+    if (traits.has("embedded-savepoint")) {
+      throw this.#failures.fail(
+        "rollback-only",
+        "a savepoint command is embedded in a longer SQL string, which was not sent: send SAVEPOINT, RELEASE and " +
+          "ROLLBACK TO as separate statements",
+      );
+    }
     if (traits.has("session-lock")) throw this.#failures.failSessionLock();
     if (traits.has("notify")) {
       throw this.#failures.fail("rollback-only", `PostgreSQL cannot prepare NOTIFY or LISTEN; ${NOTIFY_ADVICE}`);
@@ -272,7 +279,6 @@ export class Session {
       throw unknownSavepointError(savepoint);
     }
     if (!target) {
-      // The savepoint may have been set in a multi-statement string, in which case we cannot emulate its rollback.
       const message = `savepoint ${savepoint} does not exist; send SAVEPOINT first, as a separate statement`;
       throw this.#failures.fail("rollback-only", message);
     }

@@ -47,6 +47,7 @@ type Traits struct {
 
 	Isolation  string // the isolation level chosen by a SET statement, for the transaction or the session
 	Savepoints []Savepoint
+	Statements int // the number of statements that are not empty
 }
 
 // Savepoint describes a statement that sets, releases or rolls back to a savepoint.
@@ -73,6 +74,9 @@ func Analyze(syntax branch.Syntax, batch ...SQL) Traits {
 		a.args = sql.Args
 		for i, statement := range tokenize(sql.Text, a.grammar).statements() {
 			a.isFirst = i == 0
+			if len(statement) > 0 {
+				a.Statements++
+			}
 			a.command(statement)
 			a.clauses(statement)
 			onlyPlainReads = onlyPlainReads && a.grammar.isPlainRead(statement)

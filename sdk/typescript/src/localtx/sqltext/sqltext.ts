@@ -12,6 +12,7 @@ import { argumentsAt, keyword, outline, splitCommands, type Token, tokenize } fr
  * A property of a statement, as defined by the cases in sdk/testdata/statements.json:
  *
  * - `control`: begins, ends or resets a transaction.
+ * - `embedded-savepoint`: has a savepoint command among other commands, where it cannot be emulated.
  * - `notify`: uses NOTIFY or LISTEN.
  * - `advisory-lock`, `advisory-unlock`: acquires or releases a session-level advisory lock in PostgreSQL.
  * - `session-lock`: takes a lock that the library cannot keep until the global commit, such as GET_LOCK.
@@ -25,6 +26,7 @@ import { argumentsAt, keyword, outline, splitCommands, type Token, tokenize } fr
  */
 export type Trait =
   | "control"
+  | "embedded-savepoint"
   | "notify"
   | "session-lock"
   | "advisory-lock"
@@ -47,6 +49,7 @@ const CONTROL: Record<Syntax, RegExp> = {
     /^(begin|commit|end|abort|(start|prepare) transaction|rollback(?!( \w+)? to )|(close|reset|discard) all)( |$)/,
   mysql: /^(begin(?! not atomic)|commit|xa|start transaction|rollback(?!( \w+)? to ))( |$)/,
 };
+const SAVEPOINT = /^(savepoint|release|rollback( \w+)? to) /;
 const READ = /^(\( )*(select|with|show|values|table|savepoint|release|rollback)\b/;
 const WRITING_CLAUSE = / (insert|update|delete|merge into|for share|for key share|in share mode|into(?! @))( |$)/;
 const SETTING = /^(set(?! (constraints|statement) )|reset|use) /;
@@ -103,6 +106,8 @@ export class Statement {
     const commands = splitCommands(tokenize(text, syntax));
     const [first = []] = commands;
     this.control = commands.length === 1 ? parseControl(first) : undefined;
+    // MariaDB and MySQL ignore the case of a savepoint's name even if it is quoted.
+    if (syntax === "mysql" && this.control?.savepoint) this.control.savepoint = this.control.savepoint.toLowerCase();
     this.isQuery = ["select", "with", "("].includes(keyword(first[0]));
     this.modifiesRows = modifiesRows(first);
     this.onlyModifiesRows = commands.every(modifiesRows);
@@ -110,6 +115,7 @@ export class Statement {
     for (const command of commands) {
       const words = outline(command);
       if (CONTROL[syntax].test(words)) this.traits.add("control");
+      if (commands.length > 1 && SAVEPOINT.test(words)) this.traits.add("embedded-savepoint");
       if (/ (nowait|wait \d+)( |$)/.test(words)) this.traits.add("own-wait");
       if (READS_ID.test(words)) this.traits.add("reads-id");
       if (READS_SEQUENCE.test(words)) this.traits.add("reads-sequence");

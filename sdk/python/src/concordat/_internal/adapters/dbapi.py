@@ -56,6 +56,10 @@ _REFUSALS: dict[Trait, str] = {
         "a statement such as BEGIN, COMMIT, ROLLBACK or RESET ALL would split the transaction, so the SQL was not "
         "sent: begin and end local transactions through the ORM, and reset settings by name"
     ),
+    "embedded-savepoint": (
+        "a savepoint command is embedded in a longer SQL string, which was not sent: send SAVEPOINT, RELEASE and "
+        "ROLLBACK TO as separate statements"
+    ),
     "notify": (
         "PostgreSQL cannot prepare NOTIFY or LISTEN: have the receiver poll a table instead, as described in "
         "docs/guides/job-queues.md for job queues"
@@ -310,7 +314,8 @@ class Connection:
         if modes := _SET_TRANSACTION.fullmatch(statement.outline):
             return self._set_transaction(parse_level(modes["level"]), modes["access"])
         if self._commits_each_statement:
-            return False
+            # MariaDB and MySQL forget such a savepoint at once. In the branch, it would stay.
+            return statement.outline.startswith("savepoint ") and self.branch.dialect.replaces_savepoints
         if statement.outline == "begin ":  # sent by SQLAlchemy's documented workaround for SQLite
             return not self.begin().last_statement
         return statement.savepoint is not None and self._savepoint(*statement.savepoint)

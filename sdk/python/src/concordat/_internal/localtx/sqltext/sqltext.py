@@ -91,8 +91,12 @@ def _analyze(sql: str, postgres: bool, parameters: object = None) -> Statement:
         savepoint = _SAVEPOINT.match(outline)
         if len(statements) == 1:
             result.outline = outline
-            result.savepoint = (tokens[0].text, tokens[-1].text) if savepoint else None
         if savepoint:
+            if len(statements) == 1:
+                name = tokens[-1].text  # MariaDB and MySQL ignore its case even if it is quoted
+                result.savepoint = (tokens[0].text, name if postgres else name.lower())
+            else:
+                result.traits.add("embedded-savepoint")
             continue
 
         if _CONTROL.match(outline):

@@ -7,6 +7,7 @@ import java.sql.Connection;
 import java.sql.PreparedStatement;
 import java.sql.SQLException;
 import java.sql.Savepoint;
+import java.sql.Statement;
 import java.util.ArrayDeque;
 import java.util.Deque;
 import java.util.HashMap;
@@ -127,10 +128,22 @@ record Jdbc(Function<String, DataSource> pools) implements Access {
             case "savepoint" -> {
                 Savepoint savepoint = connection.setSavepoint(step.get("name").asText());
                 steps.run();
-                if (step.get("end").asText().equals("rollback")) {
-                    connection.rollback(savepoint);
-                } else {
-                    connection.releaseSavepoint(savepoint);
+                switch (step.get("end").asText()) {
+                    case "rollback" -> connection.rollback(savepoint);
+                    case "rollback_in_sql" -> {
+                        try (Statement statement = connection.createStatement()) {
+                            statement.execute("ROLLBACK TO " + savepoint.getSavepointName());
+                        }
+                    }
+                    default -> connection.releaseSavepoint(savepoint);
+                }
+            }
+            case "batch" -> {
+                try (Statement statement = connection.createStatement()) {
+                    for (JsonNode sql : step.get("statements")) {
+                        statement.addBatch(sql.asText());
+                    }
+                    statement.executeBatch();
                 }
             }
             case "prepare_early" -> {

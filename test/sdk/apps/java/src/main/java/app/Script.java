@@ -226,7 +226,8 @@ final class Script {
             case "outer" -> access(db).outer(db, steps);
             case "socket_timeout" -> Jdbc.held(db).peek().setNetworkTimeout(Runnable::run, 200);
             case "client_info" -> Jdbc.held(db).peek().setClientInfo("ApplicationName", "ann");
-            case "auto_commit", "set_read_only", "rollback", "savepoint", "prepare_early" -> Jdbc.onHeld(db, s, steps);
+            case "auto_commit", "set_read_only", "rollback", "savepoint", "batch", "prepare_early" ->
+                Jdbc.onHeld(db, s, steps);
             case "stream" -> Jdbc.stream(db, s, steps);
             case "catalogs" -> Jdbc.held(db).peek().getMetaData().getCatalogs().close();
             case "is_valid" -> Jdbc.held(db).peek().isValid(60);

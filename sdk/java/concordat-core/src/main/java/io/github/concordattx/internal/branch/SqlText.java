@@ -74,7 +74,9 @@ public record SqlText(
         /** Is a query whose function calls, if any, are all to built-in functions that have no side effects. */
         PLAIN,
         /** Is any statement that is not {@link #PLAIN}. */
-        NOT_PLAIN
+        NOT_PLAIN,
+        /** Follows another statement in the same string or batch. */
+        NOT_FIRST
     }
 
     /** Returns an instance with the given traits, for a JDBC method that uses the database but takes no SQL. */

@@ -183,6 +183,7 @@ final class Overlap {
             }
             transaction.beforeStatement(text);
             sharedState.recordSettings(transaction);
+            dropStaleSavepoints(transaction, text);
         }
 
         try {
@@ -196,6 +197,9 @@ final class Overlap {
             return result;
         } catch (SQLException e) {
             transaction.statementFailed();
+            if (text.has(SqlText.Form.NOT_FIRST)) {
+                text.savepoints().forEach(command -> trackUncertainSavepoint(transaction, command));
+            }
             throw e;
         }
     }
@@ -354,11 +358,43 @@ final class Overlap {
             return;
         }
 
-        // RELEASE and ROLLBACK TO refer to the most recent savepoint with that name.
-        transaction.marks.stream()
-                .filter(mark -> mark.name().equals(command.name()))
-                .reduce((earlier, later) -> later)
-                .ifPresent(mark -> endMark(transaction, mark, command.verb().equals("rollback")));
+        SavepointTransaction.Mark mark = transaction.resolve(command);
+        if (mark != null) {
+            endMark(transaction, mark, command.verb().equals("rollback"));
+        }
+    }
+
+    /**
+     * Tracks a command of a batch that failed, which may or may not have run. The library assumes that a new savepoint
+     * was set, and that a rollback took place. It forgets no savepoint, so that it notices any later rollback.
+     */
+    private void trackUncertainSavepoint(SavepointTransaction transaction, SqlText.SavepointCommand command) {
+        SavepointTransaction.Mark mark = transaction.resolve(command);
+        if (mark == null && command.verb().equals("savepoint")) {
+            transaction.addMark(command.name());
+        } else if (mark != null && command.verb().equals("rollback")) {
+            transaction.reportRollback(mark);
+            checkDirtyRead(transaction);
+        }
+    }
+
+    /**
+     * Removes any savepoint of an earlier local transaction whose name a batch reuses. In MariaDB and MySQL, it would
+     * be mistaken for the new savepoint if the batch failed before setting that.
+     */
+    private void dropStaleSavepoints(SavepointTransaction transaction, SqlText text) {
+        if (!text.has(SqlText.Form.NOT_FIRST) || !branch.dialect().replacesSavepoints()) {
+            return;
+        }
+
+        for (SqlText.SavepointCommand command : text.savepoints()) {
+            if (command.verb().equals("savepoint") && transaction.resolve(command) == null) {
+                branch.ownRun(() -> {
+                    branch.dialect().run("SAVEPOINT " + command.name());
+                    branch.dialect().run("RELEASE SAVEPOINT " + command.name());
+                });
+            }
+        }
     }
 
     /** Records that the application released or rolled back to one of its own savepoints. */

@@ -308,13 +308,28 @@ final class SavepointTransaction {
                 .orElse(null);
     }
 
+    /** Returns the latest open savepoint that has the name in {@code command}, or null. */
+    Mark resolve(SqlText.SavepointCommand command) {
+        String quoted = command.name();
+        String bare = quoted.substring(1, quoted.length() - 1); // A generated name has no quotes.
+        return marks.stream()
+                .filter(open -> open.name.equals(quoted) || open.name.equals(bare))
+                .reduce((earlier, later) -> later)
+                .orElse(null);
+    }
+
     /** Discards the savepoints set after {@code mark}. A release discards the mark too, while a rollback keeps it. */
     void endMark(Mark mark, boolean rolledBack) {
         marks.subList(marks.indexOf(mark) + (rolledBack ? 1 : 0), marks.size()).clear();
         if (rolledBack) {
             keptWrites = mark.earlierWrites;
+            reportRollback(mark);
         }
-        if (rolledBack && !readOnly) {
+    }
+
+    /** Tells the request that the application has rolled back to {@code mark}. */
+    void reportRollback(Mark mark) {
+        if (!readOnly) {
             mark.scope.rolledBack();
         }
     }

@@ -16,10 +16,10 @@ import java.sql.Savepoint;
 import java.sql.Statement;
 import java.util.EnumSet;
 import java.util.HashMap;
+import java.util.HashSet;
 import java.util.Map;
 import java.util.Objects;
 import java.util.Set;
-import java.util.TreeSet;
 
 /**
  * Represents one of the application's JDBC connections inside a run.
@@ -253,14 +253,12 @@ public final class Session {
             return;
         }
 
-        Set<String> known = new TreeSet<>(String.CASE_INSENSITIVE_ORDER);
-        if (transaction != null) {
-            transaction.marks.forEach(mark -> known.add(mark.name()));
-        }
+        Set<String> setInText = new HashSet<>();
         for (SqlText.SavepointCommand command : text.savepoints()) {
+            boolean isOpen = transaction != null && transaction.resolve(command) != null;
             if (command.verb().equals("savepoint")) {
-                known.add(command.name());
-            } else if (!known.contains(command.name())) {
+                setInText.add(command.name());
+            } else if (!isOpen && !setInText.contains(command.name())) {
                 throw new SQLException(
                         "savepoint " + command.name() + " does not exist in this transaction", "42000", 1305);
             }

@@ -73,6 +73,7 @@ public final class SqlTextScanner {
             examineForm();
             examineWords();
             examineCommand();
+            addIf(Form.NOT_FIRST, hasEarlierStatement && !statement.isEmpty());
             hasEarlierStatement |= !statement.isEmpty();
         }
 
@@ -178,9 +179,11 @@ public final class SqlTextScanner {
 
     /** Records a savepoint command. The savepoint's name is the statement's last token. */
     private void addSavepoint(String verb) {
-        Token name = token(tokens.size() - 1);
+        // MariaDB and MySQL ignore the case of the name even if it is quoted.
+        String written = token(tokens.size() - 1).text();
+        String name = mysql ? written.toLowerCase(Locale.ROOT) : written;
         String quote = mysql ? "`" : "\"";
-        savepoints.add(new SavepointCommand(verb, quote + name.text().replace(quote, quote + quote) + quote));
+        savepoints.add(new SavepointCommand(verb, quote + name.replace(quote, quote + quote) + quote));
     }
 
     /** Looks for keywords and function calls that can appear anywhere in a statement. */
