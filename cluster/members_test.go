@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -441,5 +442,67 @@ func TestRecoveryNeedsEveryEntry(t *testing.T) {
 		c.kill(node)
 		check(t, os.RemoveAll(filepath.Join(node.dir, datadir.SnapshotsDir)))
 		mustNotRecover(t, node, "entry 1")
+	})
+}
+
+// A recovery that skipped such an entry would start a cluster whose state this release does not understand.
+func TestRecoveryFailsAtAnEntryThatCannotBeApplied(t *testing.T) {
+	logs := raft.NewInmemStore()
+	for i, command := range []*fsmpb.Command{
+		{Kind: &fsmpb.Command_Establish{Establish: &fsmpb.Establish{ClusterId: "c"}}},
+		{Kind: &fsmpb.Command_RaiseVersion{RaiseVersion: &fsmpb.RaiseVersion{Version: math.MaxUint32}}},
+		announcement("x"),
+	} {
+		last := uint64(i + 1)
+		data, err := fsm.EncodeBatch(1, []*fsmpb.Command{command})
+		check(t, errors.Join(err, logs.StoreLog(&raft.Log{Index: last, Term: 1, Data: data})))
+
+		err = (&StoredState{Machine: fsm.New()}).readLog(logs, last)
+		if refused := errors.Is(err, fsm.ErrUnsupportedVersion); refused != (last > 1) {
+			t.Errorf("%d entries: %v", last, err)
+		}
+	}
+}
+
+// The removal commits, but the remaining voters commit nothing after it. The operator must learn that the cluster has stopped.
+func TestForcedRemovalThatCommitsWithoutAQuorumIsPending(t *testing.T) {
+	withNodes(t, 3, func(t *testing.T, c *testCluster) {
+		var beforeWrite atomic.Value
+		beforeWrite.Store(func(string) {})
+		c.form(func(cfg *Config) {
+			id := cfg.NodeID
+			cfg.Disk = func(_, _ string, call func() error) error {
+				beforeWrite.Load().(func(string))(id)
+				return call()
+			}
+		})
+		leader := c.leader()
+		replica, victim, remaining := leader.replica, c.others(leader)[0], c.others(leader)[1]
+
+		// The remaining follower answers no probe, but its open connections work until the removal has committed.
+		c.mu.Lock()
+		c.broken[link{leader.address, remaining.address}] = true
+		c.mu.Unlock()
+		beforeWrite.Store(func(id string) {
+			if id == leader.id && len(replica.members()) == 2 {
+				c.isolate(remaining, true)
+			}
+		})
+
+		err := replica.RemoveMember(limited(t), victim.id, math.MaxUint64, true)
+		if members := replica.committed().members; !errors.Is(err, ErrRemovalPending) || len(members) != 2 {
+			t.Errorf("got %v, and the committed members are %v", err, members)
+		}
+	})
+}
+
+// A node that joined at an index before the latest configuration would count as removed.
+func TestNoChangeAtAnIndexBeforeTheConfiguration(t *testing.T) {
+	withCluster(t, 1, func(t *testing.T, c *testCluster) {
+		leader := c.leader().replica
+		leader.machine.StoreConfiguration(leader.applied()+100, leader.raft.Load().GetConfiguration().Configuration())
+
+		err := leader.reconfigure(limited(t), func(configuration, uint64) error { return nil })
+		wantError(t, err, "the members have just changed")
 	})
 }

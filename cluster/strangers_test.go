@@ -149,3 +149,21 @@ func TestRevocationsArePublished(t *testing.T) {
 		wantRevoked("after a restart")
 	})
 }
+
+// The periodic check of the connections would leave a removed node up to a second.
+func TestRemovalClosesConnectionsAtOnce(t *testing.T) {
+	withCluster(t, 3, func(t *testing.T, c *testCluster) {
+		n1, n3 := c.nodes[0].replica, c.nodes[2].replica
+		request := func() error {
+			vote := &raft.RequestVoteRequest{RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax}}
+			return n3.trans.RequestVote("n1", "", vote, &raft.RequestVoteResponse{})
+		}
+		check(t, request())
+
+		withoutN3 := raft.Configuration{Servers: []raft.Server{n1.members()[0].server(), n1.members()[1].server()}}
+		n1.machine.StoreConfiguration(n1.applied(), withoutN3)
+		if request() == nil {
+			t.Error("Raft has answered the removed node")
+		}
+	})
+}

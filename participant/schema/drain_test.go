@@ -322,6 +322,25 @@ func TestDrainFailsIfItHasLostItsSession(t *testing.T) {
 	})
 }
 
+// Unlike above, the administrator's session goes on, so no query fails.
+func TestDrainNoticesThatItsLockIsGone(t *testing.T) {
+	onBoth(t, func(d *database) {
+		d.setUpAndServe()
+		admin := d.admin()
+		defer admin.Close()
+		lock, err := admin.LockForDrain(d.Context(), time.Now().Add(time.Hour))
+		must(d, err)
+		_, err = lock.EarlierBranches(d.Context())
+		must(d, errors.Join(err, lock.Release(d.Context())))
+
+		ctx, cancel := context.WithTimeout(d.Context(), 20*time.Second)
+		defer cancel()
+		if _, err := lock.EarlierBranches(ctx); !errors.Is(err, schema.ErrLockLost) {
+			d.Errorf("got %v", err)
+		}
+	})
+}
+
 // The administrator's machine dies without closing its connections.
 func TestServerEndsAnAbandonedDrain(t *testing.T) {
 	onBothAndSettle(t, func(d *database) {

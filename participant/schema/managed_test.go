@@ -15,6 +15,7 @@ import (
 
 	"github.com/concordat-tx/concordat/participant/internal/sqldb"
 	"github.com/concordat-tx/concordat/participant/mysql"
+	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/participant/schema"
 	"github.com/concordat-tx/concordat/participant/schema/myschema"
 	"github.com/concordat-tx/concordat/participant/schema/pgschema"
@@ -40,6 +41,10 @@ func TestAuroraReaderIsNotAPrimary(t *testing.T) {
 	must(d, err)
 	defer store.Close()
 	branchtest.Admit(d, store, branchtest.Binding)
+	aborted := d.prepare()
+	d.wantSettlement(store.(agent), abortOf(aborted), resource.Done)
+	d.want(d.app, d.outcome(aborted), "absent")
+	admitted := d.routinesInstance()
 
 	must(d, writer.Stop())
 	reader, err := writer.Clone(d.Context(), "--innodb-read-only")
@@ -62,6 +67,11 @@ func TestAuroraReaderIsNotAPrimary(t *testing.T) {
 	branch, err := d.receipt(session, beginBranch(1))
 	must(d, err)
 	d.mentions(d.try(session, "XA START "+xid(branch), "CALL $.mark_branch(0)"), "YC002", "a read-only replica")
+
+	// A reader lags, so it proves no rollback even if it should have the name of the admitted instance.
+	session = d.connect(d.name)
+	d.do(session, "SET @concordat_instance = CAST('"+admitted+"' AS BINARY)")
+	d.want(session, d.outcome(aborted), "unknown")
 }
 
 // newManagedPostgres returns a database on a server of its own. Its administrator, customer, is not a superuser.

@@ -1,10 +1,12 @@
 package schema_test
 
 import (
+	"fmt"
 	"sync"
 	"testing"
 	"time"
 
+	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/branchtest"
 	"github.com/concordat-tx/concordat/test/support/eventually"
@@ -81,4 +83,47 @@ func TestRemovalKeepsWhatOthersHaveCreated(t *testing.T) {
 		d.do(d.root, "DROP TABLE "+table)
 		must(d, d.remove(time.Minute, false))
 	})
+}
+
+// startDrop begins to drop the schema while d.root writes to the markers in a transaction. It returns the session that
+// waits for that transaction, or "" if the wait has timed out already.
+func (d *database) startDrop() (waiter string, result <-chan string) {
+	d.do(d.root, "BEGIN", "DELETE FROM $.marker")
+	admin, observer := d.admin(), d.connect(d.adminUser)
+	ended := make(chan string, 1)
+	go func() {
+		defer admin.Close()
+		obstacles, err := admin.Drop(d.Context())
+		ended <- fmt.Sprint(obstacles, err)
+	}()
+
+	waiters := either(d, "SELECT pid FROM pg_stat_activity WHERE datname = '$DB' AND wait_event_type = 'Lock'",
+		"SELECT id FROM information_schema.processlist WHERE db = '$DB' AND state LIKE 'Waiting for table%'")
+	eventually.True(d, "the removal waits", func() bool {
+		waiter = d.text(observer, waiters)
+		return waiter != "" || len(ended) > 0
+	})
+	return waiter, ended
+}
+
+// A branch commits while the removal waits for its locks. Its marker is the only proof of that commit.
+func TestRemovalLooksAgainUnderItsLocks(t *testing.T) {
+	onBoth(t, func(d *database) {
+		d.wantSettlement(d.setUpAndServe(), commitOf(d.prepare()), resource.Done)
+		d.do(d.root, "CREATE TEMPORARY TABLE late AS SELECT * FROM $.marker", "DELETE FROM $.marker")
+
+		_, result := d.startDrop()
+		d.do(d.root, "INSERT INTO $.marker SELECT * FROM late", "COMMIT")
+		<-result
+		d.want(d.root, "SELECT count(*) FROM $.marker", "1")
+	})
+}
+
+// In PostgreSQL, the failure would abort the removal's transaction.
+func TestRemovalStopsWithoutItsLocks(t *testing.T) {
+	d := newMySQL(t)
+	must(d, d.setup())
+	waiter, result := d.startDrop()
+	d.do(d.root, "KILL QUERY "+waiter)
+	d.mentions(<-result, "interrupted")
 }

@@ -144,3 +144,11 @@ func TestGrantsOnADatabase(t *testing.T) {
 		}
 	}
 }
+
+// A quoted name may be that of a table which cannot roll back, and a string may be executed.
+func TestOnlyCommentsAreRemovedFromCode(t *testing.T) {
+	const quoted = "INSERT INTO `other`.`log` VALUES ('-- a', \"/* b */\")"
+	if got := withoutComments(quoted + "/* c */"); got != quoted+" " {
+		t.Errorf("got %q", got)
+	}
+}
