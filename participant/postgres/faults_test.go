@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"strings"
 	"testing"
 
 	"github.com/concordat-tx/concordat/fsm"
@@ -129,4 +130,24 @@ func TestServerWhoseTestWriteFailsIsNotListed(t *testing.T) {
 
 	mustReach(within(t), t, s, "", instance)
 	mustReach(within(t), t, s, instance)
+}
+
+func TestUnreadParticipantsDoNotPassTheCheckOfTheCluster(t *testing.T) {
+	t.Parallel()
+	b, s := openStore(t, Options{})
+	b.do("BEGIN")
+	_, _ = b.direct().Exec(within(t), "SELECT 1 / 0") // so that the next statement fails
+	if err := s.checkCluster(within(t), b.direct()); err == nil {
+		t.Error("the check has passed")
+	}
+}
+
+// Such a session could have another encoding, and would store the arguments of a branch garbled.
+func TestSessionWithoutItsSettingsIsNotUsed(t *testing.T) {
+	t.Parallel()
+	b, s := openStore(t, Options{})
+	do(t, connect(t, server.AdminDSN(b.name)), "REVOKE EXECUTE ON FUNCTION set_config FROM PUBLIC")
+	if err := s.initBranchSession(within(t), b.direct()); !strings.Contains(fmt.Sprint(err), "set up the session") {
+		t.Errorf("got %v", err)
+	}
 }

@@ -1,15 +1,23 @@
 package schema_test
 
 import (
+	"bytes"
 	"context"
 	"errors"
+	"fmt"
+	"net"
+	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
+
+	driver "github.com/go-sql-driver/mysql"
 
 	"github.com/concordat-tx/concordat/participant/mysql"
 	"github.com/concordat-tx/concordat/participant/postgres"
 	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/participant/schema"
+	"github.com/concordat-tx/concordat/participant/schema/myschema"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/branchtest"
 )
@@ -265,4 +273,65 @@ func TestSetupStopsAtAFailedStep(t *testing.T) {
 		_, err := admin.Plan(d.Context(), d.options)
 		d.wantFailure("Plan", err)
 	})
+}
+
+// garblingConn turns the next statement that has a given text into a syntax error.
+type garblingConn struct {
+	net.Conn
+	text *atomic.Value
+}
+
+func (c garblingConn) Write(p []byte) (int, error) {
+	if text := c.text.Load().(string); text != "" && bytes.Contains(p, []byte(text)) {
+		c.text.Store("")
+		p = bytes.Replace(p, []byte(text), bytes.Repeat([]byte("!"), len(text)), 1)
+	}
+	return c.Conn.Write(p)
+}
+
+// No privilege can be withheld from these queries, but a timeout or KILL QUERY can end any one of them.
+func TestFailedQueryIsNotTakenForAnEmptyResult(t *testing.T) {
+	d := newMySQL(t)
+	d.setUpAndServe()
+	var text atomic.Value
+	text.Store("")
+	driver.RegisterDialContext("garbling", func(ctx context.Context, address string) (net.Conn, error) {
+		conn, err := new(net.Dialer).DialContext(ctx, "tcp", address)
+		return garblingConn{conn, &text}, err
+	})
+	defer driver.DeregisterDialContext("garbling")
+	dsn := func(user string) string { return strings.Replace(d.dsn(user), "@tcp(", "@garbling(", 1) }
+
+	ctx := d.Context()
+	d.adminDSN = dsn(d.adminUser)
+	admin := d.admin()
+	defer admin.Close()
+	lock, err := admin.LockForDrain(ctx, time.Now().Add(time.Hour))
+	must(d, err)
+	inspect := func() error { _, err := admin.Inspect(ctx); return err }
+	wait := func() error { _, err := lock.EarlierBranches(ctx); return err }
+	open := func() error {
+		_, err := mysql.Open(ctx, mysql.Options{Name: "p", DSN: dsn(d.options.AgentUser), Work: mysql.Statements})
+		return err
+	}
+
+	for _, tc := range []struct {
+		query string
+		call  func() error
+	}{
+		{"FROM information_schema.triggers", inspect},
+		{"SELECT CONCAT_WS(' ', routine_name", inspect},
+		{"SELECT id, user, host", wait},
+		{"LEVEL READ UNCOMMITTED", wait},
+		{"AND LEFT(table_name", func() error { return admin.CheckRemoval(ctx) }},
+		{"SELECT SUBSTRING_INDEX((", func() error { return admin.CloseInstance(ctx) }},
+		{"SELECT name, cluster_id", open},
+		{"FROM performance_schema.threads", open},
+		{"SELECT " + myschema.ReadOnly, func() error { _, err := admin.(schema.Migrator).CloseForMigration(ctx); return err }},
+	} {
+		text.Store(tc.query)
+		if err := tc.call(); !strings.Contains(fmt.Sprint(err), "SQL syntax") {
+			d.Errorf("%s: got %v", tc.query, err)
+		}
+	}
 }
