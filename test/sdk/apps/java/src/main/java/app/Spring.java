@@ -154,7 +154,9 @@ class Spring {
         });
     }
 
-    /** In the benchmark, the filter covers only one of two routes. */
+    private static final ThreadLocal<String> CONTROL = new ThreadLocal<>();
+
+    /** In the benchmark, the library's filters cover only one of three paths. */
     @Bean
     @Profile("overhead")
     static BeanPostProcessor narrowFilter() {
@@ -167,6 +169,22 @@ class Spring {
                 return bean;
             }
         };
+    }
+
+    /** The benchmark's control only sets a thread-local variable, as any propagation of a context must. */
+    @Bean
+    @Profile("overhead")
+    FilterRegistrationBean<Filter> controlFilter() {
+        FilterRegistrationBean<Filter> registration = new FilterRegistrationBean<>((request, response, chain) -> {
+            CONTROL.set("outside");
+            try {
+                chain.doFilter(request, response);
+            } finally {
+                CONTROL.remove();
+            }
+        });
+        registration.addUrlPatterns("/control/b");
+        return registration;
     }
 
     @Bean
@@ -313,7 +331,7 @@ class Spring {
         }
 
         /** The service of the benchmark. */
-        @GetMapping("/balance/{db}")
+        @GetMapping({"/balance/{db}", "/control/{db}"})
         Object balance(@PathVariable String db) throws Exception {
             return variant.access().read(db, 1, false);
         }
