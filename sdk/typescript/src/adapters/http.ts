@@ -24,7 +24,7 @@ import { listenForWorkers, passToWorker } from "./nodehttp/workers.js";
 const INCOMING = Symbol.for("concordat.incoming");
 type Message = IncomingMessage & { [INCOMING]?: IncomingRequest };
 
-/** The Service that first received each request. A request may reach `serve` again after a router rewrites its URL. */
+/** The Service that joined each request. A request may reach `serve` again after a router rewrites its URL. */
 const services = new WeakMap<IncomingRequest, Service>();
 
 /** Returns the IncomingRequest that `serve` created for `req`, for example to report an exception with `fail`. */
@@ -68,15 +68,14 @@ export async function serve(
   const received = begun?.joined ? begun : service.receive(headOf(req));
   const incoming = received instanceof Promise ? await received : received;
   if (incoming.reply) return send(incoming.reply, req, res);
-  if (!begun) {
-    services.set(incoming, service);
-    attach(incoming, req, res);
-  }
+  if (incoming.joined) services.set(incoming, service);
+  if (!begun) attach(incoming, req, res);
 
   try {
     // If an ordinary request gets here a second time, keep its current async context, because middleware may have
     // started a transaction in the meantime.
-    await (begun && !begun.joined ? handler() : incoming.run(handler));
+    const result = begun && !begun.joined ? handler() : incoming.run(handler);
+    if (result) await result; // awaiting nothing would cost every request two promises
   } catch (error) {
     incoming.fail();
     throw error;

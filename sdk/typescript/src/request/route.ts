@@ -47,8 +47,8 @@ export class Route {
 /** A service's route table. The first matching pattern applies, and the service-wide options are the fallback. */
 export class Routes {
   readonly #default: Route;
-  /** The configured routes, in order. `parts` is the path pattern, split at each `*`. */
-  readonly #named: { method?: string; parts: string[]; route: Route }[] = [];
+  /** The configured routes, in order. */
+  readonly #named: { method?: string; matches: (path: string) => boolean; route: Route }[] = [];
 
   /** @throws {TypeError} for an invalid pattern or option */
   constructor(service: ServiceOptions) {
@@ -69,7 +69,7 @@ export class Routes {
       }
       this.#named.push({
         method,
-        parts: normalize(path).split("*"),
+        matches: matcherOf(normalize(path)),
         route: new Route({ incoming, isolation, independent }),
       });
     }
@@ -85,9 +85,10 @@ export class Routes {
     if (this.#named.length === 0) return this.#default;
 
     const normal = normalize(path);
+    const withSlash = `${normal}/`;
     const methods = [undefined, method, method === "HEAD" ? "GET" : method]; // routers send HEAD to GET handlers
     const found = this.#named.find(
-      ({ method, parts }) => methods.includes(method) && (matches(parts, normal) || matches(parts, `${normal}/`)),
+      ({ method, matches }) => methods.includes(method) && (matches(normal) || matches(withSlash)),
     );
     return found?.route ?? this.#default;
   }
@@ -119,19 +120,23 @@ function decode(path: string): string {
 }
 
 /**
- * Matches a path against a pattern that has been split at its wildcards. A regular expression is avoided, because a
+ * Returns a function that matches paths against a pattern with wildcards. A regular expression is avoided, because a
  * long path could cause excessive backtracking.
  */
-function matches([first = "", ...rest]: string[], path: string): boolean {
-  const last = rest.pop();
-  if (last === undefined) return path === first;
-  if (!path.startsWith(first)) return false;
+function matcherOf(pattern: string): (path: string) => boolean {
+  const [first = "", ...middle] = pattern.split("*");
+  const last = middle.pop();
+  if (last === undefined) return (path) => path === first;
 
-  let end = first.length;
-  for (const part of rest) {
-    const start = path.indexOf(part, end);
-    if (start < 0) return false;
-    end = start + part.length;
-  }
-  return path.slice(end).endsWith(last);
+  return (path) => {
+    if (!path.startsWith(first)) return false;
+
+    let end = first.length;
+    for (const part of middle) {
+      const start = path.indexOf(part, end);
+      if (start < 0) return false;
+      end = start + part.length;
+    }
+    return path.slice(end).endsWith(last);
+  };
 }

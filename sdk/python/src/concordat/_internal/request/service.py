@@ -26,7 +26,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from fnmatch import fnmatchcase
+from fnmatch import translate
 from typing import TYPE_CHECKING
 
 from ..branch.isolation import strictest
@@ -121,7 +121,7 @@ class Service:
         self._holders: dict[int, Holder] = {}  # keyed by process id
         self._stopping = False
 
-        self._routes: list[tuple[str | None, str, RouteEntry]] = []
+        self._routes: list[tuple[str | None, re.Pattern[str], RouteEntry]] = []
         for pattern, route in options.get("routes", {}).items():
             check_options(route, Route.__optional_keys__)
             match = re.fullmatch("(?:([A-Z]+) )?(/[^{<]*)", pattern)  # a router's own placeholders would never match
@@ -133,7 +133,7 @@ class Service:
                 raise ValueError(
                     f"the route {pattern!r} would not accept transactions: give it incoming='accept', or remove it"
                 )
-            self._routes.append((match[1], normalize(match[2]), entry))
+            self._routes.append((match[1], re.compile(translate(normalize(match[2]))), entry))
 
     def check_key(self) -> None:
         """Raise ValueError if a route accepts transactions but no signing key is configured, except in test mode.
@@ -277,8 +277,11 @@ class Service:
     def _route(self, method: str, path: str) -> RouteEntry:
         """Return the first configured route that matches, or else the service-wide defaults."""
         methods = (None, method, "GET") if method == "HEAD" else (None, method)  # routers send HEAD to GET handlers
+        normal = normalize(path)
+        with_slash = normal + "/"
+
         for wanted, pattern, route in self._routes:
-            if wanted in methods and any(fnmatchcase(normalize(path) + end, pattern) for end in ("", "/")):
+            if wanted in methods and (pattern.match(normal) or pattern.match(with_slash)):
                 return route
         return self._default
 

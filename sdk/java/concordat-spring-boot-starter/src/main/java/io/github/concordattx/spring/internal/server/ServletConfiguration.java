@@ -16,7 +16,7 @@ import java.io.IOException;
 import java.io.UncheckedIOException;
 import java.util.List;
 import java.util.function.Function;
-import java.util.stream.Stream;
+import java.util.regex.Pattern;
 import org.springframework.beans.factory.ListableBeanFactory;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnClass;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnMissingBean;
@@ -46,6 +46,8 @@ import org.springframework.web.util.pattern.PathPatternParser;
 @Configuration(proxyBeanMethods = false)
 @ConditionalOnWebApplication(type = ConditionalOnWebApplication.Type.SERVLET)
 public final class ServletConfiguration {
+    private static final Pattern REPEATED_SLASHES = Pattern.compile("//+");
+
     /** Registers a filter as PriorityOrdered, so that it runs even before a CORS filter with the highest precedence. */
     private static final class First extends FilterRegistrationBean<Filter> implements PriorityOrdered {
         First(Filter filter) {
@@ -79,11 +81,26 @@ public final class ServletConfiguration {
                 .flatMap(entry -> entry.paths().stream().map(path -> Rule.of(path, entry, properties.service())))
                 .toList();
 
-        return request -> rules.stream()
-                .filter(rule -> rule.matches(request))
-                .findFirst()
-                .map(Rule::route)
-                .orElse(others);
+        if (rules.isEmpty()) {
+            return request -> others;
+        }
+
+        return request -> {
+            // Extra slashes are ignored, because such a path may reach the same handler.
+            String sent =
+                    request.getRequestURI().substring(request.getContextPath().length());
+            String path = REPEATED_SLASHES.matcher(sent).replaceAll("/");
+            PathContainer whole = PathContainer.parsePath(path);
+            PathContainer trimmed = PathContainer.parsePath(StringUtils.trimTrailingCharacter(path, '/'));
+
+            for (Rule rule : rules) {
+                if (rule.allows(request.getMethod())
+                        && (rule.pattern.matches(whole) || rule.pattern.matches(trimmed))) {
+                    return rule.route;
+                }
+            }
+            return others;
+        };
     }
 
     private record Rule(PathPattern pattern, List<String> methods, Route route) {
@@ -93,24 +110,12 @@ public final class ServletConfiguration {
             return new Rule(pattern, entry.methods(), entry.toRoute(path, defaults));
         }
 
-        /**
-         * Returns whether the rule applies to the request. A GET rule also matches HEAD, and extra slashes in the path
-         * are ignored, because these variants may reach the same handler.
-         */
-        boolean matches(HttpServletRequest request) {
-            String method = request.getMethod();
-            boolean methodMatches = methods.isEmpty()
+        /** Returns whether the rule applies to the method. A GET rule also covers HEAD, which reaches its handler. */
+        boolean allows(String method) {
+            return methods.isEmpty()
                     || methods.stream()
                             .anyMatch(listed -> listed.equalsIgnoreCase(method)
                                     || (listed.equalsIgnoreCase("GET") && method.equals("HEAD")));
-
-            String path = request.getRequestURI()
-                    .substring(request.getContextPath().length())
-                    .replaceAll("/+", "/");
-            return methodMatches
-                    && Stream.of(path, StringUtils.trimTrailingCharacter(path, '/'))
-                            .map(PathContainer::parsePath)
-                            .anyMatch(pattern::matches);
         }
     }
 
