@@ -1,8 +1,8 @@
 package concordat
 
 import (
+	"encoding/json"
 	"fmt"
-	"log/slog"
 	"slices"
 )
 
@@ -28,8 +28,9 @@ func (c Config) Format(f fmt.State, verb rune) {
 	fmt.Fprintf(f, fmt.FormatString(f, verb), c.printable())
 }
 
-// LogValue implements [slog.LogValuer]. It hides the token and the signing keys.
-func (c Config) LogValue() slog.Value { return slog.AnyValue(c.printable()) }
+// MarshalJSON implements [json.Marshaler], which structured loggers use. It hides the token and the signing keys, so
+// its output cannot restore the configuration.
+func (c Config) MarshalJSON() ([]byte, error) { return json.Marshal(c.printable()) }
 
 func (c ServiceConfig) printable() printableServiceConfig {
 	c.SigningKeys = slices.Repeat([]string{hidden}, len(c.SigningKeys))
@@ -41,5 +42,6 @@ func (c ServiceConfig) Format(f fmt.State, verb rune) {
 	fmt.Fprintf(f, fmt.FormatString(f, verb), c.printable())
 }
 
-// LogValue implements [slog.LogValuer]. It hides the signing keys.
-func (c ServiceConfig) LogValue() slog.Value { return slog.AnyValue(c.printable()) }
+// MarshalJSON implements [json.Marshaler], which structured loggers use. It hides the signing keys, so its output
+// cannot restore the configuration.
+func (c ServiceConfig) MarshalJSON() ([]byte, error) { return json.Marshal(c.printable()) }

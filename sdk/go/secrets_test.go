@@ -20,6 +20,7 @@ func printed(value any) string {
 		fmt.Fprintf(&out, verb, value)
 	}
 	slog.New(slog.NewJSONHandler(&out, nil)).Info("", "value", value)
+	slog.New(slog.NewTextHandler(&out, nil)).Info("", "value", value)
 	return out.String()
 }
 
@@ -80,6 +81,7 @@ func TestNoSecretIsPrinted(t *testing.T) {
 	serviceConfig := ServiceConfig{SigningKeys: secrets[:1], Default: Route{Incoming: Accept}}
 	for _, value := range []any{config, &config, serviceConfig, &serviceConfig} {
 		find(value, printed(value))
+		find(value, printed(struct{ Nested any }{value})) // a logger encodes this with encoding/json
 	}
 
 	client, err := NewClient(config)
