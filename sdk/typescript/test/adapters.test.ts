@@ -317,6 +317,18 @@ test("a copy of a wrapped axios instance uses its own settings, and propagates t
   assert.deepEqual(await call(), [200, `1 ${RECEIPT}`, "copy"]);
 });
 
+test("an axios instance can be wrapped again, also after its interceptors were cleared", async (t) => {
+  const { pool } = database();
+  const baseURL = await listenAsService(t, (_req, res) => pool.query("CALL p()", () => res.json("done")));
+
+  const instance = wrapAxios(axios.create({ baseURL, proxy: false }));
+  instance.interceptors.request.clear();
+  wrapAxios(wrapAxios(instance));
+
+  const call = await serve(t, async (_req, res) => res.end((await instance.post("/")).data));
+  assert.deepEqual(await call(), [200, `1 ${RECEIPT}`, "done"]);
+});
+
 for (const name of ["fetch", "axios with http", "axios with fetch"]) {
   test(`${name} does not commit a call whose body breaks off, but one whose body is closed or ignored`, async (t) => {
     const { pool } = database();

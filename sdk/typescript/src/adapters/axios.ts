@@ -18,14 +18,20 @@ import {
   TRANSACTION_HEADER,
 } from "../adapter.js";
 import { currentId } from "../index.js";
+import { processWide } from "../support/globals.js";
 import { watchBody } from "./nodehttp/body.js";
 import { checkVersion } from "./versions.js";
-import { markWrapped } from "./wrapped.js";
+
+type Interceptor = (config: InternalAxiosRequestConfig) => InternalAxiosRequestConfig;
+
+/** The request interceptor of each wrapped instance. */
+const interceptors = processWide("axiosInterceptors", new WeakMap<object, Interceptor>());
 
 /**
  * Makes an axios instance, or `axios` itself, propagate the active transaction, and returns the same instance. Calls
  * follow the same rules as this library's `fetch`. A copy from the instance's `create` method is wrapped too. An
  * instance from `axios.create()` is not, even if `axios` itself is wrapped, because it may belong to another package.
+ * If you clear the instance's request interceptors, wrap it again.
  *
  * @throws {TypeError} if the axios version is not supported
  */
@@ -33,17 +39,34 @@ export function wrap<Axios extends { interceptors: object; create: unknown }>(ax
   const { VERSION } = axios as { VERSION?: string }; // an instance has no VERSION
   checkVersion("axios", VERSION);
   registerClient();
-  if (!markWrapped(axios)) return axios;
 
   // The parameter is loosely typed and cast here, because axios's ESM and CommonJS types are incompatible.
   const instance = axios as unknown as AxiosInstance;
 
+  let intercept = interceptors.get(instance);
+  if (!intercept) {
+    intercept = interceptorFor(instance);
+    interceptors.set(instance, intercept);
+
+    // `create` copies an instance's settings, but not its interceptors.
+    const { create } = instance;
+    if (!VERSION) instance.create = (config) => wrap(create(config));
+  }
+
+  // An application that has cleared the interceptors must be able to wrap the instance again.
+  const { handlers } = instance.interceptors.request as { handlers?: ({ fulfilled: unknown } | null)[] };
+  const isInstalled = handlers?.some((handler) => handler?.fulfilled === intercept);
+  if (!isInstalled) instance.interceptors.request.use(intercept, null, { synchronous: true });
+  return axios;
+}
+
+function interceptorFor(instance: AxiosInstance): Interceptor {
   // Send requests through a bare instance, so that interceptors and defaults are not applied twice. Deriving it from
   // `instance` ensures that it uses the application's own copy of axios.
   const bare = instance.create();
   for (const key of Object.keys(bare.defaults)) Reflect.deleteProperty(bare.defaults, key);
 
-  const intercept = (config: InternalAxiosRequestConfig) => {
+  return (config) => {
     if (isOutside()) config.headers.delete(TRANSACTION_HEADER); // a handler may have copied it from its own request
 
     // Unlike `inTransaction`, this also covers work that outlives its request, whose calls must fail.
@@ -59,14 +82,6 @@ export function wrap<Axios extends { interceptors: object; create: unknown }>(ax
     };
     return config;
   };
-  instance.interceptors.request.use(intercept, null, { synchronous: true });
-
-  // `create` copies an instance's settings, but not its interceptors.
-  if (!VERSION) {
-    const { create } = instance;
-    instance.create = (config) => wrap(create(config));
-  }
-  return axios;
 }
 
 /** Sends a request through the original adapter. `changes` are applied, but hidden from the result's `config`. */
