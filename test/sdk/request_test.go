@@ -92,6 +92,11 @@ var requestCases = []Case{
 		x.Is(101)
 		c.Transaction(Begin("a", set, c.Call(y.Add(1)), rollBack)).Fails("rollback-only")
 	}},
+	{Name: "L1/a savepoint's name may start with a digit", Layer: DatabaseRule, On: onInnoDB, Run: func(c *C) {
+		x := c.Row("a")
+		c.Transaction(Begin("a", x.Add(1), Exec("a", "SAVEPOINT 1st"), x.Add(2), Exec("a", "SAVEPOINT 2st"), Exec("a", "ROLLBACK TO 1st"))).OK()
+		x.Is(101)
+	}},
 	{Name: "L1/a savepoint command among other statements lets no undone call commit", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {
 		call := c.Call(c.Row("b").Add(1))
 		set, rollBack := Exec("a", "SAVEPOINT s"), Exec("a", "ROLLBACK TO s")
@@ -99,6 +104,7 @@ var requestCases = []Case{
 			{Exec("a", "SAVEPOINT s; SELECT 1"), call, Exec("a", "ROLLBACK TO s; SELECT 1")},
 			{Try(Exec("a", "SAVEPOINT s; DELETE FROM nothing")), call, rollBack},
 			{set, call, Try(Exec("a", "ROLLBACK TO s; SAVEPOINT t; DELETE FROM nothing")), Exec("a", "ROLLBACK TO t")},
+			{set, Try(Exec("a", "SAVEPOINT s; DELETE FROM nothing")), rollBack, Exec("a", "RELEASE s"), call, rollBack},
 		} {
 			c.Transaction(Begin("a", steps...)).Fails("rollback-only")
 		}

@@ -126,3 +126,13 @@ def test_parameters_give_the_name_and_scope_of_a_setting(sql: str, parameters: o
 
 def test_the_name_of_a_setting_cannot_inject_sql() -> None:
     assert analyze("SELECT set_config(%s, 'a', true)", POSTGRES, ["a'); DROP TABLE t; --"]).local == ["?"]
+
+
+@pytest.mark.parametrize("command", ["SAVEPOINT", "RELEASE SAVEPOINT", "ROLLBACK TO", "ROLLBACK TO SAVEPOINT"])
+def test_a_savepoint_command_is_emulated_only_if_its_text_shows_the_name(command: str) -> None:
+    for name in "%s", "%(name)s", "sp_%s", '"sp_%s"':
+        statement = analyze(f"{command} {name}", POSTGRES)
+        assert (statement.savepoint, statement.traits) == (None, {"untracked-savepoint"})
+
+    statement = analyze(f'{command} "sp 1"; -- 100%', POSTGRES)
+    assert (statement.savepoint, statement.traits) == ((command.split()[0].lower(), "sp 1"), set())

@@ -18,6 +18,19 @@ test("statements have the traits that all libraries share", () => {
   }
 });
 
+test("a savepoint command is emulated only if its text shows the name", () => {
+  for (const command of ["SAVEPOINT", "RELEASE SAVEPOINT", "ROLLBACK TO", "ROLLBACK TO SAVEPOINT"]) {
+    for (const name of ["??", "?", "sp_?", "`sp_?`", ":name"]) {
+      const { control, traits } = new Statement(`${command} ${name}`, "mysql");
+      assert.deepEqual([control, traits.has("untracked-savepoint")], [undefined, true], `${command} ${name}`);
+    }
+    assert.ok(new Statement(`${command} $1`, "postgres").traits.has("untracked-savepoint"), command);
+
+    const { control, traits } = new Statement(`${command} \`sp 1\`; -- really?`, "mysql");
+    assert.deepEqual([control?.savepoint, traits.has("untracked-savepoint")], ["sp 1", false], command);
+  }
+});
+
 test("plain reads are those of all libraries", () => {
   const { words, plain, other } = require("../../testdata/plain-reads.json");
   assert.deepEqual([...PLAIN_WORDS], words);

@@ -307,17 +307,24 @@ func (tx *Tx) planSavepoints(statements []sqltext.Savepoint) ([]savepoint, error
 }
 
 // anticipateSavepoints records the new savepoints of a batch before it is sent, because they stay if a later statement
-// in it fails. The batch may also fail before it sets them. In MariaDB and MySQL, a savepoint of an earlier transaction
-// with the same name would then be mistaken for the new one, so it is removed.
+// in it fails. The batch may also fail before it sets them, and a name then refers to whatever had it before:
+//
+//   - If an open savepoint has the name, the new one gets its position, so that a rollback is never underestimated.
+//   - In MariaDB and MySQL, a savepoint of an earlier transaction may have it. That one is removed.
 func (tx *Tx) anticipateSavepoints(traits sqltext.Traits) error {
 	if traits.Statements < 2 {
 		return nil
 	}
 
 	for _, s := range traits.Savepoints {
-		if s.Action != sqltext.Set || lastNamed(tx.nested, s.Name) >= 0 {
+		if s.Action != sqltext.Set {
 			continue
 		}
+		if i := lastNamed(tx.nested, s.Name); i >= 0 {
+			tx.nested = append(tx.nested, tx.nested[i])
+			continue
+		}
+
 		if !tx.branch.Dialect.NestsSavepoints {
 			if err := tx.branch.Send("SAVEPOINT "+s.Name, "RELEASE SAVEPOINT "+s.Name); err != nil {
 				return err

@@ -174,11 +174,11 @@ export class Session {
    */
   #checkAllowed({ text, traits }: Statement): void {
     if (traits.has("control")) throw this.#failControl(text);
-    if (traits.has("embedded-savepoint")) {
+    if (traits.has("untracked-savepoint")) {
       throw this.#failures.fail(
         "rollback-only",
-        "a savepoint command is embedded in a longer SQL string, which was not sent: send SAVEPOINT, RELEASE and " +
-          "ROLLBACK TO as separate statements",
+        "a savepoint command has a parameter or is embedded in a longer SQL string, so it was not sent: send " +
+          "SAVEPOINT, RELEASE and ROLLBACK TO as separate statements, with the name in their text",
       );
     }
     if (traits.has("session-lock")) throw this.#failures.failSessionLock();

@@ -38,10 +38,14 @@ export function parseControl(tokens: Token[]): Control | undefined {
     const match = pattern.exec(words);
     if (!match) continue;
 
+    // mysql2 replaces a question mark with a value, even within quotes.
+    const name = match.groups?.name ? tokens.at(-1) : undefined;
+    if (name?.kind === "parameter" || name?.text.includes("?")) return undefined;
+
     const mode: Mode = {};
     if (words.includes("isolation level")) mode.isolation = isolationIn(words);
     if (/read (only|write)/.test(words)) mode.readOnly = words.includes("read only");
-    return { command, savepoint: match.groups?.name && tokens.at(-1)?.text, mode };
+    return { command, savepoint: name?.text, mode };
   }
   return undefined;
 }

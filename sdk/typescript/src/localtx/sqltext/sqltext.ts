@@ -12,7 +12,7 @@ import { argumentsAt, keyword, outline, splitCommands, type Token, tokenize } fr
  * A property of a statement, as defined by the cases in sdk/testdata/statements.json:
  *
  * - `control`: begins, ends or resets a transaction.
- * - `embedded-savepoint`: has a savepoint command among other commands, where it cannot be emulated.
+ * - `untracked-savepoint`: has a savepoint command among other commands, or with a parameter in its name.
  * - `notify`: uses NOTIFY or LISTEN.
  * - `advisory-lock`, `advisory-unlock`: acquires or releases a session-level advisory lock in PostgreSQL.
  * - `session-lock`: takes a lock that the library cannot keep until the global commit, such as GET_LOCK.
@@ -26,7 +26,7 @@ import { argumentsAt, keyword, outline, splitCommands, type Token, tokenize } fr
  */
 export type Trait =
   | "control"
-  | "embedded-savepoint"
+  | "untracked-savepoint"
   | "notify"
   | "session-lock"
   | "advisory-lock"
@@ -115,7 +115,7 @@ export class Statement {
     for (const command of commands) {
       const words = outline(command);
       if (CONTROL[syntax].test(words)) this.traits.add("control");
-      if (commands.length > 1 && SAVEPOINT.test(words)) this.traits.add("embedded-savepoint");
+      if (!this.control && SAVEPOINT.test(words)) this.traits.add("untracked-savepoint");
       if (/ (nowait|wait \d+)( |$)/.test(words)) this.traits.add("own-wait");
       if (READS_ID.test(words)) this.traits.add("reads-id");
       if (READS_SEQUENCE.test(words)) this.traits.add("reads-sequence");

@@ -56,9 +56,9 @@ _REFUSALS: dict[Trait, str] = {
         "a statement such as BEGIN, COMMIT, ROLLBACK or RESET ALL would split the transaction, so the SQL was not "
         "sent: begin and end local transactions through the ORM, and reset settings by name"
     ),
-    "embedded-savepoint": (
-        "a savepoint command is embedded in a longer SQL string, which was not sent: send SAVEPOINT, RELEASE and "
-        "ROLLBACK TO as separate statements"
+    "untracked-savepoint": (
+        "a savepoint command has a parameter or is embedded in a longer SQL string, so it was not sent: send "
+        "SAVEPOINT, RELEASE and ROLLBACK TO as separate statements, with the name in their text"
     ),
     "notify": (
         "PostgreSQL cannot prepare NOTIFY or LISTEN: have the receiver poll a table instead, as described in "

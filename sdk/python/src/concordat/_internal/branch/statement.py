@@ -12,7 +12,7 @@ from typing import Final, Literal
 # The effects that can be recognized from a statement's text:
 #
 # - control: begins, ends or resets a transaction.
-# - embedded-savepoint: has a savepoint command among other statements, where it cannot be emulated.
+# - untracked-savepoint: has a savepoint command among other statements, or with a parameter in its name.
 # - notify: uses NOTIFY or LISTEN.
 # - advisory-lock, advisory-unlock: acquires or releases a session-level advisory lock in PostgreSQL.
 # - session-lock: takes a lock that the library cannot keep until the global commit, such as GET_LOCK.
@@ -25,7 +25,7 @@ from typing import Final, Literal
 # - reads-diagnostics: asks about the previous statement, as ROW_COUNT() does in MariaDB and MySQL.
 Trait = Literal[
     "control",
-    "embedded-savepoint",
+    "untracked-savepoint",
     "notify",
     "session-lock",
     "advisory-lock",

@@ -23,7 +23,7 @@ from .token import Token, split, tokenize
 
 # These patterns match the *outline* of one statement: its lowercased words and symbols, each followed by a space, with
 # "?" for anything quoted. For example, the outline of SELECT 'a' FROM t is "select ? from t ".
-_SAVEPOINT = re.compile(r"(savepoint|release|rollback (?:work |transaction )?to) (?:savepoint )?\S+ $")
+_SAVEPOINT = re.compile(r"(savepoint|release|rollback (?:work |transaction )?to) (?:savepoint )?(?P<name>.+) $")
 _CONTROL = re.compile(r"(begin(?! not atomic)|start transaction|commit|rollback) ")
 _POSTGRES_CONTROL = re.compile(r"(end|abort|prepare transaction|(close|reset|discard) all) ")
 _READ = re.compile(r"(\( )*(select|show|with|values|table) ")
@@ -92,11 +92,12 @@ def _analyze(sql: str, postgres: bool, parameters: object = None) -> Statement:
         if len(statements) == 1:
             result.outline = outline
         if savepoint:
-            if len(statements) == 1:
-                name = tokens[-1].text  # MariaDB and MySQL ignore its case even if it is quoted
+            name = tokens[-1].text  # MariaDB and MySQL ignore its case even if it is quoted
+            has_literal_name = " " not in savepoint["name"] and "%" not in name
+            if len(statements) == 1 and has_literal_name:
                 result.savepoint = (tokens[0].text, name if postgres else name.lower())
             else:
-                result.traits.add("embedded-savepoint")
+                result.traits.add("untracked-savepoint")
             continue
 
         if _CONTROL.match(outline):

@@ -21,7 +21,7 @@ class Token(NamedTuple):
 _LETTER = r"(?:[A-Za-z_]|[^\x00-\x7f])"
 _COMMON = rf"""
     | (?P<parameter> %[sbt] | %\([^()'"]*\)[sbt] | \$[0-9]+ )
-    | (?P<word> {_LETTER}(?:{_LETTER}|[0-9$])* | [0-9]+ )
+    | (?P<word> (?:{_LETTER}|[0-9])(?:{_LETTER}|[0-9$])* )
     | (?P<symbol> :: | := | %% | . )
 """
 _POSTGRES = re.compile(

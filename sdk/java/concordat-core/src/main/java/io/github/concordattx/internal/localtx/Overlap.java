@@ -366,12 +366,15 @@ final class Overlap {
 
     /**
      * Tracks a command of a batch that failed, which may or may not have run. The library assumes that a new savepoint
-     * was set, and that a rollback took place. It forgets no savepoint, so that it notices any later rollback.
+     * was set, and that a rollback took place. It forgets no savepoint, so that it notices any later rollback. If the
+     * name was already in use, a rollback may return to the older savepoint, so the new one gets its position.
      */
     private void trackUncertainSavepoint(SavepointTransaction transaction, SqlText.SavepointCommand command) {
         SavepointTransaction.Mark mark = transaction.resolve(command);
         if (mark == null && command.verb().equals("savepoint")) {
             transaction.addMark(command.name());
+        } else if (command.verb().equals("savepoint")) {
+            transaction.marks.add(mark);
         } else if (mark != null && command.verb().equals("rollback")) {
             transaction.reportRollback(mark);
             checkDirtyRead(transaction);

@@ -320,7 +320,8 @@ final class SavepointTransaction {
 
     /** Discards the savepoints set after {@code mark}. A release discards the mark too, while a rollback keeps it. */
     void endMark(Mark mark, boolean rolledBack) {
-        marks.subList(marks.indexOf(mark) + (rolledBack ? 1 : 0), marks.size()).clear();
+        marks.subList(marks.lastIndexOf(mark) + (rolledBack ? 1 : 0), marks.size())
+                .clear();
         if (rolledBack) {
             keptWrites = mark.earlierWrites;
             reportRollback(mark);
