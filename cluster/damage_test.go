@@ -8,6 +8,7 @@ import (
 	"path/filepath"
 	"strings"
 	"sync"
+	"syscall"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -263,4 +264,18 @@ func TestJoinedNodeThatHasLostItsLog(t *testing.T) {
 		damage(t, filepath.Join(node.dir, datadir.LogFile), nil)
 		wantError(t, c.tryStart(node), "has lost the log and the votes")
 	})
+}
+
+// fullSink is a snapshot on a disk without space.
+type fullSink struct{ raft.SnapshotSink }
+
+func (fullSink) Write([]byte) (int, error) { return 0, syscall.ENOSPC }
+
+// If Persist reported success, Raft would keep the truncated snapshot and delete the log entries that it should replace.
+func TestFailedWriteFailsTheSnapshot(t *testing.T) {
+	unknown := func() (datadir.Space, error) { return datadir.Space{}, errors.ErrUnsupported }
+	s := machineSnapshot{snapshot: fsm.New().Snapshot(), space: unknown}
+	if err := s.Persist(fullSink{}); !errors.Is(err, syscall.ENOSPC) {
+		t.Errorf("got %v", err)
+	}
 }

@@ -526,3 +526,53 @@ func TestRollbackOfAnOpenReservationWaitsForTheHeldAttempt(t *testing.T) {
 	a.mustPrepare(work("t", 2))
 	a.wantSettled(open, false, pb.Settled_SETTLED_UNSPECIFIED)
 }
+
+// The sweeper chose the reservation before a new request arrived, whose try may be in progress.
+func TestSweeperSparesAReservationThatWasUsedSince(t *testing.T) {
+	s, a := newAgent(t)
+	w := work("t", 1)
+	s.setHooks(nil, dropCalls(callTry, 1))
+	a.wantTransient(w)
+	chosen := a.sweepEntry(w.ID)
+
+	must(t, a.update(w.ID, func(*record) {}))
+	must(t, a.abandon(t.Context(), w.ID, chosen))
+	s.wantEvents(w, "try 200")
+}
+
+// I1. Unless the journal has the cancellation, a Prepare after a restart would send the try again.
+func TestSweeperCancelsNothingThatItCannotRecord(t *testing.T) {
+	var broken atomic.Bool
+	s, a := newAgent(t, func(o *Options) {
+		o.sync = func(sync func() error) error {
+			if broken.Load() {
+				return errKilled
+			}
+			return sync()
+		}
+	})
+	w := work("t", 1)
+	s.setHooks(nil, dropCalls(callTry, 1))
+	a.wantTransient(w)
+
+	broken.Store(true)
+	if err := a.abandon(t.Context(), w.ID, a.sweepEntry(w.ID)); err == nil {
+		t.Error("the failed sync went unnoticed")
+	}
+	s.wantEvents(w, "try 200")
+}
+
+// An unreadable record is not a missing one, which would be reported as a heuristic outcome, or as already rolled back.
+func TestUnreadableJournalSettlesNothing(t *testing.T) {
+	s, a := newAgent(t)
+	w := work("t", 1)
+	a.mustPrepare(w)
+	a.Fail(errKilled)
+
+	for _, commit := range []bool{true, false} {
+		if settlement, err := a.settle(w, commit); err == nil {
+			t.Errorf("commit %t: got %+v", commit, settlement)
+		}
+	}
+	s.wantEvents(w, "try 200")
+}

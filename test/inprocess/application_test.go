@@ -233,6 +233,20 @@ func TestApplicationBranchesCommit(t *testing.T) {
 	})
 }
 
+// L10. If Check called a committed id free, its caller would repeat the work.
+func TestCheckReturnsTheTransactionOfAUsedID(t *testing.T) {
+	t.Parallel()
+	inVirtualTime(t, func(t *testing.T) {
+		env := newApplicationEnv(t, options{})
+		env.transfer("used")
+
+		resp, err := env.coordinator(0).Check(env.ctx(), &pb.CheckRequest{Id: "used"})
+		if resp.GetFree() || resp.GetTransaction().GetOutcome() != pb.Outcome_COMMIT {
+			t.Errorf("got %v, %v", resp, err)
+		}
+	})
+}
+
 // A3, the rows of A4, and the order of A6.
 func TestRunsThatDoNotCommit(t *testing.T) {
 	t.Parallel()

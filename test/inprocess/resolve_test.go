@@ -370,3 +370,27 @@ func TestChosenIDMayBeALostOne(t *testing.T) {
 		}
 	})
 }
+
+// Each of these fields changes what a decision does, so a request that cannot use one must not ignore it.
+func TestResolveRefusesFieldsThatDoNotApply(t *testing.T) {
+	t.Parallel()
+	inVirtualTime(t, func(t *testing.T) {
+		env := newEnv(t, options{})
+		for _, c := range []struct {
+			field   string
+			request *pb.ResolveRequest
+		}{
+			{"give_up", &pb.ResolveRequest{}},
+			{"give_up", &pb.ResolveRequest{GiveUp: []string{"p"}, Acknowledge: true}},
+			{"decision", &pb.ResolveRequest{Decision: pb.Outcome_COMMIT, Acknowledge: true}},
+			{"decision", &pb.ResolveRequest{Decision: pb.Outcome_COMMIT, GiveUp: []string{"p"}}},
+			{"decision", &pb.ResolveRequest{Decision: 99}},
+			{"force", &pb.ResolveRequest{Acknowledge: true, Force: true}},
+			{"run", &pb.ResolveRequest{Decision: pb.Outcome_ABORT, Run: "run00001"}},
+			{"run", &pb.ResolveRequest{Decision: pb.Outcome_COMMIT, Run: "short"}},
+		} {
+			c.request.Id = "t"
+			env.wantError(errorOf(env.coordinator(0).Resolve(env.ctx(), c.request)), rpc.ReasonInvalidArgument, c.field)
+		}
+	})
+}

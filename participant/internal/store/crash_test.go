@@ -390,3 +390,25 @@ func TestUndecodableRecordIsNotOverwritten(t *testing.T) {
 		}
 	}
 }
+
+// A record that is taken for a missing one would let a rollback succeed without undoing its branch.
+func TestUnreadableRecordIsNotMissing(t *testing.T) {
+	var broken atomic.Bool
+	o := testOptions(errorfs.Wrap(initDisk(t, vfs.NewMem()), errorfs.InjectorFunc(func(op errorfs.Op) error {
+		if broken.Load() && op.Kind == errorfs.OpFileReadAt {
+			return errors.New("the disk is broken")
+		}
+		return nil
+	})))
+	s := mustOpen(t, o)
+	must(t, errors.Join(put(s, "a=1"), s.db.Flush()))
+
+	broken.Store(true)
+	err := s.View(func(tx *Tx) error {
+		_, err := tx.Record("a")
+		return err
+	})
+	if !errors.Is(err, ErrCorrupt) {
+		t.Errorf("got %v", err)
+	}
+}

@@ -71,3 +71,25 @@ func TestRecordThatChangesDuringARound(t *testing.T) {
 		})
 	}
 }
+
+// The instance is admitted according to the result in the log, so a check that cannot log its result must fail (F3).
+func TestCheckThatIsNotLoggedFails(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r, won := replica.Lead(t)
+		replica.Register(t, r, &fsmpb.RegisterParticipant{Name: "bank", Endpoints: []string{"bank:1"}, Kind: "postgres", Incarnation: "1", Database: true})
+		replica.Apply(t, r, &fsmpb.Command{Kind: &fsmpb.Command_StartEpoch{StartEpoch: &fsmpb.StartEpoch{Participant: "bank", Epoch: 1, Instance: "seen"}}})
+		replica.Apply(t, r, &fsmpb.Command{Kind: &fsmpb.Command_RecordCheck{RecordCheck: &fsmpb.RecordCheck{Participant: "bank", Epoch: 1, Incomplete: true}}})
+
+		state, _ := replicated.New(t.Context(), r, won, fsm.Attempt{})
+		clients := participants.New(participants.Deps{State: state, Metrics: metrics.New(prometheus.NewRegistry())})
+		clients.Close() // so that they do not probe
+		w := New(Deps{State: state, Clients: clients, Log: hclog.NewNullLogger()}).watcherOf("bank")
+
+		if err := r.Close(t.Context()); err != nil {
+			t.Fatal(err)
+		}
+		if err := w.checkAndAdmit(t.Context(), &sighting{Instance: &pb.Instance{Name: "seen"}}, false); err == nil || w.client.Blocked() {
+			t.Errorf("got %v; the participant is blocked: %t", err, w.client.Blocked())
+		}
+	})
+}
