@@ -257,3 +257,35 @@ func TestLockOfAnotherSessionIdentifiesNothing(t *testing.T) {
 		t.Errorf("the instance is %q, %v", c.instance, err)
 	}
 }
+
+// P6. Another process may have given the branch to a newer attempt since this one has read its state.
+func TestNoRollbackUnlessItsIntentIsStored(t *testing.T) {
+	t.Parallel()
+	a := newApplication(t)
+	earlier, later := sqlWork("t", 1, plain("INSERT INTO counts VALUES ('k', 1)")), sqlWork("t", 2, plain("INSERT INTO counts VALUES ('k', 1)"))
+	mustPrepare(t, a.m, earlier)
+	outdated, err := a.m.loadState(t.Context(), earlier.Ref)
+	must(t, err)
+	mustPrepare(t, a.m, later)
+
+	_, err = a.m.rollBackPrepared(t.Context(), outdated.View)
+	mustFail(t, err, "concurrently")
+	mustSettle(t, a.m.Commit, later, done)
+	mustCount(t, a.db, "k", 1)
+}
+
+// The agent asks for the outcomes of only those branches that Held returns.
+func TestFailedListingIsNotAnEmptyOne(t *testing.T) {
+	if !mariaDB.IsMySQL() {
+		t.Skip("on MariaDB the agent lists with XA RECOVER, which needs neither a table nor a privilege")
+	}
+	t.Parallel()
+	a := newApplication(t)
+	a.alter("concordat_entry", "RENAME COLUMN branch TO hidden")
+	_, err := a.m.Held(t.Context())
+	mustFail(t, err, "branch")
+
+	a.alter("concordat_marker", "RENAME COLUMN branch TO hidden")
+	_, err = a.m.PreparedApplications(t.Context())
+	mustFail(t, err, "branch")
+}

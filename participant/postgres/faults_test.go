@@ -151,3 +151,41 @@ func TestSessionWithoutItsSettingsIsNotUsed(t *testing.T) {
 		t.Errorf("got %v", err)
 	}
 }
+
+// The agent asks for the outcomes of only those branches that it has listed.
+func TestFailedListingIsNotAnEmptyOne(t *testing.T) {
+	t.Parallel()
+	b, s := openStore(t, Options{})
+	do(t, connect(t, server.AdminDSN(b.name)), "REVOKE EXECUTE ON FUNCTION pg_prepared_xact FROM PUBLIC")
+
+	if held, err := s.Held(within(t)); err == nil {
+		t.Errorf("Held = %v", held)
+	}
+	if branches, err := s.PreparedApplications(within(t)); err == nil {
+		t.Errorf("PreparedApplications = %v", branches)
+	}
+}
+
+// The INSERT returns its rows before the commit. Without a durable tombstone, a late Prepare would succeed.
+func TestTombstonesCountOnlyOnceTheyAreCommitted(t *testing.T) {
+	t.Parallel()
+	b, s := openStore(t, Options{})
+	do(t, connect(t, server.AdminDSN(b.name)),
+		"CREATE FUNCTION fail() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE division_by_zero; END'",
+		"CREATE CONSTRAINT TRIGGER fail AFTER INSERT ON concordat.entry INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION fail()")
+
+	w := next()
+	if confirmed := s.refuseBatch(map[string]resource.Ref{w.ID: w.Ref}); confirmed[w.Ref] {
+		t.Error("the rollback is confirmed")
+	}
+}
+
+// F2. The DSN may lead each new connection to another server, such as a former primary.
+func TestSessionOnAnotherInstanceIsNotUsed(t *testing.T) {
+	t.Parallel()
+	b, s := openStore(t, Options{})
+	s.Use("another")
+
+	branchtest.MustBeTransient(t, s.initBranchSession(within(t), b.direct()), "another")
+	branchtest.MustBeTransient(t, s.initJournalSession(within(t), b.direct()), "another")
+}
