@@ -159,10 +159,14 @@ function bindEvents(incoming: IncomingRequest, req: IncomingMessage): void {
   });
 
   const emit = req.emit.bind(req) as (...args: unknown[]) => boolean;
-  req.emit = (event: unknown, ...args: unknown[]) => {
+  const emitInContext = (event: unknown, ...args: unknown[]) => {
     if (event === "newListener") return emit(event, ...args);
 
     const run = transactions.get(event) ?? incoming.run.bind(incoming);
     return run(() => emit(event, ...args));
   };
+
+  // V8 allocates a function literal that is assigned directly to a property in the old generation. Such a function
+  // would keep each request in memory until the next full garbage collection.
+  req.emit = emitInContext;
 }
