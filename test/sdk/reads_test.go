@@ -117,6 +117,20 @@ var protectedReadCases = []Case{
 			}
 		}
 	}},
+	{Name: "L3/reads: a call fails if its database cannot tell whether its reads are protected", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {
+		db := c.B.Server.NewDatabase(c) // nothing is prepared there, so it needs no agent
+		pools := c.Pools
+		pools.B = db.Pool(1)
+		app := c.StartApp(pools)
+
+		read := Query("b", "SELECT count(*) FROM accounts")
+		found, notFound := Call(app.URL+"/repeatable-read", read), Try(Call(app.URL+"/repeatable-read", read, Fail(404)))
+		c.Transaction(found, notFound).OK()
+
+		db.Do(c, "DROP FUNCTION concordat.protected_reads")
+		c.Check(c.Transaction(found).Error.Kind != "", "the call has succeeded")
+		c.Transaction(notFound).Fails("rollback-only")
+	}},
 	{Name: "L3/reads: a branch that a forgotten step began keeps its reads protected, or reports them", Layer: DatabaseRule, Run: func(c *C) {
 		x, y := c.Rows()
 		token := c.Row("b")

@@ -6,6 +6,8 @@ import (
 	"slices"
 	"testing"
 	"time"
+
+	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
 // lateAbsence is a database that finds no marker, but answers only when the watch is over.
@@ -57,5 +59,47 @@ func TestRollbackEndsOnlyARunningBranch(t *testing.T) {
 		if err := b.Settle(context.Background(), true); err != nil || !slices.Equal(database.ends, want) {
 			t.Errorf("state %d: got %v, %v, want %v", state, database.ends, err, want)
 		}
+	}
+}
+
+// unknownLevel is a database that cannot tell whether a branch's reads were protected.
+type unknownLevel struct {
+	recordedEnd
+	rollbackErr error
+}
+
+func (p *unknownLevel) rollback(context.Context) error { return p.rollbackErr }
+
+func (*unknownLevel) protectedReads(context.Context, string) (string, error) { return "", errQuery }
+
+// L3. However a branch ends, a later write must not be able to lose an update unnoticed.
+func TestReadsOfAnUnknownLevelAreNotHidden(t *testing.T) {
+	ctx := context.Background()
+	newBranch := func(state state, rollbackErr error) *Branch {
+		b := &Branch{
+			Conn:       idleConn{},
+			Pool:       &Pool{Connect: func(context.Context) (Conn, error) { return idleConn{}, nil }},
+			Queried:    true,
+			scope:      &Scope{Ctx: ctx, Failures: wire.NewFailures(), Reads: &ProtectedReads{WriteMayFollow: func() bool { return true }}},
+			protocol:   &unknownLevel{rollbackErr: rollbackErr},
+			state:      state,
+			begun:      true,
+			connectCtx: ctx,
+		}
+		b.receipt.Participant = "bank"
+		return b
+	}
+
+	for _, rollbackErr := range []error{nil, errQuery} {
+		b := newBranch(running, rollbackErr)
+		b.Rollback(ctx)
+		if b.scope.Reads.Failure() == nil || b.scope.Failures.Failure() == nil {
+			t.Errorf("after a rollback with the error %v, the reads count as known or the run goes on", rollbackErr)
+		}
+	}
+
+	b := newBranch(prepared, nil)
+	if err := b.Withdraw(ctx); err != nil || !slices.Equal(b.scope.Reads.Participants(), []string{"bank"}) {
+		t.Errorf("a withdrawn branch reports reads in %v, %v", b.scope.Reads.Participants(), err)
 	}
 }
