@@ -159,3 +159,16 @@ def test_a_session_of_the_run_is_refused_for_outside_work() -> None:
         with concordat.outside(), pytest.raises(concordat.Error, match="open another"):
             session.execute("INSERT INTO t VALUES (1)")
         drive(request.vote(succeeded=False))
+
+
+@pytest.mark.parametrize("sql", ["SAVEPOINT %s", "ROLLBACK TO sp_%s", "SELECT 1; ROLLBACK TO s"])
+def test_a_savepoint_command_that_cannot_be_tracked_forbids_the_commit(sql: str) -> None:
+    with sessions(1) as (request, driver, (session,)):
+        session.execute("INSERT INTO t VALUES (1)")
+        with pytest.raises(concordat.Error, match="savepoint command"):
+            session.execute(sql)
+
+        with suppress(concordat.Error):
+            session.commit()
+        assert not drive(request.vote(succeeded=True))
+        assert driver.prepared is None

@@ -195,3 +195,11 @@ test("a service warns of subtransactions once for each route", async (t) => {
   const routes = warnings().map((text) => text.split(" created ")[0]);
   assert.deepEqual(routes, ["PUT /", "POST /"]);
 });
+
+test("a savepoint command that cannot be tracked is not sent, and forbids the commit", async (t) => {
+  for (const text of ["SAVEPOINT $1", "ROLLBACK TO $1", "SELECT 1; ROLLBACK TO s"]) {
+    const { log, error, count } = await run(t, ["BEGIN", "UPDATE t", text, "COMMIT"]);
+    assert.match(String(error), /savepoint command/, text);
+    assert.deepEqual([log.includes(text), count("PREPARE")], [false, 0], text);
+  }
+});
