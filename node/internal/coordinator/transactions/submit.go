@@ -33,7 +33,7 @@ func (rn *Runner) Submit(ctx context.Context, req *pb.SubmitRequest) (View, erro
 	}
 	rn.rememberHolds(ctx, req)
 
-	t, finished, attached, err := rn.lookUp(access.CallerOf(ctx).String(), s)
+	t, finished, attached, err := rn.findOrAdd(access.CallerOf(ctx).String(), s)
 	switch {
 	case err != nil:
 		return View{}, err
@@ -43,7 +43,7 @@ func (rn *Runner) Submit(ctx context.Context, req *pb.SubmitRequest) (View, erro
 		return s.answer(rn.attach(ctx, s, t))
 	}
 
-	// The id is new. This needs no Verify: a quorum logs the decision during this call, which proves the leadership.
+	// The id is new. Leadership needs no separate confirmation, because a quorum logs the decision during this call.
 	t.noteCaller(ctx, s)
 	t.begin(s)
 	return s.answer(rn.await(ctx, t, req.GetWait(), s.own...))
@@ -94,9 +94,9 @@ func (rn *Runner) awaitVerified(ctx context.Context, t *transaction, wait pb.Wai
 	return view, err
 }
 
-// lookUp returns the running transaction with the request's id (attached), or its finished record, or else a new
-// transaction that the caller must begin. Limits apply only to new ids, so they never reject a retry (P10).
-func (rn *Runner) lookUp(submitter string, s submission) (t *transaction, finished *fsm.Txn, attached bool, err error) {
+// findOrAdd returns the running transaction with the request's id (attached), or its finished record. Otherwise it adds
+// a new transaction, which the caller must begin. Limits apply only to new ids, so they never reject a retry (P10).
+func (rn *Runner) findOrAdd(submitter string, s submission) (t *transaction, finished *fsm.Txn, attached bool, err error) {
 	id := s.req.GetId()
 	rn.mu.Lock()
 	defer rn.mu.Unlock()
