@@ -273,8 +273,9 @@ func TestParticipantFollowsThePolicy(t *testing.T) {
 		for _, policy := range []fsm.Policy{{Version: 11, Revoked: []string{"viewer/v"}}, {Version: 2, Revoked: []string{"viewer/w"}}} {
 			ctx := f.from(policy.Revoked[0])
 			f.call(ctx, "Participant/Describe", nil, allowed)
+			f.mu.Lock()
 			f.policy = &policy
-			synctest.Wait()
+			f.mu.Unlock()
 			<-time.After(followInterval * 3 / 2)
 			synctest.Wait()
 			f.call(ctx, "Participant/Describe", nil, unauthenticated)

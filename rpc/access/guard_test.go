@@ -6,6 +6,7 @@ import (
 	"net/http/httptest"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -33,6 +34,7 @@ type fixture struct {
 	*testing.T
 	ca      *auth.CA
 	guard   *Guard
+	mu      sync.Mutex  // guards policy while Follow runs
 	policy  *fsm.Policy // at the leader
 	down    error       // returned by the leader
 	records []*pb.AuditRecord
@@ -54,6 +56,8 @@ func newFixture(t *testing.T, self string) *fixture {
 }
 
 func (f *fixture) GetPolicy(context.Context, *pb.GetPolicyRequest) (*pb.Policy, error) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
 	p := PolicyProto(f.policy)
 	p.Members = []string{"n1", "n2"}
 	return p, f.down

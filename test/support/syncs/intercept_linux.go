@@ -32,6 +32,7 @@ const noFile = -1
 func intercept(f func(), sync func(path string) (fails bool)) error {
 	var listener int
 	installed := make(chan error)
+	ended := make(chan struct{}) // the race detector does not see the order that the kernel imposes
 	go func() {
 		runtime.LockOSThread() // never unlocked, so the thread and its filter end with the goroutine
 		var err error
@@ -39,6 +40,7 @@ func intercept(f func(), sync func(path string) (fails bool)) error {
 		installed <- err
 		if err == nil {
 			defer unix.Fsync(noFile)
+			defer close(ended)
 			f()
 		}
 	}()
@@ -54,6 +56,7 @@ func intercept(f func(), sync func(path string) (fails bool)) error {
 		}
 		file := int32(call.args[0])
 		if file == noFile {
+			<-ended
 			return nil
 		}
 
