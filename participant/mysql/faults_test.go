@@ -289,3 +289,15 @@ func TestFailedListingIsNotAnEmptyOne(t *testing.T) {
 	_, err = a.m.PreparedApplications(t.Context())
 	mustFail(t, err, "branch")
 }
+
+// I2. Another session must not settle a branch whose owner may still be connected.
+func TestOwnerThatCannotBeLookedUpIsNotTakenForEnded(t *testing.T) {
+	t.Parallel()
+	m := newApplication(t).m
+	m.control.SetMaxOpenConns(1)
+	must(t, execOn(t.Context(), m.control, "SET SESSION sql_select_limit = 0")) // KILL still works
+
+	if err := m.endOwner(t.Context(), next().Ref); !errors.Is(err, sql.ErrNoRows) {
+		t.Errorf("got %v, want the error of the lookup", err)
+	}
+}

@@ -21,8 +21,8 @@ type disagreementEnv struct {
 	wrongAddress    *appdb.Conn
 }
 
-func newDisagreementEnv(t *testing.T) *disagreementEnv {
-	env := &disagreementEnv{applicationEnv: newApplicationEnv(t, options{})}
+func newDisagreementEnv(t *testing.T, o options) *disagreementEnv {
+	env := &disagreementEnv{applicationEnv: newApplicationEnv(t, o)}
 	env.dbs["ledger"] = appdb.New("ledger")
 	env.primary, env.right = env.dbs["ledger"].Server, env.addLedgerAgent("right", env.dbs["ledger"])
 	env.awaitAdmitted("ledger")
@@ -36,7 +36,7 @@ func newDisagreementEnv(t *testing.T) *disagreementEnv {
 
 func inDisagreement(t *testing.T, test func(*disagreementEnv)) {
 	t.Parallel()
-	inVirtualTime(t, func(t *testing.T) { test(newDisagreementEnv(t)) })
+	inVirtualTime(t, func(t *testing.T) { test(newDisagreementEnv(t, options{})) })
 }
 
 // shutDown ends an agent as SIGTERM does, so it leaves the registry.
