@@ -6,7 +6,9 @@ import (
 	"fmt"
 	"net/http"
 	"path"
+	"slices"
 	"strconv"
+	"sync"
 
 	"github.com/concordat-tx/concordat/test/support/dbserver"
 )
@@ -53,6 +55,28 @@ func forwardSerializable(c *C, request *Message) *Message {
 
 // cannotGoOn are words of the error after a response without a confirmation.
 const cannotGoOn = "a serializable transaction cannot continue"
+
+// validations keeps the serializable cases of other applications out of PostgreSQL while such a case runs alone. Alone only
+// reserves the application, and with -targets several applications share a database. A validation reads the markers of all
+// prepared branches, so PostgreSQL would abort a writer that the case expects to wait.
+var validations sync.RWMutex
+
+// lockValidations waits until a case may run.
+func lockValidations(engine Engine, k Case) (unlock func()) {
+	isSerializableCase := slices.ContainsFunc(serializableCases, func(other Case) bool { return other.Name == k.Name })
+	usesPostgres := engine == Postgres || engine == Pgbouncer
+
+	switch {
+	case !isSerializableCase || !usesPostgres:
+		return func() {}
+	case k.Alone:
+		validations.Lock()
+		return validations.Unlock
+	default:
+		validations.RLock()
+		return validations.RUnlock
+	}
+}
 
 // A case in which a prepared branch is stale runs alone, because all serializable branches of its database wait for that.
 var serializableCases = []Case{

@@ -219,6 +219,7 @@ func testTarget(t *testing.T, target *Target, cases []Case) {
 		test := func() {
 			t.Run(k.Name+role, func(t *testing.T) {
 				defer forbidSkip(t)
+				defer lockValidations(target.Engine, k)()
 				target.Run(t, k, inService)
 			})
 		}
