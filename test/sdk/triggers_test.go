@@ -158,7 +158,8 @@ var deferredTriggerCases = []Case{
 			l.saw("", "alice")
 		}
 	}},
-	{Name: "H3/leaks: a deferred trigger sees the settings of its own call", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {
+	// Not through PgBouncer, where a setting of the session would stay on a server connection that other cases use.
+	{Name: "H3/leaks: a deferred trigger sees the settings of its own call", Layer: DatabaseRule, On: []Engine{Postgres}, Run: func(c *C) {
 		for _, l := range ledgers(c) {
 			alice := setLocalTenant(l.pool, "alice")
 			bob := l.exec("SET app.tenant = 'bob'")
