@@ -9,6 +9,7 @@ import (
 
 	"github.com/concordat-tx/concordat/cluster"
 	"github.com/concordat-tx/concordat/internal/explain"
+	"github.com/concordat-tx/concordat/internal/shell"
 )
 
 func newClusterReplaceCommand(a *app) *cobra.Command {
@@ -41,9 +42,9 @@ func (a *app) replaceAdvice(cmd *cobra.Command, id, member string, err error) st
 		intro = "Otherwise, run this in place of the node's command, with the gRPC address of another member:"
 		member = "ADDRESS"
 	}
-	words := []string{"concordat cluster replace", id, shellQuote(explain.Printable(member))}
+	words := []string{"concordat cluster replace", id, shell.Quote(explain.Printable(member))}
 	cmd.Flags().Visit(func(f *pflag.Flag) { // only those of the command line
-		words = append(words, "--"+f.Name+"="+shellQuote(flagValue(f)))
+		words = append(words, "--"+f.Name+"="+shell.Quote(flagValue(f)))
 	})
 
 	lines := []string{

@@ -9,6 +9,7 @@ import (
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/daemon"
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/dev"
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/subprocess"
+	"github.com/concordat-tx/concordat/internal/shell"
 	"github.com/concordat-tx/concordat/rpc/auth"
 )
 
@@ -107,12 +108,12 @@ can read a command line, so put passwords in $PGPASSWORD or ~/.pgpass, and in $M
 // printReady prints the variables of an application, and the link to the console.
 func (a *app) printReady(ready dev.Ready) error {
 	t := line("export %s=%s", config.HTTPNodesVariable, ready.Env[config.HTTPNodesVariable]).
-		line("export %s=%s", auth.Variable, shellQuote(ready.Env[auth.Variable])).
-		line("export %s=%s", config.SigningKeysVariable, shellQuote(ready.Env[config.SigningKeysVariable])).
+		line("export %s=%s", auth.Variable, shell.Quote(ready.Env[auth.Variable])).
+		line("export %s=%s", config.SigningKeysVariable, shell.Quote(ready.Env[config.SigningKeysVariable])).
 		line("export %s=%s", config.NodesVariable, ready.Nodes).
-		line("export %s=%s", config.OperatorVariable, shellQuote(ready.OperatorCredentials)).
+		line("export %s=%s", config.OperatorVariable, shell.Quote(ready.OperatorCredentials)).
 		line("# Console: %s", ready.Console).
-		line("# HTTP: curl -K %s %s/v1/cluster", shellQuote(ready.CurlFile), ready.Env[config.HTTPNodesVariable])
+		line("# HTTP: curl -K %s %s/v1/cluster", shell.Quote(ready.CurlFile), ready.Env[config.HTTPNodesVariable])
 	if a.format == formatJSON {
 		a.format = formatLines // a reader cannot wait for the end of the output
 	}

@@ -9,6 +9,7 @@ import (
 
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/config"
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/provision"
+	"github.com/concordat-tx/concordat/internal/shell"
 	"github.com/concordat-tx/concordat/rpc/auth"
 )
 
@@ -59,7 +60,7 @@ the cluster. A single-host cluster does not need init.`,
 		fmt.Fprintln(a.stdout, "\nTo run the agents of your databases in the nodes, add --databases-file FILE to each command; see 'concordat server --help'.")
 		fmt.Fprintf(a.stdout, "\nThen create the cluster, once, on this machine:\n  export CONCORDAT_CONFIG=%q\n  concordat cluster bootstrap\n  concordat cluster status\n", filepath.Join(path, "admin.yaml"))
 		_, err = fmt.Fprintf(a.stdout, "\nGive this secret to the applications that call each other inside transactions:\n  export %s=\"$(cat %s)\"\n",
-			config.SigningKeysVariable, shellQuote(auth.Directory(path).SigningKeysFile()))
+			config.SigningKeysVariable, shell.Quote(auth.Directory(path).SigningKeysFile()))
 		return err
 	}
 	return cmd

@@ -5,7 +5,6 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -201,12 +200,3 @@ func yesNo(b bool) string {
 func count(n uint64) string { return strconv.FormatUint(n, 10) }
 
 func timeText(t *timestamppb.Timestamp) string { return t.AsTime().Format(time.RFC3339) }
-
-var shellSafe = regexp.MustCompile(`^[\w./:,=@-]+$`)
-
-func shellQuote(word string) string {
-	if shellSafe.MatchString(word) {
-		return word
-	}
-	return "'" + strings.ReplaceAll(word, "'", `'\''`) + "'"
-}
