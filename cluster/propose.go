@@ -59,6 +59,7 @@ func NotApplied(err error) bool {
 // proposal is an encoded command and its callback.
 type proposal struct {
 	command []byte
+	build   func() *fsmpb.Command   // if set, it supplies the command; see proposeFromState
 	done    func(fsm.Result, error) // called once; must not block
 }
 
@@ -103,12 +104,27 @@ func newProposer(wall func() time.Time, submit func([]byte) ([]fsm.Result, error
 
 // propose queues a command and waits for its result.
 func (p *proposer) propose(ctx context.Context, command *fsmpb.Command) (fsm.Result, error) {
+	return awaitResult(ctx, func(done func(fsm.Result, error)) { p.enqueue(command, 0, done) })
+}
+
+// proposeFromState is like propose for a command that depends on the exact state to which it is applied. It calls build
+// once all earlier commands have been applied. build must bound the command's size, and its strings must be valid UTF-8.
+func (p *proposer) proposeFromState(ctx context.Context, build func() *fsmpb.Command) (fsm.Result, error) {
+	return awaitResult(ctx, func(done func(fsm.Result, error)) {
+		if err := p.add(proposal{build: build, done: done}, 0); err != nil {
+			done(fsm.Result{}, err)
+		}
+	})
+}
+
+// awaitResult calls start, and waits until the proposal that it queues is done.
+func awaitResult(ctx context.Context, start func(done func(fsm.Result, error))) (fsm.Result, error) {
 	type response struct {
 		result fsm.Result
 		err    error
 	}
 	responses := make(chan response, 1)
-	p.enqueue(command, 0, func(r fsm.Result, err error) { responses <- response{r, err} })
+	start(func(r fsm.Result, err error) { responses <- response{r, err} })
 	select {
 	case a := <-responses:
 		return a.result, a.err
@@ -122,7 +138,7 @@ func (p *proposer) enqueue(command *fsmpb.Command, wait time.Duration, done func
 	b, err := proto.Marshal(command) // encoded early, so that an invalid command does not fail its batch
 	if err != nil {
 		done(fsm.Result{}, fmt.Errorf("%w: encode command: %w", ErrUnencodable, err))
-	} else if err := p.add(proposal{b, done}, wait); err != nil {
+	} else if err := p.add(proposal{command: b, done: done}, wait); err != nil {
 		done(fsm.Result{}, err)
 	}
 }
@@ -222,6 +238,9 @@ func (p *proposer) next() (term uint64, batch []proposal, wait time.Duration, cl
 	n := 0
 	bytes := 0
 	for n < min(len(p.queue), p.batchCommands) && (n == 0 || bytes+len(p.queue[n].command) <= p.batchBytes) {
+		if n > 0 && p.queue[n].build != nil {
+			break // it must be the first command of an entry
+		}
 		bytes += len(p.queue[n].command)
 		n++
 	}
@@ -241,6 +260,12 @@ func (p *proposer) submitEntry(term uint64, batch []proposal) {
 	commands := make([][]byte, len(batch))
 	for i, q := range batch {
 		commands[i] = q.command
+		if q.build != nil {
+			var err error
+			if commands[i], err = proto.Marshal(q.build()); err != nil {
+				panic(err) // the state is broken, and could not be written to a snapshot either
+			}
+		}
 	}
 	entry := fsm.EncodeEntry(term, p.wall().UnixMilli(), commands)
 	results, err := p.submit(entry)

@@ -33,8 +33,11 @@ func (r *Replica) negotiateVersion() {
 			}
 			continue
 		}
-		raise := &fsmpb.Command{Kind: &fsmpb.Command_RaiseVersion{RaiseVersion: &fsmpb.RaiseVersion{Version: version}}}
-		if result, err := r.Propose(context.Background(), raise); err == nil && result.Rejection == nil {
+		raise := func() (c *fsmpb.Command) {
+			r.View(func(m *fsm.Machine) { c = m.RaiseVersionCommand(version) })
+			return c
+		}
+		if result, err := r.proposer.proposeFromState(context.Background(), raise); err == nil && result.Rejection == nil {
 			r.cfg.Logger.Info("raised the cluster version: older releases can no longer run", "version", version)
 		}
 	}

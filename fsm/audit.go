@@ -4,6 +4,8 @@ import (
 	"slices"
 	"strings"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/concordat-tx/concordat/fsm/fsmpb"
 )
 
@@ -14,6 +16,9 @@ const (
 	maxBackupAuditRecords = 1_000
 	MaxAuditRequestBytes  = 2 << 10
 	maxAuditNameBytes     = 128
+	// maxAuditExportBytes bounds the records in a RaiseVersion command, whose entry must fit into one Raft message.
+	// A full log of typical records takes about 2 MiB.
+	maxAuditExportBytes = 16 << 20
 )
 
 // AuditRecord describes one action of an operator. It is immutable once stored. The message AuditRecord of
@@ -63,10 +68,42 @@ func (m *Machine) AddAudit(unixMS int64, c *fsmpb.Audit) {
 		}
 		r.Number = max(r.Number, old.Number+1)
 	}
-	if count == maxAuditRecords || r.byBackupRole() && count == maxBackupAuditRecords {
+	if m.auditIsFull(r, count) {
 		m.audit = slices.Delete(m.audit, oldest, oldest+1)
 	}
 	m.audit = append(m.audit, r)
+}
+
+// auditIsFull reports whether r displaces the oldest of the count records that share its limit. A log that began in
+// version 1 can be above a limit. It then keeps its size.
+func (m *Machine) auditIsFull(r *AuditRecord, count int) bool {
+	if m.version < versionEqualAudit {
+		return count == maxAuditRecords || r.byBackupRole() && count == maxBackupAuditRecords
+	}
+	return count >= maxAuditRecords || r.byBackupRole() && count >= maxBackupAuditRecords
+}
+
+// exportAudit returns the newest records that fit into maxAuditExportBytes, oldest first.
+func (m *Machine) exportAudit() (records []*fsmpb.AuditRecord) {
+	size := 0
+	for _, r := range slices.Backward(m.audit) {
+		record := r.proto()
+		size += proto.Size(record)
+		if size > maxAuditExportBytes {
+			break
+		}
+		records = append(records, record)
+	}
+	slices.Reverse(records)
+	return records
+}
+
+// replaceAudit is the inverse of exportAudit.
+func (m *Machine) replaceAudit(records []*fsmpb.AuditRecord) {
+	m.audit = nil
+	for _, r := range records {
+		m.audit = append(m.audit, auditRecordFrom(r))
+	}
 }
 
 func newAuditRecord(number uint64, unixMS int64, c *fsmpb.Audit) *AuditRecord {
@@ -77,6 +114,10 @@ func newAuditRecord(number uint64, unixMS int64, c *fsmpb.Audit) *AuditRecord {
 		Request: Truncate(c.GetRequest(), MaxAuditRequestBytes),
 		Reason:  Truncate(c.GetReason(), MaxReasonBytes), Result: Truncate(c.GetResult(), MaxReasonBytes),
 	}
+}
+
+func auditRecordFrom(r *fsmpb.AuditRecord) *AuditRecord {
+	return newAuditRecord(r.GetNumber(), r.GetUnixMs(), r.GetAudit())
 }
 
 func (r *AuditRecord) proto() *fsmpb.AuditRecord {

@@ -153,7 +153,7 @@ func (m *Machine) restore(item *fsmpb.Item) bool {
 	case *fsmpb.Item_Participant:
 		m.participants[k.Participant.GetName()] = participantFrom(k.Participant)
 	case *fsmpb.Item_Audit:
-		m.audit = append(m.audit, newAuditRecord(k.Audit.GetNumber(), k.Audit.GetUnixMs(), k.Audit.GetAudit()))
+		m.audit = append(m.audit, auditRecordFrom(k.Audit))
 	case *fsmpb.Item_Attempts:
 		m.attempts = append(m.attempts, interval{attemptFrom(k.Attempts.GetFirst()), k.Attempts.GetLastSequence()})
 	case *fsmpb.Item_Txn:

@@ -830,8 +830,10 @@ func (x *AnnounceNode) GetNode() *NodeAddress {
 
 // RaiseVersion raises the cluster version, once all members support it. A lower version is ignored.
 type RaiseVersion struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Version       uint32                 `protobuf:"varint,1,opt,name=version,proto3" json:"version,omitempty"`
+	state   protoimpl.MessageState `protogen:"open.v1"`
+	Version uint32                 `protobuf:"varint,1,opt,name=version,proto3" json:"version,omitempty"`
+	// audit is the leader's audit log, oldest first. The command that leaves version 1 gives it to every replica.
+	Audit         []*AuditRecord `protobuf:"bytes,2,rep,name=audit,proto3" json:"audit,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -871,6 +873,13 @@ func (x *RaiseVersion) GetVersion() uint32 {
 		return x.Version
 	}
 	return 0
+}
+
+func (x *RaiseVersion) GetAudit() []*AuditRecord {
+	if x != nil {
+		return x.Audit
+	}
+	return nil
 }
 
 // Begin starts a transaction. If it has only application branches, it also decides COMMIT (A2).
@@ -2203,6 +2212,66 @@ func (x *Audit) GetResult() string {
 	return ""
 }
 
+type AuditRecord struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Number        uint64                 `protobuf:"varint,1,opt,name=number,proto3" json:"number,omitempty"`
+	UnixMs        int64                  `protobuf:"varint,2,opt,name=unix_ms,json=unixMs,proto3" json:"unix_ms,omitempty"`
+	Audit         *Audit                 `protobuf:"bytes,3,opt,name=audit,proto3" json:"audit,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AuditRecord) Reset() {
+	*x = AuditRecord{}
+	mi := &file_log_proto_msgTypes[26]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AuditRecord) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AuditRecord) ProtoMessage() {}
+
+func (x *AuditRecord) ProtoReflect() protoreflect.Message {
+	mi := &file_log_proto_msgTypes[26]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AuditRecord.ProtoReflect.Descriptor instead.
+func (*AuditRecord) Descriptor() ([]byte, []int) {
+	return file_log_proto_rawDescGZIP(), []int{26}
+}
+
+func (x *AuditRecord) GetNumber() uint64 {
+	if x != nil {
+		return x.Number
+	}
+	return 0
+}
+
+func (x *AuditRecord) GetUnixMs() int64 {
+	if x != nil {
+		return x.UnixMs
+	}
+	return 0
+}
+
+func (x *AuditRecord) GetAudit() *Audit {
+	if x != nil {
+		return x.Audit
+	}
+	return nil
+}
+
 type RegisterParticipant struct {
 	state       protoimpl.MessageState `protogen:"open.v1"`
 	Name        string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
@@ -2223,7 +2292,7 @@ type RegisterParticipant struct {
 
 func (x *RegisterParticipant) Reset() {
 	*x = RegisterParticipant{}
-	mi := &file_log_proto_msgTypes[26]
+	mi := &file_log_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2235,7 +2304,7 @@ func (x *RegisterParticipant) String() string {
 func (*RegisterParticipant) ProtoMessage() {}
 
 func (x *RegisterParticipant) ProtoReflect() protoreflect.Message {
-	mi := &file_log_proto_msgTypes[26]
+	mi := &file_log_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2248,7 +2317,7 @@ func (x *RegisterParticipant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegisterParticipant.ProtoReflect.Descriptor instead.
 func (*RegisterParticipant) Descriptor() ([]byte, []int) {
-	return file_log_proto_rawDescGZIP(), []int{26}
+	return file_log_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *RegisterParticipant) GetName() string {
@@ -2319,7 +2388,7 @@ type RemoveParticipant struct {
 
 func (x *RemoveParticipant) Reset() {
 	*x = RemoveParticipant{}
-	mi := &file_log_proto_msgTypes[27]
+	mi := &file_log_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2331,7 +2400,7 @@ func (x *RemoveParticipant) String() string {
 func (*RemoveParticipant) ProtoMessage() {}
 
 func (x *RemoveParticipant) ProtoReflect() protoreflect.Message {
-	mi := &file_log_proto_msgTypes[27]
+	mi := &file_log_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2344,7 +2413,7 @@ func (x *RemoveParticipant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveParticipant.ProtoReflect.Descriptor instead.
 func (*RemoveParticipant) Descriptor() ([]byte, []int) {
-	return file_log_proto_rawDescGZIP(), []int{27}
+	return file_log_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *RemoveParticipant) GetName() string {
@@ -2378,7 +2447,7 @@ type Claim struct {
 
 func (x *Claim) Reset() {
 	*x = Claim{}
-	mi := &file_log_proto_msgTypes[28]
+	mi := &file_log_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2390,7 +2459,7 @@ func (x *Claim) String() string {
 func (*Claim) ProtoMessage() {}
 
 func (x *Claim) ProtoReflect() protoreflect.Message {
-	mi := &file_log_proto_msgTypes[28]
+	mi := &file_log_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2403,7 +2472,7 @@ func (x *Claim) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Claim.ProtoReflect.Descriptor instead.
 func (*Claim) Descriptor() ([]byte, []int) {
-	return file_log_proto_rawDescGZIP(), []int{28}
+	return file_log_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *Claim) GetParticipant() string {
@@ -2446,7 +2515,7 @@ type AcknowledgeClaim struct {
 
 func (x *AcknowledgeClaim) Reset() {
 	*x = AcknowledgeClaim{}
-	mi := &file_log_proto_msgTypes[29]
+	mi := &file_log_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2458,7 +2527,7 @@ func (x *AcknowledgeClaim) String() string {
 func (*AcknowledgeClaim) ProtoMessage() {}
 
 func (x *AcknowledgeClaim) ProtoReflect() protoreflect.Message {
-	mi := &file_log_proto_msgTypes[29]
+	mi := &file_log_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2471,7 +2540,7 @@ func (x *AcknowledgeClaim) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AcknowledgeClaim.ProtoReflect.Descriptor instead.
 func (*AcknowledgeClaim) Descriptor() ([]byte, []int) {
-	return file_log_proto_rawDescGZIP(), []int{29}
+	return file_log_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *AcknowledgeClaim) GetParticipant() string {
@@ -2507,7 +2576,7 @@ type StartEpoch struct {
 
 func (x *StartEpoch) Reset() {
 	*x = StartEpoch{}
-	mi := &file_log_proto_msgTypes[30]
+	mi := &file_log_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2519,7 +2588,7 @@ func (x *StartEpoch) String() string {
 func (*StartEpoch) ProtoMessage() {}
 
 func (x *StartEpoch) ProtoReflect() protoreflect.Message {
-	mi := &file_log_proto_msgTypes[30]
+	mi := &file_log_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2532,7 +2601,7 @@ func (x *StartEpoch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StartEpoch.ProtoReflect.Descriptor instead.
 func (*StartEpoch) Descriptor() ([]byte, []int) {
-	return file_log_proto_rawDescGZIP(), []int{30}
+	return file_log_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *StartEpoch) GetParticipant() string {
@@ -2590,7 +2659,7 @@ type Disagreement struct {
 
 func (x *Disagreement) Reset() {
 	*x = Disagreement{}
-	mi := &file_log_proto_msgTypes[31]
+	mi := &file_log_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2602,7 +2671,7 @@ func (x *Disagreement) String() string {
 func (*Disagreement) ProtoMessage() {}
 
 func (x *Disagreement) ProtoReflect() protoreflect.Message {
-	mi := &file_log_proto_msgTypes[31]
+	mi := &file_log_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2615,7 +2684,7 @@ func (x *Disagreement) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Disagreement.ProtoReflect.Descriptor instead.
 func (*Disagreement) Descriptor() ([]byte, []int) {
-	return file_log_proto_rawDescGZIP(), []int{31}
+	return file_log_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *Disagreement) GetAgents() uint32 {
@@ -2645,7 +2714,7 @@ type RecordDisagreement struct {
 
 func (x *RecordDisagreement) Reset() {
 	*x = RecordDisagreement{}
-	mi := &file_log_proto_msgTypes[32]
+	mi := &file_log_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2657,7 +2726,7 @@ func (x *RecordDisagreement) String() string {
 func (*RecordDisagreement) ProtoMessage() {}
 
 func (x *RecordDisagreement) ProtoReflect() protoreflect.Message {
-	mi := &file_log_proto_msgTypes[32]
+	mi := &file_log_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2670,7 +2739,7 @@ func (x *RecordDisagreement) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordDisagreement.ProtoReflect.Descriptor instead.
 func (*RecordDisagreement) Descriptor() ([]byte, []int) {
-	return file_log_proto_rawDescGZIP(), []int{32}
+	return file_log_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *RecordDisagreement) GetParticipant() string {
@@ -2709,7 +2778,7 @@ type RecordCheck struct {
 
 func (x *RecordCheck) Reset() {
 	*x = RecordCheck{}
-	mi := &file_log_proto_msgTypes[33]
+	mi := &file_log_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2721,7 +2790,7 @@ func (x *RecordCheck) String() string {
 func (*RecordCheck) ProtoMessage() {}
 
 func (x *RecordCheck) ProtoReflect() protoreflect.Message {
-	mi := &file_log_proto_msgTypes[33]
+	mi := &file_log_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2734,7 +2803,7 @@ func (x *RecordCheck) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordCheck.ProtoReflect.Descriptor instead.
 func (*RecordCheck) Descriptor() ([]byte, []int) {
-	return file_log_proto_rawDescGZIP(), []int{33}
+	return file_log_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *RecordCheck) GetParticipant() string {
@@ -2785,7 +2854,7 @@ type Admit struct {
 
 func (x *Admit) Reset() {
 	*x = Admit{}
-	mi := &file_log_proto_msgTypes[34]
+	mi := &file_log_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2797,7 +2866,7 @@ func (x *Admit) String() string {
 func (*Admit) ProtoMessage() {}
 
 func (x *Admit) ProtoReflect() protoreflect.Message {
-	mi := &file_log_proto_msgTypes[34]
+	mi := &file_log_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2810,7 +2879,7 @@ func (x *Admit) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Admit.ProtoReflect.Descriptor instead.
 func (*Admit) Descriptor() ([]byte, []int) {
-	return file_log_proto_rawDescGZIP(), []int{34}
+	return file_log_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *Admit) GetParticipant() string {
@@ -2846,7 +2915,7 @@ type RaiseWatermark struct {
 
 func (x *RaiseWatermark) Reset() {
 	*x = RaiseWatermark{}
-	mi := &file_log_proto_msgTypes[35]
+	mi := &file_log_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2858,7 +2927,7 @@ func (x *RaiseWatermark) String() string {
 func (*RaiseWatermark) ProtoMessage() {}
 
 func (x *RaiseWatermark) ProtoReflect() protoreflect.Message {
-	mi := &file_log_proto_msgTypes[35]
+	mi := &file_log_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2871,7 +2940,7 @@ func (x *RaiseWatermark) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaiseWatermark.ProtoReflect.Descriptor instead.
 func (*RaiseWatermark) Descriptor() ([]byte, []int) {
-	return file_log_proto_rawDescGZIP(), []int{35}
+	return file_log_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *RaiseWatermark) GetParticipant() string {
@@ -2909,7 +2978,7 @@ type AcknowledgeLosses struct {
 
 func (x *AcknowledgeLosses) Reset() {
 	*x = AcknowledgeLosses{}
-	mi := &file_log_proto_msgTypes[36]
+	mi := &file_log_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2921,7 +2990,7 @@ func (x *AcknowledgeLosses) String() string {
 func (*AcknowledgeLosses) ProtoMessage() {}
 
 func (x *AcknowledgeLosses) ProtoReflect() protoreflect.Message {
-	mi := &file_log_proto_msgTypes[36]
+	mi := &file_log_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2934,7 +3003,7 @@ func (x *AcknowledgeLosses) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AcknowledgeLosses.ProtoReflect.Descriptor instead.
 func (*AcknowledgeLosses) Descriptor() ([]byte, []int) {
-	return file_log_proto_rawDescGZIP(), []int{36}
+	return file_log_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *AcknowledgeLosses) GetParticipant() string {
@@ -2971,7 +3040,7 @@ type RefuseRuns_Run struct {
 
 func (x *RefuseRuns_Run) Reset() {
 	*x = RefuseRuns_Run{}
-	mi := &file_log_proto_msgTypes[37]
+	mi := &file_log_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2983,7 +3052,7 @@ func (x *RefuseRuns_Run) String() string {
 func (*RefuseRuns_Run) ProtoMessage() {}
 
 func (x *RefuseRuns_Run) ProtoReflect() protoreflect.Message {
-	mi := &file_log_proto_msgTypes[37]
+	mi := &file_log_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3038,7 +3107,7 @@ type RecordCheck_Commit struct {
 
 func (x *RecordCheck_Commit) Reset() {
 	*x = RecordCheck_Commit{}
-	mi := &file_log_proto_msgTypes[38]
+	mi := &file_log_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3050,7 +3119,7 @@ func (x *RecordCheck_Commit) String() string {
 func (*RecordCheck_Commit) ProtoMessage() {}
 
 func (x *RecordCheck_Commit) ProtoReflect() protoreflect.Message {
-	mi := &file_log_proto_msgTypes[38]
+	mi := &file_log_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3063,7 +3132,7 @@ func (x *RecordCheck_Commit) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordCheck_Commit.ProtoReflect.Descriptor instead.
 func (*RecordCheck_Commit) Descriptor() ([]byte, []int) {
-	return file_log_proto_rawDescGZIP(), []int{33, 0}
+	return file_log_proto_rawDescGZIP(), []int{34, 0}
 }
 
 func (x *RecordCheck_Commit) GetId() string {
@@ -3141,9 +3210,10 @@ const file_log_proto_rawDesc = "" +
 	"rpcAddress\x12!\n" +
 	"\fhttp_address\x18\x03 \x01(\tR\vhttpAddress\"A\n" +
 	"\fAnnounceNode\x121\n" +
-	"\x04node\x18\x01 \x01(\v2\x1d.concordat.log.v1.NodeAddressR\x04node\"(\n" +
+	"\x04node\x18\x01 \x01(\v2\x1d.concordat.log.v1.NodeAddressR\x04node\"]\n" +
 	"\fRaiseVersion\x12\x18\n" +
-	"\aversion\x18\x01 \x01(\rR\aversion\"\xb5\x02\n" +
+	"\aversion\x18\x01 \x01(\rR\aversion\x123\n" +
+	"\x05audit\x18\x02 \x03(\v2\x1d.concordat.log.v1.AuditRecordR\x05audit\"\xb5\x02\n" +
 	"\x05Begin\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x123\n" +
 	"\aattempt\x18\x02 \x01(\v2\x19.concordat.log.v1.AttemptR\aattempt\x12\x16\n" +
@@ -3257,7 +3327,11 @@ const file_log_proto_rawDesc = "" +
 	"\x06method\x18\x05 \x01(\tR\x06method\x12\x18\n" +
 	"\arequest\x18\x06 \x01(\tR\arequest\x12\x16\n" +
 	"\x06reason\x18\a \x01(\tR\x06reason\x12\x16\n" +
-	"\x06result\x18\b \x01(\tR\x06result\"\xec\x01\n" +
+	"\x06result\x18\b \x01(\tR\x06result\"m\n" +
+	"\vAuditRecord\x12\x16\n" +
+	"\x06number\x18\x01 \x01(\x04R\x06number\x12\x17\n" +
+	"\aunix_ms\x18\x02 \x01(\x03R\x06unixMs\x12-\n" +
+	"\x05audit\x18\x03 \x01(\v2\x17.concordat.log.v1.AuditR\x05audit\"\xec\x01\n" +
 	"\x13RegisterParticipant\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1c\n" +
 	"\tendpoints\x18\x02 \x03(\tR\tendpoints\x12\x12\n" +
@@ -3332,7 +3406,7 @@ func file_log_proto_rawDescGZIP() []byte {
 	return file_log_proto_rawDescData
 }
 
-var file_log_proto_msgTypes = make([]protoimpl.MessageInfo, 39)
+var file_log_proto_msgTypes = make([]protoimpl.MessageInfo, 40)
 var file_log_proto_goTypes = []any{
 	(*Batch)(nil),               // 0: concordat.log.v1.Batch
 	(*Command)(nil),             // 1: concordat.log.v1.Command
@@ -3360,19 +3434,20 @@ var file_log_proto_goTypes = []any{
 	(*Grant)(nil),               // 23: concordat.log.v1.Grant
 	(*Token)(nil),               // 24: concordat.log.v1.Token
 	(*Audit)(nil),               // 25: concordat.log.v1.Audit
-	(*RegisterParticipant)(nil), // 26: concordat.log.v1.RegisterParticipant
-	(*RemoveParticipant)(nil),   // 27: concordat.log.v1.RemoveParticipant
-	(*Claim)(nil),               // 28: concordat.log.v1.Claim
-	(*AcknowledgeClaim)(nil),    // 29: concordat.log.v1.AcknowledgeClaim
-	(*StartEpoch)(nil),          // 30: concordat.log.v1.StartEpoch
-	(*Disagreement)(nil),        // 31: concordat.log.v1.Disagreement
-	(*RecordDisagreement)(nil),  // 32: concordat.log.v1.RecordDisagreement
-	(*RecordCheck)(nil),         // 33: concordat.log.v1.RecordCheck
-	(*Admit)(nil),               // 34: concordat.log.v1.Admit
-	(*RaiseWatermark)(nil),      // 35: concordat.log.v1.RaiseWatermark
-	(*AcknowledgeLosses)(nil),   // 36: concordat.log.v1.AcknowledgeLosses
-	(*RefuseRuns_Run)(nil),      // 37: concordat.log.v1.RefuseRuns.Run
-	(*RecordCheck_Commit)(nil),  // 38: concordat.log.v1.RecordCheck.Commit
+	(*AuditRecord)(nil),         // 26: concordat.log.v1.AuditRecord
+	(*RegisterParticipant)(nil), // 27: concordat.log.v1.RegisterParticipant
+	(*RemoveParticipant)(nil),   // 28: concordat.log.v1.RemoveParticipant
+	(*Claim)(nil),               // 29: concordat.log.v1.Claim
+	(*AcknowledgeClaim)(nil),    // 30: concordat.log.v1.AcknowledgeClaim
+	(*StartEpoch)(nil),          // 31: concordat.log.v1.StartEpoch
+	(*Disagreement)(nil),        // 32: concordat.log.v1.Disagreement
+	(*RecordDisagreement)(nil),  // 33: concordat.log.v1.RecordDisagreement
+	(*RecordCheck)(nil),         // 34: concordat.log.v1.RecordCheck
+	(*Admit)(nil),               // 35: concordat.log.v1.Admit
+	(*RaiseWatermark)(nil),      // 36: concordat.log.v1.RaiseWatermark
+	(*AcknowledgeLosses)(nil),   // 37: concordat.log.v1.AcknowledgeLosses
+	(*RefuseRuns_Run)(nil),      // 38: concordat.log.v1.RefuseRuns.Run
+	(*RecordCheck_Commit)(nil),  // 39: concordat.log.v1.RecordCheck.Commit
 }
 var file_log_proto_depIdxs = []int32{
 	1,  // 0: concordat.log.v1.Batch.commands:type_name -> concordat.log.v1.Command
@@ -3383,49 +3458,51 @@ var file_log_proto_depIdxs = []int32{
 	14, // 5: concordat.log.v1.Command.forget:type_name -> concordat.log.v1.Forget
 	16, // 6: concordat.log.v1.Command.refuse:type_name -> concordat.log.v1.Refuse
 	20, // 7: concordat.log.v1.Command.resolve:type_name -> concordat.log.v1.Resolve
-	26, // 8: concordat.log.v1.Command.register_participant:type_name -> concordat.log.v1.RegisterParticipant
-	27, // 9: concordat.log.v1.Command.remove_participant:type_name -> concordat.log.v1.RemoveParticipant
+	27, // 8: concordat.log.v1.Command.register_participant:type_name -> concordat.log.v1.RegisterParticipant
+	28, // 9: concordat.log.v1.Command.remove_participant:type_name -> concordat.log.v1.RemoveParticipant
 	6,  // 10: concordat.log.v1.Command.announce_node:type_name -> concordat.log.v1.AnnounceNode
 	7,  // 11: concordat.log.v1.Command.raise_version:type_name -> concordat.log.v1.RaiseVersion
 	9,  // 12: concordat.log.v1.Command.restart:type_name -> concordat.log.v1.Restart
 	21, // 13: concordat.log.v1.Command.set_policy:type_name -> concordat.log.v1.SetPolicy
 	25, // 14: concordat.log.v1.Command.audit:type_name -> concordat.log.v1.Audit
-	28, // 15: concordat.log.v1.Command.claim:type_name -> concordat.log.v1.Claim
-	29, // 16: concordat.log.v1.Command.acknowledge_claim:type_name -> concordat.log.v1.AcknowledgeClaim
+	29, // 15: concordat.log.v1.Command.claim:type_name -> concordat.log.v1.Claim
+	30, // 16: concordat.log.v1.Command.acknowledge_claim:type_name -> concordat.log.v1.AcknowledgeClaim
 	17, // 17: concordat.log.v1.Command.refuse_runs:type_name -> concordat.log.v1.RefuseRuns
 	18, // 18: concordat.log.v1.Command.record_splits:type_name -> concordat.log.v1.RecordSplits
 	19, // 19: concordat.log.v1.Command.acknowledge_splits:type_name -> concordat.log.v1.AcknowledgeSplits
-	30, // 20: concordat.log.v1.Command.start_epoch:type_name -> concordat.log.v1.StartEpoch
-	33, // 21: concordat.log.v1.Command.record_check:type_name -> concordat.log.v1.RecordCheck
-	34, // 22: concordat.log.v1.Command.admit:type_name -> concordat.log.v1.Admit
-	35, // 23: concordat.log.v1.Command.raise_watermark:type_name -> concordat.log.v1.RaiseWatermark
-	36, // 24: concordat.log.v1.Command.acknowledge_losses:type_name -> concordat.log.v1.AcknowledgeLosses
-	32, // 25: concordat.log.v1.Command.record_disagreement:type_name -> concordat.log.v1.RecordDisagreement
+	31, // 20: concordat.log.v1.Command.start_epoch:type_name -> concordat.log.v1.StartEpoch
+	34, // 21: concordat.log.v1.Command.record_check:type_name -> concordat.log.v1.RecordCheck
+	35, // 22: concordat.log.v1.Command.admit:type_name -> concordat.log.v1.Admit
+	36, // 23: concordat.log.v1.Command.raise_watermark:type_name -> concordat.log.v1.RaiseWatermark
+	37, // 24: concordat.log.v1.Command.acknowledge_losses:type_name -> concordat.log.v1.AcknowledgeLosses
+	33, // 25: concordat.log.v1.Command.record_disagreement:type_name -> concordat.log.v1.RecordDisagreement
 	5,  // 26: concordat.log.v1.Establish.node:type_name -> concordat.log.v1.NodeAddress
 	5,  // 27: concordat.log.v1.AnnounceNode.node:type_name -> concordat.log.v1.NodeAddress
-	2,  // 28: concordat.log.v1.Begin.attempt:type_name -> concordat.log.v1.Attempt
-	10, // 29: concordat.log.v1.Begin.branches:type_name -> concordat.log.v1.BeginBranch
-	2,  // 30: concordat.log.v1.Restart.attempt:type_name -> concordat.log.v1.Attempt
-	2,  // 31: concordat.log.v1.Restart.next:type_name -> concordat.log.v1.Attempt
-	2,  // 32: concordat.log.v1.Decide.attempt:type_name -> concordat.log.v1.Attempt
-	3,  // 33: concordat.log.v1.Decide.reason:type_name -> concordat.log.v1.Reason
-	12, // 34: concordat.log.v1.Decide.votes:type_name -> concordat.log.v1.BranchVote
-	3,  // 35: concordat.log.v1.BranchVote.reason:type_name -> concordat.log.v1.Reason
-	2,  // 36: concordat.log.v1.Finish.attempt:type_name -> concordat.log.v1.Attempt
-	15, // 37: concordat.log.v1.Forget.retention:type_name -> concordat.log.v1.Retention
-	37, // 38: concordat.log.v1.RefuseRuns.runs:type_name -> concordat.log.v1.RefuseRuns.Run
-	2,  // 39: concordat.log.v1.Resolve.attempt:type_name -> concordat.log.v1.Attempt
-	22, // 40: concordat.log.v1.SetPolicy.policy:type_name -> concordat.log.v1.Policy
-	23, // 41: concordat.log.v1.Policy.grants:type_name -> concordat.log.v1.Grant
-	24, // 42: concordat.log.v1.Policy.tokens:type_name -> concordat.log.v1.Token
-	31, // 43: concordat.log.v1.StartEpoch.disagreement:type_name -> concordat.log.v1.Disagreement
-	31, // 44: concordat.log.v1.RecordDisagreement.disagreement:type_name -> concordat.log.v1.Disagreement
-	38, // 45: concordat.log.v1.RecordCheck.commits:type_name -> concordat.log.v1.RecordCheck.Commit
-	46, // [46:46] is the sub-list for method output_type
-	46, // [46:46] is the sub-list for method input_type
-	46, // [46:46] is the sub-list for extension type_name
-	46, // [46:46] is the sub-list for extension extendee
-	0,  // [0:46] is the sub-list for field type_name
+	26, // 28: concordat.log.v1.RaiseVersion.audit:type_name -> concordat.log.v1.AuditRecord
+	2,  // 29: concordat.log.v1.Begin.attempt:type_name -> concordat.log.v1.Attempt
+	10, // 30: concordat.log.v1.Begin.branches:type_name -> concordat.log.v1.BeginBranch
+	2,  // 31: concordat.log.v1.Restart.attempt:type_name -> concordat.log.v1.Attempt
+	2,  // 32: concordat.log.v1.Restart.next:type_name -> concordat.log.v1.Attempt
+	2,  // 33: concordat.log.v1.Decide.attempt:type_name -> concordat.log.v1.Attempt
+	3,  // 34: concordat.log.v1.Decide.reason:type_name -> concordat.log.v1.Reason
+	12, // 35: concordat.log.v1.Decide.votes:type_name -> concordat.log.v1.BranchVote
+	3,  // 36: concordat.log.v1.BranchVote.reason:type_name -> concordat.log.v1.Reason
+	2,  // 37: concordat.log.v1.Finish.attempt:type_name -> concordat.log.v1.Attempt
+	15, // 38: concordat.log.v1.Forget.retention:type_name -> concordat.log.v1.Retention
+	38, // 39: concordat.log.v1.RefuseRuns.runs:type_name -> concordat.log.v1.RefuseRuns.Run
+	2,  // 40: concordat.log.v1.Resolve.attempt:type_name -> concordat.log.v1.Attempt
+	22, // 41: concordat.log.v1.SetPolicy.policy:type_name -> concordat.log.v1.Policy
+	23, // 42: concordat.log.v1.Policy.grants:type_name -> concordat.log.v1.Grant
+	24, // 43: concordat.log.v1.Policy.tokens:type_name -> concordat.log.v1.Token
+	25, // 44: concordat.log.v1.AuditRecord.audit:type_name -> concordat.log.v1.Audit
+	32, // 45: concordat.log.v1.StartEpoch.disagreement:type_name -> concordat.log.v1.Disagreement
+	32, // 46: concordat.log.v1.RecordDisagreement.disagreement:type_name -> concordat.log.v1.Disagreement
+	39, // 47: concordat.log.v1.RecordCheck.commits:type_name -> concordat.log.v1.RecordCheck.Commit
+	48, // [48:48] is the sub-list for method output_type
+	48, // [48:48] is the sub-list for method input_type
+	48, // [48:48] is the sub-list for extension type_name
+	48, // [48:48] is the sub-list for extension extendee
+	0,  // [0:48] is the sub-list for field type_name
 }
 
 func init() { file_log_proto_init() }
@@ -3466,7 +3543,7 @@ func file_log_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_log_proto_rawDesc), len(file_log_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   39,
+			NumMessages:   40,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

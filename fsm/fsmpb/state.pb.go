@@ -726,66 +726,6 @@ func (x *Quarantine) GetSince() *Attempt {
 	return nil
 }
 
-type AuditRecord struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Number        uint64                 `protobuf:"varint,1,opt,name=number,proto3" json:"number,omitempty"`
-	UnixMs        int64                  `protobuf:"varint,2,opt,name=unix_ms,json=unixMs,proto3" json:"unix_ms,omitempty"`
-	Audit         *Audit                 `protobuf:"bytes,3,opt,name=audit,proto3" json:"audit,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *AuditRecord) Reset() {
-	*x = AuditRecord{}
-	mi := &file_state_proto_msgTypes[6]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *AuditRecord) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*AuditRecord) ProtoMessage() {}
-
-func (x *AuditRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_state_proto_msgTypes[6]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use AuditRecord.ProtoReflect.Descriptor instead.
-func (*AuditRecord) Descriptor() ([]byte, []int) {
-	return file_state_proto_rawDescGZIP(), []int{6}
-}
-
-func (x *AuditRecord) GetNumber() uint64 {
-	if x != nil {
-		return x.Number
-	}
-	return 0
-}
-
-func (x *AuditRecord) GetUnixMs() int64 {
-	if x != nil {
-		return x.UnixMs
-	}
-	return 0
-}
-
-func (x *AuditRecord) GetAudit() *Audit {
-	if x != nil {
-		return x.Audit
-	}
-	return nil
-}
-
 // Attempts are consecutive attempts of one term that began.
 type Attempts struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -797,7 +737,7 @@ type Attempts struct {
 
 func (x *Attempts) Reset() {
 	*x = Attempts{}
-	mi := &file_state_proto_msgTypes[7]
+	mi := &file_state_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -809,7 +749,7 @@ func (x *Attempts) String() string {
 func (*Attempts) ProtoMessage() {}
 
 func (x *Attempts) ProtoReflect() protoreflect.Message {
-	mi := &file_state_proto_msgTypes[7]
+	mi := &file_state_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -822,7 +762,7 @@ func (x *Attempts) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Attempts.ProtoReflect.Descriptor instead.
 func (*Attempts) Descriptor() ([]byte, []int) {
-	return file_state_proto_rawDescGZIP(), []int{7}
+	return file_state_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *Attempts) GetFirst() *Attempt {
@@ -851,7 +791,7 @@ type Outcomes struct {
 
 func (x *Outcomes) Reset() {
 	*x = Outcomes{}
-	mi := &file_state_proto_msgTypes[8]
+	mi := &file_state_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -863,7 +803,7 @@ func (x *Outcomes) String() string {
 func (*Outcomes) ProtoMessage() {}
 
 func (x *Outcomes) ProtoReflect() protoreflect.Message {
-	mi := &file_state_proto_msgTypes[8]
+	mi := &file_state_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -876,7 +816,7 @@ func (x *Outcomes) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Outcomes.ProtoReflect.Descriptor instead.
 func (*Outcomes) Descriptor() ([]byte, []int) {
-	return file_state_proto_rawDescGZIP(), []int{8}
+	return file_state_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *Outcomes) GetSubmitter() string {
@@ -906,7 +846,7 @@ type Record struct {
 
 func (x *Record) Reset() {
 	*x = Record{}
-	mi := &file_state_proto_msgTypes[9]
+	mi := &file_state_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -918,7 +858,7 @@ func (x *Record) String() string {
 func (*Record) ProtoMessage() {}
 
 func (x *Record) ProtoReflect() protoreflect.Message {
-	mi := &file_state_proto_msgTypes[9]
+	mi := &file_state_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -931,7 +871,7 @@ func (x *Record) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Record.ProtoReflect.Descriptor instead.
 func (*Record) Descriptor() ([]byte, []int) {
-	return file_state_proto_rawDescGZIP(), []int{9}
+	return file_state_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *Record) GetPosition() uint64 {
@@ -985,7 +925,7 @@ type Txn struct {
 
 func (x *Txn) Reset() {
 	*x = Txn{}
-	mi := &file_state_proto_msgTypes[10]
+	mi := &file_state_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -997,7 +937,7 @@ func (x *Txn) String() string {
 func (*Txn) ProtoMessage() {}
 
 func (x *Txn) ProtoReflect() protoreflect.Message {
-	mi := &file_state_proto_msgTypes[10]
+	mi := &file_state_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1010,7 +950,7 @@ func (x *Txn) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Txn.ProtoReflect.Descriptor instead.
 func (*Txn) Descriptor() ([]byte, []int) {
-	return file_state_proto_rawDescGZIP(), []int{10}
+	return file_state_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *Txn) GetId() string {
@@ -1170,7 +1110,7 @@ type Branch struct {
 
 func (x *Branch) Reset() {
 	*x = Branch{}
-	mi := &file_state_proto_msgTypes[11]
+	mi := &file_state_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1182,7 +1122,7 @@ func (x *Branch) String() string {
 func (*Branch) ProtoMessage() {}
 
 func (x *Branch) ProtoReflect() protoreflect.Message {
-	mi := &file_state_proto_msgTypes[11]
+	mi := &file_state_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1195,7 +1135,7 @@ func (x *Branch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Branch.ProtoReflect.Descriptor instead.
 func (*Branch) Descriptor() ([]byte, []int) {
-	return file_state_proto_rawDescGZIP(), []int{11}
+	return file_state_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *Branch) GetParticipant() string {
@@ -1333,11 +1273,7 @@ const file_state_proto_rawDesc = "" +
 	"\n" +
 	"Quarantine\x12\x14\n" +
 	"\x05claim\x18\x01 \x01(\tR\x05claim\x12/\n" +
-	"\x05since\x18\x02 \x01(\v2\x19.concordat.log.v1.AttemptR\x05since\"m\n" +
-	"\vAuditRecord\x12\x16\n" +
-	"\x06number\x18\x01 \x01(\x04R\x06number\x12\x17\n" +
-	"\aunix_ms\x18\x02 \x01(\x03R\x06unixMs\x12-\n" +
-	"\x05audit\x18\x03 \x01(\v2\x17.concordat.log.v1.AuditR\x05audit\"`\n" +
+	"\x05since\x18\x02 \x01(\v2\x19.concordat.log.v1.AttemptR\x05since\"`\n" +
 	"\bAttempts\x12/\n" +
 	"\x05first\x18\x01 \x01(\v2\x19.concordat.log.v1.AttemptR\x05first\x12#\n" +
 	"\rlast_sequence\x18\x02 \x01(\x04R\flastSequence\"D\n" +
@@ -1395,7 +1331,7 @@ func file_state_proto_rawDescGZIP() []byte {
 	return file_state_proto_rawDescData
 }
 
-var file_state_proto_msgTypes = make([]protoimpl.MessageInfo, 12)
+var file_state_proto_msgTypes = make([]protoimpl.MessageInfo, 11)
 var file_state_proto_goTypes = []any{
 	(*Item)(nil),         // 0: concordat.log.v1.Item
 	(*Header)(nil),       // 1: concordat.log.v1.Header
@@ -1403,27 +1339,26 @@ var file_state_proto_goTypes = []any{
 	(*Database)(nil),     // 3: concordat.log.v1.Database
 	(*KeptCommit)(nil),   // 4: concordat.log.v1.KeptCommit
 	(*Quarantine)(nil),   // 5: concordat.log.v1.Quarantine
-	(*AuditRecord)(nil),  // 6: concordat.log.v1.AuditRecord
-	(*Attempts)(nil),     // 7: concordat.log.v1.Attempts
-	(*Outcomes)(nil),     // 8: concordat.log.v1.Outcomes
-	(*Record)(nil),       // 9: concordat.log.v1.Record
-	(*Txn)(nil),          // 10: concordat.log.v1.Txn
-	(*Branch)(nil),       // 11: concordat.log.v1.Branch
-	(*NodeAddress)(nil),  // 12: concordat.log.v1.NodeAddress
+	(*Attempts)(nil),     // 6: concordat.log.v1.Attempts
+	(*Outcomes)(nil),     // 7: concordat.log.v1.Outcomes
+	(*Record)(nil),       // 8: concordat.log.v1.Record
+	(*Txn)(nil),          // 9: concordat.log.v1.Txn
+	(*Branch)(nil),       // 10: concordat.log.v1.Branch
+	(*NodeAddress)(nil),  // 11: concordat.log.v1.NodeAddress
+	(*AuditRecord)(nil),  // 12: concordat.log.v1.AuditRecord
 	(*Policy)(nil),       // 13: concordat.log.v1.Policy
 	(*Attempt)(nil),      // 14: concordat.log.v1.Attempt
 	(*Disagreement)(nil), // 15: concordat.log.v1.Disagreement
-	(*Audit)(nil),        // 16: concordat.log.v1.Audit
-	(*Reason)(nil),       // 17: concordat.log.v1.Reason
+	(*Reason)(nil),       // 16: concordat.log.v1.Reason
 }
 var file_state_proto_depIdxs = []int32{
 	1,  // 0: concordat.log.v1.Item.header:type_name -> concordat.log.v1.Header
-	12, // 1: concordat.log.v1.Item.node:type_name -> concordat.log.v1.NodeAddress
+	11, // 1: concordat.log.v1.Item.node:type_name -> concordat.log.v1.NodeAddress
 	2,  // 2: concordat.log.v1.Item.participant:type_name -> concordat.log.v1.Participant
-	6,  // 3: concordat.log.v1.Item.audit:type_name -> concordat.log.v1.AuditRecord
-	7,  // 4: concordat.log.v1.Item.attempts:type_name -> concordat.log.v1.Attempts
-	8,  // 5: concordat.log.v1.Item.outcomes:type_name -> concordat.log.v1.Outcomes
-	9,  // 6: concordat.log.v1.Item.record:type_name -> concordat.log.v1.Record
+	12, // 3: concordat.log.v1.Item.audit:type_name -> concordat.log.v1.AuditRecord
+	6,  // 4: concordat.log.v1.Item.attempts:type_name -> concordat.log.v1.Attempts
+	7,  // 5: concordat.log.v1.Item.outcomes:type_name -> concordat.log.v1.Outcomes
+	8,  // 6: concordat.log.v1.Item.record:type_name -> concordat.log.v1.Record
 	4,  // 7: concordat.log.v1.Item.kept_commit:type_name -> concordat.log.v1.KeptCommit
 	13, // 8: concordat.log.v1.Header.policy:type_name -> concordat.log.v1.Policy
 	5,  // 9: concordat.log.v1.Participant.quarantine:type_name -> concordat.log.v1.Quarantine
@@ -1431,18 +1366,17 @@ var file_state_proto_depIdxs = []int32{
 	14, // 11: concordat.log.v1.Database.unchecked_attempt:type_name -> concordat.log.v1.Attempt
 	15, // 12: concordat.log.v1.Database.disagreement:type_name -> concordat.log.v1.Disagreement
 	14, // 13: concordat.log.v1.Quarantine.since:type_name -> concordat.log.v1.Attempt
-	16, // 14: concordat.log.v1.AuditRecord.audit:type_name -> concordat.log.v1.Audit
-	14, // 15: concordat.log.v1.Attempts.first:type_name -> concordat.log.v1.Attempt
-	14, // 16: concordat.log.v1.Txn.attempt:type_name -> concordat.log.v1.Attempt
-	17, // 17: concordat.log.v1.Txn.reason:type_name -> concordat.log.v1.Reason
-	11, // 18: concordat.log.v1.Txn.branches:type_name -> concordat.log.v1.Branch
-	14, // 19: concordat.log.v1.Txn.first:type_name -> concordat.log.v1.Attempt
-	17, // 20: concordat.log.v1.Branch.reason:type_name -> concordat.log.v1.Reason
-	21, // [21:21] is the sub-list for method output_type
-	21, // [21:21] is the sub-list for method input_type
-	21, // [21:21] is the sub-list for extension type_name
-	21, // [21:21] is the sub-list for extension extendee
-	0,  // [0:21] is the sub-list for field type_name
+	14, // 14: concordat.log.v1.Attempts.first:type_name -> concordat.log.v1.Attempt
+	14, // 15: concordat.log.v1.Txn.attempt:type_name -> concordat.log.v1.Attempt
+	16, // 16: concordat.log.v1.Txn.reason:type_name -> concordat.log.v1.Reason
+	10, // 17: concordat.log.v1.Txn.branches:type_name -> concordat.log.v1.Branch
+	14, // 18: concordat.log.v1.Txn.first:type_name -> concordat.log.v1.Attempt
+	16, // 19: concordat.log.v1.Branch.reason:type_name -> concordat.log.v1.Reason
+	20, // [20:20] is the sub-list for method output_type
+	20, // [20:20] is the sub-list for method input_type
+	20, // [20:20] is the sub-list for extension type_name
+	20, // [20:20] is the sub-list for extension extendee
+	0,  // [0:20] is the sub-list for field type_name
 }
 
 func init() { file_state_proto_init() }
@@ -1468,7 +1402,7 @@ func file_state_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_state_proto_rawDesc), len(file_state_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   12,
+			NumMessages:   11,
 			NumExtensions: 0,
 			NumServices:   0,
 		},
