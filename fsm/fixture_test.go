@@ -15,7 +15,7 @@ import (
 	"github.com/concordat-tx/concordat/fsm/fsmpb"
 )
 
-var update = flag.Bool("update", false, "rewrite the golden files and the generated table of docs/design/protocol.md")
+var update = flag.Bool("update", false, "create the missing golden files, and rewrite the generated table of docs/design/protocol.md")
 
 // fataler is implemented by *testing.T and *rapid.T.
 type fataler interface {
@@ -176,17 +176,30 @@ func hashOf(m *Machine) string {
 	return hash
 }
 
-// golden compares got with a file in testdata. With -update it rewrites the file.
-func golden(t *testing.T, name string, got []byte) {
+// goldenFile returns the content of a file in testdata. With -update, it first creates a missing file, but it never
+// replaces one.
+func goldenFile(t *testing.T, name string, create func() []byte) []byte {
 	t.Helper()
 	path := filepath.Join("testdata", name)
-	if *update {
-		must(t, os.WriteFile(path, got, 0o644))
+	if _, err := os.Stat(path); err != nil {
+		if !*update {
+			t.Fatalf("%v: to create it, run this test with -update", err)
+		}
+		must(t, os.WriteFile(path, create(), 0o644))
 	}
-	want, err := os.ReadFile(path)
+	content, err := os.ReadFile(path)
 	must(t, err)
-	if !bytes.Equal(got, want) {
-		t.Errorf("%s differs: a change of the durable format needs a new version.\n got %x\nwant %x", path, got, want)
+	return content
+}
+
+const needsNewVersion = "A released cluster version must not change, and -update does not replace its files. " +
+	"Raise MaxVersion, and make the change depend on the version (ADR 0041)"
+
+// golden compares got with a file in testdata.
+func golden(t *testing.T, name string, got []byte) {
+	t.Helper()
+	if want := goldenFile(t, name, func() []byte { return got }); !bytes.Equal(got, want) {
+		t.Errorf("%s differs. %s.\n got %x\nwant %x", name, needsNewVersion, got, want)
 	}
 }
 
