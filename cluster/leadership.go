@@ -63,6 +63,7 @@ func (r *Replica) RunLeadership(ctx context.Context, lead func(ctx context.Conte
 func (r *Replica) leadOnce(leading context.Context, l *Leadership, lead func(context.Context, Leadership)) {
 	r.leading.Store(l)
 	r.proposer.enable(l.Term)
+	trySend(r.beganLeading, struct{}{})
 	r.cfg.Logger.Info("leading", "node", r.cfg.NodeID, "term", l.Term, "index", l.Index, "continued", l.Continued)
 
 	var task sync.WaitGroup

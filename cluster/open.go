@@ -60,7 +60,7 @@ func newReplica(cfg Config) (*Replica, error) {
 		changing: make(chan struct{}, 1), verifying: make(chan struct{}, 1), revocations: make(chan struct{}, 1),
 		lost: make(chan string, lostPeerQueue), stopped: make(chan struct{}), leaderChanged: make(chan struct{}, 1),
 		health: newHealth(cfg.Heartbeat), gaveWay: make(chan struct{}, 1), vacated: make(chan lostLeader, 1),
-		wait: waitState{asking: make(chan struct{}, 1), called: make(chan struct{}, 1)},
+		wait: waitState{asking: make(chan struct{}, 1), called: make(chan struct{}, 1)}, beganLeading: make(chan struct{}, 1),
 	}
 	r.alive, r.beginClose = context.WithCancel(r.fail.dead)
 	r.proposer = newProposer(cfg.Wall, r.submitBatch)

@@ -50,6 +50,7 @@ type Replica struct {
 	lastLed  time.Time                  // when it ended
 
 	leaderChanged chan struct{} // see LeaderChanged
+	beganLeading  chan struct{} // wakes negotiateVersion
 	transferring  sync.Mutex    // held by TransferLeadershipTo
 
 	health   *health

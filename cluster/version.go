@@ -21,8 +21,14 @@ func (r *Replica) Version() (version uint32) {
 // (ADR 0041). It returns when the cluster has reached this program's version.
 func (r *Replica) negotiateVersion() {
 	var logged string
-	for r.Version() < fsm.MaxVersion && r.sleep(negotiateEvery) {
-		if r.leading.Load() == nil {
+	for r.Version() < fsm.MaxVersion {
+		select {
+		case <-r.beganLeading: // a new cluster reaches its version at once
+		case <-time.After(negotiateEvery):
+		case <-r.alive.Done():
+			return
+		}
+		if r.leading.Load() == nil || r.Version() == fsm.MaxVersion {
 			continue
 		}
 		version, waitingFor := r.commonVersion()

@@ -5,6 +5,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/fsm/fsmpb"
@@ -18,14 +20,28 @@ func (c *testCluster) awaitMaxVersion() {
 	})
 }
 
+func TestNewClusterReachesTheHighestVersionAtOnce(t *testing.T) {
+	withCluster(t, 3, func(t *testing.T, c *testCluster) {
+		c.awaitMaxVersion()
+		if led := time.Since(c.leader().replica.leading.Load().start); led > negotiateEvery/4 {
+			t.Errorf("it took %s", led)
+		}
+	})
+}
+
 // The entry that raises the version carries the leader's audit log, which here is far larger than any other command.
 func TestRaisingTheVersionMakesAuditLogsEqual(t *testing.T) {
 	const records = 2000
-	withCluster(t, 3, func(t *testing.T, c *testCluster) {
-		leader, absent := c.leader(), c.follower()
+	withNodes(t, 3, func(t *testing.T, c *testCluster) {
+		c.start(c.nodes...)
+		c.bootstrap()
+		absent := c.nodes[2]
 		c.kill(absent)
+		time.Sleep(waitLimit)
+		synctest.Wait()
+		leader := c.leader()
 		if version := leader.replica.Version(); version != 1 {
-			t.Fatalf("the cluster already has version %d", version)
+			t.Fatalf("the cluster has version %d, although a member is down", version)
 		}
 
 		machine := leader.replica.machine

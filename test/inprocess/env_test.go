@@ -17,6 +17,7 @@ import (
 	"github.com/hashicorp/go-hclog"
 
 	"github.com/concordat-tx/concordat/cluster"
+	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/node"
 	"github.com/concordat-tx/concordat/participant/agent"
 	"github.com/concordat-tx/concordat/rpc"
@@ -87,7 +88,7 @@ func newEnv(t testing.TB, o options, participants ...string) *testEnv {
 	env.client = env.newClient(env.addresses()...)
 	_, err := env.client.Bootstrap(env.ctx())
 	env.must(err)
-	env.leader()
+	env.waitUntil("the highest cluster version", func() bool { return env.members[env.leader()].node.Replica().Version() == fsm.MaxVersion })
 	for _, name := range participants {
 		env.addParticipant(name, nil)
 	}

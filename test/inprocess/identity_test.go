@@ -323,7 +323,6 @@ func TestNodeOfAnOlderReleaseDoesNotJoin(t *testing.T) {
 	t.Parallel()
 	inVirtualTime(t, func(t *testing.T) {
 		env := newEnv(t, options{})
-		env.waitUntil("the highest cluster version", func() bool { return env.members[env.leader()].node.Replica().Version() == fsm.MaxVersion })
 		req := &pb.AddMemberRequest{Node: "n2", RaftAddress: "a:1", RequestId: "1", MaxClusterVersion: fsm.MaxVersion - 1}
 		env.wantError(errorOf(pb.NewMembershipClient(env.connectAs(auth.Node.Named("n2"))).AddMember(env.ctx(), req)), rpc.ReasonConflictingState, "version")
 	})
