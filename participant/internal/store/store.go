@@ -137,7 +137,9 @@ func (s *Store) open() error {
 func (s *Store) openPebble() (err error) {
 	o := &pebble.Options{
 		FS: &s.disk, Lock: s.lock, Logger: logger{s}, CacheSize: 16 << 20, MemTableSize: s.options.MemTableBytes, MaxManifestFileSize: 1 << 20,
-		FormatMajorVersion: pebble.FormatNewest,
+		// Pebble upgrades a directory to this format when it opens it, and a release that predates the format can no longer
+		// read that directory.
+		FormatMajorVersion: pebble.FormatValueSeparation,
 		EventListener: &pebble.EventListener{
 			BackgroundError: s.Fail,
 			DataCorruption: func(i pebble.DataCorruptionInfo) {

@@ -145,3 +145,11 @@ func TestStoreInUse(t *testing.T) {
 		t.Errorf("after Close: %s", got)
 	}
 }
+
+// An update of Pebble must not change the format, or a directory would not open after a downgrade.
+func TestPebbleFormatIsPinned(t *testing.T) {
+	s := mustOpen(t, testOptions(initDisk(t, vfs.NewMem())))
+	if format := s.db.FormatMajorVersion(); format != 24 {
+		t.Errorf("the store has Pebble's format %d. Earlier releases write 24, and may not read a newer one", format)
+	}
+}
