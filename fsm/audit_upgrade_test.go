@@ -229,3 +229,14 @@ func TestRaiseVersionCommandIsBounded(t *testing.T) {
 		}
 	}
 }
+
+// The entry is followed by the snapshot that it produces in a replica with a different audit log.
+func TestLeavingVersion1IsGolden(t *testing.T) {
+	leader, follower := newFixture(t), newFixture(t)
+	fillAudit(leader.m, auditCallers)
+	fillAudit(follower.m, auditCallers[1:])
+
+	raise := leader.m.RaiseVersionCommand(2)
+	follower.accept(raise)
+	golden(t, "raise-v2.golden", append(encode(t, 1, raise), snapshotBytes(t, follower.m.Snapshot())...))
+}
