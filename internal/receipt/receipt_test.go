@@ -34,3 +34,16 @@ func TestParseRejects(t *testing.T) {
 		}
 	}
 }
+
+// Databases hold branches with such names, which earlier releases prepared. Never change these values.
+func TestNameKeepsItsFormat(t *testing.T) {
+	const name = "order-1:run45678:concordat.0PYxyh3bqN.JTCqIiwx9G.11.104:5000:0123456789ab"
+	owner := Owner{Cluster: Digest("c1"), Participant: Digest("seats"), Generation: 37, Epoch: 1300}
+	want := Branch{Name: name, ID: "order-1", Run: "run45678", Owner: owner, Timeout: 5 * time.Second}
+	if got, ok := ParseBranch(name); !ok || got != want || !strings.Contains(name, ":"+owner.String()+":") {
+		t.Errorf("parsed as %#v, and the owner is %s", got, owner)
+	}
+	if got := RunHash("order-1:run45678"); got != 0x58c905ee3b4a40b8 {
+		t.Errorf("the run's hash is %#x", got)
+	}
+}
