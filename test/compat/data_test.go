@@ -1,8 +1,6 @@
 package compat
 
 import (
-	"archive/zip"
-	"bytes"
 	"context"
 	"fmt"
 	"maps"
@@ -19,6 +17,7 @@ import (
 
 	"google.golang.org/protobuf/types/known/durationpb"
 
+	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/cluster"
@@ -76,6 +75,7 @@ func commit(t *testing.T, c *cluster.Cluster, request *pb.SubmitRequest) {
 func recordData(t *testing.T) []byte {
 	seats := &seatService{}
 	cfg := config(t, seats)
+	cfg.Binary = recordingProgram()
 	// A later run dials these addresses until it has learned the new ones, and must not meet another test there.
 	network := cluster.Network(t)
 	hosts := []string{"n1", "n2", "n3", "payments", "seats"}
@@ -113,25 +113,23 @@ func recordData(t *testing.T) []byte {
 		must(t, os.Remove(p.Log))
 	}
 	must(t, os.RemoveAll(string(localcluster.CredentialsIn(c.Dir)))) // the unused key of the tests' CA
-
-	var archive bytes.Buffer
-	writer := zip.NewWriter(&archive)
-	must(t, writer.AddFS(os.DirFS(c.Dir)))
-	must(t, writer.Close())
-	return archive.Bytes()
+	return archive(t, c.Dir)
 }
 
 func TestDataDirectories(t *testing.T) {
 	eachRelease(t, "data.zip", func() []byte { return recordData(t) }, func(t *testing.T, fixture []byte) {
 		seats := &seatService{}
 		cfg := config(t, seats)
-		archive, err := zip.NewReader(bytes.NewReader(fixture), int64(len(fixture)))
-		must(t, err)
-		must(t, os.CopyFS(cfg.Dir, archive))
+		extract(t, fixture, cfg.Dir)
 		c := cluster.Start(t, cfg)
 
 		// The cluster finishes both open transactions by itself.
 		eventually.True(t, "the open transactions are confirmed", func() bool { return seats.confirmed.Load() >= 2 })
+
+		eventually.True(t, "the highest cluster version", func() bool {
+			status, err := c.Client.Status(t.Context(), c.Nodes[0].RPC)
+			return err == nil && status.GetClusterVersion() == fsm.MaxVersion
+		})
 
 		// It recognizes their requests, so only the last of these runs. The older ids may have expired by now.
 		for _, id := range []string{"decided", "undecided", "new"} {

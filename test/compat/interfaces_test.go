@@ -58,14 +58,14 @@ func TestGRPC(t *testing.T) {
 	keepsFacts(t, "grpc.txt", grpcFacts(stableMethods))
 }
 
-// During a rolling upgrade, the nodes and agents of two successive releases call each other. This fixture therefore
-// describes only the latest release, and -record replaces it. To remove a field, first release a version that does not
-// need the field, and then delete its line.
+// During a rolling upgrade, the nodes and agents of two successive releases call each other. This list is therefore
+// not frozen, but -record only adds to it. To remove a field, wait until the oldest release from which an upgrade is
+// supported does not need the field, and then delete its line.
 func TestRollingUpgradeFromTheLatestRelease(t *testing.T) {
 	const path = "testdata/rolling-upgrade.txt"
 	facts := grpcFacts(internalMethods)
 	if *record != "" {
-		must(t, os.WriteFile(path, encodeFacts(facts), 0o644))
+		must(t, os.WriteFile(path, encodeFacts(append(lost(lines(read(t, path)), facts), facts...)), 0o644))
 	}
 
 	for _, fact := range lost(lines(read(t, path)), facts) {
