@@ -13,11 +13,13 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
 
 	"github.com/concordat-tx/concordat/cluster/datadir"
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/config"
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/dbadmin"
 	"github.com/concordat-tx/concordat/internal/owner"
+	"github.com/concordat-tx/concordat/internal/shell"
 	"github.com/concordat-tx/concordat/participant/schema"
 )
 
@@ -52,6 +54,7 @@ func asAdministrator(cmd *cobra.Command, run func(context.Context, schema.Admin)
 // databaseSetup is one run of 'concordat database setup'.
 type databaseSetup struct {
 	*app
+	flags        *pflag.FlagSet
 	options      schema.Options
 	settings     []string // NAME=SCOPE
 	passwordFile string
@@ -82,8 +85,8 @@ agents and libraries. It never downgrades a schema, and never changes a password
   concordat database setup --admin-dsn 'root@unix(/run/mysqld/mysqld.sock)/shop' --app-user shop \
       --agent-password-file agent.password --print-sql`,
 	}
-	s := &databaseSetup{app: a}
 	flags := cmd.Flags()
+	s := &databaseSetup{app: a, flags: flags}
 	flags.StringArrayVar(&s.options.AppUsers, "app-user", nil, "`name` of an application's user or role that may take part in interactive transactions; repeatable")
 	flags.StringVar(&s.options.AgentUser, "agent-user", schema.DefaultAgentUser, "`name` of the agent's user, which is created if it is missing; for MariaDB and MySQL also NAME@HOST")
 	flags.StringVar(&s.passwordFile, "agent-password-file", "", "`file` with the password for a new agent's user; a missing file is created with a random password")
@@ -124,6 +127,9 @@ func (s *databaseSetup) run(ctx context.Context, admin schema.Admin) error {
 		fmt.Fprint(s.stderr, line("warning: %s", warning))
 	}
 	if err := plan.Err(); err != nil {
+		if unnamed, ok := errors.AsType[*schema.UnnamedApplications](err); ok {
+			return fmt.Errorf("%w\n%s", err, s.adviceToAdmit(unnamed.Roles))
+		}
 		return err
 	}
 
@@ -156,6 +162,29 @@ func (s *databaseSetup) run(ctx context.Context, admin schema.Admin) error {
 	_, err = fmt.Fprint(s.stdout, line("Database %s is set up, with schema version %d.", plan.Database, plan.To).
 		line("Agents connect as %s, with the password %s.", s.options.AgentUser, password))
 	return err
+}
+
+// adviceToAdmit returns the command that was run, with further applications.
+func (s *databaseSetup) adviceToAdmit(roles []string) string {
+	words := []string{"concordat database setup"}
+	s.flags.Visit(func(f *pflag.Flag) { // only those of the command line, which has no password
+		values := []string{f.Value.String()}
+		if list, ok := f.Value.(pflag.SliceValue); ok {
+			values = list.GetSlice()
+		}
+		for _, value := range values {
+			words = append(words, "--"+f.Name+"="+shell.Quote(value))
+		}
+	})
+	for _, role := range roles {
+		words = append(words, "--app-user="+shell.Quote(role))
+	}
+
+	intro := "To admit all of them, run:"
+	if !slices.ContainsFunc(words, func(word string) bool { return strings.HasPrefix(word, "--admin-dsn=") }) {
+		intro = "To admit all of them, run this with the same CONCORDAT_ADMIN_DSN:"
+	}
+	return intro + "\n  " + strings.Join(words, " ")
 }
 
 // printOwners names the clusters that already use the database. Setup does not know the cluster for which it is run, so

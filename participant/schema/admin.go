@@ -104,6 +104,18 @@ type Plan struct {
 	Script       string // Statements, for the database's command-line client
 }
 
+// OutdatedScript is the error of a Script that is run after another setup, whose routines it would replace by its own.
+const OutdatedScript = "this script is for another schema version than the database has: print it again with the newest release"
+
+// UnnamedApplications is the problem of an upgrade that would lock out applications, unless they are added to Options.AppUsers.
+type UnnamedApplications struct{ Roles []string }
+
+func (e *UnnamedApplications) Error() string {
+	return "after this upgrade, only the roles named with --app-user can take part in transactions. These can take part now, and are not named: " +
+		strings.Join(e.Roles, ", ") + ". Name each that belongs to an application of this database. " +
+		"To leave one out, first revoke its access to this database or to its tables and SECURITY DEFINER functions"
+}
+
 // Add appends a statement.
 func (p *Plan) Add(format string, args ...any) {
 	p.Statements = append(p.Statements, fmt.Sprintf(format, args...))

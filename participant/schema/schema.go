@@ -5,9 +5,9 @@
 // it themselves, a wrong DSN would change a production database, and an old agent would put old routines back. The
 // application's migration tool must not install it either, because the application would own code that the agent runs.
 //
-// To change the schema after a release, add a file to the migrations directory, even if only a routine changes. The file ends
-// by recording its number, and the oldest version whose agents still work. A released migration is never edited, and a
-// released routine keeps its signature, because services upgrade their libraries months after the database.
+// To change the schema, add a file to the migrations directory of both dialects, even if only a routine changes. The file ends
+// by recording its number, and the oldest version whose agents still work. Every commit of main is a release, so a migration is
+// never edited. A routine keeps its signature, because services upgrade their libraries months after the database.
 package schema
 
 import (

@@ -276,11 +276,17 @@ func (p *planner) planSchema(ctx context.Context) error {
 	p.From = state.Version
 	p.Clusters = state.Clusters
 
-	p.Add("CREATE DATABASE IF NOT EXISTS %s CHARACTER SET utf8mb4", Quote(s.Journal()))
+	// Even if the database exists, MySQL first locks it, which can wait for a prepared branch and block new ones meanwhile.
+	if state.Version == 0 {
+		p.Add("CREATE DATABASE IF NOT EXISTS %s CHARACTER SET utf8mb4", Quote(s.Journal()))
+	}
 	p.Add("USE %s", Quote(s.Journal()))
 	for _, migration := range pending {
 		p.Statements = append(p.Statements, strings.Split(strings.TrimSuffix(migration, ";\n"), ";\n")...)
 	}
+
+	// Outside a procedure, a statement cannot SIGNAL conditionally. The error for an invalid mode quotes the mode.
+	p.Add("SET sql_mode = (SELECT IF(MAX(version) = %d, @@sql_mode, '%s') FROM concordat_migration)", p.To, schema.OutdatedScript)
 
 	updates, err := s.updateProcedures(ctx, p.conn, p.source)
 	p.Statements = append(p.Statements, updates...)

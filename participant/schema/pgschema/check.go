@@ -14,6 +14,7 @@ import (
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
 
+	"github.com/concordat-tx/concordat/internal/shell"
 	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
 	"github.com/concordat-tx/concordat/participant/schema"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -78,7 +79,7 @@ func readInstalled(ctx context.Context, conn *pgx.Conn) (installed schema.Instal
 
 	switch codeOf(err) {
 	case insufficientPrivilege:
-		err = fmt.Errorf("%w and --agent-user %s", schema.ErrNotSetUp, user)
+		err = fmt.Errorf("%w and --agent-user %s", schema.ErrNotSetUp, shell.Quote(user))
 	case undefinedTable:
 		err = unusableSchema{fmt.Errorf("the database has a schema concordat that %s has not created: rename or drop it, and run that command", schema.SetupCommand)}
 	}
@@ -117,7 +118,7 @@ WHERE rolname = ANY ($1) AND rolcanlogin AND rolcreaterole AND pg_has_role(oid, 
 
 	if len(administrators) > 0 {
 		return otherAdministrator{fmt.Errorf("the administrator %[1]s controls the schema concordat, and is not a member of %[2]s, so %[2]s must not run its code: use the DSN of %[1]s. "+
-			"If %[2]s is the agent's role, repeat %[3]s with that DSN and --agent-user %[2]s", administrators[0], user, schema.SetupCommand)}
+			"If %[2]s is the agent's role, repeat %[3]s with that DSN and --agent-user %[4]s", administrators[0], user, schema.SetupCommand, shell.Quote(user))}
 	}
 	return unusableSchema{fmt.Errorf("the schema concordat has the wrong owner: %s can change its objects, and could so run code as %s. "+
 		"If that comes from a grant (CREATE, TRIGGER, or the role %s), revoke it. "+

@@ -106,7 +106,7 @@ CREATE OR REPLACE PROCEDURE concordat.begin_branch(run text, timeout integer, lo
 	key bigint DEFAULT NULL, caller_path text DEFAULT pg_catalog.current_setting('search_path'))
 SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 DECLARE
-	schema_version CONSTANT integer := 1;
+	schema_version CONSTANT integer := 2;
 	unused integer; -- an assignment is much cheaper than PERFORM, which runs a query
 BEGIN
 	IF version IS DISTINCT FROM schema_version THEN
@@ -238,6 +238,17 @@ BEGIN
 END
 $$;
 
+-- Quotes a word of a command that an error advises, as shell.Quote does in Go.
+CREATE OR REPLACE FUNCTION concordat.quote_for_shell(word text)
+RETURNS text IMMUTABLE SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
+BEGIN
+	IF word COLLATE "C" ~ '^[A-Za-z0-9_./:,@-]+$' THEN
+		RETURN word;
+	END IF;
+	RETURN '''' || replace(word, '''', E'''\\''''') || '''';
+END
+$$;
+
 -- Returns the participant of the current branch, or fails with the reason why the branch must not be prepared.
 -- Only the agent changes that row, in READ COMMITTED, so reading it causes no serialization failure.
 CREATE OR REPLACE FUNCTION concordat.check_branch()
@@ -277,13 +288,13 @@ BEGIN
 	-- Whoever can write a marker can make a branch that has rolled back look committed.
 	IF NOT concordat.is_application(session_user, chosen.agent_role) THEN
 		RAISE 'concordat: the user % is not an application of database %. Repeat ''concordat database setup'' with --agent-user % --app-user %. If the application''s user rotates, see docs/operate/databases.md#rotating-users instead',
-			session_user, current_database(), chosen.agent_role, session_user USING ERRCODE = 'YC002';
+			session_user, current_database(), concordat.quote_for_shell(chosen.agent_role), concordat.quote_for_shell(session_user) USING ERRCODE = 'YC002';
 	END IF;
 
 	-- Only the role that has prepared a transaction can finish it. Otherwise it would hold its locks for ever.
 	IF NOT pg_has_role(chosen.agent_role, preparer, concordat.set_role_privilege()) THEN
 		RAISE 'concordat: the agent of participant % could not settle a branch of this role. If the application''s user rotates, each new one needs ALTER ROLE ... SET role and a grant: see docs/operate/databases.md#rotating-users. Otherwise repeat ''concordat database setup'' with --app-user % or, as an administrator, run: GRANT % TO %',
-			chosen.participant, preparer, quote_ident(preparer), quote_ident(chosen.agent_role) USING ERRCODE = 'YC002';
+			chosen.participant, concordat.quote_for_shell(preparer), quote_ident(preparer), quote_ident(chosen.agent_role) USING ERRCODE = 'YC002';
 	END IF;
 
 	-- The owner is the part of a branch's name by which the agent recognizes it.
@@ -311,7 +322,7 @@ CREATE OR REPLACE PROCEDURE concordat.refuse_undeclared_change(setting text)
 SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 BEGIN
 	RAISE 'concordat: a function, trigger or computed statement has changed the setting %, and PostgreSQL does not report how long the change lasts. Declare its scope: repeat ''concordat database setup'' with --setting %=transaction if the change acts like SET LOCAL, or with --setting %=session if it acts like SET',
-		setting, setting, setting USING ERRCODE = 'YC005';
+		setting, concordat.quote_for_shell(setting), concordat.quote_for_shell(setting) USING ERRCODE = 'YC005';
 END
 $$;
 
@@ -1109,7 +1120,7 @@ BEGIN
 		-- Restoring the old value would also undo a function's change for the session, which looks just like this one.
 		IF EXISTS (SELECT FROM concordat.setting s WHERE s.name = setting AND s.scope = 'session') THEN
 			RAISE 'concordat: a statement changes % for the transaction, but that setting is declared with the scope session, and can have only one scope. Use SET in the statement. Or use SET LOCAL in your functions too, and repeat ''concordat database setup'' with --setting %=transaction',
-				setting, setting USING ERRCODE = 'YC005';
+				setting, concordat.quote_for_shell(setting) USING ERRCODE = 'YC005';
 		END IF;
 
 		present := CASE setting WHEN 'search_path' THEN caller_path ELSE current_setting(setting, true) END;

@@ -14,6 +14,7 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
+	"github.com/concordat-tx/concordat/internal/shell"
 	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
 	"github.com/concordat-tx/concordat/participant/schema"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -94,7 +95,7 @@ type settingUse struct {
 
 // advice returns what to do about a setting that is changed, and has no declared scope.
 func (u settingUse) advice() string {
-	declare := "run " + schema.SetupCommand + " with --setting " + u.Name
+	declare := "run " + schema.SetupCommand + " with --setting " + shell.Quote(u.Name)
 	switch {
 	case u.ForTransaction && u.ForSession:
 		return "it seems to be changed both for the transaction and for the session, but can have only one scope: make those changes agree, and then " +

@@ -15,6 +15,7 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
+	"github.com/concordat-tx/concordat/internal/shell"
 	"github.com/concordat-tx/concordat/participant/schema"
 )
 
@@ -236,8 +237,10 @@ func (p *planner) planAgent(ctx context.Context) error {
 }
 
 // sqlAgentCanSet is the condition that the role $1 exists, and may SET ROLE to the row r of pg_roles.
-const sqlAgentCanSet = `pg_has_role((SELECT oid FROM pg_roles WHERE rolname = $1), r.oid,
-	CASE WHEN current_setting('server_version_num')::int < 160000 THEN 'MEMBER' ELSE 'SET' END) IS TRUE`
+const sqlAgentCanSet = `pg_has_role((SELECT oid FROM pg_roles WHERE rolname = $1), r.oid, ` + sqlSetRolePrivilege + `) IS TRUE`
+
+// sqlSetRolePrivilege is the privilege that SET ROLE needs.
+const sqlSetRolePrivilege = `CASE WHEN current_setting('server_version_num')::int < 160000 THEN 'MEMBER' ELSE 'SET' END`
 
 // planApplications grants the applications' roles to the agent. Only the role that has prepared a transaction can finish it.
 func (p *planner) planApplications(ctx context.Context) error {
@@ -258,7 +261,7 @@ func (p *planner) planApplications(ctx context.Context) error {
 		if !granted {
 			isAdministrator := app.superuser || name == p.self.name
 			p.Require(!isAdministrator, "--app-user: %s is an administrator, and the agent would become one. "+
-				"Give the application a role of its own, or accept that with --agent-user %s", app, name)
+				"Give the application a role of its own, or accept that with --agent-user %s", app, shell.Quote(name))
 			p.Require(app.grantable, "--app-user: %s may not grant the role %s: use the DSN of a superuser, or of a role with its ADMIN OPTION", p.self, app)
 			p.Add("GRANT %s TO %s", app, p.agent)
 			if err := p.checkGroups(ctx, app); err != nil {
@@ -267,40 +270,6 @@ func (p *planner) planApplications(ctx context.Context) error {
 		}
 	}
 	return nil
-}
-
-// planAppUsers lets the applications write markers in this database, and warns of the users who remain excluded.
-func (p *planner) planAppUsers(ctx context.Context) error {
-	admitted := slices.Clone(p.options.AppUsers)
-	if p.options.AdmitsAnyUser {
-		admitted = append(admitted, "public")
-	}
-
-	var literals []string
-	for _, name := range admitted {
-		literals = append(literals, "'"+strings.ReplaceAll(name, "'", "''")+"'")
-	}
-	p.Add("CALL concordat.add_app_users(ARRAY[%s]::name[])", strings.Join(literals, ", "))
-
-	if p.schemaExists() && p.Err() == nil {
-		var earlier []string
-		if err := p.conn.QueryRow(ctx, "SELECT concordat.app_users()::text[]").Scan(&earlier); err != nil {
-			return fmt.Errorf("list the applications of earlier setups: %w", err)
-		}
-		admitted = append(admitted, earlier...)
-	}
-
-	// A member of the agent's role is one of its rotating logins, and may write only through the agent's own grants.
-	var excluded []string
-	err := p.conn.QueryRow(ctx, `SELECT ARRAY(SELECT rolname::text FROM pg_roles r
-WHERE rolcanlogin AND NOT rolsuper AND rolname <> ALL ($2)
-	AND NOT (`+sqlAgentCanSet+` AND EXISTS (SELECT FROM pg_roles app WHERE app.rolname = ANY ($3) AND pg_has_role(r.oid, app.oid, 'MEMBER')))
-	AND pg_has_role(r.oid, (SELECT oid FROM pg_roles WHERE rolname = $1), 'MEMBER') IS NOT TRUE
-	AND (has_database_privilege(r.oid, current_database(), 'CREATE') OR EXISTS (SELECT FROM pg_class c WHERE relkind IN ('r', 'p')
-		AND relnamespace IS DISTINCT FROM to_regnamespace('concordat') AND has_table_privilege(r.oid, c.oid, 'INSERT, UPDATE, DELETE'))) ORDER BY 1)`,
-		p.agent.name, append([]string{p.self.name}, p.options.AppUsers...), admitted).Scan(&excluded)
-	p.WarnOfExcluded(excluded)
-	return err
 }
 
 // loginGroups are the roles whose members cannot log in with a password on Amazon RDS and Aurora.
@@ -358,6 +327,7 @@ func (p *planner) planSchema(ctx context.Context) error {
 
 	p.Add("SET LOCAL ROLE %s", p.owner)
 	p.Statements = append(p.Statements, pending...)
+	p.Add("DO $$ BEGIN IF (SELECT max(version) FROM concordat.migration) <> %d THEN RAISE '%s'; END IF; END $$", p.To, schema.OutdatedScript)
 	if !state.UpToDate {
 		p.Add("%s", p.source.Routines)
 	}

@@ -1,6 +1,6 @@
 """Detect accidental breaking changes to the public names and signatures that api.txt lists.
 
-A minor release may change them: replace api.txt with this file's output, and add migration notes to the changelog.
+To change them, replace api.txt with this file's output, and add an upgrade step to the changelog.
 """
 
 import importlib

@@ -2,7 +2,7 @@
  * The API for integrating another web framework, HTTP client or connection pool. The built-in HTTP adapters use only
  * this API.
  *
- * This API is unstable and may change in a minor release. See docs/reference/compatibility.md.
+ * This API is unstable and may change in any release. See docs/reference/compatibility.md.
  *
  * @packageDocumentation
  */

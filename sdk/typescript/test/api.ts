@@ -1,5 +1,5 @@
 // The public API. `npm test` compiles this file, which fails if a name, an option or a signature disappears.
-// A minor release may make such a change: update this file, and add migration notes to the changelog.
+// To make such a change, update this file, and add an upgrade step to the changelog.
 
 import type { IncomingMessage, ServerResponse } from "node:http";
 import * as concordat from "concordat";

@@ -118,11 +118,14 @@ func (b *Branch) connect(ctx context.Context, options Options) (err error) {
 	return Final(err)
 }
 
-// schemaVersion is the version of Concordat's stored routines that this library requires.
-const schemaVersion = 1
+// The versions of Concordat's schema that this library requires.
+const (
+	postgresSchemaVersion = 2
+	mysqlSchemaVersion    = 1
+)
 
 // beginArguments returns the arguments of the begin_branch routine that are common to all databases.
-func (b *Branch) beginArguments() string {
+func (b *Branch) beginArguments(schemaVersion int) string {
 	participant := "NULL"
 	if b.Pool.Participant != "" {
 		participant = "'" + b.Pool.Participant + "'"

@@ -93,7 +93,7 @@ func (p postgresProtocol) begin(ctx context.Context, then []string) error {
 	if b.TracksSettings { // the application's stored functions may change settings, so save them to restore later
 		statements = append(statements, "CALL concordat.remember_settings()")
 	}
-	statements = append(statements, fmt.Sprintf("CALL concordat.begin_branch(%s, %d)", b.beginArguments(), lockKey(b.scope.Run)))
+	statements = append(statements, fmt.Sprintf("CALL concordat.begin_branch(%s, %d)", b.beginArguments(postgresSchemaVersion), lockKey(b.scope.Run)))
 	return b.Exec(ctx, append(statements, then...)...)
 }
 

@@ -1,5 +1,5 @@
 // Serves transactional requests on top of node:http, which Express, Fastify and Koa all use. Like concordat/adapter,
-// this API is unstable and may change in a minor release.
+// this API is unstable and may change in any release.
 //
 // A service must prepare its database work before it responds, because the proof (the receipts) travels in a response
 // header. `serve` therefore runs the handler in the caller's transaction and buffers its response. If the caller asked

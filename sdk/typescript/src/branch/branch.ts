@@ -36,9 +36,6 @@ import type { Pool } from "./pool.js";
 import { type BranchScope, timeLeft } from "./scope.js";
 import { explain, isFromDatabase, isSecondCall, type Step } from "./sql-error.js";
 
-/** The version of Concordat's stored routines that this library requires. */
-const SCHEMA_VERSION = 1;
-
 /** How long the library's own statements may take before the connection is considered dead, in milliseconds. */
 export const STEP_TIMEOUT = 5000;
 
@@ -378,10 +375,10 @@ export class Branch implements BranchState {
   }
 
   /** The arguments of the routine that begins a branch. */
-  get beginArguments(): string {
+  beginArguments(schemaVersion: number): string {
     const { run, lockTimeout, independent } = this.scope;
     const participant = this.pool.participant ? `'${this.pool.participant}'` : "NULL";
-    return `'${run}', ${millis(timeLeft(this.scope))}, ${millis(lockTimeout)}, ${independent}, ${participant}, ${SCHEMA_VERSION}`;
+    return `'${run}', ${millis(timeLeft(this.scope))}, ${millis(lockTimeout)}, ${independent}, ${participant}, ${schemaVersion}`;
   }
 
   setReceipt(receipt: string): void {

@@ -76,7 +76,7 @@ export interface BranchState {
   /** Whether the branch stays open between calls. If it does, `depth` is the number of calls so far. */
   readonly held: boolean;
   readonly depth: number;
-  readonly beginArguments: string;
+  beginArguments(schemaVersion: number): string;
   readonly receipt: string;
   /** The last part of the receipt, which distinguishes this branch from the run's other branches. */
   readonly qualifier: string;

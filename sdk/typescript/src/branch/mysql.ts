@@ -10,6 +10,9 @@ import type { BranchState, Dialect, Protocol } from "./dialect.js";
 import type { IsolationLevel } from "./isolation.js";
 import type { BranchScope } from "./scope.js";
 
+/** The version of Concordat's schema that this library requires. */
+const SCHEMA_VERSION = 1;
+
 /** The name of each pool's database. */
 const databases = new WeakMap<object, string>();
 
@@ -90,7 +93,7 @@ class MysqlProtocol implements Protocol {
     }
 
     try {
-      branch.setReceipt(await branch.step(this.#call(`begin_branch(${branch.beginArguments})`)));
+      branch.setReceipt(await branch.step(this.#call(`begin_branch(${branch.beginArguments(SCHEMA_VERSION)})`)));
     } catch (error) {
       const { failures } = branch.scope;
       if (failures.conflict) failures.participant ??= participants.get(branch.pool);

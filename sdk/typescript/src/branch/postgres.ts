@@ -16,6 +16,9 @@ import { PostgresSavepoints } from "./postgres-savepoints.js";
 import { timeLeft } from "./scope.js";
 import { isListingSettings } from "./sql-error.js";
 
+/** The version of Concordat's schema that this library requires. */
+const SCHEMA_VERSION = 2;
+
 const BEGIN_BRANCH = "CALL concordat.begin_branch";
 const REMEMBER_SETTINGS = "CALL concordat.remember_settings()";
 
@@ -126,7 +129,7 @@ class PostgresProtocol implements Protocol {
 
     branch.defer(isolation ? `BEGIN ISOLATION LEVEL ${isolation}` : "BEGIN");
     if (listsSettings) branch.defer(REMEMBER_SETTINGS);
-    branch.defer(`${BEGIN_BRANCH}(${branch.beginArguments}, ${lockKey(branch.scope.run)})`);
+    branch.defer(`${BEGIN_BRANCH}(${branch.beginArguments(SCHEMA_VERSION)}, ${lockKey(branch.scope.run)})`);
     if (branch.held) branch.setCallSavepoint();
   }
 

@@ -22,7 +22,7 @@ import { checkConfirmation, forbidSuccessAfter } from "./serializable.js";
  * Outside a transaction and in test mode, this returns undefined without calling `describe`. The adapter should then
  * send an ordinary request.
  *
- * @experimental The adapter API is unstable, and may change in a minor release.
+ * @experimental The adapter API is unstable, and may change in any release.
  */
 export function makeCall<T>(describe: () => OutgoingCall<T>): Promise<T> | undefined {
   const request = current();
@@ -36,7 +36,7 @@ export function makeCall<T>(describe: () => OutgoingCall<T>): Promise<T> | undef
  * wrapped neither a pool nor a client, the library assumes that it is misconfigured, and fails transactional requests
  * that are expected to write.
  *
- * @experimental The adapter API is unstable, and may change in a minor release.
+ * @experimental The adapter API is unstable, and may change in any release.
  */
 export function registerClient(): void {
   application.hasWrapped = true;

@@ -22,7 +22,7 @@ import type { Route } from "./route.js";
 /**
  * An incoming request to a service, with or without a transaction.
  *
- * @experimental The adapter API is unstable, and may change in a minor release.
+ * @experimental The adapter API is unstable, and may change in any release.
  */
 export interface IncomingRequest {
   /** If this is set, send it and do not run the handler. */

@@ -64,7 +64,7 @@ interface Verified {
  * The framework-independent core of a middleware, which lets incoming requests join their callers' transactions. Each
  * adapter creates one. A Service never contacts the cluster.
  *
- * @experimental The adapter API is unstable, and may change in a minor release.
+ * @experimental The adapter API is unstable, and may change in any release.
  */
 export class Service {
   readonly #routes: Routes;

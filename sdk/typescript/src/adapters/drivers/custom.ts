@@ -27,7 +27,7 @@ export interface CustomPool<Connection> {
  * Lets an ORM's own pool participate in transactions. Make the ORM try the returned object first whenever it acquires
  * or releases a connection, and fall back to its own pool if that object does not handle the operation.
  *
- * @experimental The adapter API is unstable, and may change in a minor release.
+ * @experimental The adapter API is unstable, and may change in any release.
  */
 export function joinPool<Connection extends object>(
   pool: CustomPool<Connection>,

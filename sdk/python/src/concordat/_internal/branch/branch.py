@@ -54,7 +54,6 @@ from .statement import Statement
 
 T = TypeVar("T")
 
-_SCHEMA_VERSION = 1  # the version of Concordat's routines that this library requires
 MARKER_LIFE = 60  # a watched branch's commit marker is kept for this many seconds after the run's timeout
 
 
@@ -703,12 +702,12 @@ class Branch(ABC):
             raise state.forbid(f"the isolation level of the request's reads is unknown: {error}") from error
         state.protected_reads.update(filter(None, participants.split("+")))
 
-    def _begin_arguments(self) -> str:
+    def _begin_arguments(self, schema_version: int) -> str:
         state = self.state
         participant = f"'{self.database.participant}'" if self.database.participant else "NULL"
         return (
             f"'{state.id}:{state.run}', {milliseconds(state.remaining())}, {state.header.lock_timeout_ms}, "
-            f"{str(state.independent).lower()}, {participant}, {_SCHEMA_VERSION}"
+            f"{str(state.independent).lower()}, {participant}, {schema_version}"
         )
 
     def _outcome_query(self) -> str:

@@ -25,6 +25,8 @@ from .sqlerror import NEEDS_AUTOCOMMIT, error_code
 from .state import RunState
 from .statement import Statement
 
+_SCHEMA_VERSION = 1  # the version of Concordat's schema that this library requires
+
 # Returns the sum of the session's write counters, or no row if any counter is missing.
 _COUNTERS = (
     "SELECT SUM(variable_value) FROM /*M! information_schema.session_status */"
@@ -136,7 +138,7 @@ class MySQLBranch(Branch):
             self.database.is_mariadb = "MariaDB" in version
             self.database.name = name or ""
 
-        receipt = self.query(self._call(f"begin_branch({self._begin_arguments()})"))[0][0]
+        receipt = self.query(self._call(f"begin_branch({self._begin_arguments(_SCHEMA_VERSION)})"))[0][0]
         self._participant, self.name = receipt.split("=")
         self.database.reported_participant = self._participant
         self._start(isolation)

@@ -29,6 +29,8 @@ from .isolation import Isolation, parse_level
 from .sqlerror import LISTS_SETTINGS, NOT_SUPPORTED, error_code
 from .statement import UNKNOWN, Statement
 
+_SCHEMA_VERSION = 2  # the version of Concordat's schema that this library requires
+
 _SUSPEND_SETTINGS = "SELECT concordat.suspend_settings()"
 _WRITE_WITHOUT_LOCK = (
     "this write could lose an update: an earlier call did a locking read, such as FOR UPDATE, and then released the "
@@ -279,7 +281,8 @@ class PostgresBranch(Branch):
 
         self.tracks_settings = self.database.lists_settings.is_set()
         remember = ["CALL concordat.remember_settings()"] if self.tracks_settings else []
-        statements = begin, *remember, f"CALL concordat.begin_branch({self._begin_arguments()}, {self._lock_key()})"
+        arguments = self._begin_arguments(_SCHEMA_VERSION)
+        statements = begin, *remember, f"CALL concordat.begin_branch({arguments}, {self._lock_key()})"
 
         self.is_open = True
         self._batch(*statements, *then)

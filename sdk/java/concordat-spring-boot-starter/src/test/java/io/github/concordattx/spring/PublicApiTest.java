@@ -35,7 +35,7 @@ class PublicApiTest {
 
         assertThat(present).noneMatch(line -> line.contains("internal."));
 
-        // A minor release may change the API: copy this file over api.txt, and add migration notes to the changelog.
+        // To change the API, copy this file over api.txt, and add an upgrade step to the changelog.
         Files.write(Path.of("target/api.txt"), present);
         assertThat(Files.readAllLines(Path.of("../api.txt"))).isNotEmpty().isSubsetOf(present);
     }

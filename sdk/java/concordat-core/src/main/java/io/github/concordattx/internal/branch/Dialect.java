@@ -35,9 +35,6 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
      */
     private static final List<String> AFTER_COMMIT = List.of("08", "25P03", "53", "57", "58", "XX");
 
-    /** The version of Concordat's stored routines that this library needs. */
-    static final int SCHEMA_VERSION = 1;
-
     private static final String NOT_SET_UP =
             "the database is not set up for this user; run 'concordat database setup' with --app-user (for rotating"
                     + " users, see docs/operate/databases.md), or restart 'concordat dev' if you use that. If it is set"

@@ -28,6 +28,9 @@ import java.util.Set;
  * and only MySQL executes one marked {@code !80000}.
  */
 final class Mysql extends Dialect {
+    /** The version of Concordat's schema that this library needs. */
+    private static final int SCHEMA_VERSION = 1;
+
     /** Selects the sum of the session's write counters. It returns no row if any counter is unavailable. */
     private static final String WRITE_COUNTERS =
             "SELECT SUM(variable_value) FROM /*M! information_schema.session_status */"

@@ -37,6 +37,9 @@ import java.util.stream.Collectors;
  * locks must last until the global commit, so other routines transfer them to the prepared transaction.
  */
 final class Postgres extends Dialect {
+    /** The version of Concordat's schema that this library needs. */
+    private static final int SCHEMA_VERSION = 2;
+
     private static final String SUSPEND_SETTINGS = "SELECT concordat.suspend_settings()";
     private static final String RESTORE_SETTINGS = "SELECT concordat.restore_settings()";
     private static final String END_SHARED_READS = "CALL concordat.end_shared_reads()";
