@@ -70,6 +70,8 @@ run_parts() {
 		if ((status != 0)); then
 			result=FAIL
 			failures+=("$part")
+		elif grep -q '^Skipped for lack of' "$logs/$part.log"; then # see test/support/skip
+			result=skip
 		fi
 		printf '%-4s  %-16s %8s  %s\n' $result "$part" "$(minutes $((SECONDS - began)))" "$logs/$part.log" >>"$logs/summary"
 	done

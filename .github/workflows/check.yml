@@ -57,6 +57,7 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
+          fetch-depth: 0 # test-upgrade builds an earlier commit
       - uses: actions/setup-node@v5 # Debian's is too old
         with:
           node-version: ${{ matrix.node || 20 }}

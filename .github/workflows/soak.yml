@@ -52,6 +52,7 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
+          fetch-depth: 0 # the part upgrade builds earlier commits
       - uses: actions/setup-node@v5 # Debian's is too old
         with:
           node-version: 24

@@ -4,22 +4,11 @@ package upgrade
 
 import (
 	"fmt"
-	"os/exec"
-	"path/filepath"
-	"strings"
 	"testing"
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/test/support/overlay"
 )
-
-const root = "../.."
-
-// release is a build of concordat.
-type release struct {
-	binary     string
-	maxVersion uint32
-}
 
 // buildNextVersion builds this tree with one more cluster version. In it, the leader logs a new command every
 // second, and the state counts these commands in a new field of the snapshot. This tree can read neither.
@@ -42,27 +31,3 @@ func buildNextVersion(t *testing.T) release {
 }
 
 const featureUsed = "used the feature of the next version"
-
-func build(t *testing.T, source string, flags ...string) (binary string) {
-	binary = filepath.Join(t.TempDir(), "concordat")
-	run(t, source, "go", append([]string{"build", "-ldflags=-w", "-o", binary}, append(flags, "./cmd/concordat")...)...)
-	return binary
-}
-
-func run(t *testing.T, dir, program string, args ...string) string {
-	t.Helper()
-	cmd := exec.CommandContext(t.Context(), program, args...)
-	cmd.Dir = dir
-	out, err := cmd.CombinedOutput()
-	if err != nil {
-		t.Fatalf("%s: %v\n%s", cmd, err, out)
-	}
-	return strings.TrimSpace(string(out))
-}
-
-func must(t testing.TB, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
-	}
-}

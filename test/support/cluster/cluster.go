@@ -261,6 +261,12 @@ func (c *Cluster) Settled(limit time.Duration) {
 			return err == nil && r.GetLocks() == 0
 		})
 	}
+	c.WantOneState()
+}
+
+// WantOneState checks that all nodes of an idle cluster have the same state.
+func (c *Cluster) WantOneState() {
+	c.T.Helper()
 	hashes, err := c.StateHashes(Within(c.T, Patience))
 	must(c.T, err)
 	seen := map[string]string{}
