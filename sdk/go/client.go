@@ -11,6 +11,8 @@ import (
 )
 
 // Config specifies how to reach the cluster. An empty field defaults to the environment variable named in its comment.
+//
+// To keep Token and SigningKeys out of logs, they are neither encoded as JSON nor decoded from it.
 type Config struct {
 	// Nodes are the URLs of the nodes' HTTP interfaces (CONCORDAT_HTTP_NODES, separated by commas). http:// works only
 	// with nodes that run with --insecure.
@@ -19,14 +21,14 @@ type Config struct {
 	// containing tls.crt, tls.key and ca.crt (CONCORDAT_CREDENTIALS). The files are reloaded for each new connection.
 	Credentials string
 	// Token is a bearer token to use instead of a certificate (CONCORDAT_TOKEN, unless Credentials is set here).
-	Token string
+	Token string `json:"-"`
 	// CA is the path of a PEM file of trusted CAs (CONCORDAT_CA). It defaults to the CAs in the credentials, or else
 	// the system's trust store.
 	CA string
 	// SigningKeys are the secrets shared by callers and services (CONCORDAT_SIGNING_KEYS, separated by commas). Each
 	// key must be at least 32 printable ASCII characters. Calls are signed with the first key. Without a key, a run can
 	// use its own pools but cannot call services.
-	SigningKeys []string
+	SigningKeys []string `json:"-"`
 	// Tracer records a span for each transaction, and propagates it to services and nodes. It may be nil.
 	Tracer Tracer
 }

@@ -1,13 +1,15 @@
 package concordat
 
 import (
-	"encoding/json"
 	"fmt"
 	"slices"
 )
 
 // hidden is what a configuration prints in place of a secret.
 const hidden = "(hidden)"
+
+// The configurations keep their secrets from JSON loggers with struct tags. A MarshalJSON method would be promoted to
+// every struct that embeds one, and replace that struct's own fields.
 
 // These types have the fields of the configurations, but not their methods.
 type (
@@ -28,10 +30,6 @@ func (c Config) Format(f fmt.State, verb rune) {
 	fmt.Fprintf(f, fmt.FormatString(f, verb), c.printable())
 }
 
-// MarshalJSON implements [json.Marshaler], which structured loggers use. It hides the token and the signing keys, so
-// its output cannot restore the configuration.
-func (c Config) MarshalJSON() ([]byte, error) { return json.Marshal(c.printable()) }
-
 func (c ServiceConfig) printable() printableServiceConfig {
 	c.SigningKeys = slices.Repeat([]string{hidden}, len(c.SigningKeys))
 	return printableServiceConfig(c)
@@ -41,7 +39,3 @@ func (c ServiceConfig) printable() printableServiceConfig {
 func (c ServiceConfig) Format(f fmt.State, verb rune) {
 	fmt.Fprintf(f, fmt.FormatString(f, verb), c.printable())
 }
-
-// MarshalJSON implements [json.Marshaler], which structured loggers use. It hides the signing keys, so its output
-// cannot restore the configuration.
-func (c ServiceConfig) MarshalJSON() ([]byte, error) { return json.Marshal(c.printable()) }

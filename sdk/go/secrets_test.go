@@ -2,6 +2,7 @@ package concordat
 
 import (
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -83,6 +84,9 @@ func TestNoSecretIsPrinted(t *testing.T) {
 		find(value, printed(value))
 		find(value, printed(struct{ Nested any }{value})) // a logger encodes this with encoding/json
 	}
+	for _, value := range []any{struct{ Config }{config}, struct{ *ServiceConfig }{&serviceConfig}} {
+		find(value, printed(value))
+	}
 
 	client, err := NewClient(config)
 	must(t, err)
@@ -114,5 +118,25 @@ func TestNoSecretIsPrinted(t *testing.T) {
 		_, err := NewClient(broken)
 		equal(t, "the configuration is accepted", err == nil, false)
 		check(err)
+	}
+}
+
+func TestAStructThatEmbedsAConfigurationKeepsItsJSONFields(t *testing.T) {
+	type caller struct {
+		Config
+		Port int
+	}
+	type service struct {
+		ServiceConfig
+		Port int
+	}
+	for _, settings := range []any{&caller{Config{CA: "ca.pem"}, 8080}, &service{ServiceConfig{Name: "shop"}, 8080}} {
+		text, err := json.Marshal(settings)
+		must(t, err)
+		restored := reflect.New(reflect.TypeOf(settings).Elem()).Interface()
+		must(t, json.Unmarshal(text, restored))
+		if !reflect.DeepEqual(restored, settings) {
+			t.Errorf("%s lacks a field of %T", text, settings)
+		}
 	}
 }

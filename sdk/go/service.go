@@ -64,7 +64,8 @@ type ServiceConfig struct {
 	// SigningKeys are the secrets shared by callers and services (CONCORDAT_SIGNING_KEYS, separated by commas). Each
 	// key must be at least 32 printable ASCII characters. Incoming transactions are verified against all keys, and
 	// outgoing calls are signed with the first. A key is required if any route accepts or requires transactions.
-	SigningKeys []string
+	// To keep the keys out of logs, they are neither encoded as JSON nor decoded from it.
+	SigningKeys []string `json:"-"`
 	// Default applies to requests that match no entry in Routes. The zero value refuses transactions. Set it to
 	// Route{Incoming: Accept} to let all routes take part.
 	Default Route
