@@ -8,6 +8,7 @@ import (
 	"crypto/tls"
 	"crypto/x509"
 	"crypto/x509/pkix"
+	"encoding/binary"
 	"encoding/json"
 	"encoding/pem"
 	"net"
@@ -17,6 +18,7 @@ import (
 	"strings"
 	"sync/atomic"
 	"time"
+	"unicode/utf16"
 )
 
 // serverVectors is the content of sdk/testdata/servers.json, which explains the fields.
@@ -26,8 +28,9 @@ type serverVectors struct {
 }
 
 type serverVector struct {
-	Name, Client, Issuer, Server, Host, Error string
-	Credentials, CA                           []string
+	Name, Client, Issuer, Server, Host, Encoding, Error string
+	Credentials, CA                                     []string
+	Directory                                           bool
 }
 
 var trustCases = []Case{
@@ -56,12 +59,13 @@ func checkServer(c *C, v serverVector, cas map[string]*tls.Certificate) {
 		return c.ToNode(request)
 	}, &tls.Config{Certificates: []tls.Certificate{*issue(c, template, v.Server, cas[v.Issuer])}})
 
-	write := func(content []byte, authorities []string) string {
+	dir := c.TempDir()
+	write := func(name string, content []byte, authorities []string) string {
 		for _, name := range authorities {
 			content = append(content, certificatePEM(cas[name])...)
 		}
-		file := filepath.Join(c.TempDir(), "file.pem")
-		c.Must(os.WriteFile(file, content, 0o600))
+		file := filepath.Join(dir, name)
+		c.Must(os.WriteFile(file, savedIn(v.Encoding, content), 0o600))
 		return file
 	}
 	client := Client{Nodes: []string{server.URL}}
@@ -71,10 +75,17 @@ func checkServer(c *C, v serverVector, cas map[string]*tls.Certificate) {
 		own := issue(c, &x509.Certificate{Subject: pkix.Name{CommonName: "client"}}, v.Client, cas[v.Credentials[0]])
 		key, err := x509.MarshalPKCS8PrivateKey(own.PrivateKey)
 		c.Must(err)
-		client.Credentials = write(append(certificatePEM(own), pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: key})...), v.Credentials)
+		keyPEM := pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: key})
+		client.Credentials = write("client.pem", append(certificatePEM(own), keyPEM...), v.Credentials)
+		if v.Directory {
+			write("tls.crt", certificatePEM(own), nil)
+			write("tls.key", keyPEM, nil)
+			write("ca.crt", nil, v.Credentials)
+			client.Credentials = dir
+		}
 	}
 	if v.CA != nil {
-		client.CA = write(nil, v.CA)
+		client.CA = write("ca.pem", nil, v.CA)
 	}
 
 	// An empty transaction checks the connection. On a busy machine, its deadline can pass during the handshake.
@@ -83,6 +94,20 @@ func checkServer(c *C, v serverVector, cas map[string]*tls.Certificate) {
 		return reached.Load() || v.Error != "" && strings.Contains(strings.ReplaceAll(r.Error.Message, server.URL, ""), v.Error)
 	})
 	c.Check(reached.Load() == (v.Error == ""), "the client has trusted %s", v.Name)
+}
+
+// savedIn returns text as an editor on Windows saves it, unless encoding is empty.
+func savedIn(encoding string, text []byte) []byte {
+	marked := "\ufeff" + strings.ReplaceAll(string(text), "\n", "\r\n")
+	switch encoding {
+	case "UTF-8":
+		return []byte(marked)
+	case "UTF-16LE":
+		text, _ = binary.Append(nil, binary.LittleEndian, utf16.Encode([]rune(marked)))
+	case "UTF-16BE":
+		text, _ = binary.Append(nil, binary.BigEndian, utf16.Encode([]rune(marked)))
+	}
+	return text
 }
 
 // issue signs a certificate with a new key. It is a root if issuer is nil. Its chain leaves out the root.

@@ -9,6 +9,7 @@ import psycopg
 import pymysql  # type: ignore[import-untyped]
 import pytest
 
+import concordat
 from concordat._internal.branch import sqlerror
 from concordat._internal.branch.mysql import MYSQL
 from concordat._internal.branch.postgres import POSTGRES
@@ -24,6 +25,43 @@ STATEMENTS = json.loads((TESTDATA / "statements.json").read_text())["cases"]
 PLAIN_READS = json.loads((TESTDATA / "plain-reads.json").read_text())
 ERRORS = json.loads((TESTDATA / "database-errors.json").read_text())["errors"]
 REPORTS = json.loads((TESTDATA / "reports.json").read_text())
+VARIABLES = json.loads((TESTDATA / "variables.json").read_text())["cases"]
+
+
+@pytest.mark.parametrize("as_options", [False, True])
+@pytest.mark.parametrize("case", VARIABLES, ids=lambda case: case["name"])
+def test_variables(case: dict[str, Any], as_options: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    variables = dict.fromkeys(VARIABLES[0]["variables"], "") | case["variables"]
+    monkeypatch.chdir(tmp_path)
+    for file in {"credentials", "ca"} & case.keys():
+        Path(case[file]).touch()
+
+    options = {}
+    if as_options:
+        keys = variables["CONCORDAT_SIGNING_KEYS"]
+        options = {
+            "nodes": variables["CONCORDAT_HTTP_NODES"].split(","),
+            "token": variables["CONCORDAT_TOKEN"],
+            "credentials": case.get("credentials"),
+            "ca": case.get("ca"),
+            "signing_keys": keys.split(",") if keys.strip() else [],
+        }
+    else:
+        for name, value in variables.items():
+            monkeypatch.setenv(name, value)
+
+    if "error" in case:
+        with pytest.raises(ValueError, match=case["error"]) as raised:
+            concordat.Client(**options)
+        assert "hunter2" not in str(raised.value)
+        return
+
+    client = concordat.Client(**options)
+    node = client._cluster.nodes[0]
+    assert [node.url for node in client._cluster.nodes] == case["nodes"]
+    assert node._authorization == (f"Bearer {case['token']}" if "token" in case else None)
+    assert (node._credentials or None, node._ca or None) == (case.get("credentials"), case.get("ca"))
+    assert client._keys == case.get("keys", [])
 
 
 @pytest.mark.parametrize("case", REPORTS["counts"], ids=lambda case: case["name"])

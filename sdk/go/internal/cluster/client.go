@@ -4,15 +4,10 @@
 package cluster
 
 import (
-	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"net"
 	"net/http"
-	"net/url"
-	"os"
-	"strings"
 	"sync"
 	"time"
 
@@ -25,13 +20,6 @@ var (
 	TryTimeout    = 5 * time.Second // the limit for one try of a request
 	ReleaseWait   = time.Second     // how long a caller waits for the cluster to confirm a rollback
 )
-
-// Config specifies how to reach the cluster. See concordat.Config for the fields.
-type Config struct {
-	Nodes                  []string
-	Credentials, Token, CA string
-	Tracer                 wire.Tracer // must not be nil
-}
 
 // A Client sends requests to the cluster. It is safe for concurrent use.
 type Client struct {
@@ -58,36 +46,15 @@ type Client struct {
 
 // NewClient checks the configuration and reads the credentials. It does not connect.
 func NewClient(config Config) (*Client, error) {
-	if len(config.Nodes) == 0 {
-		config.Nodes = strings.FieldsFunc(os.Getenv("CONCORDAT_HTTP_NODES"), func(c rune) bool { return c == ',' || c == ' ' })
+	config, err := config.resolve()
+	if err != nil {
+		return nil, err
 	}
-	if config.Credentials == "" {
-		config.Credentials = os.Getenv("CONCORDAT_CREDENTIALS")
-		config.Token = cmp.Or(config.Token, os.Getenv("CONCORDAT_TOKEN"))
-	}
-	config.CA = cmp.Or(config.CA, os.Getenv("CONCORDAT_CA"))
-	if len(config.Nodes) == 0 {
-		return nil, errors.New("concordat: the client has no nodes; set Config.Nodes or CONCORDAT_HTTP_NODES, which 'concordat dev' prints")
-	}
-
-	c := &Client{token: wire.NewSecret(config.Token), tracer: config.Tracer}
-	for _, node := range config.Nodes {
-		u, err := url.Parse(node)
-		switch public, _, hasQuery := strings.Cut(node, "?"); {
-		case hasQuery: // the query may contain a secret, and error messages quote the URL
-			return nil, fmt.Errorf("concordat: remove the query string from the URL of the node %s", public)
-		case err != nil || u.Host == "" || u.Scheme != "https" && u.Scheme != "http":
-			return nil, fmt.Errorf("concordat: the node %q is not a URL such as https://HOST:7201", node)
-		case u.Scheme == "http" && config.Token != "":
-			return nil, fmt.Errorf("concordat: %s would receive the token without encryption; use https://, or remove the token", node)
-		}
-		c.nodes = append(c.nodes, strings.TrimRight(node, "/"))
-	}
-
 	if _, err := config.tls(); err != nil {
 		return nil, fmt.Errorf("concordat: %w", err)
 	}
 
+	c := &Client{nodes: config.Nodes, token: wire.NewSecret(config.Token), tracer: config.Tracer}
 	c.transport = &http.Transport{
 		DialContext: func(ctx context.Context, network, address string) (net.Conn, error) {
 			return config.dial(ctx, network, address, false)

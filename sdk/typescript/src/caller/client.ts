@@ -6,6 +6,7 @@ import type { KeyObject } from "node:crypto";
 import { checkIsolation, isStricter } from "../branch/isolation.js";
 import { Cluster } from "../cluster/client.js";
 import type { ClusterOptions } from "../cluster/credentials.js";
+import { fromEnvironment } from "../cluster/options.js";
 import type { Payload } from "../cluster/submit.js";
 import { Transport } from "../cluster/try.js";
 import { addBranch, current } from "../request/context.js";
@@ -35,11 +36,6 @@ import type {
 export interface ClientOptions extends Partial<ClusterOptions> {
   /** The keys shared with services, each at least 32 characters long. Defaults to CONCORDAT_SIGNING_KEYS. */
   signingKeys?: readonly string[];
-}
-
-function fromEnvironment({ env } = process): ClusterOptions {
-  const nodes = env.CONCORDAT_HTTP_NODES?.match(/[^,\s]+/g) ?? [];
-  return { nodes, credentials: env.CONCORDAT_CREDENTIALS, token: env.CONCORDAT_TOKEN, ca: env.CONCORDAT_CA };
 }
 
 /** Runs transactions. One client is enough for a process, and its idle connections do not keep the process alive. */

@@ -42,7 +42,7 @@ export function tlsOptions({ credentials, token, ca }: ClusterOptions): tls.Conn
     const isDirectory = statSync(credentials).isDirectory();
     const path = (name: string) => (isDirectory ? join(credentials, name) : credentials);
     const [own, ...others] = readCertificates(path("tls.crt"));
-    if (!token) Object.assign(options, { cert: [own, ...others].join(""), key: readFileSync(path("tls.key")) });
+    if (!token) Object.assign(options, { cert: [own, ...others].join(""), key: readPem(path("tls.key")) });
     if (!ca) authorities = isDirectory ? readCertificates(path("ca.crt")) : others;
     domain = spiffeIds(own?.subjectAltName).map(parseIdentity).find(Boolean)?.domain;
   }
@@ -62,8 +62,15 @@ export function explainUnknownAuthority(error: NodeJS.ErrnoException): Error {
   return error;
 }
 
+function readPem(path: string): string {
+  const content = readFileSync(path);
+  if (["fffe", "feff"].includes(content.toString("hex", 0, 2)))
+    throw new Error(`${path} is encoded in UTF-16; save it as UTF-8`);
+  return content.toString();
+}
+
 function readCertificates(path: string): X509Certificate[] {
-  const blocks = readFileSync(path, "utf8").match(/-----BEGIN CERTIFICATE-----[^-]+-----END CERTIFICATE-----/g);
+  const blocks = readPem(path).match(/-----BEGIN CERTIFICATE-----[^-]+-----END CERTIFICATE-----/g);
   if (!blocks) throw new Error(`${path} contains no certificate in PEM format`);
   return blocks.map((block) => new X509Certificate(block));
 }

@@ -13,6 +13,7 @@ import { race } from "../support/time.js";
 import { ConcordatError, type ErrorKind, messageOf } from "../wire/errors.js";
 import { traceHeaders } from "../wire/trace.js";
 import { type ClusterOptions, explainUnknownAuthority, tlsOptions } from "./credentials.js";
+import { checkOptions } from "./options.js";
 
 /** A failed request to a node. `status` is the HTTP status, or 0 if there was no response. */
 export class TryError extends Error {
@@ -77,26 +78,10 @@ export class Transport {
   readonly #token?: string;
   readonly #agents: Record<string, http.Agent>;
 
-  constructor(options: ClusterOptions) {
-    if (!options.nodes?.length) {
-      throw new TypeError(
-        "the client has no nodes; set CONCORDAT_HTTP_NODES, which 'concordat dev' prints, or pass the nodes option; " +
-          "in a test, first call enableTestMode() from concordat/testing",
-      );
-    }
-    for (const node of options.nodes) {
-      // Reject query strings, because they may contain secrets and the URL appears in error messages.
-      if (node.includes("?")) {
-        throw new TypeError(`remove the query string from the URL of the node ${node.split("?")[0]}`);
-      }
-      if (!/^https?:\/\//.test(node) || !URL.canParse(node))
-        throw new TypeError(`the node "${node}" is not a URL such as https://HOST:7201`);
-      if (options.token && node.startsWith("http:")) {
-        throw new TypeError(`${node} would receive the token without encryption; use https://, or remove the token`);
-      }
-    }
+  constructor(given: ClusterOptions) {
+    const options = checkOptions(given);
     tls.createSecureContext(tlsOptions(options)); // fail early if the credentials are invalid
-    this.nodes = options.nodes.map((node) => node.replace(/\/+$/, ""));
+    this.nodes = options.nodes;
     this.#token = options.token;
     // To make `sent` reliable, give a request its socket only after the connection and any TLS handshake have
     // succeeded. If a request fails before it has a socket, it was definitely not sent.

@@ -56,7 +56,7 @@ export interface CallSignature {
  */
 export function loadSigningKeys(option?: readonly string[]): readonly KeyObject[] {
   const variable = process.env.CONCORDAT_SIGNING_KEYS?.trim();
-  const keys = option ?? (variable ? variable.split(",").map((key) => key.trim()) : []);
+  const keys = (option ?? (variable ? variable.split(",") : [])).map((key) => key.trim());
 
   if (!keys.every((key) => /^[ -~]{32,}$/.test(key))) {
     throw new TypeError(

@@ -15,7 +15,7 @@ from typing import Any, ParamSpec, TypeVar, overload
 
 from ..branch.isolation import Isolation, strictest
 from ..cluster.client import Cluster
-from ..cluster.credentials import StrPath
+from ..cluster.credentials import StrPath, check_files
 from ..cluster.nodes import Node
 from ..request import testmode
 from ..request.context import current
@@ -63,18 +63,17 @@ class Client:
         signing_keys: Sequence[str] | None = None,
     ) -> None:
         if nodes is None:
-            nodes = os.environ.get("CONCORDAT_HTTP_NODES", "").replace(",", " ").split()
-            credentials = credentials or os.environ.get("CONCORDAT_CREDENTIALS")
+            nodes = [os.environ.get("CONCORDAT_HTTP_NODES", "")]
+            credentials = credentials or os.environ.get("CONCORDAT_CREDENTIALS", "").strip()
             token = token or os.environ.get("CONCORDAT_TOKEN")
-            ca = ca or os.environ.get("CONCORDAT_CA")
+            ca = ca or os.environ.get("CONCORDAT_CA", "").strip()
 
         if isinstance(nodes, str):
             raise TypeError("nodes must be a list of URLs, not a string")
-        for what, path in (("credentials", credentials), ("CAs", ca)):
-            if path and not os.path.exists(path):  # a wrong path would otherwise look like an unreachable cluster
-                raise FileNotFoundError(f"cannot find the {what}; the path is not shown, because it may be a secret")
+        check_files(credentials, ca)
 
-        self._cluster = Cluster([Node(url, credentials, token, ca) for url in nodes])
+        urls = " ".join(nodes).replace(",", " ").split()
+        self._cluster = Cluster([Node(url, credentials, token, ca) for url in urls])
         self._keys = load_keys(signing_keys)
         self._deadlocks = Deadlocks()
         self._limiters: dict[int, Limiter] = {}  # keyed by process id, because locks and runs do not survive a fork

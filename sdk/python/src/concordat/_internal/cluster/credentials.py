@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import codecs
 import http.client
 import os
 import re
@@ -25,13 +26,30 @@ _SUBJECT_ALT_NAME = b"\x55\x1d\x11"
 _URI = 0x86
 
 
+def check_files(credentials: StrPath | None, ca: StrPath | None) -> None:
+    """Raise an error for a wrong path or encoding, which would otherwise look like an unreachable cluster."""
+    for what, path in (("credentials", credentials), ("CAs", ca)):
+        if not path:
+            continue
+        if not os.path.exists(path):
+            raise FileNotFoundError(f"cannot find the {what}; the path is not shown, because it may be a secret")
+        for file in _files(path):
+            if file.is_file() and file.read_bytes().startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+                raise ValueError(f"{file} is encoded in UTF-16; save it as UTF-8")
+
+
+def _files(credentials: StrPath) -> list[Path]:
+    """Return the files with the certificate, the key and the CAs."""
+    if os.path.isdir(credentials):
+        return [Path(credentials, name) for name in ("tls.crt", "tls.key", "ca.crt")]
+    return [Path(credentials)] * 3
+
+
 def connect_securely(
     address: str, timeout: float, credentials: StrPath | None, ca: StrPath | None
 ) -> http.client.HTTPSConnection:
     """Connect to a node, or raise OSError. The files are read each time, to pick up renewed certificates."""
-    certificate = key = authorities = Path(credentials) if credentials else None
-    if credentials and os.path.isdir(credentials):
-        certificate, key, authorities = (Path(credentials, name) for name in ("tls.crt", "tls.key", "ca.crt"))
+    certificate, key, authorities = _files(credentials) if credentials else (None, None, None)
 
     context = _trusting(ca or authorities)
     domain = None

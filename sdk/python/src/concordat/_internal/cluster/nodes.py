@@ -31,6 +31,8 @@ Json = dict[str, Any]
 
 STATUS_TIMEOUT = 1.0
 
+_HOST_AND_PORT = re.compile(r"([^:]+|\[.+])(:[0-9]*)?")
+
 
 class TryError(Exception):
     """A single request to a node failed. ``status`` is the HTTP status, or 0 if there was no response.
@@ -86,16 +88,17 @@ class Node:
     def __init__(self, url: str, credentials: StrPath | None, token: str | None, ca: StrPath | None) -> None:
         if "?" in url:  # the query string may contain a secret, and the URL appears in error messages
             raise ValueError(f"remove the query string from the URL of the node {url.partition('?')[0]}")
-        self.url = url
         self._address = urlsplit(url)
-        if self._address.scheme not in ("http", "https") or not self._address.hostname:
-            raise ValueError(f"the node {url!r} is not a URL such as https://HOST:PORT")
+        self.url = self._address.geturl().rstrip("/")
+        if self._address.scheme not in ("http", "https") or not _HOST_AND_PORT.fullmatch(self._address.netloc):
+            raise ValueError(f"the node {url!r} is not a URL such as https://HOST:7201")
+        token = token and token.strip()
         if token and self._address.scheme == "http":
             raise ValueError(f"{url} would receive the token without encryption: use https://, or remove the token")
-        if token and not re.fullmatch("[!-~]+", token.strip()):  # the error of http.client would quote it
+        if token and not re.fullmatch("[!-~]+", token):  # the error of http.client would quote it
             raise ValueError("the token must be one word of printable ASCII characters")
         self._credentials = credentials
-        self._authorization = Secret(f"Bearer {token.strip()}") if token else None
+        self._authorization = Secret(f"Bearer {token}") if token else None
         self._ca = ca
         self._idle: list[http.client.HTTPConnection] = []
         self._process = os.getpid()

@@ -43,8 +43,9 @@ def load_keys(keys: Sequence[str] | None) -> list[str]:
         raise TypeError("signing_keys must be a list of keys, not a string")
     if keys is None:
         variable = os.environ.get(KEYS_VARIABLE, "").strip()
-        keys = [key.strip() for key in variable.split(",")] if variable else []
+        keys = variable.split(",") if variable else []
 
+    keys = [key.strip() for key in keys]
     if not all(re.fullmatch("[ -~]{32,}", key) for key in keys):
         raise ValueError(f"each key in {KEYS_VARIABLE} or signing_keys must be at least 32 printable ASCII characters")
     return [Secret(key) for key in keys]

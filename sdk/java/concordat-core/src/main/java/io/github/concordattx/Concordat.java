@@ -12,11 +12,15 @@ import io.github.concordattx.internal.support.Json;
 import io.github.concordattx.internal.wire.Names;
 import java.net.URI;
 import java.nio.file.Path;
+import java.util.Arrays;
 import java.util.List;
+import java.util.Locale;
+import java.util.Map;
 import java.util.Objects;
 import java.util.Optional;
 import java.util.concurrent.Callable;
 import java.util.function.Consumer;
+import java.util.function.Function;
 
 /**
  * A client for a Concordat cluster. The static methods act on the current thread's transaction.
@@ -40,16 +44,22 @@ public final class Concordat {
      * The client connects on first use.
      */
     public static Concordat fromEnvironment() {
-        Builder builder = builder().signingKeys(SigningKeys.fromEnvironment());
-        variable("HTTP_NODES").ifPresent(urls -> builder.nodes(List.of(urls.split(",", -1))));
-        variable("CREDENTIALS").map(Path::of).ifPresent(builder::credentials);
-        variable("TOKEN").ifPresent(builder::token);
-        variable("CA").map(Path::of).ifPresent(builder::ca);
-        return builder.build();
+        return builder(System.getenv()).build();
     }
 
-    private static Optional<String> variable(String name) {
-        return Optional.ofNullable(System.getenv("CONCORDAT_" + name)).filter(value -> !value.isBlank());
+    /** See sdk/testdata/variables.json for test vectors. */
+    static Builder builder(Map<String, String> variables) {
+        Function<String, Optional<String>> variable = name -> Optional.ofNullable(variables.get("CONCORDAT_" + name))
+                .map(String::strip)
+                .filter(value -> !value.isEmpty());
+
+        Builder builder = builder();
+        variable.apply("HTTP_NODES").map(List::of).ifPresent(builder::nodes);
+        variable.apply("CREDENTIALS").map(Path::of).ifPresent(builder::credentials);
+        variable.apply("TOKEN").ifPresent(builder::token);
+        variable.apply("CA").map(Path::of).ifPresent(builder::ca);
+        variable.apply("SIGNING_KEYS").map(SigningKeys::parse).ifPresent(builder::signingKeys);
+        return builder;
     }
 
     /** Returns a builder that ignores the environment. */
@@ -287,7 +297,10 @@ public final class Concordat {
 
         /** Sets the URLs of the nodes' HTTP interfaces. */
         public Builder nodes(List<String> urls) {
-            nodes = urls.stream().map(Builder::parseNode).toList();
+            nodes = Arrays.stream(String.join(",", urls).split("(?U)[,\\s]+"))
+                    .filter(url -> !url.isEmpty())
+                    .map(Builder::parseNode)
+                    .toList();
             return this;
         }
 
@@ -296,11 +309,12 @@ public final class Concordat {
                 throw new IllegalArgumentException(
                         "remove the query string from the URL of the node " + url.substring(0, url.indexOf('?')));
             }
-            if (!url.strip().matches("https?://.+")) {
-                throw new IllegalArgumentException(
-                        "the URL of a node must start with https:// or http://: \"" + url + "\"");
+            if (!url.matches("(?i)https?://([^/]*@)?([^:/]+|\\[.+])(:[0-9]*)?(/.*)?")) {
+                throw new IllegalArgumentException("the node \"" + url + "\" is not a URL such as https://HOST:7201");
             }
-            return URI.create(url.strip().replaceFirst("/+$", ""));
+            int colon = url.indexOf(':');
+            String scheme = url.substring(0, colon).toLowerCase(Locale.ROOT);
+            return URI.create(scheme + url.substring(colon).replaceFirst("/+$", ""));
         }
 
         /**
@@ -347,7 +361,7 @@ public final class Concordat {
             if (token != null
                     && nodes.stream().anyMatch(node -> node.getScheme().equals("http"))) {
                 throw new IllegalArgumentException(
-                        "a token must not be sent over http://; use https://, or remove the token");
+                        "an http:// node would receive the token without encryption; use https://, or remove the token");
             }
             return new Concordat(new ClusterCoordinator(
                     new ClusterClient(nodes, credentials, ca, token, tracing), signingKeys.keys, tracing));

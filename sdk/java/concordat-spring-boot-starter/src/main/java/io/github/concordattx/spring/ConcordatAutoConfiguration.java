@@ -67,7 +67,7 @@ public final class ConcordatAutoConfiguration {
     }
 
     private static Path path(String text) {
-        return StringUtils.hasText(text) ? Path.of(text) : null;
+        return StringUtils.hasText(text) ? Path.of(text.strip()) : null;
     }
 
     @Bean

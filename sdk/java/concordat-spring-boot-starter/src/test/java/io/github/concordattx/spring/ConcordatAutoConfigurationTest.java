@@ -21,6 +21,7 @@ import java.sql.Connection;
 import java.sql.SQLException;
 import java.sql.Statement;
 import java.util.List;
+import java.util.Map;
 import java.util.concurrent.atomic.AtomicInteger;
 import javax.sql.DataSource;
 import org.junit.jupiter.api.Test;
@@ -32,6 +33,7 @@ import org.springframework.boot.test.context.runner.WebApplicationContextRunner;
 import org.springframework.cache.concurrent.ConcurrentMapCacheManager;
 import org.springframework.context.annotation.Bean;
 import org.springframework.core.OverridingClassLoader;
+import org.springframework.core.env.SystemEnvironmentPropertySource;
 import org.springframework.core.task.TaskDecorator;
 import org.springframework.jdbc.datasource.DriverManagerDataSource;
 import org.springframework.mock.env.MockEnvironment;
@@ -52,6 +54,23 @@ class ConcordatAutoConfigurationTest {
         Pool() {
             super("jdbc:postgresql:shop");
         }
+    }
+
+    @Test
+    void ignoresWhiteSpaceInItsVariables() {
+        Map<String, Object> variables = Map.of(
+                "CONCORDAT_HTTP_NODES", "HTTPS://n1:7201 https://n2:7201,\r",
+                "CONCORDAT_TOKEN", "token\n",
+                "CONCORDAT_CA", "ca.pem\r",
+                "CONCORDAT_SIGNING_KEYS", "k".repeat(32) + "\n");
+        runner.withInitializer(context -> context.getEnvironment()
+                        .getPropertySources()
+                        .addFirst(new SystemEnvironmentPropertySource("test-systemEnvironment", variables)))
+                .run(context -> assertThat(context.getBean(Concordat.class))
+                        .extracting("coordinator.cluster")
+                        .extracting("nodes", "token", "caPath")
+                        .map(Object::toString)
+                        .containsExactly("[https://n1:7201, https://n2:7201]", "token", "ca.pem"));
     }
 
     @Test

@@ -2,6 +2,7 @@ package io.github.concordattx.internal.cluster;
 
 import java.io.ByteArrayInputStream;
 import java.io.IOException;
+import java.nio.charset.StandardCharsets;
 import java.nio.file.Files;
 import java.nio.file.Path;
 import java.security.GeneralSecurityException;
@@ -47,14 +48,22 @@ record Credentials(String identity, String authorities) {
         String identity = "";
         String authorities = "";
         if (credentials != null && Files.isDirectory(credentials)) {
-            identity =
-                    Files.readString(credentials.resolve("tls.crt")) + Files.readString(credentials.resolve("tls.key"));
-            authorities = ca != null ? "" : Files.readString(credentials.resolve("ca.crt"));
+            identity = readPem(credentials.resolve("tls.crt")) + readPem(credentials.resolve("tls.key"));
+            authorities = ca != null ? "" : readPem(credentials.resolve("ca.crt"));
         } else if (credentials != null) {
-            identity = Files.readString(credentials);
+            identity = readPem(credentials);
             authorities = identity;
         }
-        return new Credentials(identity, ca != null ? Files.readString(ca) : authorities);
+        return new Credentials(identity, ca != null ? readPem(ca) : authorities);
+    }
+
+    /** Reads a file in ISO 8859-1, which accepts any bytes around the blocks. */
+    private static String readPem(Path file) throws IOException {
+        String text = Files.readString(file, StandardCharsets.ISO_8859_1);
+        if (text.startsWith("\377\376") || text.startsWith("\376\377")) {
+            throw new IOException(file + " is encoded in UTF-16; save it as UTF-8");
+        }
+        return text;
     }
 
     /** A path that leads nowhere may be the file's content, so the error leaves it out. */
