@@ -261,7 +261,7 @@ Branches cannot use non-transactional engines like MyISAM.
       --allow-sql --listen 127.0.0.1:7303 --nodes 127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003`,
 	}
 	f := newAgentFlags(a, cmd)
-	f.sqlFlags(cmd, &f.spec.MySQL, agent.MinMySQLConnections, "USER:PASSWORD@tcp(HOST:PORT)/DATABASE")
+	f.sqlFlags(cmd, &f.spec.MySQL, agent.MinMySQLConnections, "mysql://USER:PASSWORD@HOST:PORT/DATABASE or USER:PASSWORD@tcp(HOST:PORT)/DATABASE")
 	return cmd
 }
 

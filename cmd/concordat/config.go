@@ -19,7 +19,7 @@ the environment variable CONCORDAT_DATA_DIR, the key data-dir in the YAML file g
 --config (or CONCORDAT_CONFIG), and the default. All flags of 'server' and 'agent' are
 settings, except one-time actions. For other commands, the settings are the connection
 flags, --id and --data-dir when restoring or recovering a node, and --otlp-endpoint for
-'dev'.
+'dev'. White space around a variable's value, or around the items of a list, is ignored.
 
 Applications read CONCORDAT_CREDENTIALS too. To use different credentials for client
 commands such as 'tx list', set CONCORDAT_OPERATOR_CREDENTIALS, which takes precedence.`,

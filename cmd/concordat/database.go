@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"io/fs"
 	"maps"
-	"os"
 	"slices"
 	"strings"
 	"time"
@@ -16,6 +15,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/concordat-tx/concordat/cluster/datadir"
+	"github.com/concordat-tx/concordat/cmd/concordat/internal/agentspec"
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/config"
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/dbadmin"
 	"github.com/concordat-tx/concordat/internal/owner"
@@ -211,12 +211,11 @@ func (s *databaseSetup) choosePassword() (generated bool, err error) {
 	if err := owner.CheckLinks(s.passwordFile); err != nil {
 		return false, err
 	}
-	content, err := os.ReadFile(s.passwordFile)
+	s.options.AgentPassword, err = agentspec.ReadPassword(s.passwordFile)
 	if errors.Is(err, fs.ErrNotExist) {
 		s.options.AgentPassword = rand.Text() + "-c1" // password policies require every class of character
 		return true, nil
 	}
-	s.options.AgentPassword = strings.TrimRight(string(content), "\r\n")
 	s.options.VerifyPassword = s.options.AgentPassword != ""
 	return false, err
 }

@@ -57,7 +57,7 @@ can read a command line, so put passwords in $PGPASSWORD or ~/.pgpass, and in $M
 	d := &dev.Options{OnReady: a.printReady}
 	flags := cmd.Flags()
 	postgres := flags.StringArray("postgres", nil, "run an agent for a PostgreSQL database, `NAME=DSN` with postgres://USER@HOST:PORT/DATABASE; repeatable")
-	mysql := flags.StringArray("mysql", nil, "run an agent for a MySQL or MariaDB (experimental) database, `NAME=DSN` with USER@tcp(HOST:PORT)/DATABASE; repeatable")
+	mysql := flags.StringArray("mysql", nil, "run an agent for a MySQL or MariaDB (experimental) database, `NAME=DSN` with mysql://USER@HOST:PORT/DATABASE or USER@tcp(HOST:PORT)/DATABASE; repeatable")
 	kv := flags.StringArray("kv", nil, "run an embedded key-value store with this `NAME`; repeatable")
 	flags.StringVar(&d.Dir, "data-dir", "", "directory for the log, the certificates and the key-value stores (default: .concordat-dev in the home directory; with a command, a subdirectory of it for these databases)")
 	flags.Uint16Var(&d.Port, "port", 7400, "port of the HTTP API; gRPC and the console use the next two. 0 picks free ports: new ones with a command, where 0 is the default, and otherwise the previous ones if possible")

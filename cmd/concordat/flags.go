@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"io/fs"
 	"os/exec"
 	"os/signal"
@@ -21,6 +22,7 @@ import (
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/config"
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/daemon"
 	"github.com/concordat-tx/concordat/internal/retry"
+	"github.com/concordat-tx/concordat/internal/textfile"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/access"
 	"github.com/concordat-tx/concordat/rpc/auth"
@@ -155,7 +157,7 @@ func (a *app) addresses() []string {
 	if len(a.nodes) == 0 {
 		return []string{defaultNode}
 	}
-	return mapped(a.nodes, strings.TrimSpace)
+	return a.nodes
 }
 
 // checkNodes validates the addresses of --nodes.
@@ -198,6 +200,14 @@ func flagValue(f *pflag.Flag) string {
 		return strings.Join(list.GetSlice(), ",")
 	}
 	return f.Value.String()
+}
+
+// readText reads the text file that an argument names, or stdin if it is "-".
+func readText(name string, stdin io.Reader, limit int64) ([]byte, error) {
+	if name == "-" {
+		return textfile.Read(stdin, limit)
+	}
+	return textfile.ReadFile(name, limit)
 }
 
 // optionalArg returns the only argument, or "" if there is none.

@@ -109,6 +109,7 @@ Exit status: 0 success or committed; 1 error; 2 bad usage; 3 the transaction abo
 	group(root, newVersionCommand(a))
 
 	for _, cmd := range config.EveryCommand(root) {
+		config.TrimLists(cmd)
 		if len(config.SettingsOf(cmd)) > 0 {
 			cmd.Flags().String("config", "", configUsage)
 			config.Setting(cmd.Flags(), "config")

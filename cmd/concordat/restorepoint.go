@@ -2,8 +2,6 @@ package main
 
 import (
 	"context"
-	"io"
-	"os"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -139,12 +137,11 @@ https://github.com/concordat-tx/concordat/blob/main/docs/operate/consistent-back
 	})
 }
 
+// maxPointBytes limits a restore point, which contains the cluster's whole state in Base64.
+const maxPointBytes = 8 << 30
+
 func (r *pointRestore) readPoint(path string) (*pb.RestorePoint, *fsm.Machine, error) {
-	read := func() ([]byte, error) { return os.ReadFile(path) }
-	if path == "-" {
-		read = func() ([]byte, error) { return io.ReadAll(r.stdin) }
-	}
-	file, err := read()
+	file, err := readText(path, r.stdin, maxPointBytes)
 	if err != nil {
 		return nil, nil, err
 	}

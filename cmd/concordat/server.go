@@ -139,7 +139,7 @@ func (f *serverFlags) complete() error {
 		return f.advertiseRaft()
 	}
 	for _, entry := range f.peers {
-		id, address, found := strings.Cut(strings.TrimSpace(entry), "=")
+		id, address, found := strings.Cut(entry, "=")
 		if !found || id == "" {
 			return fmt.Errorf("--peers: each entry must be ID=host:port, got %q", entry)
 		}

@@ -5,7 +5,6 @@ import (
 	"context"
 	"fmt"
 	"io"
-	"os"
 	"strings"
 	"time"
 
@@ -170,20 +169,9 @@ func parseBranches(entries []string) (*pb.SubmitRequest, error) {
 
 // readRequest reads the named file, or r if the name is "-".
 func readRequest(name string, r io.Reader) (*pb.SubmitRequest, error) {
-	if name != "-" {
-		file, err := os.Open(name)
-		if err != nil {
-			return nil, usageErrorf("--file: %w", err)
-		}
-		defer file.Close()
-		r = file
-	}
-	content, err := io.ReadAll(io.LimitReader(r, rpc.MaxRequestBytes+1))
+	content, err := readText(name, r, rpc.MaxRequestBytes)
 	if err != nil {
-		return nil, fmt.Errorf("--file %s: read: %w", name, err)
-	}
-	if len(content) > rpc.MaxRequestBytes {
-		return nil, usageErrorf("--file %s must not exceed %d bytes", name, rpc.MaxRequestBytes)
+		return nil, usageErrorf("--file: %w", err)
 	}
 	req, err := jsonform.ParseSubmit(content)
 	return req, usageError(prefixed("--file "+name, err))

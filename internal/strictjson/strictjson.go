@@ -40,7 +40,7 @@ func Unmarshal(root string, data []byte, maxBytes int, v any) error {
 		options = json.JoinOptions(strict, noNull)
 	}
 	if err := json.Unmarshal(data, v, options); err != nil {
-		return fieldError(root, err)
+		return fieldError(root, data, err)
 	}
 	return nil
 }
@@ -48,12 +48,21 @@ func Unmarshal(root string, data []byte, maxBytes int, v any) error {
 // Check returns an error unless data is one JSON value, in which no object has a field twice.
 func Check(root string, data []byte) error {
 	if err := json.Unmarshal(data, new(jsontext.Value)); err != nil {
-		return fieldError(root, err)
+		return fieldError(root, data, err)
 	}
 	return nil
 }
 
-func fieldError(root string, err error) error {
+// byteOrderMarks describes the input that starts with each. RFC 8259 allows none of them.
+var byteOrderMarks = map[string]string{"\ufeff": "a byte order mark", "\xff\xfe": "UTF-16", "\xfe\xff": "UTF-16"}
+
+func fieldError(root string, data []byte, err error) error {
+	for mark, description := range byteOrderMarks {
+		if bytes.HasPrefix(data, []byte(mark)) {
+			return &fsm.FieldError{Field: root, Limit: "JSON in UTF-8 without a byte order mark", Got: description}
+		}
+	}
+
 	if e, ok := errors.AsType[*jsontext.SyntacticError](err); ok {
 		if e.Err == jsontext.ErrDuplicateName {
 			return &fsm.FieldError{Field: path(root, e.JSONPointer), Limit: "a unique field name", Got: "a duplicate"}

@@ -10,6 +10,7 @@ import (
 	"github.com/jackc/pgx/v5/pgconn"
 
 	"github.com/concordat-tx/concordat/participant"
+	"github.com/concordat-tx/concordat/participant/schema/pgschema"
 )
 
 // Work executes one branch in tx and returns its result. It must not end tx. An error rolls the branch back and
@@ -58,12 +59,13 @@ type Options struct {
 
 // refresh loads the current credentials into c. It reparses the DSN because the files it names may have changed.
 func (s *store) refresh(ctx context.Context, c *pgx.ConnConfig) error {
-	now, err := pgx.ParseConfig(s.options.DSN)
+	pool, err := pgschema.ParseDSN(s.options.DSN)
 	if err != nil {
 		return participant.Transient(errors.New("cannot read a service file or certificate named in the DSN"))
 	}
 
 	// pgx keeps the client certificate in a private field. Replace the whole configuration, except what the store has set.
+	now := pool.ConnConfig
 	now.Database = c.Database
 	now.RuntimeParams = c.RuntimeParams
 	now.ConnectTimeout = c.ConnectTimeout

@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"log/slog"
 	"net/http/httptest"
+	"net/url"
 	"os"
 	"path/filepath"
 	"strings"
@@ -28,6 +29,8 @@ func TestMistakesInADSNShowNoPassword(t *testing.T) {
 		"u:a/SECRET@tcp(ADDRESS)", "u:a@SECRET/db", "u/SECRET@tcp(ADDRESS)/db", "u@SECRET@tcp(ADDRESS)/db", "u;SECRET@tcp(ADDRESS)/db",
 		"tcp(u:SECRET@ADDRESS)/db", "tcp(u:SECRET)/db", "tcp(u:SECRET:1)/db", "unix(u:SECRET@/tmp/socket)/db",
 		"VALID?password=SECRET", "VALID?PWD=SECRET", "VALID?token=!SECRET!", "VALID;password=SECRET", "VALID?ssl-ca=/ca;password=SECRET",
+		"mysql://u:a@SECRET@ADDRESS/db", "mysql://u:1/SECRET@ADDRESS/db", "mysql://u;SECRET@ADDRESS/db", "mysql://u:SECRET/db", "mariadb://u:1?SECRET@ADDRESS/db",
+		"mysql+pymysql://ADDRESS/db?user=u&password=SECRET", "mysql://u:SECRET@ADDRESS/db?ssl-mode=REQUIRED", "mysql://u:SECRET@ADDRESS/db?ssl=SECRET",
 		"jdbc:mysql://ADDRESS/db?user=u&password=SECRET", "Server=ADDRESS;Uid=u;Pwd=SECRET",
 
 		"postgres://u:SECRET@ADDRESS/db", "postgres://u:a@SECRET@ADDRESS/db", "postgres://u:a/SECRET@ADDRESS/db", "postgres://u:a#SECRET@ADDRESS/db",
@@ -62,6 +65,46 @@ func TestMistakesInADSNShowNoPassword(t *testing.T) {
 			}
 		}
 	})
+}
+
+func TestURLsOfOtherTools(t *testing.T) {
+	onBoth(t, func(d *database) {
+		d.options.AgentPassword = " p@ss:/?#%+ "
+		must(d, d.setup())
+
+		for _, scheme := range either(d, []string{"postgresql+psycopg", "postgres+asyncpg"}, []string{"mysql", "mariadb", "mysql+pymysql"}) {
+			dsn := " " + d.url(scheme) + "\r\n"
+			admin, err := either(d, pgschema.Connect, myschema.Connect)(d.Context(), dsn, d.source)
+			must(d, err)
+			must(d, admin.Close())
+
+			var store postgres.Store
+			if d.isPostgres {
+				store, err = postgres.Open(d.Context(), postgres.Options{Name: "p", DSN: dsn})
+			} else {
+				store, err = mysql.Open(d.Context(), mysql.Options{Name: "p", DSN: dsn})
+			}
+			must(d, err)
+			must(d, store.Close())
+		}
+	})
+}
+
+// url returns the agent's DSN as a URL.
+func (d *database) url(scheme string) string {
+	user := url.UserPassword(d.options.AgentUser, d.options.AgentPassword)
+	return fmt.Sprintf("%s://%s@%s/%s", scheme, user, either(d, pgServer.Address(), myServer.Address()), d.name)
+}
+
+func TestPostgresRefusesAnOptionForTLSThatItWouldIgnore(t *testing.T) {
+	for options, accepted := range map[string]bool{
+		"ssl_ca=ca.pem": false, "ssl=yes": false, "tls=true": false, "sslMode=require": false,
+		"ssl=true": true, "ssl=require": true, "ssl_renegotiation_limit=0": true, "ssl_app.tenant=1": true,
+	} {
+		if _, err := pgschema.ParseDSN("postgresql+pg8000://u@127.0.0.1/db?" + options); (err == nil) != accepted {
+			t.Errorf("%s: got %v", options, err)
+		}
+	}
 }
 
 // The lengths reach each case of SHA-crypt: shorter than a digest, as long, and longer.
@@ -130,16 +173,27 @@ func TestServerWithAPrivateCA(t *testing.T) {
 	must(d, d.setup())
 	d.do(d.root, "ALTER USER $DB_agent REQUIRE SSL")
 
-	for options, problem := range map[string]string{
-		"?ssl-ca=" + caFile:                      "",
-		"?tls=true&ssl-ca=" + caFile:             "",
-		"?tls=true":                              "ssl-ca=FILE",
-		"?ssl-ca=" + otherCA.CAFile():            "unknown authority",
-		"?ssl-ca=" + caFile + ".missing":         "no such file",
-		"?ssl-ca=" + os.DevNull:                  "PEM",
-		"?ssl-ca=" + caFile + "&tls=skip-verify": "leave out the option tls",
+	pemText, err := os.ReadFile(caFile)
+	must(t, err)
+	must(t, os.WriteFile(caFile+".marked", append([]byte("\ufeff"), pemText...), 0o644))
+
+	native := d.dsn(d.options.AgentUser)
+	for dsn, problem := range map[string]string{
+		d.url("mysql"):                                         "Access denied",
+		d.url("mysql") + "?ssl-mode=REQUIRED":                  "",
+		d.url("mysql") + "?ssl-mode=VERIFY_CA":                 "ssl-ca=FILE",
+		d.url("mysql+pymysql") + "?ssl_ca=" + caFile:           "",
+		d.url("mysql+pymysql") + "?ssl_ca=" + otherCA.CAFile(): "unknown authority",
+
+		native + "?ssl-ca=" + caFile + ".marked":          "",
+		native + "?ssl-ca=" + caFile:                      "",
+		native + "?tls=true&ssl-ca=" + caFile:             "",
+		native + "?tls=true":                              "ssl-ca=FILE",
+		native + "?ssl-ca=" + otherCA.CAFile():            "unknown authority",
+		native + "?ssl-ca=" + caFile + ".missing":         "no such file",
+		native + "?ssl-ca=" + os.DevNull:                  "PEM",
+		native + "?ssl-ca=" + caFile + "&tls=skip-verify": "leave out the option tls",
 	} {
-		dsn := d.dsn(d.options.AgentUser) + options
 		admin, setupErr := myschema.Connect(d.Context(), dsn, d.source)
 		store, agentErr := mysql.Open(d.Context(), mysql.Options{Name: "p", DSN: dsn})
 		if problem != "" {

@@ -309,3 +309,18 @@ func TestSecrets(t *testing.T) {
 		t.Error("ReadSecret succeeded for a missing file")
 	}
 }
+
+// The service reads the same file, and does not decode it.
+func TestASecretKeepsItsBytes(t *testing.T) {
+	path := filepath.Join(t.TempDir(), "secret")
+	const body = "0123456789abcdef"
+	for _, key := range []string{" " + body + " ", "\ufeff" + body, "\xff\xfe" + body + "\n\x00", body + "\n", strings.Repeat("x", maxSecretBytes)} {
+		must(t, os.WriteFile(path, []byte(key+"\r\n"), 0o600))
+		if secret, err := ReadSecret(path); err != nil || string(secret.key) != key {
+			t.Errorf("%.40q became %.40q (error: %v)", key, secret.key, err)
+		}
+	}
+	if _, err := ReadSecret("/dev/zero"); err == nil {
+		t.Error("ReadSecret succeeded for an endless file")
+	}
+}

@@ -6,6 +6,7 @@ import (
 	"encoding/hex"
 	"errors"
 	"fmt"
+	"io"
 	"net/http"
 	"os"
 	"strconv"
@@ -41,15 +42,24 @@ func (Secret) Format(f fmt.State, _ rune) { fmt.Fprint(f, "(secret)") }
 // NewSecret returns text, without a trailing line break, as a Secret. It must have 16 to 4096 bytes.
 func NewSecret(text []byte) (Secret, error) {
 	key := []byte(strings.TrimSuffix(strings.TrimSuffix(string(text), "\n"), "\r"))
-	if len(key) < minSecretBytes || len(key) > maxSecretBytes {
+	if len(key) > maxSecretBytes {
+		return Secret{}, fmt.Errorf("the secret must have %d to %d bytes, it has more", minSecretBytes, maxSecretBytes)
+	}
+	if len(key) < minSecretBytes {
 		return Secret{}, fmt.Errorf("the secret must have %d to %d bytes, it has %d", minSecretBytes, maxSecretBytes, len(key))
 	}
 	return Secret{key}, nil
 }
 
-// ReadSecret reads a secret from a file.
+// ReadSecret reads a secret from a file. It does not decode the file as text, because the service must get the same
+// bytes from it.
 func ReadSecret(path string) (Secret, error) {
-	b, err := os.ReadFile(path)
+	var b []byte
+	file, err := os.Open(path)
+	if err == nil {
+		defer file.Close()
+		b, err = io.ReadAll(io.LimitReader(file, int64(maxSecretBytes+len("\r\n")+1)))
+	}
 	if err != nil {
 		// The path is left out, because it may be the secret itself.
 		return Secret{}, fmt.Errorf("cannot read the secret's file: %w", errors.Unwrap(err))

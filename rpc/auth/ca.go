@@ -12,13 +12,13 @@ import (
 	"fmt"
 	"net"
 	"net/url"
-	"os"
 	"regexp"
 	"slices"
 	"strings"
 	"time"
 
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/internal/textfile"
 )
 
 const (
@@ -80,7 +80,7 @@ func LoadCA(path string) (*CA, error) {
 }
 
 func readCA(path string) (*CA, error) {
-	data, err := os.ReadFile(path)
+	data, err := textfile.ReadFile(path, textfile.MaxBytes)
 	if err != nil {
 		return nil, err
 	}

@@ -18,6 +18,7 @@ import (
 	"github.com/gofrs/flock"
 
 	"github.com/concordat-tx/concordat/internal/owner"
+	"github.com/concordat-tx/concordat/internal/textfile"
 )
 
 // Directory is the path of a directory that holds a CA and the credentials that it has issued:
@@ -72,7 +73,7 @@ func (d Directory) SigningKeys() (string, error) {
 		return "", err
 	}
 
-	keys, err := os.ReadFile(d.SigningKeysFile())
+	keys, err := textfile.ReadFile(d.SigningKeysFile(), textfile.MaxBytes)
 	return strings.TrimSpace(string(keys)), err
 }
 

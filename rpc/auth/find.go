@@ -10,6 +10,7 @@ import (
 	"path/filepath"
 	"regexp"
 	"slices"
+	"strings"
 )
 
 // Variable is the environment variable that names what Load reads, or a Directory.
@@ -30,10 +31,12 @@ func CheckPath(path string) error {
 	return nil
 }
 
+func variable() string { return strings.TrimSpace(os.Getenv(Variable)) }
+
 // Locate returns path or, if that is empty, the value of Variable, or else the directory concordat in the user's
 // configuration directory.
 func Locate(path string) (string, error) {
-	if path = cmp.Or(path, os.Getenv(Variable)); path != "" {
+	if path = cmp.Or(path, variable()); path != "" {
 		return path, nil
 	}
 	config, err := os.UserConfigDir()
@@ -72,7 +75,7 @@ func FindServer(path string, id Identity, own, nodes []string) (*Credentials, er
 	if err := id.Validate(); err != nil {
 		return nil, err
 	}
-	automatic := cmp.Or(path, os.Getenv(Variable)) == ""
+	automatic := cmp.Or(path, variable()) == ""
 	remote := slices.IndexFunc(nodes, isRemote)
 	if automatic && remote >= 0 {
 		return nil, fmt.Errorf("--credentials: required because %s may be another machine; create the file of %s with "+

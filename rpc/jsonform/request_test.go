@@ -37,7 +37,8 @@ func TestParseSubmitIsStrict(t *testing.T) {
 	tests := map[string]struct{ text, field, limit string }{
 		"nothing":                      {``, "request", "valid JSON"},
 		"a list":                       {`[]`, "request", "a JSON object"},
-		"a byte order mark":            {"\uFEFF{}", "request", "valid JSON"},
+		"a byte order mark":            {"\uFEFF{}", "request", "without a byte order mark"},
+		"UTF-16":                       {"\xff\xfe{\x00}\x00", "request", "JSON in UTF-8"},
 		"a number for a string":        {`{"id": 1}`, "id", "a string"},
 		"null":                         {`{"id": null}`, "id", "a string"},
 		"wrong case":                   {`{"ID": "a"}`, "ID", "one of id, branches, wait, timeout, since, receipts"},

@@ -16,12 +16,14 @@ import (
 
 	"github.com/go-sql-driver/mysql"
 
+	"github.com/concordat-tx/concordat/internal/dsn"
+	"github.com/concordat-tx/concordat/internal/textfile"
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/schema"
 )
 
 // ErrDSN is returned for an invalid DSN. It never quotes the DSN.
-var ErrDSN = errors.New("the DSN must have the form user:password@tcp(host:port)/database?options")
+var ErrDSN = errors.New("the DSN must have the form user:password@tcp(host:port)/database?options or mysql://user:password@host:port/database?options")
 
 // NoSelectLimit is the value of sql_select_limit with which a query returns all its rows.
 const NoSelectLimit = "18446744073709551615"
@@ -32,13 +34,13 @@ const caOption = "ssl-ca"
 // caPath matches the value of caOption.
 var caPath = regexp.MustCompile(`[?&]` + caOption + `=[^&]*`)
 
-// ParseDSN parses a DSN of the driver. It may also have the option ssl-ca=FILE, which requires TLS with a certificate
-// that a CA in that file has signed. Each new connection reads the file, and calls password unless that is nil.
-// The errors never quote the DSN.
+// ParseDSN parses a URL, or a DSN of the driver. Either may have the option ssl-ca=FILE, which requires TLS with a
+// certificate that a CA in that file has signed. Each new connection reads the file, and calls password unless that is
+// nil. The errors never quote the DSN.
 func ParseDSN(dsn string, password func(context.Context) (string, error)) (*mysql.Config, error) {
 	cfg, err := parseWithCA(dsn)
 	if err != nil {
-		return nil, ErrDSN
+		return nil, err
 	}
 	if err := checkConfig(cfg); err != nil {
 		return nil, fmt.Errorf("%w: %w", ErrDSN, err)
@@ -75,10 +77,18 @@ func CheckConnection(cfg *mysql.Config) (f schema.Findings) {
 	return f
 }
 
-// parseWithCA is the driver's ParseDSN, but allows slashes in the value of caOption. The driver treats the last slash
-// as the start of the database's name.
-func parseWithCA(dsn string) (*mysql.Config, error) {
-	return mysql.ParseDSN(caPath.ReplaceAllStringFunc(dsn, func(option string) string { return strings.ReplaceAll(option, "/", url.QueryEscape("/")) }))
+// parseWithCA is the driver's ParseDSN, but accepts URLs, and slashes in the value of caOption. The driver treats the
+// last slash as the start of the database's name.
+func parseWithCA(text string) (*mysql.Config, error) {
+	text, err := dsn.Normalize(text)
+	if err != nil {
+		return nil, err
+	}
+	cfg, err := mysql.ParseDSN(caPath.ReplaceAllStringFunc(text, func(option string) string { return strings.ReplaceAll(option, "/", url.QueryEscape("/")) }))
+	if err != nil {
+		return nil, ErrDSN
+	}
+	return cfg, nil
 }
 
 // CAFile returns the value of a DSN's option ssl-ca, or "".
@@ -122,7 +132,7 @@ func checkConfig(cfg *mysql.Config) error {
 var errCA = errors.New("the option " + caOption + " of the DSN must name a readable file with certificates in PEM format")
 
 func readCA(file string) (*x509.CertPool, error) {
-	content, err := os.ReadFile(file)
+	content, err := textfile.ReadFile(file, textfile.MaxBytes)
 	if e, ok := errors.AsType[*os.PathError](err); ok {
 		return nil, participant.Transient(fmt.Errorf("%w: %v", errCA, e.Err)) // without the path, which is a part of the DSN
 	}

@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"net"
+	"regexp"
 	"slices"
 	"strings"
 	"syscall"
@@ -15,6 +16,7 @@ import (
 	"github.com/jackc/pgx/v5/pgconn"
 	"github.com/jackc/pgx/v5/pgxpool"
 
+	"github.com/concordat-tx/concordat/internal/dsn"
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
 	"github.com/concordat-tx/concordat/participant/schema"
@@ -24,21 +26,30 @@ import (
 var (
 	errDSN = errors.New("cannot parse the DSN (not shown because it may contain a password): " +
 		"write postgres://USER:PASSWORD@HOST:PORT/DATABASE, with special characters percent-encoded, or host=… user=… dbname=…")
-	errAt = errors.New("the DSN has an @ after another @ or a /: percent-encode the user name and the password, " +
-		"with %40 for @ and %2F for /")
+	errTLS = errors.New("the DSN has an unsupported option for TLS: use sslmode, sslrootcert, sslcert and sslkey")
 )
 
+var tlsOption = regexp.MustCompile(`(?i)^(ssl|tls)[\w-]*$`)
+
 // ParseDSN returns a configuration for Dial, or for connections that are passed to ClaimSession.
-func ParseDSN(dsn string) (*pgxpool.Config, error) {
-	if _, rest, _ := strings.Cut(dsn, "://"); strings.HasPrefix(dsn, "postgres") {
-		// As in libpq, the first @ ends the password unless a / precedes it.
-		if i := strings.IndexAny(rest, "@/"); i >= 0 && strings.Contains(rest[i+1:], "@") {
-			return nil, errAt // otherwise part of the password would be resolved as a host name
-		}
+func ParseDSN(text string) (*pgxpool.Config, error) {
+	if text != "" && !dsn.IsPostgres(text) { // the driver would send all that precedes an = as the name of a setting
+		return nil, errDSN
 	}
-	config, err := pgxpool.ParseConfig(dsn)
+	text, err := dsn.Normalize(text)
+	if err != nil {
+		return nil, err
+	}
+	config, err := pgxpool.ParseConfig(text)
 	if err != nil {
 		return nil, errDSN
+	}
+
+	// The driver takes an unknown option for a setting, which the server would reject only after a login with weaker TLS.
+	for name := range config.ConnConfig.RuntimeParams {
+		if tlsOption.MatchString(name) && name != "ssl_renegotiation_limit" {
+			return nil, errTLS
+		}
 	}
 
 	// Most checks of target_session_attrs call a function by its unqualified name. The usual one only runs SHOW.

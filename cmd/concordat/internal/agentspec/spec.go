@@ -16,6 +16,7 @@ import (
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/daemon"
 	"github.com/concordat-tx/concordat/internal/explain"
 	"github.com/concordat-tx/concordat/internal/retry"
+	"github.com/concordat-tx/concordat/internal/textfile"
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/agent"
 	"github.com/concordat-tx/concordat/participant/kv"
@@ -111,13 +112,21 @@ func (s Spec) PasswordSource() func(context.Context) (string, error) {
 	return nil
 }
 
+// ReadPassword returns the password in a file.
+func ReadPassword(file string) (string, error) {
+	content, err := textfile.ReadFile(file, textfile.MaxBytes)
+	return withoutLineBreak(string(content)), err
+}
+
+// withoutLineBreak keeps spaces, which may be a part of the password.
+func withoutLineBreak(password string) string { return strings.TrimRight(password, "\r\n") }
+
 func (s Spec) passwordFromFile(context.Context) (string, error) {
-	content, err := os.ReadFile(s.PasswordFile)
+	password, err := ReadPassword(s.PasswordFile)
 	if err != nil {
 		// The path is left out, because an operator may have written the password in its place.
 		return "", fmt.Errorf("cannot read the password file: %w", errors.Unwrap(err))
 	}
-	password := strings.TrimRight(string(content), "\r\n")
 	if password == "" {
 		return "", fmt.Errorf("%s is empty; it must contain the password", s.PasswordFile)
 	}
@@ -125,7 +134,7 @@ func (s Spec) passwordFromFile(context.Context) (string, error) {
 }
 
 func (s Spec) passwordFromEnv(context.Context) (string, error) {
-	if password := os.Getenv(s.PasswordEnv); password != "" {
+	if password := withoutLineBreak(os.Getenv(s.PasswordEnv)); password != "" {
 		return password, nil
 	}
 	// The name is left out, because an operator may have written the password in its place.

@@ -1,11 +1,11 @@
 package config
 
 import (
+	"bytes"
 	"errors"
 	"fmt"
 	"io"
 	"maps"
-	"os"
 	"path/filepath"
 	"regexp"
 	"slices"
@@ -13,6 +13,8 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 	"go.yaml.in/yaml/v3"
+
+	"github.com/concordat-tx/concordat/internal/textfile"
 )
 
 // pathSetting matches the names of the settings that are paths.
@@ -48,13 +50,12 @@ func applyFile(cmd *cobra.Command, file string) error {
 
 // ReadYAML reads a file with one YAML mapping, or none.
 func ReadYAML(file string) (entries map[string]yaml.Node, err error) {
-	r, err := os.Open(file)
+	text, err := textfile.ReadFile(file, textfile.MaxBytes)
 	if err != nil {
 		return nil, err
 	}
-	defer r.Close()
 	var document yaml.Node
-	decoder := yaml.NewDecoder(r)
+	decoder := yaml.NewDecoder(bytes.NewReader(text))
 	switch err := decoder.Decode(&document); {
 	case err == io.EOF:
 		return nil, nil

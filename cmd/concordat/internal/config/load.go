@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"regexp"
 	"slices"
+	"strings"
 
 	"github.com/agnivade/levenshtein"
 	"github.com/spf13/cobra"
@@ -14,6 +15,9 @@ import (
 	"github.com/concordat-tx/concordat/rpc/auth"
 )
 
+// verbatimSetting matches the names of the settings in which white space at either end may be a part of a secret.
+var verbatimSetting = regexp.MustCompile(`secret$|dsn$`)
+
 // Load completes the parsed flags of cmd from the environment, and then from the configuration file.
 func Load(cmd *cobra.Command, getenv func(string) string) error {
 	settings := SettingsOf(cmd)
@@ -21,7 +25,11 @@ func Load(cmd *cobra.Command, getenv func(string) string) error {
 	var errs []error
 	for _, f := range settings {
 		for _, variable := range variablesOf(cmd, f) {
-			if value := getenv(variable); value != "" && !f.Changed {
+			value := getenv(variable)
+			if !verbatimSetting.MatchString(f.Name) {
+				value = strings.TrimSpace(value)
+			}
+			if value != "" && !f.Changed {
 				errs = append(errs, set(flags, f, variable, value))
 			}
 		}

@@ -20,7 +20,7 @@ const (
 const (
 	variablePrefix = "CONCORDAT_"
 	// WithPassword matches a URL or connection string that contains a password or token.
-	WithPassword = `(?i)^(\w+://)?[^:/]*:([^/]|/[^/]).*@|(password|token)\s*=`
+	WithPassword = `(?i)^\s*([\w+]+://)?[^:/]*:([^/]|/[^/]).*@|(password|token)\s*=`
 )
 
 // Setting marks the named flags of a client command as settings. Its other flags are not: the CONCORDAT_ID of a node

@@ -4,29 +4,24 @@ package dbadmin
 import (
 	"context"
 	"errors"
-	"regexp"
-	"strings"
 
+	"github.com/concordat-tx/concordat/internal/dsn"
 	"github.com/concordat-tx/concordat/participant/schema"
 	"github.com/concordat-tx/concordat/participant/schema/myschema"
 	"github.com/concordat-tx/concordat/participant/schema/pgschema"
 )
 
 // DSNForms describes the accepted DSNs, for help and errors.
-const DSNForms = "postgres://USER:PASSWORD@HOST:PORT/DATABASE or, for MariaDB and MySQL, USER:PASSWORD@tcp(HOST:PORT)/DATABASE"
-
-// postgresDSN matches the start of a URL, or of key=value pairs. Any other DSN is for MariaDB or MySQL.
-var postgresDSN = regexp.MustCompile(`^(postgres(ql)?://|\s*\w+\s*=)`)
+const DSNForms = "postgres://USER:PASSWORD@HOST:PORT/DATABASE or, for MariaDB and MySQL, mysql://USER:PASSWORD@HOST:PORT/DATABASE or USER:PASSWORD@tcp(HOST:PORT)/DATABASE"
 
 // Connect opens a session, which the caller must close.
-func Connect(ctx context.Context, dsn string) (schema.Admin, error) {
-	if postgresDSN.MatchString(dsn) {
-		return pgschema.Connect(ctx, dsn, pgschema.Current)
+func Connect(ctx context.Context, text string) (schema.Admin, error) {
+	if dsn.IsPostgres(text) {
+		return pgschema.Connect(ctx, text, pgschema.Current)
 	}
 
-	admin, err := myschema.Connect(ctx, dsn, myschema.Current)
-	isMalformed := err == myschema.ErrDSN // an error that wraps it names the mistake
-	if isMalformed || strings.HasPrefix(dsn, "mysql://") && err != nil {
+	admin, err := myschema.Connect(ctx, text, myschema.Current)
+	if err == myschema.ErrDSN { // an error that wraps it names the mistake
 		err = errors.New("the DSN must have the form " + DSNForms)
 	}
 	return admin, err

@@ -12,6 +12,7 @@ import (
 
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/agentspec"
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/dbadmin"
+	"github.com/concordat-tx/concordat/internal/dsn"
 	"github.com/concordat-tx/concordat/internal/retry"
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/agent"
@@ -19,12 +20,13 @@ import (
 )
 
 // withDefaultPassword adds a password to a DSN of MariaDB or MySQL that has a user, but no password.
-func withDefaultPassword(dsn, password string) string {
-	at := strings.LastIndex(dsn, "@")
-	if password == "" || at < 0 || strings.Contains(dsn[:at], ":") {
-		return dsn
+func withDefaultPassword(text, password string) string {
+	native, err := dsn.Normalize(text)
+	at := strings.LastIndex(native, "@")
+	if err != nil || password == "" || at < 0 || strings.Contains(native[:at], ":") {
+		return text // its parser reports a mistake
 	}
-	return dsn[:at] + ":" + password + dsn[at:]
+	return native[:at] + ":" + password + native[at:]
 }
 
 // devAgent is an agent whose database was set up when dev started.

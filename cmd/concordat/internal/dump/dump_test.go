@@ -17,6 +17,7 @@ func TestWithoutPassword(t *testing.T) {
 	for dsn, want := range map[string]string{
 		"postgres://ann:secret@a:1,b:2/bank?sslmode=require":  "postgres://ann@a:1,b:2/bank?sslmode=require",
 		"postgresql://ann:se?cret@a/bank":                     "postgresql://ann@a/bank",
+		" postgresql+psycopg://ann:secret@a/bank\n":           "postgresql://ann@a/bank",
 		"postgres://a:1/bank?password=secret":                 "postgres://a:1/bank",
 		"postgres:///bank?user=ann&password=secret&port=1":    "postgres:///bank?user=ann&port=1",
 		`host=a password = 'se cr\'et user=x' dbname='b ank'`: "host=a dbname='b ank'",

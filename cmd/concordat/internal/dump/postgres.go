@@ -11,6 +11,7 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
+	"github.com/concordat-tx/concordat/internal/dsn"
 	"github.com/concordat-tx/concordat/participant/schema/pgschema"
 )
 
@@ -83,13 +84,14 @@ var (
 	hasKeyPassword = regexp.MustCompile(`\bsslpassword\s*=`).MatchString
 )
 
-// withoutPassword removes the password from a valid DSN.
-func withoutPassword(dsn string) string {
-	if !strings.HasPrefix(dsn, "postgres://") && !strings.HasPrefix(dsn, "postgresql://") {
-		return strings.Join(slices.DeleteFunc(keyAndValue.FindAllString(dsn, -1), isPassword), " ")
+// withoutPassword returns a valid DSN in a form that libpq accepts, and without its password.
+func withoutPassword(text string) string {
+	text, _ = dsn.Normalize(text)
+	if !strings.HasPrefix(text, "postgres://") && !strings.HasPrefix(text, "postgresql://") {
+		return strings.Join(slices.DeleteFunc(keyAndValue.FindAllString(text, -1), isPassword), " ")
 	}
 
-	address, query, _ := strings.Cut(urlPassword.ReplaceAllString(dsn, "$1@"), "?")
+	address, query, _ := strings.Cut(urlPassword.ReplaceAllString(text, "$1@"), "?")
 	if query = strings.Join(slices.DeleteFunc(strings.Split(query, "&"), isPassword), "&"); query == "" {
 		return address
 	}

@@ -47,7 +47,7 @@ func ParseNodes(list []string) (nodes []auth.Request, err error) {
 		return nil, fmt.Errorf("must list between 1 and 9 nodes as ID=host, got %d", len(list))
 	}
 	for _, text := range list {
-		id, host, found := strings.Cut(strings.TrimSpace(text), "=")
+		id, host, found := strings.Cut(text, "=")
 		if !found {
 			return nil, fmt.Errorf("each entry must be ID=host, got %q", text)
 		}
