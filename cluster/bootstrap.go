@@ -15,6 +15,7 @@ import (
 
 	"github.com/concordat-tx/concordat/cluster/datadir"
 	"github.com/concordat-tx/concordat/cluster/internal/transport"
+	"github.com/concordat-tx/concordat/internal/shell"
 )
 
 // A node cannot tell its first start from the loss of its disk. If empty nodes created a cluster by themselves, two lost disks
@@ -69,7 +70,7 @@ func (r *Replica) claimed() string {
 		return ""
 	}
 	return fmt.Sprintf("%s; restart the node with the data directory that it used last, if that is intact; otherwise stop it, and run "+
-		"'concordat cluster replace %s %s' with its flags", c.by.Message, r.cfg.NodeID, c.by.RPCAddress)
+		"'%s %s' with its flags", c.by.Message, shell.Command("concordat cluster replace", r.cfg.NodeID), shell.Quote(c.by.RPCAddress))
 }
 
 // Waiting says what a node with an empty data directory waits for. It returns "" if the node belongs to a cluster.

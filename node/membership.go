@@ -10,6 +10,7 @@ import (
 	"github.com/concordat-tx/concordat/cluster/datadir"
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/internal/retry"
+	"github.com/concordat-tx/concordat/internal/shell"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -42,7 +43,7 @@ func Join(ctx context.Context, cfg Config, members []string) error {
 		case cfg.Replaces == "" || cfg.Replaces == self.Replaces:
 			return nil
 		default:
-			return fmt.Errorf("node %q has already joined with %s: start it with 'concordat server', and run 'concordat cluster remove %s'", id, path, cfg.Replaces)
+			return fmt.Errorf("node %q has already joined with %s: start it with 'concordat server', and run '%s'", id, path, shell.Command("concordat cluster remove", cfg.Replaces))
 		}
 	case cfg.Replaces != id || !errors.Is(err, datadir.ErrReplace):
 		return err

@@ -15,6 +15,7 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/internal/shell"
 )
 
 // Error is the error type of all calls. A handler returns it directly, gRPC sends it as a status with details, and
@@ -240,7 +241,7 @@ func (u *UnknownOutcome) wire() *Error {
 // DetachedError returns the error for a call that needs a participant without endpoints.
 func DetachedError(name string) *Error {
 	e := Errorf(ReasonParticipantUnavailable, "participant %s has not registered since this cluster was restored from a backup: "+
-		"restart it with this cluster in --nodes; if it does not register itself, then run 'concordat participants add %s --endpoint HOST:PORT'", name, name)
+		"restart it with this cluster in --nodes; if it does not register itself, then run '%s'", name, shell.Command("concordat participants add", name, "--endpoint HOST:PORT"))
 	e.Participant = name
 	return e
 }
@@ -248,7 +249,8 @@ func DetachedError(name string) *Error {
 // QuarantinedError returns the error for a call that needs a quarantined participant.
 func QuarantinedError(name string) *Error {
 	e := Errorf(ReasonParticipantUnavailable, "participant %s is quarantined, because it claimed a second time that the cluster has lost history; "+
-		"if the nodes were restored, an operator runs 'concordat participants acknowledge %[1]s --lift-quarantine', and otherwise 'concordat participants remove %[1]s --give-up'", name)
+		"if the nodes were restored, an operator runs '%s', and otherwise '%s'",
+		name, shell.Command("concordat participants acknowledge", name, "--lift-quarantine"), shell.Command("concordat participants remove", name, "--give-up"))
 	e.Participant = name
 	return e
 }

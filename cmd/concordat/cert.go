@@ -12,6 +12,7 @@ import (
 
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/config"
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/provision"
+	"github.com/concordat-tx/concordat/internal/shell"
 	"github.com/concordat-tx/concordat/rpc/auth"
 )
 
@@ -101,8 +102,8 @@ host. A Kubernetes pod gets additional DNS names, as with 'concordat init'.`,
 		}
 		file, err := provision.WriteNodeConfig(dir, r, "")
 		if err == nil && file != "" {
-			fmt.Fprintf(a.stderr, "Copy %s and %s to %s and run there, with the id and Raft address of a member:\n  concordat server --config %s --data-dir DIR --peers %s=%s,ID=HOST:PORT\n",
-				c.Path(), file, r.Hosts[0], filepath.Base(file), r.Name, net.JoinHostPort(r.Hosts[0], "7101"))
+			fmt.Fprintf(a.stderr, "Copy %s and %s to %s and run there, with the id and Raft address of a member:\n  concordat server --config %s --data-dir DIR --peers %s\n",
+				c.Path(), file, r.Hosts[0], filepath.Base(file), shell.Quote(r.Name+"="+net.JoinHostPort(r.Hosts[0], "7101")+",ID=HOST:PORT"))
 			fmt.Fprintln(a.stderr, "If the other nodes have a --databases-file, copy it and its password files too, and add that flag.")
 		}
 		return []*auth.Credentials{c}, err
@@ -120,7 +121,7 @@ func checkValidity(validity time.Duration) error {
 func (a *app) noteMissing(dir auth.Directory) error {
 	missing, err := dir.Missing()
 	for _, id := range missing {
-		fmt.Fprintf(a.stderr, "%s is not included: it has a certificate, but no file in this directory. If it is still in use, run 'concordat cert issue %s %s' and copy the file.\n", id, id.Role, id.Name)
+		fmt.Fprintf(a.stderr, "%s is not included: it has a certificate, but no file in this directory. If it is still in use, run '%s' and copy the file.\n", id, id.IssueCommand())
 	}
 	return err
 }

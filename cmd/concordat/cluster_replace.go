@@ -2,6 +2,7 @@ package main
 
 import (
 	"errors"
+	"slices"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -42,16 +43,21 @@ func (a *app) replaceAdvice(cmd *cobra.Command, id, member string, err error) st
 		intro = "Otherwise, run this in place of the node's command, with the gRPC address of another member:"
 		member = "ADDRESS"
 	}
-	words := []string{"concordat cluster replace", id, shell.Quote(explain.Printable(member))}
+	words := []string{"concordat cluster replace"}
 	cmd.Flags().Visit(func(f *pflag.Flag) { // only those of the command line
 		words = append(words, "--"+f.Name+"="+shell.Quote(flagValue(f)))
 	})
+	if address := shell.Quote(explain.Printable(member)); strings.HasPrefix(id, "-") {
+		words = append(words, "--", id, address)
+	} else {
+		words = slices.Insert(words, 1, id, address)
+	}
 
 	lines := []string{
 		"If a majority of the nodes has lost its data, see 'concordat cluster recover --help' instead.",
 		"In Kubernetes, or wherever the node's command is fixed, it joins at a restart if its --peers name a member. " +
 			"First give it an empty data directory, if it has none, and then run this as an operator on your own machine:",
-		"  concordat cluster remove " + id,
+		"  " + shell.Command("concordat cluster remove", id),
 	}
 	if !a.insecure {
 		lines = append(lines, "  concordat access reinstate node/"+id)

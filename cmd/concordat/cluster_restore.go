@@ -106,7 +106,7 @@ func (a *app) checkNotRevoked(credentialsOf nodeCredentials, policy *fsm.Policy,
 		err = fmt.Errorf("%s belongs to %s", creds.Path(), creds.Self().Identity)
 	case policy.IsRevoked(creds.Self().Serial()):
 		return fmt.Errorf("the certificate in %s (serial number %s) is revoked in this cluster, so no node or participant would accept it: "+
-			"replace the file with one from 'concordat cert issue node %s'", creds.Path(), creds.Self().Serial(), nodeID)
+			"replace the file with one from '%s'", creds.Path(), creds.Self().Serial(), auth.Node.Named(nodeID).IssueCommand())
 	default:
 		return nil
 	}

@@ -22,6 +22,7 @@ import (
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/config"
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/daemon"
 	"github.com/concordat-tx/concordat/internal/retry"
+	"github.com/concordat-tx/concordat/internal/shell"
 	"github.com/concordat-tx/concordat/internal/textfile"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/access"
@@ -264,7 +265,7 @@ func (a *app) serverCredentials(ctx context.Context, log hclog.Logger, id auth.I
 	}
 	fields := []any{"file", creds.Path(), "identity", id.String(), "domain", creds.Self().Domain(), "expires", creds.Expires()}
 	if dir := auth.Directory(filepath.Dir(creds.Path())); dir.HasCA() && id.Role == auth.Node {
-		fields = append(fields, "curl", "curl -K "+dir.CurlFile())
+		fields = append(fields, "curl", "curl -K "+shell.Quote(dir.CurlFile()))
 	}
 	log.Info("credentials", fields...)
 	daemon.OnHangup(ctx, func() { creds.Reload() })

@@ -11,6 +11,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/internal/textfile"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/jsonform"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -39,12 +40,14 @@ func FuzzSubmitFile(f *testing.F) {
 		if (err == nil) != (pipedErr == nil) || !proto.Equal(req, piped) {
 			t.Errorf("a file gives %v, %v; standard input %v, %v", req, err, piped, pipedErr)
 		}
+		text, readErr := textfile.ReadFile(file, rpc.MaxRequestBytes)
+		tooLong := readErr != nil
 		if err != nil {
 			field, named := errors.AsType[*fsm.FieldError](err)
-			if req != nil || exitStatus(err) != exitUsage || !strings.Contains(err.Error(), "--file "+file) {
+			if req != nil || exitStatus(err) != exitUsage || !strings.Contains(err.Error(), "--file") || !strings.Contains(err.Error(), file) {
 				t.Errorf("%q: read %v, error %v", text, req, err)
 			}
-			if tooLong := len(text) > rpc.MaxRequestBytes; !tooLong && (!named || !strings.Contains(err.Error(), field.Field)) {
+			if !tooLong && (!named || !strings.Contains(err.Error(), field.Field)) {
 				t.Errorf("%q: %v names no field", text, err)
 			}
 			return

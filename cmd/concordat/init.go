@@ -58,7 +58,7 @@ the cluster. A single-host cluster does not need init.`,
 			fmt.Fprintf(a.stdout, "Copy node-%[1]s.pem and node-%[1]s.yaml to %[2]s and run there:\n  concordat server --config node-%[1]s.yaml --data-dir DIR\n", n.Name, n.Hosts[0])
 		}
 		fmt.Fprintln(a.stdout, "\nTo run the agents of your databases in the nodes, add --databases-file FILE to each command; see 'concordat server --help'.")
-		fmt.Fprintf(a.stdout, "\nThen create the cluster, once, on this machine:\n  export CONCORDAT_CONFIG=%q\n  concordat cluster bootstrap\n  concordat cluster status\n", filepath.Join(path, "admin.yaml"))
+		fmt.Fprintf(a.stdout, "\nThen create the cluster, once, on this machine:\n  export CONCORDAT_CONFIG=%s\n  concordat cluster bootstrap\n  concordat cluster status\n", shell.Quote(filepath.Join(path, "admin.yaml")))
 		_, err = fmt.Fprintf(a.stdout, "\nGive this secret to the applications that call each other inside transactions:\n  export %s=\"$(cat %s)\"\n",
 			config.SigningKeysVariable, shell.Quote(auth.Directory(path).SigningKeysFile()))
 		return err

@@ -16,6 +16,7 @@ import (
 
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/config"
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/daemon"
+	"github.com/concordat-tx/concordat/internal/shell"
 	"github.com/concordat-tx/concordat/rpc"
 )
 
@@ -209,8 +210,8 @@ func exitStatus(err error) int {
 func (a *app) report(cmd *cobra.Command, err error) int {
 	if u, ok := errors.AsType[*rpc.UnknownOutcome](err); ok && rpc.ReasonOf(u.Err) != rpc.ReasonMayHaveCommitted {
 		fmt.Fprintf(a.stderr, "concordat: the outcome of transaction %s is not known: %v\n"+
-			"It may still commit. To get the outcome, rerun the command with --id %s --since %d. To abort it, run 'concordat tx abort %s --since %d'.\n",
-			u.ID, u.Err, u.ID, u.Since, u.ID, u.Since)
+			"It may still commit. To get the outcome, rerun the command with --id %s --since %d. To abort it, run '%s'.\n",
+			u.ID, u.Err, u.ID, u.Since, shell.Command("concordat tx abort", u.ID, "--since", count(u.Since)))
 		return exitUnavailable
 	}
 

@@ -1,6 +1,12 @@
 package main
 
-import "testing"
+import (
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"testing"
+)
 
 func TestTable(t *testing.T) {
 	for want, rows := range map[string][][]any{
@@ -15,5 +21,16 @@ func TestTable(t *testing.T) {
 		if got.String() != want {
 			t.Errorf("got %q, want %q", got, want)
 		}
+	}
+}
+
+func TestAShellAcceptsTheCommandsOfInit(t *testing.T) {
+	dir := filepath.Join(t.TempDir(), "Ann's \"$HOME\" `ca`")
+	printed := run(t, "init", "--dir", dir, "--nodes", "n1=127.0.0.1").want(t, exitDone).stdout
+
+	script := strings.Join(regexp.MustCompile(`(?m)^  export .*\n`).FindAllString(printed, -1), "") +
+		`test -f "$CONCORDAT_CONFIG" && test -n "$CONCORDAT_SIGNING_KEYS"`
+	if out, err := exec.Command("sh", "-ec", script).CombinedOutput(); err != nil {
+		t.Errorf("%s\n%v: %s", script, err, out)
 	}
 }

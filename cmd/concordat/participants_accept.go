@@ -7,6 +7,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/registry"
+	"github.com/concordat-tx/concordat/internal/shell"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -68,8 +69,8 @@ func (f acceptFlags) accept(ctx context.Context, c *client.Client, name string) 
 	}
 	if before.GetState() == registry.StateRemoved {
 		return nil, rpc.Errorf(rpc.ReasonConflictingState,
-			"participant %s was removed; to use it again, run 'concordat participants add %[1]s --endpoint HOST:PORT'; "+
-				"if its data was restored or replaced, that command cannot check it for lost commits", name)
+			"participant %s was removed; to use it again, run '%s'; "+
+				"if its data was restored or replaced, that command cannot check it for lost commits", name, shell.Command("concordat participants add", name, "--endpoint HOST:PORT"))
 	}
 
 	// An operator who names an instance accepts that server only, and never a different set of data.
@@ -139,7 +140,7 @@ func (f acceptFlags) acceptInstance(ctx context.Context, c *client.Client, name 
 	out := show(p, line("%s continues on instance %s.", name, d.GetInstance()))
 	out.note = lossAdvice(name, d)
 	if !d.GetAdmitted() {
-		out.text = line("Instance %s is chosen, but it may lack commits. See: concordat participants lost-commits %s", d.GetInstance(), name)
+		out.text = line("Instance %s is chosen, but it may lack commits. See: %s", d.GetInstance(), shell.Command("concordat participants lost-commits", name))
 		out.err = errReported // a script must not go on, and retire the only server that has those commits
 	}
 	return out, nil

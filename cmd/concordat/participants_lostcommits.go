@@ -7,6 +7,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/registry"
+	"github.com/concordat-tx/concordat/internal/shell"
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
@@ -67,10 +68,10 @@ func lossAdvice(name string, d *pb.DatabaseInfo) *text {
 
 	switch hasLoss := d.GetCannotTell() || d.GetLostCommits() > 0; {
 	case d.GetAdmitted() && hasLoss:
-		t.line("Repair the data, then run: concordat participants lost-commits %s --acknowledge", name)
+		t.line("Repair the data, then run: %s", shell.Command("concordat participants lost-commits", name, "--acknowledge"))
 	case hasLoss:
 		t.line("%s takes no new branches. Bring back a server that has all commits, or continue without them:\n"+
-			"  concordat participants accept %[1]s --instance %s --accept-loss", name, d.GetInstance())
+			"  %s", name, shell.Command("concordat participants accept", name, "--instance", shell.Quote(d.GetInstance()), "--accept-loss"))
 	case !d.GetAdmitted():
 		t.line("The cluster has not checked the current server of %s yet. If that lasts, run: concordat doctor", name)
 	}

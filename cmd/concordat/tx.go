@@ -12,6 +12,7 @@ import (
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/internal/explain"
+	"github.com/concordat-tx/concordat/internal/shell"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -211,7 +212,7 @@ func transactionOutput(txn *pb.TransactionResponse) *output {
 	moment("DECIDED", txn.GetDecidedAt())
 	moment("FINISHED", txn.GetFinishedAt())
 	field("PENDING", len(txn.GetPending()) > 0, strings.Join(txn.GetPending(), ", "))
-	field("NEEDS OPERATOR", txn.GetNeedsOperator(), "yes: see 'concordat tx explain "+txn.GetId()+"'")
+	field("NEEDS OPERATOR", txn.GetNeedsOperator(), "yes: see '"+shell.Command("concordat tx explain", txn.GetId())+"'")
 
 	names := []any{"PARTICIPANT", "VOTE", "SETTLED", "RESULT", "REASON", "TRIES", "NEXT TRY", "LAST ERROR"}
 	if explain.Finished(txn) { // there are no retries

@@ -12,6 +12,7 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/concordat-tx/concordat/internal/explain"
+	"github.com/concordat-tx/concordat/internal/shell"
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/jsonform"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -109,7 +110,7 @@ acknowledged. A ! after the state marks a transaction that needs an operator: se
 			appendLatestInteractive(ctx, c, out.text, req.GetParticipant(), page)
 		}
 		if page.GetMore() && a.format != formatJSON {
-			out.note = line("Next page: --after %s", page.GetNext())
+			out.note = line("Next page: --after %s", shell.Quote(page.GetNext()))
 		}
 		return out, err
 	})

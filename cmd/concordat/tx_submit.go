@@ -15,6 +15,7 @@ import (
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/internal/explain"
 	"github.com/concordat-tx/concordat/internal/kvop"
+	"github.com/concordat-tx/concordat/internal/shell"
 	"github.com/concordat-tx/concordat/internal/strictjson"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/client"
@@ -82,8 +83,8 @@ func submit(ctx context.Context, c *client.Client, req *pb.SubmitRequest) (*outp
 	case txn.GetOutcome() == pb.Outcome_ABORT:
 		out.err = abortError(txn)
 	case txn.GetHeuristic() != pb.Heuristic_HEURISTIC_NONE: // a branch did not follow the decision
-		out.err = fmt.Errorf("transaction %s was decided COMMIT, but some branches may not have committed (%s): see 'concordat tx explain %[1]s'",
-			txn.GetId(), txn.GetHeuristic().String())
+		out.err = fmt.Errorf("transaction %s was decided COMMIT, but some branches may not have committed (%s): see '%s'",
+			txn.GetId(), txn.GetHeuristic().String(), shell.Command("concordat tx explain", txn.GetId()))
 	case req.GetWait() == pb.Wait_COMPLETED && len(txn.GetPending()) > 0:
 		out.note = line("Transaction %s is committed; pending at: %s. The cluster will finish it automatically.", txn.GetId(), strings.Join(txn.GetPending(), ", "))
 	}

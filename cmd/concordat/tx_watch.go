@@ -12,6 +12,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/concordat-tx/concordat/internal/explain"
+	"github.com/concordat-tx/concordat/internal/shell"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -111,17 +112,18 @@ func (w *watch) run(parent context.Context, c *client.Client, req *pb.WatchReque
 		case pb.Outcome_ABORT:
 			return abortError(w.last)
 		}
-		return rpc.Errorf(rpc.ReasonMayHaveCommitted, "transaction %s may have committed in a lost part of the log; see 'concordat tx explain %[1]s'", req.GetId())
+		return rpc.Errorf(rpc.ReasonMayHaveCommitted, "transaction %s may have committed in a lost part of the log; see '%s'",
+			req.GetId(), shell.Command("concordat tx explain", req.GetId()))
 	}
 	if w.token != "" {
-		fmt.Fprint(w.app.stderr, line("To continue from here: --resume %s", w.token))
+		fmt.Fprint(w.app.stderr, line("To continue from here: --resume %s", shell.Quote(w.token)))
 	}
 	switch {
 	case parent.Err() != nil, ctx.Err() != nil && !w.untilFinished:
 		return nil // Ctrl-C and --timeout are normal exits
 	case ctx.Err() != nil:
-		return rpc.Errorf(rpc.ReasonDeadline, "transaction %s is still %s after %s; see 'concordat tx explain %[1]s'",
-			req.GetId(), cmp.Or(explain.StateName(w.last.GetState()), "unknown"), w.timeout)
+		return rpc.Errorf(rpc.ReasonDeadline, "transaction %s is still %s after %s; see '%s'",
+			req.GetId(), cmp.Or(explain.StateName(w.last.GetState()), "unknown"), w.timeout, shell.Command("concordat tx explain", req.GetId()))
 	}
 	return err
 }

@@ -4,6 +4,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/concordat-tx/concordat/internal/shell"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
@@ -60,10 +61,10 @@ func (e *Explanation) offerDecision(evidence *pb.Evidence, committedRuns []strin
 		return
 	}
 
-	resolve := "concordat tx resolve " + e.ID
+	resolve := func(flags string) string { return shell.Command("concordat tx resolve", e.ID, flags) }
 	incomplete := slices.IndexFunc(committedRuns, func(run string) bool { return rpc.RunWaits(evidence, run) || run == e.Transaction.GetRun() })
 	if len(committedRuns) > 0 && incomplete < 0 {
-		e.offer("decide-abort", resolve+" --abort", "The prepared branches are left over from other runs. Confirm that their databases have the writes of the committed run, "+
+		e.offer("decide-abort", resolve("--abort"), "The prepared branches are left over from other runs. Confirm that their databases have the writes of the committed run, "+
 			"and then roll them back. The command reports ABORTED, but does not undo the commit:")
 		return
 	}
@@ -75,7 +76,7 @@ func (e *Explanation) offerDecision(evidence *pb.Evidence, committedRuns []strin
 	if incomplete >= 0 {
 		run := committedRuns[incomplete]
 		e.Advice = append(e.Advice, Advice{
-			Action: "decide-commit", Run: run, Command: resolve + " --commit --run " + run,
+			Action: "decide-commit", Run: run, Command: resolve("--commit --run " + run),
 			Text: "To commit the remaining branches of run " + run + ", and roll back those of other runs:",
 		})
 		return
@@ -84,6 +85,6 @@ func (e *Explanation) offerDecision(evidence *pb.Evidence, committedRuns []strin
 	if interactive {
 		e.advise("", "If the application has retried the transaction, a later run may have committed instead. If that run has a prepared branch, commit it with --run. If not, abort.")
 	}
-	e.offer("decide-commit", resolve+" --commit", "If the client was told COMMIT, or the transaction's effects are visible at any participant:")
-	e.offer("decide-abort", resolve+" --abort", "Otherwise, after checking all participants:")
+	e.offer("decide-commit", resolve("--commit"), "If the client was told COMMIT, or the transaction's effects are visible at any participant:")
+	e.offer("decide-abort", resolve("--abort"), "Otherwise, after checking all participants:")
 }

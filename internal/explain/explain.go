@@ -8,6 +8,7 @@ import (
 
 	"google.golang.org/protobuf/types/known/timestamppb"
 
+	"github.com/concordat-tx/concordat/internal/shell"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
@@ -93,8 +94,8 @@ func explainUnknown(id string, orphans []Orphan) *Explanation {
 	e.Summary = "the id is unknown. Either the transaction has not begun (a delayed submit may still begin it), " +
 		"the application rolled it back, or it finished so long ago that its record has expired. " +
 		"If the caller allows one-phase commit, it may also have committed without a record. In that case, check your data: a successful abort proves nothing."
-	e.offer("abort", "concordat tx abort "+id, "To make sure that it never begins, abort it:")
-	e.advise("concordat tx watch "+id+" --timeout 1m", "To wait until it is submitted:")
+	e.offer("abort", shell.Command("concordat tx abort", id), "To make sure that it never begins, abort it:")
+	e.advise(shell.Command("concordat tx watch", id, "--timeout 1m"), "To wait until it is submitted:")
 	e.advise("", "If you submitted it and know the original --since, submit it again with the same id, content and --since. It will run at most once.")
 	return e
 }
@@ -137,7 +138,7 @@ func (e *Explanation) describeRuns(censuses []Census) {
 		e.Summary = "the transaction has not been submitted. Its application has prepared branches at " + strings.Join(e.PreparedAt, ", ") + ", which keep their locks."
 		e.Advice = nil
 		e.advise("", "No action is needed. Unless the application commits, the agents roll the branches back when the run times out, at most 60 s after they were prepared.")
-		e.advise("concordat participants prepared "+e.PreparedAt[0], "If the branches remain after that, check that the agent is running and can reach the nodes. To see whether they need an operator:")
+		e.advise(shell.Command("concordat participants prepared", e.PreparedAt[0]), "If the branches remain after that, check that the agent is running and can reach the nodes. To see whether they need an operator:")
 	}
 }
 
@@ -361,31 +362,31 @@ func (e *Explanation) adviseUnfinished(t *pb.TransactionResponse, registry map[s
 		switch p := registry[m.Participant]; {
 		case p == nil:
 		case p.GetPendingIncarnation() != "":
-			e.advise("concordat participants accept "+m.Participant+" --accept-loss",
+			e.advise(shell.Command("concordat participants accept", m.Participant, "--accept-loss"),
 				"%s restarted with different data (%s) and is excluded from transactions. Check that its data is complete, then run:", m.Participant, p.GetPendingIncarnation())
 		case len(p.GetEndpoints()) == 0:
-			e.advise("concordat participants add "+m.Participant+" --endpoint HOST:PORT",
+			e.advise(shell.Command("concordat participants add", m.Participant, "--endpoint HOST:PORT"),
 				"%s has not registered since the restore. Restart it with this cluster in --nodes. If it does not register itself:", m.Participant)
 		case noAgentReachesDatabase(p):
 			e.advise("concordat doctor", "No agent of %s can use its database. To see why:", m.Participant)
 		case p.GetDatabase() != nil && !p.GetDatabase().GetAdmitted():
 			e.advise("concordat alerts list", "The database of %s has restarted or failed over, and the cluster has not admitted it yet. If this persists:", m.Participant)
 		case !p.GetReachable():
-			e.advise("concordat participants add "+m.Participant+" --endpoint HOST:PORT",
+			e.advise(shell.Command("concordat participants add", m.Participant, "--endpoint HOST:PORT"),
 				"%s does not respond at %s. Check that it is running and that the nodes can reach it. If it has moved:", m.Participant, strings.Join(p.GetEndpoints(), ", "))
 		}
 	}
 	switch {
 	case t.GetState() == pb.State_STATE_PREPARING:
-		e.advise("concordat tx watch "+e.ID, "No action is needed. The transaction will be decided when it times out, if not sooner. To watch it:")
-		e.offer("abort", "concordat tx abort "+e.ID, "To abort it now:")
+		e.advise(shell.Command("concordat tx watch", e.ID), "No action is needed. The transaction will be decided when it times out, if not sooner. To watch it:")
+		e.offer("abort", shell.Command("concordat tx abort", e.ID), "To abort it now:")
 	case len(e.Waiting) == 0:
 		e.advise("", "No action is needed. Every branch has responded.")
 	default:
-		e.offer("retry", "concordat tx retry "+e.ID, "The leader retries within 2 s after a participant recovers. To retry now:")
+		e.offer("retry", shell.Command("concordat tx retry", e.ID), "The leader retries within 2 s after a participant recovers. To retry now:")
 		for _, m := range e.Waiting {
 			e.Advice = append(e.Advice, Advice{
-				Action: "give-up", Participant: m.Participant, Command: "concordat tx resolve " + e.ID + " --give-up " + m.Participant + " --reason TEXT",
+				Action: "give-up", Participant: m.Participant, Command: shell.Command("concordat tx resolve", e.ID, "--give-up", m.Participant, "--reason TEXT"),
 				Text: fmt.Sprintf("Stop waiting for %s only if it is permanently lost. Its data may then be inconsistent with the decision.", m.Participant),
 			})
 		}
@@ -429,13 +430,13 @@ func (e *Explanation) adviseFinished(t *pb.TransactionResponse) {
 					b.GetParticipant(), OutcomeName(t.GetOutcome()))
 			}
 		}
-		e.offer("acknowledge", "concordat tx resolve "+e.ID+" --acknowledge --reason TEXT", "Once the data is correct, acknowledge the transaction so that its record can expire:")
+		e.offer("acknowledge", shell.Command("concordat tx resolve", e.ID, "--acknowledge --reason TEXT"), "Once the data is correct, acknowledge the transaction so that its record can expire:")
 	case t.GetState() == pb.State_STATE_COMMITTED:
 		e.advise("", nothingToDo)
 	default:
 		command := ""
 		if t.GetReason().GetCode() == pb.Reason_INCARNATION {
-			command = "concordat participants accept " + t.GetReason().GetParticipant() // no --accept-loss: by now it may have another loss
+			command = shell.Command("concordat participants accept", t.GetReason().GetParticipant()) // no --accept-loss: by now it may have another loss
 		}
 		if text, ok := abortAdvice[t.GetReason().GetCode()]; ok {
 			e.advise(command, "%s", text)

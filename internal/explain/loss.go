@@ -4,6 +4,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/concordat-tx/concordat/internal/shell"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -23,8 +24,8 @@ func (e *Explanation) describeLosses(t *pb.TransactionResponse) {
 	e.Summary = "The decision is COMMIT, but " + where + " has LOST its part in a failover or restore, so the databases are inconsistent."
 	e.Advice = nil
 	for _, participant := range participants {
-		e.advise("concordat participants lost-commits "+participant, "To list all the commits that %s has lost, and see whether it is waiting for an operator:", participant)
+		e.advise(shell.Command("concordat participants lost-commits", participant), "To list all the commits that %s has lost, and see whether it is waiting for an operator:", participant)
 	}
 	e.advise("", "Redo the writes at %s, or undo the other branches. Concordat does not know what was written, so search the application's log for this id.", where)
-	e.offer("acknowledge", "concordat tx resolve "+e.ID+" --acknowledge --reason TEXT", "Once you have accepted the loss and repaired the data, remove the transaction from the list:")
+	e.offer("acknowledge", shell.Command("concordat tx resolve", e.ID, "--acknowledge --reason TEXT"), "Once you have accepted the loss and repaired the data, remove the transaction from the list:")
 }

@@ -3,6 +3,8 @@ package explain
 import (
 	"slices"
 	"strings"
+
+	"github.com/concordat-tx/concordat/internal/shell"
 )
 
 // Split is the State of a transaction with a branch that has committed against the decision, until an operator
@@ -28,5 +30,5 @@ func (e *Explanation) describeSplits(splits []string) {
 	e.Advice = nil
 	e.advise("", "Undo that branch's writes at %s. Concordat does not know what was written, so search the application's log for this id.", where)
 	e.advise("", "To find out who committed the branch, search the database's log for COMMIT PREPARED or XA COMMIT with the branch's name.")
-	e.offer("acknowledge", "concordat tx resolve "+e.ID+" --acknowledge --reason TEXT", "Once the data is correct, clear the alert:")
+	e.offer("acknowledge", shell.Command("concordat tx resolve", e.ID, "--acknowledge --reason TEXT"), "Once the data is correct, clear the alert:")
 }

@@ -3,6 +3,7 @@ package shell
 
 import (
 	"regexp"
+	"slices"
 	"strings"
 )
 
@@ -15,4 +16,13 @@ func Quote(word string) string {
 		return word
 	}
 	return "'" + strings.ReplaceAll(word, "'", `'\''`) + "'"
+}
+
+// Command returns the command name with one argument, which it quotes, and with flags, which must be quoted already.
+// An argument that starts with a dash goes last, after --, because the program would take it for a flag.
+func Command(name, argument string, flags ...string) string {
+	if strings.HasPrefix(argument, "-") {
+		return strings.Join(slices.Concat([]string{name}, flags, []string{"--", Quote(argument)}), " ")
+	}
+	return strings.Join(slices.Concat([]string{name, Quote(argument)}, flags), " ")
 }

@@ -21,3 +21,11 @@ func TestPlainWordsGetNoQuotes(t *testing.T) {
 		}
 	}
 }
+
+func TestAnArgumentIsNeverTakenForAFlag(t *testing.T) {
+	for argument, want := range map[string]string{"a-1": "tx abort a-1 --since 7", "a b": "tx abort 'a b' --since 7", "-a": "tx abort --since 7 -- -a"} {
+		if got := Command("tx abort", argument, "--since 7"); got != want {
+			t.Errorf("got %s, want %s", got, want)
+		}
+	}
+}

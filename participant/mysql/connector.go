@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 
+	"github.com/concordat-tx/concordat/internal/shell"
 	"github.com/concordat-tx/concordat/participant/schema"
 	"github.com/concordat-tx/concordat/participant/schema/myschema"
 )
@@ -66,7 +67,7 @@ func (k *connector) setUp(ctx context.Context, c *conn) error {
 	}
 	for _, statement := range statements {
 		if _, err := c.ExecContext(ctx, statement, nil); isDenied(err) {
-			return fmt.Errorf("%w and --agent-user %s (%w)", schema.ErrNotSetUp, server.User.Name, err)
+			return fmt.Errorf("%w and --agent-user %s (%w)", schema.ErrNotSetUp, shell.Quote(server.User.Name), err)
 		} else if err != nil {
 			return err
 		}

@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/concordat-tx/concordat/internal/shell"
 	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
 	"github.com/concordat-tx/concordat/participant/schema"
 	"github.com/concordat-tx/concordat/participant/schema/myschema"
@@ -41,7 +42,7 @@ func readServer(ctx context.Context, connector driver.Connector) (server, error)
 
 // setupAdvice says how to restore the privileges of the agent's user.
 func (s server) setupAdvice() string {
-	return "run " + schema.SetupCommand + " with --agent-user " + s.User.Name
+	return "run " + schema.SetupCommand + " with --agent-user " + shell.Quote(s.User.Name)
 }
 
 // checkServer returns the findings of Diagnose that prevent startup, and logs the others.

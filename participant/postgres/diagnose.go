@@ -11,6 +11,7 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
+	"github.com/concordat-tx/concordat/internal/shell"
 	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
 	"github.com/concordat-tx/concordat/participant/schema"
 	"github.com/concordat-tx/concordat/participant/schema/pgschema"
@@ -147,7 +148,7 @@ func (s *store) checkPrepared(ctx context.Context, f *sqlbranch.Findings) error 
 	used := len(census.GetPrepared())
 	usage := fmt.Sprintf("%d of %d slots for prepared transactions are in use", used, census.GetCapacity())
 	f.Check(float64(used) <= warnUsage*float64(census.GetCapacity()), pb.Finding_ADVICE, "capacity", usage,
-		usage+": branches are rejected when none is free", "concordat participants prepared "+s.options.Name)
+		usage+": branches are rejected when none is free", shell.Command("concordat participants prepared", s.options.Name))
 	for _, p := range census.GetPrepared() {
 		if age := time.Duration(p.GetAgeSeconds() * float64(time.Second)); age > warnAge {
 			f.Check(false, pb.Finding_ADVICE, "old prepared transaction", "", fmt.Sprintf("%s of %s in %s has been prepared for %s: it holds its locks, and %s",

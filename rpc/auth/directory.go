@@ -239,7 +239,7 @@ func (d Directory) load(ids []Identity) (list []*Credentials, err error) {
 	for _, id := range ids {
 		c, err := Load(d.File(id))
 		if err != nil {
-			return nil, fmt.Errorf("%w; create the file with 'concordat cert issue %s %s'", err, id.Role, id.Name)
+			return nil, fmt.Errorf("%w; create the file with '%s'", err, id.IssueCommand())
 		}
 		list = append(list, c)
 	}

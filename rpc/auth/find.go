@@ -96,8 +96,8 @@ func FindServer(path string, id Identity, own, nodes []string) (*Credentials, er
 		return nil, err
 	}
 	if got := c.Self().Identity; got != id {
-		return nil, fmt.Errorf("credentials %s: the certificate names %s, but this process is %s; get one for %s, as with 'concordat cert issue %s %s'",
-			path, got, id, uriOf(c.Self().Domain()+"/"+id.String()), id.Role, id.Name)
+		return nil, fmt.Errorf("credentials %s: the certificate names %s, but this process is %s; get one for %s, as with '%s'",
+			path, got, id, uriOf(c.Self().Domain()+"/"+id.String()), id.IssueCommand())
 	}
 	return c, c.check()
 }
@@ -108,7 +108,7 @@ func (d Directory) ensure(r Request, mayCreateCA bool) error {
 		return nil // without the lock, because the directory may be read-only
 	}
 	if issued, _ := d.List(); !d.HasCA() && (len(issued) > 0 || !mayCreateCA) {
-		return fmt.Errorf("%s has no CA and no valid file for %s; run 'concordat cert issue %s %s' where the CA is, and copy the file", d, r.Identity, r.Role, r.Name)
+		return fmt.Errorf("%s has no CA and no valid file for %s; run '%s' where the CA is, and copy the file", d, r.Identity, r.IssueCommand())
 	}
 	if err := d.Create(); err != nil {
 		return err

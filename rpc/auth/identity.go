@@ -14,6 +14,7 @@ import (
 	"google.golang.org/grpc/peer"
 
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/internal/shell"
 )
 
 // Role is the kind of an identity. It determines which methods the identity may call.
@@ -54,6 +55,11 @@ func ParseIdentity(text string) (Identity, error) {
 
 // String returns ROLE/NAME.
 func (id Identity) String() string { return string(id.Role) + "/" + id.Name }
+
+// IssueCommand returns the command that issues a certificate for id.
+func (id Identity) IssueCommand(flags ...string) string {
+	return shell.Command("concordat cert issue "+string(id.Role), id.Name, flags...)
+}
 
 // Validate returns a *fsm.FieldError unless the role is known and the name has 1 to 64 bytes of [A-Za-z0-9._-], or
 // of [a-z0-9-] for a participant.

@@ -69,6 +69,8 @@ func forbidden(from, to string) string {
 		return ""
 	case layer == "cluster" && to == "internal/retry": // all loops back off in the same way
 		return ""
+	case layer == "cluster" && to == "internal/shell": // all advice is quoted in the same way
+		return ""
 	case from == "node" && to == "participant/agent": // a node runs agents, and knows none of their kinds
 		return ""
 	case strings.HasPrefix(from, leader+"/") && target == "node":

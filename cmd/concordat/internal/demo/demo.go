@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/internal/retry"
+	"github.com/concordat-tx/concordat/internal/shell"
 	"github.com/concordat-tx/concordat/node"
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -220,17 +221,18 @@ func (s *scenario) printCommands(ctx context.Context) error {
 		return err
 	}
 	mine := booking{id: "my-booking", customer: "c007", flight: "LH007", price: 107}
-	submit := s.Binary + " tx submit --id " + mine.id
+	program := shell.Quote(s.Binary)
+	submit := program + " tx submit --id " + mine.id
 	for _, name := range participants {
 		submit += fmt.Sprintf(" \\\n    --branch '%s=%s'", name, s.stores[name].branch(mine))
 	}
 	s.printf("\nEverything stays up until you press Ctrl-C. Try in another terminal:\n")
-	s.printf("  export CONCORDAT_NODES=%s %s=%s", strings.Join(s.nodes.Addresses(), ","), auth.Variable, s.nodes.Credentials)
-	s.printf("  %s cluster status", s.Binary)
+	s.printf("  export CONCORDAT_NODES=%s %s=%s", strings.Join(s.nodes.Addresses(), ","), auth.Variable, shell.Quote(string(s.nodes.Credentials)))
+	s.printf("  %s cluster status", program)
 	s.printf("  # Book a flight. Each --branch is one service's part of the transaction.")
 	s.printf("  %s", submit)
-	s.printf("  %s tx explain %s", s.Binary, mine.id)
-	s.printf("  %s kv get profiles booking/%s trips/%s", s.Binary, mine.id, mine.customer)
+	s.printf("  %s tx explain %s", program, mine.id)
+	s.printf("  %s kv get profiles booking/%s trips/%s", program, mine.id, mine.customer)
 	s.printf("  kill -9 %d  # %s, the leader; it is restarted after %s\n", leader.PID(), leader.name, downtime)
 	return nil
 }

@@ -14,6 +14,7 @@ import (
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/dbadmin"
 	"github.com/concordat-tx/concordat/internal/dsn"
 	"github.com/concordat-tx/concordat/internal/retry"
+	"github.com/concordat-tx/concordat/internal/shell"
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/agent"
 	"github.com/concordat-tx/concordat/participant/schema"
@@ -161,7 +162,7 @@ func (d *dev) formerParticipants(ctx context.Context, admin schema.Admin, state 
 			return nil, fmt.Errorf("another cluster is using this database as its participant %s, and its agent is connected. Nothing was changed: check the DSN", name)
 		case cluster != "" && !d.TakeOver:
 			if owner := findDirectory(cluster); owner != "" {
-				return nil, fmt.Errorf("the database belongs to the cluster in another data directory. Nothing was changed: check the DSN, or repeat this command with --data-dir %s", owner)
+				return nil, fmt.Errorf("the database belongs to the cluster in another data directory. Nothing was changed: check the DSN, or repeat this command with --data-dir %s", shell.Quote(owner))
 			}
 			return nil, fmt.Errorf("the database belongs to cluster %s, which is not the one in %s. Nothing was changed: check the DSN. "+
 				"If that cluster's data directory exists, name it with --data-dir. "+

@@ -9,6 +9,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/concordat-tx/concordat/internal/shell"
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
@@ -42,7 +43,7 @@ func examineHosts(answers []*pb.StatisticsResponse) (list []Finding) {
 			list = append(list, Finding{"node/" + node, Fine, "certificate", "is valid for " + host, ""})
 		default:
 			list = append(list, Finding{"node/" + node, Broken, "certificate", "is not valid for " + host + ", so applications cannot connect to the node's HTTP address",
-				"install a certificate for that host, from your own CA or from 'concordat cert issue node " + node + " --hosts " + host +
+				"install a certificate for that host, from your own CA or from '" + auth.Node.Named(node).IssueCommand("--hosts", shell.Quote(host)) +
 					"'; if applications use another address, set --http-advertise to it"})
 		}
 	}

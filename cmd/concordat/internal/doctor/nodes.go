@@ -10,6 +10,7 @@ import (
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/clusterstatus"
 	"github.com/concordat-tx/concordat/internal/alerting"
 	"github.com/concordat-tx/concordat/internal/explain"
+	"github.com/concordat-tx/concordat/internal/shell"
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
@@ -28,7 +29,7 @@ func examineNodes(sum *clusterstatus.Status, listed []*pb.Alert) (list []Finding
 	for _, n := range sum.Best.GetNodes() {
 		if !n.GetVoter() {
 			list = append(list, Finding{"node/" + n.GetId(), Advice, "learner", "has not caught up, and does not vote",
-				"if this persists, read its log and check that the leader can reach " + n.GetRaftAddress() + ", or run: concordat cluster remove " + n.GetId()})
+				"if this persists, read its log and check that the leader can reach " + n.GetRaftAddress() + ", or run: " + shell.Command("concordat cluster remove", n.GetId())})
 		}
 	}
 	for _, n := range sum.Nodes {

@@ -10,6 +10,7 @@ import (
 
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/registry"
 	"github.com/concordat-tx/concordat/internal/explain"
+	"github.com/concordat-tx/concordat/internal/shell"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -67,7 +68,7 @@ func examineParticipant(ctx context.Context, c *client.Client, p *pb.Participant
 	}
 	if p.GetPendingIncarnation() != "" {
 		list = append(list, Finding{about, Broken, "incarnation", "restarted with different data (" + p.GetPendingIncarnation() + ") and is excluded from transactions",
-			"check that its data is complete, then run: concordat participants accept " + p.GetName() + " --accept-loss"})
+			"check that its data is complete, then run: " + shell.Command("concordat participants accept", p.GetName(), "--accept-loss")})
 	}
 	list = append(list, examineLosses(p)...)
 	if p.GetUndelivered() > 0 {
@@ -98,10 +99,10 @@ func examineParticipant(ctx context.Context, c *client.Client, p *pb.Participant
 	}
 	if err != nil && slices.ContainsFunc(p.GetEndpoints(), inNode) {
 		return append(list, Finding{about, Broken, "reachable", "no node serves it: " + registry.EndpointsText(p),
-			"see the findings about the nodes; if you removed it from their --databases-file, run: concordat participants remove " + p.GetName()})
+			"see the findings about the nodes; if you removed it from their --databases-file, run: " + shell.Command("concordat participants remove", p.GetName())})
 	}
 	if err != nil {
-		return append(list, Finding{about, Broken, "reachable", err.Error(), "start it, or register its new address: concordat participants add " + p.GetName() + " --endpoint HOST:PORT"})
+		return append(list, Finding{about, Broken, "reachable", err.Error(), "start it, or register its new address: " + shell.Command("concordat participants add", p.GetName(), "--endpoint HOST:PORT")})
 	}
 	for _, e := range p.GetEndpointStates() {
 		list = append(list, examineEndpoint(p.GetName(), e))
@@ -145,14 +146,14 @@ func examineEndpoint(name string, e *pb.EndpointState) Finding {
 		return Finding{about, Advice, "endpoint", problem, "check the database, and read the log of that agent"}
 	}
 	return Finding{about, Advice, "endpoint", problem + "; another endpoint is reachable",
-		"if this endpoint is no longer used: concordat participants remove " + name + " --endpoint " + e.GetAddress()}
+		"if this endpoint is no longer used: " + shell.Command("concordat participants remove", name, "--endpoint", shell.Quote(e.GetAddress()))}
 }
 
 // examineLosses reports what the cluster has found on the servers of a participant's database.
 func examineLosses(p *pb.ParticipantInfo) (list []Finding) {
 	about := "participant/" + p.GetName()
 	d := p.GetDatabase()
-	listing := "concordat participants lost-commits " + p.GetName()
+	listing := shell.Command("concordat participants lost-commits", p.GetName())
 	blocked := ""
 	if registry.NotAdmitted(p) {
 		blocked = ", and takes no new branches"

@@ -4,6 +4,7 @@ import (
 	"fmt"
 
 	"github.com/concordat-tx/concordat/internal/alerting"
+	"github.com/concordat-tx/concordat/internal/shell"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -45,5 +46,5 @@ func NewDatabaseDown(participant, cause string) *pb.Alert {
 
 // DecideByHand returns the advice for a transaction whose decision the cluster has lost.
 func DecideByHand(id string) string {
-	return "run 'concordat tx explain " + id + "' to see where it has committed, then 'concordat tx resolve " + id + "' as that advises"
+	return "run '" + shell.Command("concordat tx explain", id) + "' to see where it has committed, then '" + shell.Command("concordat tx resolve", id) + "' as that advises"
 }

@@ -7,6 +7,7 @@ import (
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/fsm/fsmpb"
+	"github.com/concordat-tx/concordat/internal/shell"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/alert"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/history"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/replicated"
@@ -27,7 +28,7 @@ func (c *Census) Locate(ctx context.Context, e *rpc.Error) *rpc.Error {
 	e.Details = map[string]string{}
 	if len(holders) > 0 {
 		e.Details[rpc.DetailPreparedAt] = strings.Join(holders, ",")
-		e.Message += ". It is prepared at " + strings.Join(holders, ", ") + " and waits for an operator: see 'concordat tx explain " + e.Txn + "'"
+		e.Message += ". It is prepared at " + strings.Join(holders, ", ") + " and waits for an operator: see '" + shell.Command("concordat tx explain", e.Txn) + "'"
 	}
 	if len(silent) > 0 {
 		e.Details[rpc.DetailSilent] = strings.Join(silent, ",")

@@ -9,6 +9,7 @@ import (
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/internal/alerting"
+	"github.com/concordat-tx/concordat/internal/shell"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/alert"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/participants"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/replicated"
@@ -48,12 +49,13 @@ func lossAlert(m *fsm.Machine, participant string) *pb.Alert {
 		}
 	}
 
-	list := "'concordat participants lost-commits " + participant
-	action := "repair the data of the transactions that " + list + "' lists, then run " + list + " --acknowledge'"
+	const list = "concordat participants lost-commits"
+	action := fmt.Sprintf("repair the data of the transactions that '%s' lists, then run '%s'",
+		shell.Command(list, participant), shell.Command(list, participant, "--acknowledge"))
 	if m.AwaitsAcceptance(participant) {
 		summary += ", and takes no new branches"
-		action = fmt.Sprintf("see %s'; then bring back a server that has all commits, or continue without them: 'concordat participants accept %s --instance %s --accept-loss'",
-			list, participant, info.GetInstance())
+		action = fmt.Sprintf("see '%s'; then bring back a server that has all commits, or continue without them: '%s'",
+			shell.Command(list, participant), shell.Command("concordat participants accept", participant, "--instance", shell.Quote(info.GetInstance()), "--accept-loss"))
 	}
 
 	a := alert.New(alert.LostCommits, participant, summary, action)
@@ -73,8 +75,7 @@ func ambiguityAlert(participant, problem string, s survey, inUse *sighting) *pb.
 	}
 	return alert.New(alert.AmbiguousPrimary, participant,
 		fmt.Sprintf("participant %s: %s (%s); %s", participant, problem, s, consequence),
-		"stop the server that must not be used, or correct the addresses of the agents; or choose a server with 'concordat participants accept "+
-			participant+" --instance INSTANCE'")
+		"stop the server that must not be used, or correct the addresses of the agents; or choose a server with '"+shell.Command("concordat participants accept", participant, "--instance INSTANCE")+"'")
 }
 
 // copyAlert replaces ambiguityAlert if the agents have disagreed, and no witness reaches a server now. The usual advice
@@ -83,8 +84,8 @@ func copyAlert(participant string, d *fsm.Disagreement, s survey) *pb.Alert {
 	return alert.New(alert.AmbiguousPrimary, participant,
 		fmt.Sprintf("participant %s: its agents previously reached different servers, and the only one that they reach now may be a copy (%s); it takes no new branches", participant, s),
 		fmt.Sprintf("bring back the server that was in use and an agent that reaches it (these did: %s), or correct the addresses of the other agents; "+
-			"only if the listed server has replaced it as the primary, run 'concordat participants accept %s --instance INSTANCE'",
-			fsm.Truncate(strings.Join(d.Witnesses, ", "), maxListBytes), participant))
+			"only if the listed server has replaced it as the primary, run '%s'",
+			fsm.Truncate(strings.Join(d.Witnesses, ", "), maxListBytes), shell.Command("concordat participants accept", participant, "--instance INSTANCE")))
 }
 
 // stampAlert returns the alert of a participant whose server may be at a restore point.
@@ -92,5 +93,5 @@ func stampAlert(participant string, found *sighting) *pb.Alert {
 	return alert.New(alert.AmbiguousPrimary, participant,
 		fmt.Sprintf("participant %s: its server %q has the stamp %.32q of a restore point; it takes no new branches", participant, found.GetName(), found.GetStamp()),
 		"if you have recovered the databases to that point, stop all nodes and agents, and run 'concordat restore-point restore'; if this server has only restarted or "+
-			"failed over while the point was created, run 'concordat participants accept "+participant+" --instance "+found.GetName()+"'")
+			"failed over while the point was created, run '"+shell.Command("concordat participants accept", participant, "--instance", shell.Quote(found.GetName()))+"'")
 }

@@ -9,6 +9,7 @@ import (
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/fsm/fsmpb"
 	"github.com/concordat-tx/concordat/internal/retry"
+	"github.com/concordat-tx/concordat/internal/shell"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/alert"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/replicated"
 	"github.com/concordat-tx/concordat/rpc"
@@ -120,13 +121,13 @@ func claimAlerts(p *fsm.Participant) (alerts []*pb.Alert) {
 		alerts = append(alerts, alert.New(alert.HistoryLost, p.Name,
 			"participant "+p.Name+" has recorded more than the nodes' logs had ("+p.Claim+"), so a new generation has begun",
 			"if the nodes were restored from older data, settle what the alert lost_decision names; if not, revoke and remove the participant; "+
-				"then run 'concordat participants acknowledge "+p.Name+"'"))
+				"then run '"+shell.Command("concordat participants acknowledge", p.Name)+"'"))
 	}
 	if p.Quarantine != nil {
 		alerts = append(alerts, alert.New(alert.Quarantined, p.Name,
 			"participant "+p.Name+" claimed a second time that the nodes' logs lack history ("+p.Quarantine.Claim+"); it is not called, and its transactions are refused",
-			"if the nodes were restored from older data again, run 'concordat participants acknowledge "+p.Name+" --lift-quarantine' at once; "+
-				"if not, run 'concordat access revoke participant/"+p.Name+"' and 'concordat participants remove "+p.Name+" --give-up'"))
+			"if the nodes were restored from older data again, run '"+shell.Command("concordat participants acknowledge", p.Name, "--lift-quarantine")+"' at once; "+
+				"if not, run 'concordat access revoke participant/"+p.Name+"' and '"+shell.Command("concordat participants remove", p.Name, "--give-up")+"'"))
 	}
 	return alerts
 }

@@ -11,6 +11,7 @@ import (
 	"github.com/concordat-tx/concordat/fsm/fsmpb"
 	"github.com/concordat-tx/concordat/internal/alerting"
 	"github.com/concordat-tx/concordat/internal/receipt"
+	"github.com/concordat-tx/concordat/internal/shell"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/alert"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/replicated"
 	"github.com/concordat-tx/concordat/rpc/access"
@@ -164,7 +165,7 @@ func splitAlert(p *fsm.Participant) *pb.Alert {
 
 	a := alert.New(alert.Split, p.Name,
 		"participant "+p.Name+" has committed branches that had to roll back, so transactions are applied in part",
-		"run 'concordat tx explain "+ids[0]+"', repair the data, then run 'concordat tx resolve "+ids[0]+" --acknowledge'")
+		"run '"+shell.Command("concordat tx explain", ids[0])+"', repair the data, then run '"+shell.Command("concordat tx resolve", ids[0], "--acknowledge")+"'")
 	a.Count = uint64(len(ids))
 	a.Transactions = ids[:min(len(ids), alerting.MaxTransactions)]
 	return a

@@ -12,6 +12,7 @@ import (
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/fsm/fsmpb"
 	"github.com/concordat-tx/concordat/internal/receipt"
+	"github.com/concordat-tx/concordat/internal/shell"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/participants"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/replicated"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/transactions"
@@ -100,7 +101,7 @@ func (o *Resolver) decisionIsOpen(rec *fsm.Txn, waiting []*pb.PreparedBranch) bo
 func (o *Resolver) checkEvidence(req *pb.ResolveRequest, rec *fsm.Txn, run string, e *pb.Evidence) error {
 	id := req.GetId()
 	refuse := func(format string, args ...any) error {
-		return rpc.TxnErrorf(id, rpc.ReasonConflictingState, "%s. Nothing was changed; see 'concordat tx explain %s'", fmt.Sprintf(format, args...), id)
+		return rpc.TxnErrorf(id, rpc.ReasonConflictingState, "%s. Nothing was changed; see '%s'", fmt.Sprintf(format, args...), shell.Command("concordat tx explain", id))
 	}
 	commit := req.GetDecision() == pb.Outcome_COMMIT
 

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/internal/shell"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/alert"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/replicated"
 	"github.com/concordat-tx/concordat/rpc"
@@ -57,7 +58,7 @@ func (cs *Clients) Alerts() (alerts []*pb.Alert) {
 func (p *Client) alerts() (alerts []*pb.Alert) {
 	if reported := p.lostBranches.Load(); reported != nil {
 		a := alert.New(alert.LostDecision, p.Name, "participant "+p.Name+" reports prepared branches whose decision is not in the log",
-			"list them with 'concordat participants prepared "+p.Name+" --needs-operator'; for each, "+alert.DecideByHand("ID"))
+			"list them with '"+shell.Command("concordat participants prepared", p.Name, "--needs-operator")+"'; for each, "+alert.DecideByHand("ID"))
 		a.Count = reported.GetCount()
 		a.Transactions = reported.GetTransactions()
 		alerts = append(alerts, a)
@@ -71,9 +72,9 @@ func (p *Client) alerts() (alerts []*pb.Alert) {
 		}
 		if IsWrongEndpoint(e.Problem) && time.Since(e.since) > p.owner.AlertAfter {
 			summary := fmt.Sprintf("endpoint %s of participant %s is skipped: %.200q", e.Address, p.Name, rpc.FromError(e.Problem).Message)
-			action := "if the participant has moved, replace its endpoints with 'concordat participants add " + p.Name + " --endpoint HOST:PORT'"
+			action := "if the participant has moved, replace its endpoints with '" + shell.Command("concordat participants add", p.Name, "--endpoint HOST:PORT") + "'"
 			if rpc.ReasonOf(e.Problem) == rpc.ReasonWrongIncarnation {
-				action += "; if its data were restored, check that they are complete, then run 'concordat participants accept " + p.Name + " --accept-loss'"
+				action += "; if its data were restored, check that they are complete, then run '" + shell.Command("concordat participants accept", p.Name, "--accept-loss") + "'"
 			}
 			return append(alerts, alert.New(alert.StaleEndpoint, p.Name, summary, action))
 		}

@@ -4,6 +4,7 @@ import (
 	"context"
 	"slices"
 
+	"github.com/concordat-tx/concordat/internal/shell"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/participants"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/replicated"
 	"github.com/concordat-tx/concordat/rpc"
@@ -44,7 +45,7 @@ func (reg *Registry) checkAttach(ctx context.Context, req *pb.AddParticipantRequ
 	}
 	return rpc.ParticipantErrorf(req.GetName(), rpc.ReasonConflictingState,
 		"this cluster was restored, and using the database would lock the original cluster out of it; "+
-			"if the original is stopped for good, run 'concordat participants add %s --endpoint %s'", req.GetName(), address)
+			"if the original is stopped for good, run '%s'", shell.Command("concordat participants add", req.GetName(), "--endpoint", shell.Quote(address)))
 }
 
 // DropFormerAgents removes the endpoints of nodes that have left the cluster, have moved, or no longer list the

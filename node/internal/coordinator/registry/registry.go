@@ -11,6 +11,7 @@ import (
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/fsm/fsmpb"
+	"github.com/concordat-tx/concordat/internal/shell"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/dbwatch"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/history"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/participants"
@@ -92,7 +93,7 @@ func (reg *Registry) Add(ctx context.Context, req *pb.AddParticipantRequest) (*p
 	if err != nil {
 		e := rpc.FromError(err)
 		if e.Reason == rpc.ReasonWrongIncarnation {
-			e.Message += "; check that its data is complete, then run 'concordat participants accept " + name + " --accept-loss'"
+			e.Message += "; check that its data is complete, then run '" + shell.Command("concordat participants accept", name, "--accept-loss") + "'"
 		}
 		e.Participant = name
 		return nil, e
@@ -114,8 +115,8 @@ func (reg *Registry) mayRegister(c *fsmpb.RegisterParticipant) error {
 		return rpc.QuarantinedError(old.Name)
 	case old.State == fsm.ParticipantRemoved && c.GetByParticipant():
 		return rpc.ParticipantErrorf(old.Name, rpc.ReasonParticipantDraining,
-			"participant %s was removed; only an operator can add it again, with 'concordat participants add %[1]s --endpoint HOST:PORT' "+
-				"(for the agent inside a node, NODE@HOST:PORT)", old.Name)
+			"participant %s was removed; only an operator can add it again, with '%s' "+
+				"(for the agent inside a node, NODE@HOST:PORT)", old.Name, shell.Command("concordat participants add", old.Name, "--endpoint HOST:PORT"))
 	}
 	return nil
 }

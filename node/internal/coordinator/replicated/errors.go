@@ -7,6 +7,7 @@ import (
 
 	"github.com/concordat-tx/concordat/cluster"
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/internal/shell"
 	"github.com/concordat-tx/concordat/rpc"
 )
 
@@ -62,7 +63,7 @@ func RejectionError(r *fsm.Rejection, id string) *rpc.Error {
 		return OldEpoch(id, r.Detail)
 	case fsm.KindLossNotAccepted:
 		return rpc.ParticipantErrorf(r.Detail, rpc.ReasonConflictingState,
-			"the loss is not accepted yet, so the next check would list it again; first run 'concordat participants accept %s --accept-loss'", r.Detail)
+			"the loss is not accepted yet, so the next check would list it again; first run '%s'", shell.Command("concordat participants accept", r.Detail, "--accept-loss"))
 	case fsm.KindQuarantined:
 		return rpc.ParticipantErrorf(r.Detail, rpc.ReasonConflictingState, "%s", rpc.QuarantinedError(r.Detail).Message)
 	}

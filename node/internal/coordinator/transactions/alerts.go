@@ -8,6 +8,7 @@ import (
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/internal/alerting"
 	"github.com/concordat-tx/concordat/internal/limit"
+	"github.com/concordat-tx/concordat/internal/shell"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/alert"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/participants"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/replicated"
@@ -117,8 +118,7 @@ func (c condition) alert(key alertKey, after string) *pb.Alert {
 		a.Action = "start it, or fix the error that it returns: delivery is retried until it applies the decisions"
 	case key.name == alert.NeedsOperator:
 		a.Summary = "participant " + key.participant + " has branches that were committed or rolled back by hand, lost, or given up"
-		a.Action = "compare its data with the other participants' data, repair any difference, then run 'concordat tx resolve " +
-			a.Transactions[0] + " --acknowledge'"
+		a.Action = "compare its data with the other participants' data, repair any difference, then run '" + shell.Command("concordat tx resolve", a.Transactions[0], "--acknowledge") + "'"
 	case key.name == alert.LostDecision:
 		a.Summary = "the cluster does not know the decisions of transactions; cause undecided: the restored log has none, but the lost history may have had them"
 		a.Action = "for each, " + alert.DecideByHand("ID")

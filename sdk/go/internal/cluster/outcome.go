@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"encoding/json"
+	"strings"
 
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
@@ -46,7 +47,7 @@ func (r *Response) Result(id string) (Result, error) {
 	result := Result{ID: id}
 	if r.IsHeuristic() {
 		return result, &wire.Error{ID: id, Reason: r.Heuristic, Kind: wire.ErrUnknownOutcome, Message: "the decision is " + r.Outcome +
-			", but a branch was lost or settled by hand. Do not repeat the work; an operator must check the data: see 'concordat tx explain " + id + "'"}
+			", but a branch was lost or settled by hand. Do not repeat the work; an operator must check the data: see 'concordat tx explain " + asArgument(id) + "'"}
 	}
 
 	switch r.Outcome {
@@ -123,4 +124,12 @@ func (c *Client) CheckID(ctx context.Context, st *Status, id string) error {
 			return err
 		}
 	}
+}
+
+// asArgument keeps a printed command from taking an id for a flag.
+func asArgument(id string) string {
+	if strings.HasPrefix(id, "-") {
+		return "-- " + id
+	}
+	return id
 }

@@ -274,6 +274,6 @@ function aborted(id: string, { reason }: Answer): ConcordatError {
 /** Throws if the outcome is heuristic, which means that a branch was lost or settled by hand. */
 function checkHeuristic(id: string, { heuristic, outcome }: Answer): void {
   if (!heuristic || heuristic === "HEURISTIC_NONE") return;
-  const message = `${heuristic}: the decision is ${outcome}, but a branch was lost or settled by hand. Do not repeat the work; an operator must check the data: see 'concordat tx explain ${id}'`;
+  const message = `${heuristic}: the decision is ${outcome}, but a branch was lost or settled by hand. Do not repeat the work; an operator must check the data: see 'concordat tx explain ${id.replace(/^-/, "-- -")}'`;
   throw new ConcordatError("unknown-outcome", message, { id, reason: heuristic });
 }

@@ -96,7 +96,7 @@ function losses({ name, database }) {
   const count = `${format.number(database.lost_commits)} committed transactions`;
   const loss = database.cannot_tell ? `The full extent of the data loss is unknown. Known to be lost: ${count}.` : `This database has lost ${count}.`;
   const blocked = database.admitted ? '' : ' It is not accepting new branches.';
-  return notice('bad', `${loss}${blocked} See: concordat participants lost-commits ${name}`);
+  return notice('bad', `${loss}${blocked} See: concordat participants lost-commits ${name.replace(/^-/, '-- -')}`);
 }
 
 let hadOrphans = false; // the card then stays, so that the page does not jump back and forth
