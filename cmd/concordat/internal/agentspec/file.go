@@ -29,7 +29,7 @@ func ReadFile(file string, log hclog.Logger) (map[string]agent.Spec, error) {
 		return nil, fmt.Errorf("--databases-file: %w", err)
 	} else if err != nil {
 		line := strings.Replace(yamlLine.FindString(err.Error()), "line ", ":", 1)
-		return nil, fmt.Errorf("%s%s: must be valid YAML that lists each database once, as 'NAME:' followed by its indented settings", file, line)
+		return nil, fmt.Errorf("%s%s: must be valid YAML that lists each database once, as 'NAME:' followed by its settings, indented with spaces", file, line)
 	}
 
 	specs := map[string]agent.Spec{}
@@ -63,7 +63,11 @@ func (s *Spec) decode(file string, entry *yaml.Node) error {
 
 	var errs []error
 	for _, key := range slices.Sorted(maps.Keys(values)) {
-		switch value := values[key]; {
+		value := values[key]
+		if _, isText := fields[key].(*string); !isText && value.Kind == yaml.ScalarNode {
+			value.Style, value.Tag = 0, "" // templates put quotes around numbers and booleans too
+		}
+		switch {
 		case fields[key] == nil:
 			errs = append(errs, fmt.Errorf("%s:%d: unknown setting; did you mean %s?", file, value.Line, config.Nearest(key, slices.Sorted(maps.Keys(fields)))))
 		case value.Decode(fields[key]) != nil:
