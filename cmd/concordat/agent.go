@@ -127,6 +127,7 @@ func checkDuration(flag string, d time.Duration) error {
 // run opens the resource and serves it until ctx is done.
 func (f *agentFlags) run(ctx context.Context, a *app) (err error) {
 	daemon.Init()
+	daemon.AbortOnCrash()
 	f.Nodes = a.addresses()
 	f.Insecure = a.insecure
 	f.Version = node.Version()

@@ -174,6 +174,7 @@ func (f *serverFlags) advertiseRaft() error {
 // run runs the node. If the node needs to be replaced, the error ends in the command for that.
 func (f *serverFlags) run(a *app, cmd *cobra.Command, args []string) error {
 	daemon.Init()
+	daemon.AbortOnCrash()
 	daemon.RelaxTimers()
 	ctx := cmd.Context()
 	cfg := f.cfg
