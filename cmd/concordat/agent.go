@@ -135,10 +135,7 @@ func (f *agentFlags) run(ctx context.Context, a *app) (err error) {
 		return err
 	}
 
-	stopTracing, err := daemon.ExportSpans(ctx, f.otlp, f.Name, f.Logger)
-	if err != nil {
-		return err
-	}
+	stopTracing := daemon.ExportSpans(ctx, f.otlp, f.Name, f.Logger)
 	defer stopTracing()
 
 	if f.dataDir != nil {

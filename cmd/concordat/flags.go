@@ -216,7 +216,7 @@ func optionalArg(args []string) string { return strings.Join(args, "") }
 
 // otlpFlag adds the flag --otlp-endpoint.
 func otlpFlag(flags *pflag.FlagSet, endpoint *string) {
-	flags.StringVar(endpoint, "otlp-endpoint", "", "URL of an OpenTelemetry collector that receives spans over OTLP/HTTP (default: $"+config.OTLPVariable+", or no tracing)")
+	flags.StringVar(endpoint, "otlp-endpoint", "", "URL of an OpenTelemetry collector that receives spans over OTLP/HTTP (default: $OTEL_EXPORTER_OTLP_ENDPOINT, or no tracing)")
 	config.Secret(flags, "otlp-endpoint", config.WithPassword)
 }
 

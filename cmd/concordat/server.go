@@ -172,7 +172,7 @@ func (f *serverFlags) advertiseRaft() error {
 }
 
 // run runs the node. If the node needs to be replaced, the error ends in the command for that.
-func (f *serverFlags) run(a *app, cmd *cobra.Command, args []string) error {
+func (f *serverFlags) run(a *app, cmd *cobra.Command, args []string) (err error) {
 	daemon.Init()
 	daemon.AbortOnCrash()
 	daemon.RelaxTimers()
@@ -183,10 +183,7 @@ func (f *serverFlags) run(a *app, cmd *cobra.Command, args []string) error {
 		cfg.Replaces = args[0]
 		member = args[1]
 	}
-	stopTracing, err := daemon.ExportSpans(ctx, f.otlp, cfg.Cluster.NodeID, cfg.Logger)
-	if err != nil {
-		return err
-	}
+	stopTracing := daemon.ExportSpans(ctx, f.otlp, cfg.Cluster.NodeID, cfg.Logger)
 	defer stopTracing()
 	own := []string{f.listen, cfg.Advertise, f.http, cfg.HTTPAdvertise}
 	peers := []string{cfg.Cluster.RaftAddress()}

@@ -30,9 +30,6 @@ const (
 	ReopensVariable = "CONCORDAT_DRAIN_REOPENS"
 )
 
-// OTLPVariable is OpenTelemetry's own variable for the collector. It applies if the setting otlp-endpoint is not set.
-const OTLPVariable = "OTEL_EXPORTER_OTLP_ENDPOINT"
-
 // ServiceVariable matches the NAME=value pairs that Kubernetes sets for a Service named concordat or concordat-….
 var ServiceVariable = regexp.MustCompile(`^\w+_(SERVICE_HOST=|SERVICE_PORT(_\w+)?=|PORT=(tcp|udp|sctp)://|PORT_\d+_(TCP|UDP|SCTP)(_\w+)?=)`)
 

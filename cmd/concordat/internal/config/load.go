@@ -37,9 +37,6 @@ func Load(cmd *cobra.Command, getenv func(string) string) error {
 	if file, _ := flags.GetString("config"); file != "" && auth.CheckPath(file) == nil {
 		errs = append(errs, applyFile(cmd, file))
 	}
-	if f := flags.Lookup("otlp-endpoint"); f != nil && !f.Changed && getenv(OTLPVariable) != "" {
-		errs = append(errs, set(flags, f, OTLPVariable, getenv(OTLPVariable)))
-	}
 
 	flags.VisitAll(func(f *pflag.Flag) {
 		isPath := pathSetting.MatchString(f.Name) || slices.Contains([]string{"ca", "config", "dir"}, f.Name)
