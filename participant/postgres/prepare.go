@@ -236,7 +236,7 @@ func (x *execution) queuePrepare(ctx context.Context, p *pipeline) {
 		return nil
 	}}, "PREPARE TRANSACTION "+quoteGID(x.owner, x.w.Ref), nil)
 	if p.cached {
-		for _, clean := range cleans {
+		for _, clean := range x.s.sessionSQL().cleans {
 			p.queueOwn(ctx, handler{}, clean)
 		}
 	}

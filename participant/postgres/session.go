@@ -17,11 +17,11 @@ import (
 // Settings of sessions, as lists of expressions. They are applied after connecting, because pgbouncer rejects unknown
 // startup parameters.
 const (
-	// workSettings is the only change to a session that runs the application's Work. It makes the server notice a dead
-	// client and release its locks.
-	workSettings = `pg_catalog.set_config('client_connection_check_interval', '1s', false)`
+	// clientCheck makes the server notice a dead client while a statement runs, and release its locks. It is the only
+	// change to a session that runs the application's Work.
+	clientCheck = `pg_catalog.set_config('client_connection_check_interval', '1s', false)`
 	// textSettings is for sessions whose values this package converts, and whose statements it prepares.
-	textSettings = workSettings + `, pg_catalog.set_config('client_encoding', 'UTF8', false), pg_catalog.set_config('bytea_output', 'hex', false),
+	textSettings = `pg_catalog.set_config('client_encoding', 'UTF8', false), pg_catalog.set_config('bytea_output', 'hex', false),
 	pg_catalog.set_config('lock_timeout', '2s', false)`
 	// journalSettings is for sessions that run no branch. The journal tables change size faster than they are analyzed,
 	// so index scans are forced. A query that needs another scan then seems so expensive that JIT would compile it.
@@ -33,6 +33,43 @@ const (
 	set_config('enable_seqscan', 'off', false), set_config('enable_bitmapscan', 'off', false), set_config('plan_cache_mode', 'force_generic_plan', false),
 	set_config('tcp_keepalives_idle', '10', false), set_config('tcp_keepalives_interval', '5', false), set_config('tcp_keepalives_count', '3', false)`
 )
+
+// sessionSQL has the complete settings of each kind of session, for one kind of server.
+type sessionSQL struct {
+	work, text, journal string
+	// cleans are individual statements for pipelines. They suffice after PREPARE TRANSACTION, which rejects temporary
+	// tables, held cursors and LISTEN.
+	cleans []string
+}
+
+func newSessionSQL(common string) *sessionSQL {
+	text := common + ", " + textSettings
+	return &sessionSQL{
+		work: common, text: text, journal: common + ", " + journalSettings + ", " + sqlDurable("false"),
+		cleans: strings.Split(sqlReset(text, "from_sql"), "; "),
+	}
+}
+
+var withClientCheck, withoutClientCheck = newSessionSQL(clientCheck), newSessionSQL("NULL")
+
+func (s *store) sessionSQL() *sessionSQL {
+	if s.lacksClientCheck.Load() {
+		return withoutClientCheck
+	}
+	return withClientCheck
+}
+
+// applySettings gives a new session the settings that choose returns. A server that cannot detect a closed socket, as on
+// Windows, refuses clientCheck; the store then does without it.
+func (s *store) applySettings(ctx context.Context, conn *pgx.Conn, choose func(*sessionSQL) string) error {
+	_, err := conn.Exec(ctx, "SELECT "+choose(s.sessionSQL()))
+	if isCode(err, "22023") { // invalid_parameter_value
+		if _, err = conn.Exec(ctx, "SELECT "+choose(withoutClientCheck)); err == nil {
+			s.lacksClientCheck.Store(true)
+		}
+	}
+	return wrap("set up the session", err)
+}
 
 // sqlResetRole restores the agent's role before PREPARE, because only the preparing role may commit. RESET ROLE comes
 // last: it returns to the role set by ALTER ROLE … SET role.
@@ -50,12 +87,8 @@ func sqlClean(settings string) string {
 	return "CLOSE ALL; UNLISTEN *; DISCARD TEMP; " + sqlResetRole + "; " + sqlReset(settings, "from_sql OR name OPERATOR(pg_catalog.!~) '^stmt(cache)?_[0-9a-f]{48}$'")
 }
 
-// Individual statements for pipelines. cleans suffices after PREPARE TRANSACTION, which rejects temporary tables, held
-// cursors and LISTEN.
-var (
-	roleResets = strings.Split(sqlResetRole, "; ")
-	cleans     = strings.Split(sqlReset(textSettings, "from_sql"), "; ")
-)
+// roleResets are individual statements for pipelines.
+var roleResets = strings.Split(sqlResetRole, "; ")
 
 // configured is what the DSN, the role or the database sets for new sessions.
 type configured struct {
@@ -73,8 +106,8 @@ func (s *store) initBranchSession(ctx context.Context, conn *pgx.Conn) error {
 		return fmt.Errorf("read the session's settings: %w", err)
 	}
 	s.configured.Store(&c)
-	if _, err := conn.Exec(ctx, "SELECT "+s.branchSettings()); err != nil {
-		return fmt.Errorf("set up the session: %w", err)
+	if err := s.applySettings(ctx, conn, s.branchSettings); err != nil {
+		return err
 	}
 	if err := s.checkNewConnection(ctx, conn); err != nil || s.refusesPayloads {
 		return err
@@ -86,11 +119,11 @@ func (s *store) initBranchSession(ctx context.Context, conn *pgx.Conn) error {
 	return wrap("set up the session", err)
 }
 
-func (s *store) branchSettings() string {
+func (s *store) branchSettings(all *sessionSQL) string {
 	if sqlbranch.SameFunc(s.options.Work, Statements) {
-		return textSettings
+		return all.text
 	}
-	return workSettings
+	return all.work
 }
 
 // initJournalSession sets up a new connection that runs no branch.
@@ -102,8 +135,7 @@ func (s *store) initJournalSession(ctx context.Context, conn *pgx.Conn) error {
 }
 
 func (s *store) setJournalSettings(ctx context.Context, conn *pgx.Conn) error {
-	_, err := conn.Exec(ctx, "SELECT "+journalSettings+", "+sqlDurable("false"))
-	return wrap("set up the session", err)
+	return s.applySettings(ctx, conn, func(all *sessionSQL) string { return all.journal })
 }
 
 // timeouts are the limits of a branch, in milliseconds.
@@ -137,7 +169,7 @@ func (s *store) release(conn pooledConn, isClean bool) {
 		ctx, cancel := context.WithTimeout(context.Background(), cleanTimeout)
 		defer cancel()
 		if conn.Conn().PgConn().TxStatus() == 'I' {
-			clean := sqlClean(s.branchSettings())
+			clean := sqlClean(s.branchSettings(s.sessionSQL()))
 			_, err := conn.Exec(ctx, clean)
 			if isCode(err, codeLeftover) {
 				dropStatements(ctx, conn.Conn())

@@ -41,6 +41,8 @@ type store struct {
 	prepared                sqlbranch.PreparedSet
 	applications            atomic.Int64 // prepared application branches of the database, as last listed
 
+	lacksClientCheck atomic.Bool // see applySettings
+
 	growth *rate.Limiter // see growEvery
 
 	// The result and the time of the last search of EndExpired, which alone uses them.
