@@ -87,7 +87,8 @@ func (n *Node) pages() map[string]http.Handler {
 	return pages
 }
 
-// readyz reports ready if this node leads or can forward to a leader. With ?leader=1 only the leader is ready.
+// readyz reports ready if this node leads, or has caught up since its start and can forward to a leader. With ?leader=1
+// only the leader is ready.
 func (n *Node) readyz(w http.ResponseWriter, r *http.Request) {
 	leads := n.Leads()
 	leader := n.replica.LeaderID()
@@ -102,6 +103,8 @@ func (n *Node) readyz(w http.ResponseWriter, r *http.Request) {
 		http.Error(w, "not the leader", http.StatusServiceUnavailable)
 	case leader == "" || leader == n.cfg.Cluster.NodeID || replicated.AddressOf(n.replica, leader) == "":
 		http.Error(w, "no leader is ready", http.StatusServiceUnavailable)
+	case !n.api.HasCaughtUp(r.Context()):
+		http.Error(w, "catching up with the leader "+leader+", or cannot reach its API", http.StatusServiceUnavailable)
 	default:
 		fmt.Fprintln(w, "ok: follower of "+leader)
 	}

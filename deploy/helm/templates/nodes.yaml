@@ -49,7 +49,7 @@ metadata:
 spec:
   serviceName: {{ include "concordat.name" . }}
   replicas: {{ if .Values.maintenance.task }}0{{ else }}{{ .Values.replicas }}{{ end }}
-  minReadySeconds: 10 # lets a node catch up before a rolling update stops the next
+  minReadySeconds: 10 # lets clients reconnect to a node before a rolling update stops the next
   podManagementPolicy: Parallel # no node is ready until a majority is running
   updateStrategy:
     rollingUpdate:

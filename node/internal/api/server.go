@@ -68,6 +68,7 @@ type Server struct {
 	watchers   limit.Quota
 	backingUp  sync.Mutex  // held by Create
 	stopping   atomic.Bool // Stop was called
+	caughtUp   atomic.Bool // see HasCaughtUp
 	peers      *rpc.Pool   // connections to the other nodes
 }
 
