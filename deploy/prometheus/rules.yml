@@ -10,8 +10,34 @@ groups:
       - record: concordat:log_sync_seconds:p99_5m
         expr: histogram_quantile(0.99, sum by (cluster, node, le) (rate(concordat_raft_log_sync_seconds_bucket[5m])))
 
+  # With service discovery, a node can vanish from the targets instead of having up == 0, as a Pending pod does.
   - name: concordat-cluster
     rules:
+      # The number of voters or, while no node reports it, of the nodes that were targets within the last hour.
+      - record: concordat:nodes_expected
+        expr: >-
+          max by (cluster) (concordat_raft_voters) > 0
+          or count by (cluster) (count by (cluster, node) (max_over_time(up{job="concordat-node"}[1h])))
+      # The replicas of each StatefulSet, under the cluster name that the chart gives it, and 0 after its deletion. It is
+      # empty without kube-state-metrics.
+      - record: concordat:pods_wanted
+        expr: >-
+          max by (cluster) (label_join(kube_statefulset_replicas, "cluster", "/", "namespace", "statefulset"))
+          or 0 * max by (cluster) (label_join(max_over_time(kube_statefulset_replicas[2h]), "cluster", "/", "namespace", "statefulset"))
+          and on () kube_statefulset_replicas
+      - alert: concordat_cluster_missing
+        expr: >-
+          (concordat:nodes_expected
+          or max by (cluster) (ALERTS{alertname="concordat_cluster_missing", alertstate="firing"}) and on (cluster) concordat:pods_wanted)
+          unless on (cluster) up{job="concordat-node"}
+          unless on (cluster) concordat:pods_wanted == 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: All nodes of cluster {{ $labels.cluster }} have vanished.
+          description: None of its nodes has been a target of Prometheus for two minutes, as when all pods are Pending. If no node runs, prepared branches hold their locks.
+          action: Find out why the nodes do not run, on Kubernetes with 'kubectl describe pod'. Keep their volumes.
+          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#cluster_missing
       - alert: concordat_no_leader
         expr: sum by (cluster) (concordat_leader) == 0
         for: 15s
@@ -22,7 +48,7 @@ groups:
           action: Run 'concordat cluster status' and start any nodes that are down. If all are running, check for a network partition and check their logs for a stalled disk.
           runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#no_leader
       - alert: concordat_quorum_lost
-        expr: avg by (cluster) (up{job="concordat-node"}) <= 0.5
+        expr: sum by (cluster) (up{job="concordat-node"}) / concordat:nodes_expected <= 0.5
         for: 30s
         labels: {severity: critical}
         annotations:
@@ -31,12 +57,12 @@ groups:
           action: Start the stopped nodes with their original data directories. Do not start a majority with empty directories.
           runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#no_leader
       - alert: concordat_node_down
-        expr: up{job="concordat-node"} == 0
+        expr: up{job="concordat-node"} == 0 or count by (cluster) (up{job="concordat-node"}) < concordat:nodes_expected
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: Node {{ $labels.node }} of cluster {{ $labels.cluster }} is down.
-          description: Scrapes of {{ $labels.instance }} have failed for one minute. A three-node cluster cannot tolerate another failure.
+          summary: '{{ with $labels.node }}Node {{ . }}{{ else }}A node{{ end }} of cluster {{ $labels.cluster }} is down.'
+          description: '{{ with $labels.instance }}Scrapes of {{ . }} have failed{{ else }}The cluster has had more members than targets, as when a pod is Pending,{{ end }} for one minute. A three-node cluster cannot tolerate another failure.'
           action: Check the node's log; after a disk failure it names the affected file. Restart the node, or replace it if the disk is lost.
           runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#node_down
       - alert: concordat_node_waiting

@@ -58,6 +58,124 @@ tests:
               action: Check the node's log; after a disk failure it names the affected file. Restart the node, or replace it if the disk is lost.
               runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#node_down
 
+  # A pod without an address is no target, so its series end.
+  - name: one pod is Pending
+    interval: 1m
+    input_series:
+      - {series: 'up{job="concordat-node", cluster="shop/c", node="c-0"}', values: '1x130'}
+      - {series: 'up{job="concordat-node", cluster="shop/c", node="c-1"}', values: '1x130'}
+      - {series: 'up{job="concordat-node", cluster="shop/c", node="c-2"}', values: '1x5 stale'}
+      - {series: 'concordat_raft_voters{cluster="shop/c", node="c-0"}', values: '3x130'}
+    promql_expr_test:
+      - {eval_time: 6m, expr: &firing 'count by (alertname) (ALERTS{alertstate="firing"})', exp_samples: []}
+      - {eval_time: 8m, expr: *firing, exp_samples: [{labels: '{alertname="concordat_node_down"}', value: 1}]}
+      - {eval_time: 2h, expr: *firing, exp_samples: [{labels: '{alertname="concordat_node_down"}', value: 1}]}
+
+  - name: two pods have never been scheduled
+    interval: 1m
+    input_series:
+      - {series: 'up{job="concordat-node", cluster="shop/c", node="c-0"}', values: '1x10'}
+      - {series: 'concordat_raft_voters{cluster="shop/c", node="c-0"}', values: '3x10'}
+    promql_expr_test:
+      - {eval_time: 5m, expr: *firing, exp_samples: [{labels: '{alertname="concordat_node_down"}', value: 1}, {labels: '{alertname="concordat_quorum_lost"}', value: 1}]}
+
+  - name: all pods are Pending, without kube-state-metrics
+    interval: 1m
+    input_series:
+      - {series: 'up{job="concordat-node", cluster="shop/c", node="c-0"}', values: '1x5 stale'}
+      - {series: 'up{job="concordat-node", cluster="shop/c", node="c-1"}', values: '1x5 stale'}
+      - {series: 'up{job="concordat-node", cluster="shop/c", node="c-2"}', values: '1x5 stale'}
+      - {series: 'concordat_raft_voters{cluster="shop/c", node="c-0"}', values: '3x5 stale'}
+    promql_expr_test:
+      - {eval_time: 7m, expr: *firing, exp_samples: []}
+      - {eval_time: 9m, expr: *firing, exp_samples: [{labels: '{alertname="concordat_cluster_missing"}', value: 1}]}
+      - {eval_time: 1h, expr: *firing, exp_samples: [{labels: '{alertname="concordat_cluster_missing"}', value: 1}]}
+      - {eval_time: 70m, expr: *firing, exp_samples: []}
+
+  - name: all pods are Pending for three hours
+    interval: 1m
+    input_series:
+      - {series: 'up{job="concordat-node", cluster="shop/c", node="c-0"}', values: '1x5 stale _x173 1x10'}
+      - {series: 'up{job="concordat-node", cluster="shop/c", node="c-1"}', values: '1x5 stale _x173 1x10'}
+      - {series: 'up{job="concordat-node", cluster="shop/c", node="c-2"}', values: '1x5 stale _x173 1x10'}
+      - {series: 'kube_statefulset_replicas{namespace="shop", statefulset="c"}', values: '3x190'}
+    promql_expr_test:
+      - {eval_time: 9m, expr: *firing, exp_samples: [{labels: '{alertname="concordat_cluster_missing"}', value: 1}]}
+      - {eval_time: 179m, expr: *firing, exp_samples: [{labels: '{alertname="concordat_cluster_missing"}', value: 1}]}
+      - {eval_time: 181m, expr: *firing, exp_samples: []}
+
+  - name: all pods are Pending, and so is kube-state-metrics
+    interval: 1m
+    input_series:
+      - {series: 'up{job="concordat-node", cluster="shop/c", node="c-0"}', values: '1x5 stale'}
+      - {series: 'up{job="concordat-node", cluster="shop/c", node="c-1"}', values: '1x5 stale'}
+      - {series: 'up{job="concordat-node", cluster="shop/c", node="c-2"}', values: '1x5 stale'}
+      - {series: 'concordat_raft_voters{cluster="shop/c", node="c-0"}', values: '3x5 stale'}
+      - {series: 'kube_statefulset_replicas{namespace="shop", statefulset="c"}', values: '3x5 stale'}
+      - {series: 'kube_statefulset_replicas{namespace="shop", statefulset="other"}', values: '1x5 stale'}
+    promql_expr_test:
+      - {eval_time: 9m, expr: *firing, exp_samples: [{labels: '{alertname="concordat_cluster_missing"}', value: 1}]}
+
+  - name: the chart is uninstalled
+    interval: 1m
+    input_series:
+      - {series: 'up{job="concordat-node", cluster="shop/c", node="c-0"}', values: '1x5 stale'}
+      - {series: 'up{job="concordat-node", cluster="shop/c", node="c-1"}', values: '1x5 stale'}
+      - {series: 'up{job="concordat-node", cluster="shop/c", node="c-2"}', values: '1x5 stale'}
+      - {series: 'concordat_raft_voters{cluster="shop/c", node="c-0"}', values: '3x5 stale'}
+      - {series: 'kube_statefulset_replicas{namespace="shop", statefulset="c"}', values: '3x5 stale'}
+      - {series: 'kube_statefulset_replicas{namespace="shop", statefulset="other"}', values: '1x180'}
+    promql_expr_test:
+      - {eval_time: 3h, expr: 'max_over_time(ALERTS{alertstate="firing"}[3h])'}
+
+  - name: the chart stops its pods for maintenance
+    interval: 1m
+    input_series:
+      - {series: 'up{job="concordat-node", cluster="shop/c", node="c-0"}', values: '1x5 stale'}
+      - {series: 'up{job="concordat-node", cluster="shop/c", node="c-1"}', values: '1x5 stale'}
+      - {series: 'up{job="concordat-node", cluster="shop/c", node="c-2"}', values: '1x5 stale'}
+      - {series: 'concordat_raft_voters{cluster="shop/c", node="c-0"}', values: '3x5 stale'}
+      - {series: 'kube_statefulset_replicas{namespace="shop", statefulset="c"}', values: '3x5 0x30'}
+    promql_expr_test:
+      - {eval_time: 30m, expr: 'max_over_time(ALERTS{alertstate="firing"}[30m])'}
+
+  - name: a rolling update gives each pod a new address
+    interval: 15s
+    input_series:
+      - {series: 'up{job="concordat-node", cluster="shop/c", node="c-2", instance="a"}', values: '1x7 stale'}
+      - {series: 'up{job="concordat-node", cluster="shop/c", node="c-2", instance="b"}', values: '_x10 0 1x60'}
+      - {series: 'up{job="concordat-node", cluster="shop/c", node="c-1", instance="c"}', values: '1x15 stale'}
+      - {series: 'up{job="concordat-node", cluster="shop/c", node="c-1", instance="d"}', values: '_x18 0 1x60'}
+      - {series: 'up{job="concordat-node", cluster="shop/c", node="c-0", instance="e"}', values: '1x23 stale'}
+      - {series: 'up{job="concordat-node", cluster="shop/c", node="c-0", instance="f"}', values: '_x26 0 1x60'}
+      - {series: 'concordat_raft_voters{cluster="shop/c", node="c-0"}', values: '3x23 stale _x2 3x60'}
+      - {series: 'concordat_raft_voters{cluster="shop/c", node="c-1"}', values: '3x15 stale _x2 3x60'}
+      - {series: 'kube_statefulset_replicas{namespace="shop", statefulset="c"}', values: '3x80'}
+    promql_expr_test:
+      - {eval_time: 15m, expr: 'max_over_time(ALERTS{alertstate="firing"}[15m])'}
+
+  - name: all pods restart at once
+    interval: 1m
+    input_series:
+      - {series: 'up{job="concordat-node", cluster="shop/c", node="c-0"}', values: '1x5 stale 1x10'}
+      - {series: 'up{job="concordat-node", cluster="shop/c", node="c-1"}', values: '1x5 stale 1x10'}
+      - {series: 'up{job="concordat-node", cluster="shop/c", node="c-2"}', values: '1x5 stale 1x10'}
+      - {series: 'concordat_raft_voters{cluster="shop/c", node="c-0"}', values: '3x5 stale 3x10'}
+      - {series: 'kube_statefulset_replicas{namespace="shop", statefulset="c"}', values: '3x20'}
+    promql_expr_test:
+      - {eval_time: 15m, expr: 'max_over_time(ALERTS{alertstate="firing"}[15m])'}
+
+  - name: a cluster is scaled down from three nodes to one
+    interval: 1m
+    input_series:
+      - {series: 'up{job="concordat-node", cluster="shop/c", node="c-0"}', values: '1x30'}
+      - {series: 'up{job="concordat-node", cluster="shop/c", node="c-1"}', values: '1x10 stale'}
+      - {series: 'up{job="concordat-node", cluster="shop/c", node="c-2"}', values: '1x5 stale'}
+      - {series: 'concordat_raft_voters{cluster="shop/c", node="c-0"}', values: '3x4 2x4 1x20'}
+      - {series: 'kube_statefulset_replicas{namespace="shop", statefulset="c"}', values: '3x5 2x4 1x20'}
+    promql_expr_test:
+      - {eval_time: 30m, expr: 'max_over_time(ALERTS{alertstate="firing"}[30m])'}
+
   # In the next three tests, the leader n1 dies at 2m, and n2 sees the cause again from 4m15s to 5m45s.
   - name: one name keeps failing, across a change of leader
     interval: 15s

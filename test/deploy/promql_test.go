@@ -37,7 +37,7 @@ func (l *linter) drain() (problems []string) {
 var (
 	counterFuncs = setOf("rate", "irate", "increase", "resets")
 	gaugeFuncs   = setOf("delta", "idelta", "deriv", "predict_linear")
-	otherFuncs   = setOf("changes", "max_over_time", "min_over_time", "avg_over_time", "clamp_min", "clamp_max", "abs", "time", "histogram_quantile")
+	otherFuncs   = setOf("changes", "max_over_time", "min_over_time", "avg_over_time", "clamp_min", "clamp_max", "abs", "time", "histogram_quantile", "label_join")
 )
 
 // lint checks an expression and returns the labels of its result.
@@ -108,6 +108,9 @@ func (l *linter) call(e *parser.Call) set {
 		}
 		delete(labels, "le")
 	}
+	if name == "label_join" {
+		labels[e.Args[1].(*parser.StringLiteral).Val] = true
+	}
 	return labels
 }
 
@@ -142,6 +145,9 @@ func (l *linter) selector(e *parser.VectorSelector, function string) set {
 	l.names = append(l.names, e.Name)
 	if e.Name == "ALERTS" { // Prometheus's own; TestAlertsOutliveTheirLeader checks these selectors
 		return setOf("cluster", "participant", "caller", "name")
+	}
+	if e.Name == "kube_statefulset_replicas" { // of kube-state-metrics
+		return setOf("namespace", "statefulset")
 	}
 	if labels, ok := l.recorded[e.Name]; ok {
 		if function != "" {
