@@ -11,7 +11,6 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
-	"runtime/debug"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -250,18 +249,4 @@ func (n *Node) stepDown(ctx context.Context) {
 		}
 	})
 	<-ctx.Done()
-}
-
-// release is set by the linker: see .goreleaser.yaml.
-var release string
-
-// Version returns the version of the release, or else the module version recorded by the build, or "devel".
-func Version() string {
-	if release != "" {
-		return release
-	}
-	if info, ok := debug.ReadBuildInfo(); ok && info.Main.Version != "" && info.Main.Version != "(devel)" {
-		return info.Main.Version
-	}
-	return "devel"
 }

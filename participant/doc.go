@@ -10,11 +10,9 @@
 //
 // # Embedding a participant
 //
-// The module is not published yet. Add it to your project from a clone of the repository, and run 'go mod tidy' once your
-// code imports it:
+// Add the module to your project:
 //
-//	go mod edit -replace github.com/concordat-tx/concordat=CLONE
-//	go mod edit -require github.com/concordat-tx/concordat@v0.1.0
+//	go get github.com/concordat-tx/concordat@main
 //
 // Choose the kind that holds your data: package postgres, mysql (also, experimentally, for MariaDB), kv (an embedded key-value store)
 // or tcc (an HTTP service with try, confirm and cancel). Then write the work of one branch:

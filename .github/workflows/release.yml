@@ -36,6 +36,7 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
+          fetch-depth: 0 # the version counts the commits
       - uses: actions/setup-node@v5
         with:
           node-version: 24

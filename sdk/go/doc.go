@@ -6,11 +6,9 @@
 //
 // # Getting started
 //
-// The repository has a tutorial, docs/start/go.md. The module is not published yet.
-// To use it, clone the repository and run these commands in your project, replacing CLONE with the clone's path:
+// The repository has a tutorial, docs/start/go.md. Add the module to your project:
 //
-//	go mod edit -replace github.com/concordat-tx/concordat/sdk/go=CLONE/sdk/go
-//	go mod edit -require github.com/concordat-tx/concordat/sdk/go@v0.1.0
+//	go get github.com/concordat-tx/concordat/sdk/go@main
 //
 // The following command starts a cluster with one agent per database, and prints the environment variables that
 // configure callers and services:

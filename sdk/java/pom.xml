@@ -93,6 +93,13 @@
         <plugin>
           <artifactId>maven-jar-plugin</artifactId>
           <version>3.5.1</version>
+          <configuration>
+            <archive>
+              <manifestEntries>
+                <Implementation-Version>${project.version}+${buildNumber}</Implementation-Version>
+              </manifestEntries>
+            </archive>
+          </configuration>
         </plugin>
         <plugin>
           <artifactId>maven-javadoc-plugin</artifactId>
@@ -126,6 +133,25 @@
         </plugin>
       </plugins>
     </pluginManagement>
+    <plugins>
+      <!-- Applications keep one version in their POMs while they follow main, so only the manifest names the commit. -->
+      <plugin>
+        <groupId>org.codehaus.mojo</groupId>
+        <artifactId>buildnumber-maven-plugin</artifactId>
+        <version>3.3.1</version>
+        <executions>
+          <execution>
+            <goals>
+              <goal>create</goal>
+            </goals>
+          </execution>
+        </executions>
+        <configuration>
+          <!-- See .gitattributes. -->
+          <revisionOnScmFailure>$Format:%H$</revisionOnScmFailure>
+        </configuration>
+      </plugin>
+    </plugins>
   </build>
 
   <profiles>

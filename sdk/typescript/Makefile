@@ -1,13 +1,23 @@
 # `make test-typescript` in the top directory runs `check`, and then the suite for libraries.
 
 INSTALLED := node_modules/.package-lock.json
+# The tarball has the version of the commit. The sources have that of the latest named release.
+VERSION   ?= $(shell ../../.ci/version)
+STAMP     := node_modules/.concordat-version
+STAGE     := node_modules/.concordat-package
 
-.PHONY: check test fmt
+.PHONY: check test fmt always
 
-concordat.tgz: $(INSTALLED) $(shell find src -name '*.ts') package.json tsconfig.json
-	rm -rf dist
+concordat.tgz: $(INSTALLED) $(STAMP) $(shell find src -name '*.ts') package.json tsconfig.json
+	rm -rf dist $(STAGE)
 	npm run --silent build
-	mv "$$(npm pack --silent)" $@
+	mkdir $(STAGE) && cp -R dist package.json README.md $(wildcard LICENSE) $(STAGE)
+	sed 's/VERSION = ".*"/VERSION = "$(VERSION)"/' dist/support/globals.js >$(STAGE)/dist/support/globals.js
+	cd $(STAGE) && npm pkg set version=$(VERSION) && mv "$$(npm pack --silent)" '$(CURDIR)/$@'
+
+# This file changes only when the version does.
+$(STAMP): $(INSTALLED) always
+	@version='$(VERSION)' && test -n "$$version" && { grep -qsxF "$$version" $@ || echo "$$version" >$@; }
 
 check: test
 	npm run --silent lint

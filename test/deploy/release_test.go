@@ -28,13 +28,17 @@ func releaseVersion(t *testing.T) string {
 	t.Parallel()
 	out, err := exec.CommandContext(t.Context(), ".ci/version").Output()
 	must(t, err)
-	return strings.TrimSpace(string(out))
+	version := strings.TrimSpace(string(out))
+	if strings.Contains(version, "-dev.") {
+		t.Fatal("these tests need a tagged commit: run 'make soak PARTS=release'")
+	}
+	return version
 }
 
 // A release has these files and their checksums. Each package has its code and the one version.
 func TestReleaseFiles(t *testing.T) {
 	version := releaseVersion(t)
-	expand := strings.NewReplacer("VERSION", version, "PEP440", strings.NewReplacer("-SNAPSHOT", ".dev0", "-rc.", "rc").Replace(version),
+	expand := strings.NewReplacer("VERSION", version, "PEP440", strings.NewReplacer("-rc.", "rc").Replace(version),
 		"DEBIAN", strings.Replace(version, "-", "~", 1)).Replace
 	checks := map[string]string{ // a command for the file $f
 		"concordat_VERSION_amd64.deb":          `test "$(dpkg-deb -W --showformat '${Version} ${Architecture}' $f)" = "DEBIAN amd64"`,
@@ -194,32 +198,32 @@ func TestReleaseInstalls(t *testing.T) {
 	servers.expectCommit(t, unpack.Dir, network+"1")
 }
 
-// The version follows from the libraries and the tag. Each disagreement is an error that names the place.
+// The version follows from the libraries and the history. Each disagreement is an error that names the place.
 func TestVersion(t *testing.T) {
 	t.Parallel()
-	script, err := filepath.Abs(".ci/version")
-	must(t, err)
-	must(t, exec.CommandContext(t.Context(), script).Run()) // the libraries of this tree agree
+	must(t, exec.CommandContext(t.Context(), ".ci/version").Run()) // the libraries of this tree agree
 	files := map[string]string{
-		"sdk/python/pyproject.toml": `version = "1.2.3"`, "sdk/typescript/package.json": `"version": "1.2.3"`,
+		"sdk/python/pyproject.toml": `fallback-version = "1.2.3"`, "sdk/typescript/package.json": `"version": "1.2.3"`,
 		"sdk/java/pom.xml": "<version>1.2.3</version>", "sdk/java/core/pom.xml": "<version>1.2.3</version>",
-		"sdk/go/grpc/go.mod": "require example/sdk/go v1.2.3", "CHANGELOG.md": "## [1.2.3]",
 		"sdk/typescript/src/support/globals.ts": `VERSION = "1.2.3"`, "deploy/helm/Chart.yaml": "version: 1.2.3",
+		".git_archival.txt": "describe-name: v1.2.3-1-g",
 	}
-	type trial struct{ outdated, then, want string }
+	const commit = "git -c user.name=test -c user.email= commit -qam test --allow-empty"
+	type trial struct{ outdated, then, want string } // want is a pattern, which ends in $ unless it is for an error
 	trials := []trial{
-		{"", "true", "1.2.3\n"},
-		{"CHANGELOG.md", "sed -i.old s/1.2.3/1.2.3-SNAPSHOT/ sdk/java/pom.xml sdk/java/core/pom.xml", "1.2.3-SNAPSHOT\n"},
-		{"", "git tag v1.2.3 && git -c user.name=test -c user.email= commit -qm later --allow-empty", "differs from v1.2.3"},
-		{"", "git tag v1.2.3 && git tag sdk/go/v1.2.3", "1.2.3\n"},
-		{"", "sed -i s/1.2.3/1.2.3-rc.1/ $(git ls-files) && git -c user.name=test -c user.email= commit -qam rc && git tag v1.2.3-rc.1", "1.2.3-rc.1\n"},
-		{"", "echo not published yet >>CHANGELOG.md && git tag v1.2.3", "call Concordat unpublished: CHANGELOG.md"},
-		{"", "rm -r test && git tag v1.2.3", "has no compatibility fixtures"},
+		{"", "true", `^1.2.4-dev.1.g[0-9a-f]{9}$`},
+		{"", commit, `^1.2.4-dev.2.g[0-9a-f]{9}$`},
+		{"", commit + " && git tag v1.2.3 && " + commit, `^1.2.4-dev.1.g[0-9a-f]{9}$`},
+		{"", "git tag v1.2.3 && touch new", `^1.2.4-dev.0.g[0-9a-f]{9}$`},
+		{"", "mkdir export && git archive HEAD | tar -xC export && cd export", `^1.2.4-dev.1.g[0-9a-f]{9}$`},
+		{"", "rm -rf .git", `^1.2.4-dev.1.gunknown$`},
+		{"", "git tag v1.2.3 && git tag sdk/go/v1.2.3", `^1.2.3$`},
+		{"", "sed -i s/1.2.3/1.2.3-rc.1/ $(git ls-files) && " + commit + " && git tag v1.2.3-rc.1", `^1.2.3-rc.1$`},
+		{"", "echo not published yet >>deploy/helm/Chart.yaml && " + commit + " && git tag v1.2.3", "call Concordat unpublished: deploy/helm/Chart.yaml"},
 		{"", "git tag v1.2.4", "has the tag v1.2.4"},
-		{"", "git tag v1.2.3 && touch new", "differs from v1.2.3"},
 	}
 	for name := range files {
-		trials = append(trials, trial{name, "git tag v1.2.3", name})
+		trials = append(trials, trial{name, "true", name})
 	}
 	for _, c := range trials {
 		dir := t.TempDir()
@@ -229,13 +233,15 @@ func TestVersion(t *testing.T) {
 			}
 			writeFile(t, filepath.Join(dir, name), text+"\n")
 		}
-		writeFile(t, filepath.Join(dir, "test/compat/testdata/1.2.3/fixture"), "")
+		for _, name := range []string{".ci/version", ".gitattributes"} {
+			writeFile(t, filepath.Join(dir, name), readFile(t, name))
+		}
 
-		cmd := exec.CommandContext(t.Context(), "sh", "-c", "git init -q && git add . && git -c user.name=test -c user.email= commit -qm test && "+c.then+" && "+script)
+		cmd := exec.CommandContext(t.Context(), "sh", "-c", "git init -q && git add . && "+commit+" && "+c.then+" && bash .ci/version")
 		cmd.Dir = dir
 		cmd.Env = slices.Concat(os.Environ(), []string{"GIT_CONFIG_GLOBAL=" + os.DevNull})
 		out, err := cmd.CombinedOutput()
-		if !strings.Contains(string(out), c.want) || (err == nil) != strings.HasSuffix(c.want, "\n") {
+		if !regexp.MustCompile(c.want).MatchString(strings.TrimSpace(string(out))) || (err == nil) != strings.HasSuffix(c.want, "$") {
 			t.Errorf("%+v: %v: %s", c, err, out)
 		}
 	}

@@ -44,7 +44,6 @@ func TestGradle(t *testing.T) {
 	page, err := os.ReadFile(filepath.Join(Root(), "sdk/java/README.md"))
 	must(t, err)
 	line := regexp.MustCompile(`implementation\(".*"\)`).Find(page)
-	line = regexp.MustCompile(`:[^:]*"`).ReplaceAll(line, []byte(":"+treeVersion(t)+`"`))
 
 	dir := t.TempDir()
 	must(t, os.WriteFile(filepath.Join(dir, "settings.gradle"), nil, 0o600))

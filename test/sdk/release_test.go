@@ -22,10 +22,10 @@ type librarySource struct {
 
 var librarySources = map[string]librarySource{
 	"go": {
-		inPage:    `(go mod edit -replace .*\ngo mod edit -require|go get) github.com/concordat-tx`,
-		fromClone: `go mod edit -replace github.com/concordat-tx/concordat/sdk/go="$CLONE/sdk/go" -require github.com/concordat-tx`,
+		inPage:    `(go mod edit -replace .*\ngo mod edit -require|go get) github.com/concordat-tx\S+`,
+		fromClone: `go mod edit -replace github.com/concordat-tx/concordat/sdk/go="$CLONE/sdk/go" -require github.com/concordat-tx/concordat/sdk/go@v0.0.0`,
 		fromRelease: `tar -xzf "$RELEASE"/concordat-go-*.tar.gz
-			go mod edit -replace github.com/concordat-tx/concordat/sdk/go=./concordat-go -require github.com/concordat-tx`,
+			go mod edit -replace github.com/concordat-tx/concordat/sdk/go=./concordat-go -require github.com/concordat-tx/concordat/sdk/go@v0.0.0`,
 	},
 	"java": {
 		inPage:    `(\(cd "\$CLONE.*\n)?mkdir -p src/main/java`,
@@ -35,9 +35,9 @@ var librarySources = map[string]librarySource{
 			(mkdir repository && cd repository && jar -xf "$RELEASE"/concordat-maven-*.zip) && mkdir -p src/main/java`,
 	},
 	"python": {
-		inPage:      `"\$CLONE/sdk/python"|concordat-tx==\S+`,
-		fromClone:   `"$CLONE/sdk/python"`,
-		fromRelease: `"$RELEASE"/concordat_tx-*.whl`,
+		inPage:      `pip install -q ("\$CLONE/sdk/python"|concordat-tx==\S+)`,
+		fromClone:   `pip install -q "$CLONE/sdk/python"`,
+		fromRelease: `pip install -q "$RELEASE"/concordat_tx-*.whl`,
 	},
 	"typescript": {
 		inPage:      `(make -C .*\n)?npm init -y && npm pkg set type=module\nnpm install \S+`,
@@ -74,4 +74,16 @@ func TestReleaseTutorial(t *testing.T) {
 			followTutorial(t, language, t.TempDir(), slices.Concat(unpackProgram, unpackLibrary))
 		})
 	}
+}
+
+// The adapters work from the archive of the Go modules, as the library's README describes.
+func TestReleaseAdapters(t *testing.T) {
+	if *releaseDir == "" {
+		t.Skip("run 'make soak PARTS=release'")
+	}
+	t.Setenv("RELEASE", *releaseDir)
+
+	commitThroughAdapters(t, `tar -xzf "$RELEASE"/concordat-go-*.tar.gz
+		go mod edit -replace `+repositoryPath+`/sdk/go=./concordat-go
+		for adapter in $ADAPTERS; do go mod edit -replace `+repositoryPath+`/sdk/go/$adapter=./concordat-go/$adapter; done`)
 }

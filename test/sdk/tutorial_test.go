@@ -35,22 +35,9 @@ func TestTutorial(t *testing.T) {
 			if commands := installCommands(t, language); !strings.Contains(commands, "$CLONE") {
 				install = append(install, commands, librarySources[language].fromClone)
 			}
-			if language == "java" {
-				page, err := os.ReadFile(filepath.Join(Root(), "docs/start/java.md"))
-				must(t, err)
-				dependency := regexp.MustCompile(`(concordat-spring-boot-starter</artifactId>\s*<version>)[^<]+`).FindStringSubmatch(string(page))
-				install = append(install, dependency[0], dependency[1]+treeVersion(t))
-			}
 			followTutorial(t, language, Root(), install)
 		})
 	}
-}
-
-// treeVersion returns the version of the Java library in this tree. Between releases, the pages name an older one.
-func treeVersion(t *testing.T) string {
-	pom, err := os.ReadFile(filepath.Join(Root(), "sdk/java/pom.xml"))
-	must(t, err)
-	return regexp.MustCompile(`<version>([^<]+)`).FindStringSubmatch(string(pom))[1]
 }
 
 // followTutorial begins in the directory start. install has old and new pairs for the commands that install Concordat.

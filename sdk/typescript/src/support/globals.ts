@@ -2,7 +2,10 @@
 // its own state, work done through one would escape the transactions of another. All copies in a process therefore
 // share their state through `globalThis`.
 
-/** The version in package.json. All copies must have the same version, because they share internal objects. */
+/**
+ * The version in package.json; the Makefile replaces both in the tarball. All copies must have the same version, because
+ * they share internal objects.
+ */
 export const VERSION = "0.1.0";
 
 /** Returns the value that all copies of the library share under `name`. The first caller supplies it as `initial`. */
