@@ -28,6 +28,10 @@ func TestUpgradeFromLaterReleases(t *testing.T) {
 func upgradeFrom(t *testing.T, commit string) {
 	tree := checkOut(t, commit)
 	older := release{binary: build(t, tree)}
+	_, highest, _ := strings.Cut(run(t, tree, older.binary, "version"), "cluster versions up to ")
+	_, err := fmt.Sscanf(highest, "%d", &older.maxVersion)
+	must(t, err)
+
 	s := startServers(t)
 	t.Run("cluster", func(t *testing.T) { upgradeCluster(t, s, tree, older) })
 	t.Run("dev", func(t *testing.T) { upgradeDev(t, s, tree, older) })
@@ -53,7 +57,7 @@ func upgradeCluster(t *testing.T, s servers, tree string, older release) {
 	olderApplication, newerApplication := buildWithLibrary(t, applicationSource, tree), buildWithLibrary(t, applicationSource, root)
 
 	in := install(t, s, older)
-	older.maxVersion = in.version()
+	in.awaitVersion(older.maxVersion)
 	in.leaveInDoubt(olderApplication)
 	in.startApplication(olderApplication, "interactive", 0)
 	in.startApplication(olderApplication, "interactive", 1)

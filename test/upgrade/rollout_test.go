@@ -68,13 +68,6 @@ func (r *rollout) lead(n *localcluster.Node) {
 	r.progress()
 }
 
-// version returns the cluster version of the leader.
-func (r *rollout) version() uint32 {
-	st, err := r.Client.Status(r.T.Context(), r.MustLead().RPC)
-	must(r.T, err)
-	return st.GetClusterVersion()
-}
-
 func (r *rollout) awaitVersion(version uint32) {
 	r.awaitNodes(fmt.Sprint("is at version ", version), func(st *pb.StatusResponse) bool { return st.GetClusterVersion() == version })
 }
