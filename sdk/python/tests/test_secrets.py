@@ -69,7 +69,7 @@ def test_a_client_and_its_errors_show_no_secret(tmp_path: Path) -> None:
     [
         {"nodes": NODES, "token": f"{TOKEN}\n{TOKEN}"},
         {"nodes": ["http://127.0.0.1:1"], "token": TOKEN},
-        {"nodes": NODES, "signing_keys": [f"{KEY}\n"]},
+        {"nodes": NODES, "signing_keys": [f"{KEY}\n{KEY}"]},
     ],
 )
 def test_a_rejected_secret_is_not_shown(options: dict[str, Any]) -> None:

@@ -306,13 +306,16 @@ var clients sync.Map // by the text of their configuration
 
 func client(text []byte) (*concordat.Client, error) {
 	once, _ := clients.LoadOrStore(string(text), sync.OnceValues(func() (*concordat.Client, error) {
-		config := concordat.Config{Tracer: tracer}
+		var given struct {
+			Nodes                  []string
+			Credentials, Token, CA string
+		}
 		if text != nil {
-			if err := json.Unmarshal(text, &config); err != nil {
+			if err := json.Unmarshal(text, &given); err != nil {
 				return nil, err
 			}
 		}
-		return concordat.NewClient(config)
+		return concordat.NewClient(concordat.Config{Nodes: given.Nodes, Credentials: given.Credentials, Token: given.Token, CA: given.CA, Tracer: tracer})
 	}))
 	return once.(func() (*concordat.Client, error))()
 }
