@@ -3,6 +3,7 @@ package concordat
 import (
 	"context"
 	"encoding/json"
+	"math"
 
 	"github.com/concordat-tx/concordat/sdk/go/internal/caller"
 	"github.com/concordat-tx/concordat/sdk/go/internal/cluster"
@@ -91,16 +92,15 @@ type Result struct {
 // reads see the changes. If that takes more than about 5 s, it lists the remaining participants in [Result.Pending].
 //
 // If f returns an error or panics, everything is rolled back and the error or panic is propagated. After a conflict,
-// Transaction rolls back and calls f again. It keeps retrying until ctx's deadline, or for 30 s if ctx has none.
-// Because of these retries, f must have no side effects outside the transaction; see [AfterCommit] and
-// [WithMaxRetries]. A failure detected by the library or the cluster is returned as an [*Error], which wraps f's error
-// if there was one.
+// such as a deadlock, Transaction rolls back and returns [ErrConflict]. It calls f again only if [WithMaxRetries] allows
+// that. A failure detected by the library or the cluster is returned as an [*Error], which wraps f's error if there
+// was one.
 //
 // Under overload, a run may have to wait before it begins, for at most half of its timeout; see [ErrOverloaded].
 //
 // If ctx already belongs to a run, f joins that run. An error from f then fails the run with [ErrRollbackOnly].
 func (c *Client) Transaction(ctx context.Context, f func(ctx context.Context) error, options ...Option) (Result, error) {
-	return public(c.caller.Transaction(ctx, f, collect(options)))
+	return public(c.caller.Transaction(ctx, f, collect(caller.Options{}, options)))
 }
 
 // Submit atomically commits payloads in 1 to 64 participants. If a node fails, Submit resends the request to other
@@ -125,7 +125,8 @@ func (c *Client) Submit(ctx context.Context, branches []Branch, options ...Optio
 		}
 		return nil
 	}
-	return public(c.caller.Submit(ctx, add, collect(options)))
+	// A retry runs none of the application's code, so it needs no consent.
+	return public(c.caller.Submit(ctx, add, collect(caller.Options{MaxRetries: math.MaxInt}, options)))
 }
 
 // Get returns the result of a committed transaction. It returns [ErrAborted] if the transaction aborted,

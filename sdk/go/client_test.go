@@ -80,7 +80,7 @@ func TestEndOfARun(t *testing.T) {
 					w.nodes[0].set(call, strings.Split(strings.NewReplacer(",", "|", ";", ",").Replace(answers), "|")...)
 				}
 			}
-			var options []Option
+			options := []Option{withRetries}
 			if c.id != "" {
 				options = append(options, WithID(c.id))
 			}
@@ -187,7 +187,7 @@ func TestConflictsAndTimeouts(t *testing.T) {
 		is(t, w.write(ctx), postgresError("55P03"))
 		is(t, w.write(ctx), ErrConflict)
 		return nil
-	})
+	}, withRetries)
 	is(t, err, ErrConflict)
 	is(t, err, context.Canceled)
 	equal(t, "runs", runs, 3)
@@ -199,6 +199,8 @@ func TestConflictsAndTimeouts(t *testing.T) {
 	equal(t, "runs", runs, 4)
 }
 
+var withRetries = WithMaxRetries(10)
+
 // longWaits counts the branches that have begun with a lock timeout of a second or more.
 func (w *world) longWaits() int { return strings.Count(w.matching(`, \d{4}, false`), "false") }
 
@@ -209,7 +211,7 @@ func TestTransactionIsNamedAfterItsFunction(t *testing.T) {
 
 	w.database.fail("UPDATE", postgresError("55P03"))
 	for i, f := range []func(context.Context) error{deadlocks, deadlocks, innocent} {
-		_, err := w.Transaction(background, f)
+		_, err := w.Transaction(background, f, withRetries)
 		must(t, err)
 		equal(t, "runs that wait long", w.longWaits(), []int{1, 1, 2}[i])
 	}

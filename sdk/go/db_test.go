@@ -231,7 +231,7 @@ func TestReceiptIsBuiltFromTheLastOne(t *testing.T) {
 		_, err := w.Transaction(background, func(ctx context.Context) error {
 			play(ctx, w.db, c.script)
 			return nil
-		})
+		}, withRetries)
 		must(t, err)
 		asked += c.asks
 		equal(t, c.script, strings.Count(w.matching("name_branch"), "name"), asked)

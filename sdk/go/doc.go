@@ -101,11 +101,11 @@
 // # Retries, deadlocks and errors
 //
 // Two transactions can deadlock across two databases without either database noticing. A transaction therefore waits
-// only about a second for a lock. If the wait times out, the transaction is rolled back and its function is retried.
-// One execution of the function is called a run.
+// only a few seconds for a lock. If the wait times out, the transaction is rolled back and returns [ErrConflict].
 //
-// A retry repeats the function's side effects, so move them to [AfterCommit] and [AfterRollback], or disable retries
-// with [WithMaxRetries]. Callbacks are best-effort. For a message that must not be lost, see docs/guides/job-queues.md.
+// With [WithMaxRetries], the function is retried instead. Each execution is called a run. A retry repeats side
+// effects, so first move them to [AfterCommit] and [AfterRollback].
+// Callbacks are best-effort. For a message that must not be lost, see docs/guides/job-queues.md.
 //
 // If a call returns a status of 400 or higher, only that call is rolled back, and the transaction can still commit.
 // Check the status, and return an error if the transaction needs that work.
@@ -163,12 +163,12 @@
 //
 // # Unit tests
 //
-// [NewTestClient] needs no cluster, and works with your test database or a mock. With ForceRetry, it runs each function
-// twice to expose side effects that a retry would repeat. Call NewTestClient before you wrap a SQLite pool or create a
-// service without a signing key, because the library allows these only in tests:
+// [NewTestClient] needs no cluster, and works with your test database or a mock. With ForceRetry, a function that allows
+// retries runs twice, to expose side effects that a retry would repeat. Call NewTestClient before you wrap a SQLite pool
+// or create a service without a signing key, because the library allows these only in tests:
 //
 //	client := concordat.NewTestClient(concordat.TestConfig{ForceRetry: true})
-//	if _, err := client.Transaction(ctx, shop.Checkout); err != nil || len(mailer.Sent) != 1 {
+//	if _, err := client.Transaction(ctx, shop.Checkout, concordat.WithMaxRetries(1)); err != nil || len(mailer.Sent) != 1 {
 //		t.Errorf("got %v and %d mails", err, len(mailer.Sent))
 //	}
 //

@@ -119,7 +119,7 @@ func ExampleNewTestClient() {
 	_, err := client.Transaction(context.Background(), func(ctx context.Context) error {
 		fmt.Println("mail from the function")
 		return concordat.AfterCommit(ctx, func(context.Context) { fmt.Println("mail from a callback") })
-	})
+	}, concordat.WithMaxRetries(1))
 	if err != nil {
 		log.Fatal(err)
 	}

@@ -273,7 +273,7 @@ func TestReceiptsHeader(t *testing.T) {
 					}
 				}
 				return nil
-			})
+			}, withRetries)
 			equal(t, "error", kind(err), c.run)
 			equal(t, "calls", short(w.matching(steps)), c.sent)
 			equal(t, "repeated", runs > 1, c.values == "failed conflict" || c.run == "second call")

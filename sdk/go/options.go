@@ -2,7 +2,6 @@ package concordat
 
 import (
 	"database/sql"
-	"math"
 	"time"
 
 	"github.com/concordat-tx/concordat/sdk/go/internal/branch"
@@ -28,12 +27,12 @@ func WithID(id string) Option {
 // is 10 s and the maximum is 60 s. For [Client.Submit], it limits the voting phase: 50 ms to 60 s, and 5 s by default.
 func WithTimeout(d time.Duration) Option { return func(o *caller.Options) { o.Timeout = d } }
 
-// WithMaxRetries limits the number of retries after a conflict. Zero disables retries. By default, the transaction
-// retries until its deadline.
+// WithMaxRetries lets the function run again after a conflict, up to n times. By default it runs only once, because a
+// retry repeats the side effects of the function and of the handlers that it calls. With [math.MaxInt], the transaction
+// retries until the deadline of its context, or for 30 s if there is none.
 //
-// A run normally waits about a second for a lock. When no retries remain, a lock timeout would fail the whole
-// transaction. The last run therefore uses a different lock timeout: between 25% and 50% of the run's timeout, or 2.5
-// to 5 s by default.
+// A run that may be retried waits about a second for a lock. In the last run, a lock timeout would fail the whole
+// transaction, so that run waits longer: between 25% and 50% of the run's timeout, or 2.5 to 5 s by default.
 func WithMaxRetries(n int) Option { return func(o *caller.Options) { o.MaxRetries = n } }
 
 // WithName names this kind of transaction in 'concordat tx list', the console and traces. Do not include user data.
@@ -82,8 +81,7 @@ func WithHold() Option { return func(o *caller.Options) { o.Hold = true } }
 // The option is ignored for a nested Transaction and in test mode.
 func WithOnePhaseCommit() Option { return func(o *caller.Options) { o.OnePhase = true } }
 
-func collect(options []Option) caller.Options {
-	all := caller.Options{MaxRetries: math.MaxInt}
+func collect(all caller.Options, options []Option) caller.Options {
 	for _, option := range options {
 		option(&all)
 	}

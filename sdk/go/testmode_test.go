@@ -40,7 +40,7 @@ func TestTestMode(t *testing.T) {
 		j.entries = nil
 	}
 
-	_, err := client.Transaction(background, work, WithID("a"))
+	_, err := client.Transaction(background, work, WithID("a"), withRetries)
 	must(t, err)
 	expect("BEGIN UPDATE call ROLLBACK BEGIN UPDATE call COMMIT payload 1 callback")
 
@@ -49,7 +49,7 @@ func TestTestMode(t *testing.T) {
 	_, err = client.Get(background, "b")
 	is(t, err, ErrNotFound)
 
-	_, err = client.Transaction(background, work, WithMaxRetries(0))
+	_, err = client.Transaction(background, work)
 	must(t, err)
 	expect("BEGIN UPDATE call COMMIT payload 1 callback")
 

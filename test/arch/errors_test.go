@@ -219,7 +219,7 @@ Then run 'go test ./test/arch -update', which completes the quotes.`
 var (
 	// optOut matches a remedy that takes work out of the transaction.
 	optOut = regexp.MustCompile(`(?i)concordat\.(outside|lenient|ignore)\b|\boutside\(\)|as outside work|"OUTSIDE": True|BEAN\.enabled=false|` +
-		`incoming(=|: | to )['"]?ignore|suspension=commit-alone`)
+		`incoming(=|: | to )['"]?(ignore|accept|concordat\.accept)|suspension=commit-alone`)
 	priceOfOptOut = regexp.MustCompile(`commits? (independently|outside the transaction)|survive a rollback`)
 )
 

@@ -5,6 +5,7 @@ import (
 	"database/sql"
 	"errors"
 	"fmt"
+	"math"
 	"math/rand/v2"
 	"slices"
 	"sync"
@@ -13,6 +14,9 @@ import (
 
 	concordat "github.com/concordat-tx/concordat/sdk/go"
 )
+
+// withRetries is for the transactions that compete for rows or connections.
+var withRetries = concordat.WithMaxRetries(math.MaxInt)
 
 const (
 	// thinkTime is what an application does after each statement, while it holds the lock.
@@ -110,7 +114,7 @@ func (c *contenders) measureLibrary(ctx context.Context, load contendedLoad, d t
 	order := func(ctx context.Context, caller int) error {
 		_, err := clients[caller%libraryClients].Transaction(ctx, func(ctx context.Context) error {
 			return c.move(ctx, 0, caller, popularAccount)
-		})
+		}, withRetries)
 		return err
 	}
 	transfer := func(ctx context.Context, caller int) error {
@@ -119,7 +123,7 @@ func (c *contenders) measureLibrary(ctx context.Context, load contendedLoad, d t
 		to := firstTransferAccount + rand.N(load.transferAccounts)
 		_, err := clients[caller%libraryClients].Transaction(ctx, func(ctx context.Context) error {
 			return c.move(ctx, source, from, to)
-		})
+		}, withRetries)
 		return err
 	}
 	c.measureLoad(ctx, ownDatabases, load, d, order, transfer)

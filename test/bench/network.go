@@ -160,7 +160,7 @@ func (l *networkLedgers) goClient() networkClient {
 				}
 			}
 			return nil
-		})
+		}, withRetries)
 		return err
 	}}
 }

@@ -62,7 +62,7 @@ type workload func(ctx context.Context, o *overloaded, client *concordat.Client,
 func throughServices(ctx context.Context, o *overloaded, client *concordat.Client, account uint64) (concordat.Result, error) {
 	return client.Transaction(ctx, func(ctx context.Context) error {
 		return inOrder(func(i int) error { return o.calls[i](ctx, account) })
-	})
+	}, withRetries)
 }
 
 func asPayloads(ctx context.Context, o *overloaded, client *concordat.Client, account uint64) (concordat.Result, error) {

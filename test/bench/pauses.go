@@ -88,7 +88,7 @@ func (c *cluster) mixedTransfers(servers [2]*server, pools [2]*sql.DB) *system {
 				_, err := wrapped[i].ExecContext(ctx, work[i]+servers[i].parameter, number%accounts)
 				return err
 			})
-		})
+		}, withRetries)
 		return err
 	}
 	return s

@@ -118,7 +118,7 @@ func (l *serializableLedgers) processes() []int {
 
 // transfers returns a system whose transactions read one random row and change another, in each database.
 func (l *serializableLedgers) transfers(name string, rows int, options ...concordat.Option) *system {
-	options = append(options, concordat.WithName(fmt.Sprint(name, ", ", rows))) // so that no system learns from another's lock timeouts
+	options = append(options, withRetries, concordat.WithName(fmt.Sprint(name, ", ", rows))) // so that no system learns from another's lock timeouts
 
 	s := l.cluster.system(name, nil, l.processes, nil)
 	s.do = func(ctx context.Context, _ int, _ uint64) error {
@@ -155,7 +155,7 @@ func (l *serializableLedgers) readAndChange(ctx context.Context, i, read, change
 
 // checkouts returns a system that inserts an order locally. A transaction then pays it, and waits as if for another service.
 func (l *serializableLedgers) checkouts(name string, pay step, options ...concordat.Option) *system {
-	options = append(options, concordat.WithName(name))
+	options = append(options, withRetries, concordat.WithName(name))
 
 	s := l.cluster.system(name, nil, l.processes, nil)
 	s.do = func(ctx context.Context, _ int, _ uint64) error {

@@ -69,7 +69,7 @@ func (s *shop) wantWorking(t *testing.T, doctor func() (string, error)) {
 			}
 			_, err = s.pools["payments"].ExecContext(ctx, "INSERT INTO account VALUES (?, 0)", id)
 			return err
-		})
+		}, concordat.WithMaxRetries(100))
 		return err
 	}
 

@@ -121,7 +121,7 @@ func (s *system) prepareSlowTransfer() (finish func()) {
 
 	eventually.NoError(s.t, func() error {
 		go func() {
-			_, err := s.client.Transaction(s.t.Context(), transfer, concordat.WithTimeout(time.Minute))
+			_, err := s.client.Transaction(s.t.Context(), transfer, concordat.WithTimeout(time.Minute), concordat.WithMaxRetries(100))
 			ended <- err
 		}()
 		select {

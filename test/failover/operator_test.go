@@ -57,7 +57,7 @@ func (s *system) wantWorking() {
 			}
 			_, err := s.books.ExecContext(ctx, insert)
 			return err
-		}, concordat.WithTimeout(runTimeout))
+		}, concordat.WithTimeout(runTimeout), concordat.WithMaxRetries(100))
 		return err
 	}
 

@@ -117,6 +117,23 @@ var conflictCases = []Case{
 		x.Is(101)
 		y.Is(101)
 	}},
+	{Name: "L5/by default a function runs once, and the error says what a retry repeats", Once: true, Run: func(c *C) {
+		byDefault := func(steps ...Step) Step {
+			return Op("transaction", steps...).With("timeout", Timeout).With("name", Unique("once"))
+		}
+		for _, reason := range []string{"lock-timeout", "deadlock", "serialization", "lost-hold", "exhausted"} {
+			c.Script(byDefault(c.Replies(409, "failed conflict "+reason))).Fails("conflict", "can safely run again", "repeats the side effects").Ran(1)
+		}
+
+		x := c.Row("a")
+		outdated := proxy(c, on{submit: first(c, func(*Message) *Message { return rejection(400, "EXPIRED", "RETRY") })})
+		c.Script(outdated.with(byDefault(x.Add(1)))).Fails("conflict", "repeats the side effects").Ran(1)
+
+		// Resending a Submit is no retry.
+		electing := proxy(c, on{submit: first(c, func(*Message) *Message { return rejection(503, "NOT_READY", "RESEND") })})
+		c.Script(electing.with(byDefault(x.Add(2)))).OK().Ran(1)
+		x.Is(102)
+	}},
 	{Name: "L5/the limit of retries covers every reason, and the error names it", Once: true, Run: func(c *C) {
 		for _, limit := range []int{0, 2} {
 			c.Script(Transaction(c.Replies(409, lockTimedOut)).With("max_retries", limit)).Fails("conflict", "retries").Ran(1 + limit)

@@ -31,7 +31,7 @@ func contend(c *C, clients int, length time.Duration, x, y *Row, steps func(clie
 	Concurrently(clients, func(client int) {
 		transaction := patient(steps(client)...)
 		if *bars {
-			transaction = Op("transaction", steps(client)...)
+			transaction = Retrying(steps(client)...)
 		}
 		for more := true; more; more = time.Since(begun) < length {
 			start := time.Now()

@@ -200,7 +200,7 @@ func (p *listPlanner) plan(up []*listProcess) *listPlan {
 
 	// The step "active" marks the start of each run among the results. A killed caller keeps its locks until the timeout.
 	script := append([]Step{Op("active")}, p.script(plan, steps)...)
-	plan.transaction = Op("transaction", script...).With("name", "lists").With("hold", plan.hold).With("timeout", 5*time.Second).With("deadline", 15*time.Second)
+	plan.transaction = Retrying(script...).With("name", "lists").With("hold", plan.hold).With("timeout", 5*time.Second).With("deadline", 15*time.Second)
 	if !p.withoutOption {
 		plan.transaction = plan.transaction.With("isolation", "serializable")
 	}

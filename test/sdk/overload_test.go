@@ -64,7 +64,7 @@ var incidents = []incident{
 		hang, resume := s.hang()
 		normal.switchTo(func(id int64) Step { return s.bookingWith(id, hang, s.work(seatTime)) })
 		unrelated := s.offerFor(15*time.Second, 0.2, func(int64) Step {
-			return Op("transaction", s.service.Call(Insert("a", -s.lastID.Add(1), 0))).With("name", "unrelated")
+			return Retrying(s.service.Call(Insert("a", -s.lastID.Add(1), 0))).With("name", "unrelated")
 		})
 		unrelated.wait()
 		resume()
@@ -170,7 +170,7 @@ func (s *agency) booking(id int64) Step { return s.bookingWith(id, s.work(seatTi
 // bookingWith returns a booking with the library's default options. It runs steps before it takes its seat.
 func (s *agency) bookingWith(id int64, steps ...Step) Step {
 	seat := append(slices.Clone(steps), Insert("b", id, 0))
-	return Op("transaction", s.service.Call(Insert("a", id, 0)), s.service.Call(seat...)).With("name", "booking")
+	return Retrying(s.service.Call(Insert("a", id, 0)), s.service.Call(seat...)).With("name", "booking")
 }
 
 func (s *agency) work(d time.Duration) Step {

@@ -3,6 +3,7 @@ package sdk
 import (
 	"encoding/json"
 	"maps"
+	"math"
 	"time"
 )
 
@@ -32,9 +33,14 @@ func (s Step) With(field string, value any) Step {
 const Timeout = 30 * time.Second
 
 // Transaction returns a transaction function with a name of its own. A library shortens the lock waits of a name
-// after a lock timeout, which must not affect other cases.
+// after a lock timeout, which must not affect other cases. The function is retried until its deadline.
 func Transaction(steps ...Step) Step {
-	return Op("transaction", steps...).With("timeout", Timeout).With("name", Unique("transaction"))
+	return Retrying(steps...).With("timeout", Timeout).With("name", Unique("transaction"))
+}
+
+// Retrying returns a transaction function that is retried until its deadline, and has no other option.
+func Retrying(steps ...Step) Step {
+	return Op("transaction", steps...).With("max_retries", math.MaxInt32)
 }
 
 // Holding is Transaction with the option hold.

@@ -1,7 +1,7 @@
 // Package concordatgrpc lets unary gRPC calls take part in Concordat transactions.
 //
 //	service, err := concordat.NewService(concordat.ServiceConfig{Name: "orders", Routes: map[string]concordat.Route{
-//		"/shop.Orders/Create": {Incoming: concordat.Accept},
+//		"/shop.Orders/Create": {Incoming: concordat.Require},
 //	}})
 //	server := grpc.NewServer(concordatgrpc.ServerOptions(service)...)
 //	concordatgrpc.Register(server, service)

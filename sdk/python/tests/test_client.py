@@ -117,11 +117,12 @@ def test_errors_survive_pickling() -> None:
 
 
 @concordat.testing.enable(force_retry=True)
-def test_only_the_closure_form_retries_by_default() -> None:
+def test_only_a_function_that_allows_retries_runs_again() -> None:
     runs: list[str] = []
     concordat.transaction(runs.append)("decorator")
     concordat.Client().run(lambda: runs.append("closure"))
-    assert runs == ["decorator", "closure", "closure"]
+    concordat.Client().run(lambda: runs.append("allowed"), max_retries=None)
+    assert runs == ["decorator", "closure", "allowed", "allowed"]
 
 
 def test_a_transaction_is_named_after_its_function_or_its_place() -> None:

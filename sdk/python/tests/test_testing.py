@@ -147,7 +147,7 @@ def test_a_chosen_id_commits_once() -> None:
 def test_a_run_survives_a_pause_in_a_debugger(monkeypatch: pytest.MonkeyPatch) -> None:
     pauses = [time.monotonic()]
     monkeypatch.setattr(time, "monotonic", lambda: sum(pauses))
-    concordat.Client().run(lambda: pauses.append(600))
+    concordat.Client().run(lambda: pauses.append(600), max_retries=1)
     assert pauses[1:] == [600, 600]
 
 

@@ -70,7 +70,7 @@ test("a forced retry keeps only the second run's payload and callback, and commi
   const { mode, client } = inTestMode(t, { forceRetry: true });
   const { work, events } = recordedWork();
 
-  await client.transaction(work, { id: "once" });
+  await client.transaction(work, { id: "once", maxRetries: 1 });
   await assert.rejects(client.transaction(work, { id: "once" }), { kind: "already-committed" });
 
   assert.deepEqual(events, ["run 1", "run 2", "callback of run 2"]);
@@ -98,7 +98,11 @@ test("in test mode, a run survives a pause in a debugger", async (t) => {
     return runs;
   };
 
-  const { value: committedRun } = await client.transaction(pausePastDeadline, { timeout: 1, deadline: 1 });
+  const { value: committedRun } = await client.transaction(pausePastDeadline, {
+    timeout: 1,
+    deadline: 1,
+    maxRetries: 1,
+  });
 
   assert.equal(committedRun, 2);
 });
@@ -216,9 +220,9 @@ test("a lock timeout shortens later lock waits only for the same function", asyn
   });
 
   // These functions are anonymous, so the client must recognize the first two as the same by their source text.
-  await client.transaction(() => pool.query("UPDATE t"));
-  await client.transaction(() => pool.query("UPDATE t"));
-  await client.transaction(() => pool.query("UPDATE u"));
+  await client.transaction(() => pool.query("UPDATE t"), { maxRetries: 3 });
+  await client.transaction(() => pool.query("UPDATE t"), { maxRetries: 3 });
+  await client.transaction(() => pool.query("UPDATE u"), { maxRetries: 3 });
 
   assert.deepEqual(lockTimeoutsIn(log), [
     "long", // the first transaction, which times out

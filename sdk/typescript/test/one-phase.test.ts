@@ -67,7 +67,8 @@ test("after a refused one-phase commit, the pool asks for a new receipt", async 
     if (isCommit(text) && ++commits === 2) throw databaseError("40001");
   });
 
-  for (let i = 0; i < 2; i++) await client.transaction(() => pool.query("UPDATE t"), { onePhaseCommit: true });
+  for (let i = 0; i < 2; i++)
+    await client.transaction(() => pool.query("UPDATE t"), { onePhaseCommit: true, maxRetries: 1 });
   assert.deepEqual(log.join().match(/name_branch|allow/g), ["name_branch", "allow", "allow", "name_branch", "allow"]);
 });
 

@@ -75,7 +75,7 @@ func (a application) interactive(id string, options ...concordat.Option) error {
 			return err
 		}
 		return concordat.AddBranch(ctx, a.put(id))
-	}, options...)
+	}, append(options, concordat.WithMaxRetries(0))...) // an upgrade must not need a retry
 	return err
 }
 

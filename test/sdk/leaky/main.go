@@ -106,7 +106,7 @@ func serve(address string, client *concordat.Client, placeOrder func(context.Con
 }
 
 func optionsFor(path string) []concordat.Option {
-	options := []concordat.Option{concordat.WithName("place an order"), concordat.WithTimeout(30 * time.Second)}
+	options := []concordat.Option{concordat.WithName("place an order"), concordat.WithTimeout(30 * time.Second), concordat.WithMaxRetries(100)}
 	if path == "one-phase" {
 		options = append(options, concordat.WithOnePhaseCommit())
 	}

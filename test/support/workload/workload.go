@@ -10,6 +10,7 @@ import (
 	"context"
 	"database/sql"
 	"fmt"
+	"math"
 	"slices"
 	"strings"
 	"sync"
@@ -116,7 +117,7 @@ func SQLBranch(participant string, statements ...string) concordat.Branch {
 // Transfer makes one transfer and records it. An interactive one needs a wrapped pool for each database.
 func (l *Load) Transfer(ctx context.Context, kind string, number int, pools map[string]*sql.DB, options ...concordat.Option) Request {
 	r := Request{Kind: kind, Number: number, Begun: time.Now()}
-	options = append([]concordat.Option{concordat.WithName(kind)}, options...)
+	options = append([]concordat.Option{concordat.WithName(kind), concordat.WithMaxRetries(math.MaxInt)}, options...)
 
 	var result concordat.Result
 	if kind == Interactive {

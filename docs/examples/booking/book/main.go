@@ -84,7 +84,8 @@ func main() {
 		fmt.Fprintln(os.Stderr, err)
 		os.Exit(2)
 	}
-	switch _, err := client.Transaction(context.Background(), book, concordat.WithID(*id), concordat.WithHold()); {
+	_, err = client.Transaction(context.Background(), book, concordat.WithID(*id), concordat.WithHold(), concordat.WithMaxRetries(10))
+	switch {
 	case errors.Is(err, concordat.ErrAlreadyCommitted):
 		fmt.Println("booked before")
 	case errors.Is(err, concordat.ErrUnknownOutcome):

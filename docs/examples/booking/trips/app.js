@@ -32,7 +32,7 @@ async function book({ booking, flight, passenger }) {
 
 app.post("/trips", express.json(), async (req, res) => {
   try {
-    await concordat.transaction(() => book(req.body), { id: req.body.booking, hold: true });
+    await concordat.transaction(() => book(req.body), { id: req.body.booking, hold: true, maxRetries: 10 });
     res.sendStatus(201);
   } catch (error) {
     if (error.kind === "already-committed") return res.sendStatus(201);

@@ -64,7 +64,8 @@ func (t *transaction) adviceToRetry(cause error) error {
 	if errors.Is(cause, wire.ErrSecondCall) {
 		return nil
 	}
-	return fmt.Errorf("a retry may succeed, but WithMaxRetries(%d) allows no more retries", t.MaxRetries)
+	return fmt.Errorf("a retry may succeed, but WithMaxRetries(%d) allows no more retries; raise it if the function can safely run again. "+
+		"A retry repeats the side effects of the function and of the handlers that it calls", t.MaxRetries)
 }
 
 // backoff returns the pause before the next retry.

@@ -77,7 +77,7 @@ func (e *routeEntry) whyNot(method, path string) error {
 	if e == ambiguousPath {
 		return fmt.Errorf(`routers disagree about the path %s, so its route is unknown; send it without "%%2F", "/./" and "/../"`, path)
 	}
-	return fmt.Errorf("%s %s does not accept transactions; list it in ServiceConfig.Routes with Incoming: concordat.Accept, or call it as outside work if it may commit independently", method, path)
+	return fmt.Errorf("%s %s does not accept transactions; list it in ServiceConfig.Routes with Incoming: concordat.Require, or call it as outside work if it may commit independently", method, path)
 }
 
 // neverMatches detects patterns that ServeMux accepts, but that would silently match nothing here: patterns with a
@@ -109,7 +109,7 @@ func newRouter(config ServiceConfig) (*router, error) {
 
 		route.Incoming = cmp.Or(route.Incoming, config.Default.Incoming)
 		if route.Incoming == 0 {
-			return nil, fmt.Errorf("concordat: the route %q would not accept transactions; give it Incoming: concordat.Accept, or remove it", pattern)
+			return nil, fmt.Errorf("concordat: the route %q would not accept transactions; give it Incoming: concordat.Require, or remove it", pattern)
 		}
 		route.Isolation = cmp.Or(route.Isolation, config.Default.Isolation)
 		route.MaxTimeout = cmp.Or(route.MaxTimeout, config.Default.MaxTimeout)

@@ -81,9 +81,8 @@ export class Client {
    * The promise resolves once every branch has committed, so that the next read sees the writes. If that takes more
    * than about 5 s, it resolves anyway, and lists the remaining participants in `pending`.
    *
-   * If `work` throws, the transaction is rolled back and the error is rethrown. After a conflict, `work` is retried
-   * until the deadline or `maxRetries` is reached. It must therefore have no other side effects; defer those with
-   * `afterCommit`.
+   * If `work` throws, the transaction is rolled back and the error is rethrown. After a conflict, `work` runs again
+   * only if `maxRetries` allows that. Defer other side effects with `afterCommit`.
    *
    * If a transaction is already active, `work` joins it, and any error that `work` throws makes that transaction
    * `rollback-only`.

@@ -38,7 +38,8 @@ export class Transaction<T> {
     private readonly work: Work<T>,
     private readonly options: RunPlan,
   ) {
-    const { id, timeout = DEFAULT_TIMEOUT, maxRetries = Number.POSITIVE_INFINITY } = options;
+    // A transaction that has only payloads repeats none of the application's code, so its retries need no consent.
+    const { id, timeout = DEFAULT_TIMEOUT, maxRetries = options.onlyPayloads ? Number.POSITIVE_INFINITY : 0 } = options;
     const { deadline = defaultDeadline(timeout) } = options;
     if (id !== undefined) checkId(id);
     if (!(maxRetries >= 0)) throw new RangeError(`maxRetries must be at least 0, got ${maxRetries}`);
@@ -134,7 +135,9 @@ export class Transaction<T> {
     if (!this.#mayRetry) {
       if (cause.kind === "second-call") throw cause; // more retries rarely help, and the error has its own advice
 
-      const advice = `no retries are left; if the function can safely run again, raise the maxRetries option (${this.#maxRetries})`;
+      const advice =
+        `no retries are left; if the function can safely run again, raise the maxRetries option (${this.#maxRetries}). ` +
+        "A retry repeats the side effects of the function and of the handlers that it calls";
       throw new ConcordatError(cause.kind, `${cause.message}; ${advice}`, cause);
     }
 

@@ -37,7 +37,10 @@ export interface SubmitOptions extends CallOptions {
 }
 
 export interface TransactionOptions extends SubmitOptions {
-  /** The maximum number of retries, for any reason. 0 disables retries. By default, only the deadline limits them. */
+  /**
+   * How often the function may run again after a conflict. The default is 0, because a retry repeats the side effects
+   * of the function and of the handlers that it calls. With `Infinity`, only the deadline limits the retries.
+   */
   maxRetries?: number;
   /**
    * The transaction's name in the console and in traces. Defaults to the function's name, or else the file and line of

@@ -64,7 +64,7 @@ export class Routes {
       const { incoming = service.incoming, isolation = service.isolation, independent = service.independent } = options;
       if (!incoming) {
         throw new TypeError(
-          `the route "${pattern}" would not accept transactions; give it incoming: "accept", or remove it`,
+          `the route "${pattern}" would not accept transactions; give it incoming: "require", or remove it`,
         );
       }
       this.#named.push({

@@ -271,7 +271,7 @@ export class Service {
 
 function takesNoPart({ method, effectiveMethod = method, path }: RequestHead): IncomingRequest {
   const advice =
-    'list it in the routes option with incoming: "accept", or call it as outside work if it may commit independently';
+    'list it in the routes option with incoming: "require", or call it as outside work if it may commit independently';
   return answered(refusal(`${effectiveMethod} ${path} does not accept transactions; ${advice}`));
 }
 

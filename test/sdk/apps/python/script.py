@@ -367,7 +367,7 @@ class Scope:
             self.report["runs"] += 1
             await scope.run(step.get("steps"))
 
-        options = {name: step.get(name) for name in ("id", "name", "max_retries")}
+        options = {name: step[name] for name in ("id", "name", "max_retries") if name in step}
         options |= {"isolation": LEVELS.get(step.get("isolation")), "hold": bool(step.get("hold"))}
         options["one_phase_commit"] = bool(step.get("one_phase"))
         call = self.call_client(step, "run", function(work), **options)

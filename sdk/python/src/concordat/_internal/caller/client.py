@@ -89,7 +89,7 @@ class Client:
         *,
         id: str | None = None,
         name: str | None = None,
-        max_retries: int | None = None,
+        max_retries: int | None = 0,
         hold: bool = False,
         one_phase_commit: bool = False,
         isolation: Isolation | None = None,
@@ -98,7 +98,7 @@ class Client:
     ) -> Result[T]:
         """Run a function in a transaction, and commit unless it raises. If a transaction is active, join it.
 
-        The function is retried after a conflict, so use ``after_commit`` for side effects such as sending email.
+        Only the databases roll back, so use ``after_commit`` for side effects such as sending email.
 
         Args:
             function: Called without arguments. It must begin and commit its own local transactions.
@@ -107,7 +107,9 @@ class Client:
             name: Groups similar transactions. After a suspected deadlock, transactions with the same name temporarily
                 use a short lock timeout, so that further deadlocks end sooner. Defaults to the function's name, or a
                 lambda's file and line.
-            max_retries: The maximum number of retries. 0 disables retries, and None retries until the deadline.
+            max_retries: How often the function may run again after a conflict. None retries until the deadline. A retry
+                repeats the side effects of the function and of the handlers that it calls. Without retries, a statement
+                waits for a lock for a quarter to a half of ``timeout``, and then raises ConflictError.
             hold: Let services keep their database transactions open between calls, so that the function can call a
                 service several times and read its own writes. Concurrent calls are sent one at a time.
             one_phase_commit: If the run used only one SQLAlchemy engine or Django alias, commit directly in that
@@ -157,7 +159,7 @@ class Client:
         *,
         id: str | None = None,
         name: str | None = None,
-        max_retries: int | None = None,
+        max_retries: int | None = 0,
         hold: bool = False,
         one_phase_commit: bool = False,
         isolation: Isolation | None = None,
@@ -240,9 +242,7 @@ def transaction(
 ) -> Callable[..., Any]:
     """Decorate a sync or async function so that each call runs in a transaction. See ``Client.run`` for the options.
 
-    Unlike ``Client.run``, the decorator does not retry unless you set ``max_retries``, because existing code may not be
-    safe to run twice. Without retries, the lock timeout is between a quarter and half of ``timeout``. A statement that
-    cannot get a lock within that time raises ConflictError. ``client`` defaults to ``default_client()``.
+    ``client`` defaults to ``default_client()``.
     """
 
     def decorate(function: Callable[..., Any]) -> Callable[..., Any]:

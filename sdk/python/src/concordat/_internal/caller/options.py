@@ -45,7 +45,7 @@ class Options:
 
     id: str | None = None
     name: str = ""
-    max_retries: int | None = None
+    max_retries: int | None = None  # the default is for ``submit``, which has no function to repeat
     hold: bool = False
     one_phase_commit: bool = False
     isolation: Isolation | None = None

@@ -208,7 +208,10 @@ class Transaction:
                 await self._committer.await_unused(self._chosen_id)  # returns normally if the id is still unused
         if not self._attempts.may_retry:
             retries = self._attempts.retries
-            advice = f"if the function can safely run again, raise the max_retries option, which is {retries}"
+            advice = (
+                f"if the function can safely run again, raise the max_retries option, which is {retries}. "
+                "A retry repeats the side effects of the function and of the handlers that it calls"
+            )
             _extend_message(error, advice)
         raise error
 

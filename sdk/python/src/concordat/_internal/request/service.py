@@ -71,7 +71,7 @@ def _installed_twice(outer: IncomingRequest) -> Reply:
 def _takes_no_part(method: str, path: str) -> str:
     return (
         f"{method} {normalize(path)} does not accept transactions: list it in the routes option with "
-        "incoming='accept', or call it as outside work if it may commit independently"
+        "incoming='require', or call it as outside work if it may commit independently"
     )
 
 
@@ -131,7 +131,7 @@ class Service:
             entry = RouteEntry(self._default.options | route)
             if not entry.incoming:
                 raise ValueError(
-                    f"the route {pattern!r} would not accept transactions: give it incoming='accept', or remove it"
+                    f"the route {pattern!r} would not accept transactions: give it incoming='require', or remove it"
                 )
             self._routes.append((match[1], re.compile(translate(normalize(match[2]))), entry))
 

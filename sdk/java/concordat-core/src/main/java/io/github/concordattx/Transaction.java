@@ -89,8 +89,9 @@ public final class Transaction {
     }
 
     /**
-     * Limits the number of retries after a conflict. Zero disables retries. By default, the transaction retries until
-     * its deadline.
+     * Lets the function run again after a conflict, up to {@code limit} times. By default it runs only once, because a
+     * retry repeats the side effects of the function and of the handlers that it calls. With {@link Integer#MAX_VALUE},
+     * the transaction retries until its deadline.
      */
     public Transaction maxRetries(int limit) {
         if (limit < 0) {
@@ -224,8 +225,8 @@ public final class Transaction {
 
     /**
      * Runs a function and atomically commits its work in wrapped data sources and in the services that it called. If
-     * the function throws, everything is rolled back. <b>The function runs again after a conflict</b>, so defer other
-     * side effects with {@link Concordat#afterCommit}.
+     * the function throws, everything is rolled back. The function runs again after a conflict only if
+     * {@link #maxRetries} allows that. Defer other side effects with {@link Concordat#afterCommit}.
      *
      * <p>If a run is already active, the function joins it and nothing commits until the outermost function returns. A
      * nested function cannot have its own id, and all other options except {@link #isolation} are ignored. If a nested

@@ -55,7 +55,8 @@ class OnePhaseTest {
         node.start();
 
         String url = "http://127.0.0.1:" + node.getAddress().getPort();
-        transaction = Concordat.builder().nodes(List.of(url)).build().transaction();
+        Concordat client = Concordat.builder().nodes(List.of(url)).build();
+        transaction = client.transaction().maxRetries(10);
         transaction = transaction.onePhaseCommit(true);
     }
 

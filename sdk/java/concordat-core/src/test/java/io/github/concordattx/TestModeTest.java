@@ -48,13 +48,13 @@ class TestModeTest {
     void aForcedRetryRepeatsOnlyTheSideEffects() throws SQLException {
         List<String> events = new ArrayList<>();
         mode.forceRetry(true);
-        transaction.run(() -> {
+        transaction.maxRetries(1).run(() -> {
             events.add("run");
             execute("INSERT INTO t VALUES (1)");
             Concordat.addPayload("kv", "{\"n\": [1.50, null, \"a\"]}");
             Concordat.afterCommit(() -> events.add("commit"));
         });
-        transaction.maxRetries(0).run(() -> events.add("once"));
+        transaction.run(() -> events.add("once"));
 
         assertThat(events).containsExactly("run", "run", "commit", "once");
         assertThat(rows()).containsExactly("1");
@@ -64,7 +64,8 @@ class TestModeTest {
     @Test
     void aRunSurvivesAPauseInADebugger() throws SQLException {
         mode.forceRetry(true);
-        transaction.timeout(Duration.ofMillis(1)).deadline(Duration.ofMillis(1)).run(() -> {
+        Duration instant = Duration.ofMillis(1);
+        transaction.maxRetries(1).timeout(instant).deadline(instant).run(() -> {
             Timers.sleep(5);
             execute("INSERT INTO t VALUES (1)");
         });

@@ -15,7 +15,8 @@ import java.util.function.Function;
  * <pre>{@code
  * ManagedChannel orders = channelBuilder.intercept(ConcordatGrpc.clientInterceptor()).build();
  *
- * ConcordatGrpc grpc = new ConcordatGrpc(service, path -> path.startsWith("/shop.Orders/") ? Route.ACCEPT : null);
+ * Route required = Route.ACCEPT.withIncoming(Route.Incoming.REQUIRE);
+ * ConcordatGrpc grpc = new ConcordatGrpc(service, path -> path.startsWith("/shop.Orders/") ? required : null);
  * Server server = serverBuilder.addService(grpc.holdsService()).intercept(grpc.serverInterceptor()).build();
  * }</pre>
  *

@@ -408,7 +408,7 @@ class ConcordatAutoConfigurationTest {
     void aRouteWithoutIncomingIsRejected() {
         runner.withPropertyValues("concordat.routes[0].paths=/seats")
                 .run(context -> assertThatThrownBy(() -> callInTransaction(context.getBean(ConcordatProperties.class)))
-                        .hasMessageContaining("incoming=accept"));
+                        .hasMessageContaining("incoming=require"));
     }
 
     /** Returns the receipts header. */

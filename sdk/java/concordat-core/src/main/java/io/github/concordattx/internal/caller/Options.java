@@ -14,8 +14,7 @@ public record Options(
         Isolation isolation,
         boolean hold,
         boolean onePhaseCommit) {
-    public static final Options DEFAULT =
-            new Options(null, null, 10_000, 30_000, Integer.MAX_VALUE, Isolation.DEFAULT, false, false);
+    public static final Options DEFAULT = new Options(null, null, 10_000, 30_000, 0, Isolation.DEFAULT, false, false);
 
     /** Returns whether the transaction must be serializable across databases (L17). */
     public boolean isSerializable() {

@@ -142,7 +142,8 @@ final class Retry {
                 throw last; // Do not suggest more retries: this error usually recurs, and includes its own advice.
             }
             if (!mayRetry) {
-                String limit = "maxRetries is " + maxRetries + "; raise it if the function can safely run again";
+                String limit = "maxRetries is " + maxRetries + "; raise it if the function can safely run again."
+                        + " A retry repeats the side effects of the function and of the handlers that it calls";
                 last.setNote("It was not retried, because " + obstacle.orElse(limit));
             }
             throw last;

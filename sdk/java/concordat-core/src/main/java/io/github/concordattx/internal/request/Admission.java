@@ -223,7 +223,7 @@ public final class Admission {
 
     private static Answered takesNoPart(String method, String path) {
         return refuse(method + " " + path
-                + " does not accept transactions. List it in concordat.routes with incoming=accept (without Spring, in"
+                + " does not accept transactions. List it in concordat.routes with incoming=require (without Spring, in"
                 + " the routes of ConcordatFilter, ConcordatDubbo or ConcordatGrpc), or call it as outside work if it"
                 + " may commit independently");
     }

@@ -116,7 +116,7 @@ public record ConcordatProperties(
             Assert.state(
                     incoming != null || defaults.incoming() != null,
                     () -> "the entry of concordat.routes for " + path
-                            + " would not accept transactions; give it incoming=accept, or remove it");
+                            + " would not accept transactions; give it incoming=require, or remove it");
             return new Route(
                     Objects.requireNonNullElse(incoming, defaults.incoming()),
                     Objects.requireNonNullElse(isolation, defaults.isolation()),
