@@ -25,10 +25,10 @@ func (c Config) resolve() (Config, error) {
 	if len(c.Nodes) == 0 {
 		c.Nodes = []string{variable("CONCORDAT_HTTP_NODES")}
 	}
-	c.Token = strings.TrimSpace(c.Token)
+	c.Token = wire.TrimSecret(c.Token)
 	if c.Credentials == "" {
 		c.Credentials = variable("CONCORDAT_CREDENTIALS")
-		c.Token = cmp.Or(c.Token, variable("CONCORDAT_TOKEN"))
+		c.Token = cmp.Or(c.Token, wire.TrimSecret(os.Getenv("CONCORDAT_TOKEN")))
 	}
 	c.CA = cmp.Or(c.CA, variable("CONCORDAT_CA"))
 

@@ -61,7 +61,7 @@ func LoadKeys(given []string) (Keys, error) {
 
 	var keys Keys
 	for i, key := range given {
-		key = strings.TrimSpace(key)
+		key = TrimSecret(key)
 		if len(key) < minKeyLength || strings.ContainsFunc(key, func(c rune) bool { return c < ' ' || c > '~' || c == ',' }) {
 			return nil, fmt.Errorf("concordat: key %d of SigningKeys or %s must be at least %d printable ASCII characters without a comma; "+
 				"create one with 'openssl rand -hex 32'", i+1, KeysVariable, minKeyLength)
@@ -258,3 +258,6 @@ func WithoutRun(headers http.Header) http.Header {
 	headers.Del(RunName)
 	return headers
 }
+
+// TrimSecret removes what a token or a key brings along from a file: white space, and a byte order mark.
+func TrimSecret(text string) string { return strings.TrimSpace(strings.TrimPrefix(text, "\ufeff")) }

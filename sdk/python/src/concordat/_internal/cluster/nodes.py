@@ -92,7 +92,7 @@ class Node:
         self.url = self._address.geturl().rstrip("/")
         if self._address.scheme not in ("http", "https") or not _HOST_AND_PORT.fullmatch(self._address.netloc):
             raise ValueError(f"the node {url!r} is not a URL such as https://HOST:7201")
-        token = token and token.strip()
+        token = token and token.removeprefix("\ufeff").strip()
         if token and self._address.scheme == "http":
             raise ValueError(f"{url} would receive the token without encryption: use https://, or remove the token")
         if token and not re.fullmatch("[!-~]+", token):  # the error of http.client would quote it

@@ -45,7 +45,7 @@ def load_keys(keys: Sequence[str] | None) -> list[str]:
         variable = os.environ.get(KEYS_VARIABLE, "").strip()
         keys = variable.split(",") if variable else []
 
-    keys = [key.strip() for key in keys]
+    keys = [key.removeprefix("\ufeff").strip() for key in keys]
     if not all(re.fullmatch("[ -~]{32,}", key) for key in keys):
         raise ValueError(f"each key in {KEYS_VARIABLE} or signing_keys must be at least 32 printable ASCII characters")
     return [Secret(key) for key in keys]

@@ -329,7 +329,8 @@ public final class Concordat {
 
         /** Sets a bearer token to use instead of a client certificate. */
         public Builder token(String value) {
-            token = value == null || value.isBlank() ? null : value.strip();
+            String trimmed = value == null ? "" : value.replace("\uFEFF", "").strip();
+            token = trimmed.isEmpty() ? null : trimmed;
             return this;
         }
 

@@ -25,7 +25,7 @@ public final class Keys {
             return new Keys(List.of());
         }
         return new Keys(Arrays.stream(text.split(",", -1))
-                .map(String::strip)
+                .map(key -> key.replace("\uFEFF", "").strip())
                 .map(Key::new)
                 .toList());
     }
