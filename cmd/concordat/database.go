@@ -155,6 +155,9 @@ func (s *databaseSetup) run(ctx context.Context, admin schema.Admin) error {
 	if err := admin.Apply(ctx, plan); err != nil {
 		return err
 	}
+	if plan.From > 0 && plan.From < plan.To {
+		fmt.Fprint(s.stderr, line("Migrated the schema from version %d to %d.", plan.From, plan.To))
+	}
 	password := "that it already had"
 	if plan.CreatesAgent {
 		password = "in " + s.passwordFile

@@ -182,6 +182,19 @@ func TestSetupAfterAPartialDump(t *testing.T) {
 }
 
 // With sql_safe_updates, the server refuses an UPDATE or DELETE that uses no key.
+// The agent's advice for the same error, followed here, would give the application the agent's privileges.
+func TestSetupWithTheApplicationsDSNAdvisesAnAdministrator(t *testing.T) {
+	onBoth(t, func(d *database) {
+		must(d, d.setup())
+		d.adminUser = d.name
+		err := d.setup()
+		d.mentions(err, "use the DSN of")
+		if strings.Contains(fmt.Sprint(err), "--agent-user") {
+			d.Error(err)
+		}
+	})
+}
+
 func TestServerWithSafeUpdates(t *testing.T) {
 	d := newMySQL(t)
 	d.do(d.root, "SET GLOBAL sql_safe_updates = 1")

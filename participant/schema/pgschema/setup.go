@@ -300,6 +300,9 @@ WHERE pg_has_role($1::name, g.oid, 'MEMBER') AND g.rolname <> $1 AND NOT starts_
 // planSchema creates or upgrades the schema as its owner, and gives the agent access to it.
 func (p *planner) planSchema(ctx context.Context) error {
 	state, err := p.Inspect(ctx)
+	if errors.Is(err, schema.ErrNotSetUp) { // its advice is for an agent, and would make this role one
+		err = fmt.Errorf("%s may not read the schema concordat: use the DSN of a superuser, or of the role that ran the first setup", p.self)
+	}
 	p.Require(err == nil, "%w", err)
 	pending, err := p.source.Pending(state.Installed)
 	p.Require(err == nil, "%w", err)
