@@ -4,12 +4,15 @@ import asyncio
 import subprocess
 import sys
 import threading
+from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 import sqlalchemy
-from sqlalchemy.ext.asyncio import create_async_engine
-from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, relationship
+from sqlalchemy.orm.attributes import flag_modified
 from support import handle, signed
 
 import concordat.sqlalchemy
@@ -160,3 +163,89 @@ def test_a_declared_commit_listener_may_refer_to_any_data(tmp_path: Path) -> Non
     sqlalchemy.event.listen(shop.session, "after_commit", lambda session: setattr(mailer, "connected", True))
     concordat.transaction(shop.order)(1)
     assert shop.announced == [1]
+
+
+class Member(Base):
+    __tablename__ = "members"
+    id: Mapped[int] = mapped_column(primary_key=True)
+    miles: Mapped[int]
+    trips: Mapped[list["Trip"]] = relationship()
+
+
+class Trip(Base):
+    __tablename__ = "trips"
+    id: Mapped[int] = mapped_column(primary_key=True)
+    member: Mapped[int | None] = mapped_column(sqlalchemy.ForeignKey("members.id"))
+
+
+@pytest.fixture
+def session(tmp_path: Path) -> Iterator[Session]:
+    """A session whose transaction has loaded a member, as a FastAPI dependency or Flask-Login does."""
+    engine = sqlalchemy.create_engine(f"sqlite:///{tmp_path}/club", poolclass=sqlalchemy.NullPool)
+    Base.metadata.create_all(engine)
+    with concordat.testing.enable(), Session(concordat.sqlalchemy.wrap(engine), expire_on_commit=False) as session:
+        session.add(member := Member(id=1, miles=500, trips=[Trip(id=1)]))
+        session.commit()
+        session.info["member"] = session.scalars(sqlalchemy.select(Member)).one()
+        assert member.trips
+        yield session
+
+
+CHANGES: dict[str, Callable[[Session, Member], object]] = {
+    "assignment": lambda session, member: setattr(member, "miles", 380),
+    "removal from a collection": lambda session, member: member.trips.clear(),
+    "flag_modified": lambda session, member: flag_modified(member, "miles"),
+    "deletion": lambda session, member: session.delete(member),
+}
+
+
+@pytest.mark.parametrize("change", CHANGES)
+def test_a_change_to_an_object_from_before_the_run_is_refused(change: str, session: Session) -> None:
+    @concordat.transaction
+    def book() -> None:
+        with suppress(concordat.Error):
+            CHANGES[change](session, session.info["member"])
+
+    with pytest.raises(concordat.RollbackOnlyError, match=r"Member at .*test_sqlalchemy.py:\d+ .* load it inside"):
+        book()
+    session.commit()
+    assert session.execute(sqlalchemy.select(Member.miles, Trip.id).join(Trip)).one() == (500, 1)
+
+
+def test_a_change_to_an_older_object_of_an_async_session_is_refused() -> None:
+    async def handler() -> None:
+        async with AsyncSession() as session:
+            session.add(member := Member(id=1, miles=500))
+
+            @concordat.transaction
+            async def book() -> None:
+                member.miles -= 120
+
+            with pytest.raises(concordat.RollbackOnlyError, match="load it inside"):
+                await book()
+            assert member.miles == 500
+
+    with concordat.testing.enable():
+        asyncio.run(handler())
+
+
+def test_an_older_object_may_be_read_and_changed_in_ways_that_do_not_escape(session: Session) -> None:
+    member = session.info["member"]
+
+    @concordat.transaction
+    def load_again() -> None:
+        with Session(session.bind) as own, own.begin():
+            own.get_one(Member, member.id).miles = member.miles - 120
+        with concordat.outside():
+            member.trips.clear()
+
+    @concordat.transaction
+    def continue_after_a_commit() -> None:
+        member.miles -= 20
+        session.commit()
+
+    load_again()
+    session.commit()
+    session.expire_all()
+    continue_after_a_commit()
+    assert (member.miles, member.trips) == (360, [])

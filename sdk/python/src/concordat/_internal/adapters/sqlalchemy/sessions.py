@@ -8,6 +8,7 @@ objects whose rows were rolled back.
 
 from __future__ import annotations
 
+import functools
 import weakref
 from typing import Any
 
@@ -20,6 +21,8 @@ from ...localtx.transaction import LEFT_OPEN
 from ...log import logger
 from ...request.context import current
 from ...request.request import Request
+from .. import versions
+from ..call_site import call_site
 from ..dbapi import Cursor
 from . import ordinary
 from .engines import PooledConnection, wrapped_database
@@ -175,6 +178,35 @@ def _refuse_older(request: Request, session: Session) -> _Sessions:
     if session not in sessions.begun:
         raise request.state.forbid(f"this session's transaction is older than the run: {_OLDER}")
     return sessions
+
+
+def _refuse_older_objects(owner: type, method: str, state_position: int) -> None:
+    """Make a method fail the run before it changes an object whose session would commit the change separately.
+
+    No event announces a deletion before the flush. Attribute events would need several listeners on every mapped
+    attribute, and those would run outside transactions too.
+    """
+    original = getattr(owner, method, None)
+    if not original:
+        raise RuntimeError(f"{versions.needs('sqlalchemy')}, which lacks {[method]}")
+
+    @functools.wraps(original)
+    def checked(*args: Any, **options: Any) -> Any:
+        if request := current():
+            state = args[state_position]
+            if (session := state.session) and session.in_transaction() and session not in _sessions(request).begun:
+                raise request.state.forbid(
+                    f"the change to this {state.class_.__name__} at {call_site()} would commit outside the run, "
+                    "because its session's transaction is older: load it inside the transaction function with a new "
+                    "session, or commit its session before the function"
+                )
+        return original(*args, **options)
+
+    setattr(owner, method, checked)
+
+
+_refuse_older_objects(InstanceState, "_modified_event", state_position=0)
+_refuse_older_objects(Session, "_delete_impl", state_position=1)
 
 
 @event.listens_for(Session, "before_flush")
