@@ -27,7 +27,15 @@ from aiohttp import (
 )
 
 import concordat
-from concordat.adapters import RECEIPTS_HEADER, TRANSACTION_HEADER, Answer, OutgoingCall, Transmission, register_client
+from concordat.adapters import (
+    RECEIPTS_HEADER,
+    TRANSACTION_HEADER,
+    Answer,
+    OutgoingCall,
+    Transmission,
+    check_handover,
+    register_client,
+)
 
 
 async def _begin_call(session: ClientSession, context: SimpleNamespace, event: object) -> None:
@@ -52,6 +60,8 @@ calls.on_request_exception.append(_end_call)
 
 async def join_transaction(request: ClientRequest, handler: ClientHandlerType) -> ClientResponse:
     if not concordat.in_transaction():
+        check_handover()
+
         # A handler may have copied this header from its incoming request. Forwarding it would make the called service
         # prepare work that is never committed.
         request.headers.popall(TRANSACTION_HEADER, None)

@@ -42,7 +42,7 @@ def test_a_worker_that_an_ordinary_request_started_does_not_hide_a_lost_context(
         executor.submit(int).result()
 
     with pytest.raises(concordat.NoTransactionError, match="strict"):
-        concordat.Client().run(lambda: executor.submit(lambda: engine.connect().close()).result())
+        executor.submit(lambda: engine.connect().close()).result()
 
 
 # Before Python 3.14, the variable has no effect, so the program sets the flag itself.

@@ -6,13 +6,15 @@ Middleware for a web framework calls ``Service.check_key`` and ``Service.check_h
 every request, it calls ``Service.begin`` and then ``hide_header``.
 
 An HTTP client adapter creates an ``OutgoingCall`` for every call made while ``concordat.in_transaction()`` is true.
-Outside a transaction, the adapter must remove any TRANSACTION_HEADER that the application has copied into the request,
-because the service would prepare work that is never committed. See examples/aiohttp_client.py.
+Outside a transaction, the adapter calls ``check_handover``. It must also remove any TRANSACTION_HEADER that the
+application has copied into the request, because the service would prepare work that is never committed. See
+examples/aiohttp_client.py.
 """
 
 from ._internal.hold.exchange import Answer, Transmission
 from ._internal.request.arrival import Arrival, hide_header
 from ._internal.request.call import OutgoingCall, register_client
+from ._internal.request.handover import check_handover
 from ._internal.request.incoming import IncomingRequest, add_background_task, must_send, report_exception
 from ._internal.request.route import Route, ServiceOptions
 from ._internal.request.service import Service
@@ -32,6 +34,7 @@ __all__ = [
     "ServiceOptions",
     "Transmission",
     "add_background_task",
+    "check_handover",
     "hide_header",
     "must_send",
     "register_client",

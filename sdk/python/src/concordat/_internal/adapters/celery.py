@@ -13,6 +13,7 @@ import importlib
 from typing import Any
 
 from ..request.context import current
+from ..request.handover import check_handover
 from ..wire.errors import JOB_ADVICE
 
 _Celery = importlib.import_module("celery").Celery
@@ -26,6 +27,7 @@ def _send_outside_runs(*args: Any, **options: Any) -> Any:
             "a Celery task would start before the global commit, and also after a rollback; Django's delay_on_commit "
             f"waits for the global commit, as an after-commit callback does. {JOB_ADVICE}"
         )
+    check_handover()
     return _send_task(*args, **options)
 
 

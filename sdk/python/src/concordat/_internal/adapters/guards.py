@@ -11,6 +11,7 @@ import sys
 from contextlib import suppress
 
 from ..wire.errors import Error
+from . import threads  # noqa: F401 (installed at once, because an application may keep a reference to ``submit``)
 
 _SQLALCHEMY, _CELERY = f"{__package__}.sqlalchemy.sessions", f"{__package__}.celery"
 

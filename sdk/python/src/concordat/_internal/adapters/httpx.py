@@ -17,6 +17,7 @@ from typing import Any, TypeVar
 from ..hold.exchange import Answer, Transmission
 from ..request.call import OutgoingCall, register_client
 from ..request.context import in_transaction
+from ..request.handover import check_handover
 from ..wire.errors import Error
 from ..wire.signing import RECEIPTS_HEADER, TRANSACTION_HEADER
 from .overrides import overridden, override
@@ -49,6 +50,7 @@ def _as_one_call(client: Any) -> Any:
     """Wrap the client's ``send`` method, so that a request and its redirects form one OutgoingCall."""
 
     def call() -> AbstractContextManager[object]:
+        check_handover()
         return OutgoingCall() if in_transaction() else nullcontext()
 
     send = overridden(client, "send")

@@ -20,6 +20,7 @@ from urllib3.exceptions import ConnectTimeoutError, NewConnectionError
 from ..hold.exchange import Answer, Transmission
 from ..request.call import OutgoingCall, register_client
 from ..request.context import in_transaction
+from ..request.handover import check_handover
 from ..wire.signing import RECEIPTS_HEADER, TRANSACTION_HEADER
 from .overrides import overridden, override
 
@@ -42,6 +43,8 @@ def wrap(session: SessionT) -> SessionT:
         return _Adapter(adapter) if in_transaction() and not isinstance(adapter, _Adapter) else adapter
 
     def send_without_copied_header(request: requests.PreparedRequest, **options: Any) -> requests.Response:
+        check_handover()
+
         # Remove any transaction header copied from an incoming request. Outside a run, it would make the called service
         # prepare work that is never committed. Inside a run, the adapter adds a fresh one.
         request.headers.pop(TRANSACTION_HEADER, None)

@@ -19,6 +19,7 @@ from ..cluster.credentials import StrPath, check_files
 from ..cluster.nodes import Node
 from ..request import testmode
 from ..request.context import current
+from ..request.handover import check_handover
 from ..request.request import Request
 from ..request.serializable import NESTED_REFUSAL
 from ..runtime import Asyncio, Runtime, Threads, drive
@@ -294,6 +295,7 @@ def _run(client: Client | None, options: Options, function: Callable[[], Any]) -
     if request := current():  # joining an active transaction needs no client
         return Result(drive(_join(request, Threads(), options, function)), request.id)
 
+    check_handover()
     begun = _begin(client, Threads(), options)
     return begun.complete(begun.run(function))
 
@@ -302,6 +304,7 @@ async def _arun(client: Client | None, options: Options, function: Callable[[], 
     if request := current():
         return Result(await _join(request, Asyncio(), options, function), request.id)
 
+    check_handover()
     begun = _begin(client, Asyncio(), options)
     return await begun.acomplete(begun.run(function))
 

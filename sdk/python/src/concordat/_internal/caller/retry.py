@@ -19,6 +19,7 @@ from typing import Any, NoReturn, TypeVar
 from ..context import Bound, context
 from ..log import logger
 from ..request.context import current
+from ..request.handover import check_handover
 from ..request.warnings import MANY_SUBTRANSACTIONS, Warnings
 from ..runtime import MAX_PAUSE, Step, drive
 from ..wire.errors import (
@@ -154,6 +155,7 @@ class Transaction:
         return await self._committer.get(id)
 
     async def submit(self, payloads: Mapping[str, object]) -> Result[None]:
+        check_handover()
         if request := current():
             raise Error(
                 "Submit inside a run would commit independently: use add_payload, or concordat.outside() if it may "

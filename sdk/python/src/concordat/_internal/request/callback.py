@@ -15,6 +15,7 @@ from ..localtx.scope import entered_scopes
 from ..log import logger
 from ..runtime import Asyncio, Callback, wait_for
 from .context import current
+from .handover import check_handover
 
 # Each ORM adapter adds a hook to this list, for use outside distributed transactions. A hook is called as
 # ``hook(callback, on_rollback)``. If the running code is inside a transaction managed by that ORM, the hook attaches
@@ -63,6 +64,7 @@ def after_commit(callback: Callable[[], object]) -> Awaitable[object] | None:
     Returns:
         The task, if an async callback was started immediately on the running event loop. Otherwise None.
     """
+    check_handover()
     if request := current():
         request.add_callback(callback, entered_scopes.get())
     elif not follow_local_transaction(callback, on_rollback=False):
@@ -80,6 +82,7 @@ def after_rollback(callback: Callable[[], object]) -> None:
     If an enclosing local transaction rolls back but the run commits, the callback runs after that commit. With no
     transaction of any kind, this function does nothing. In all other respects, it behaves like ``after_commit``.
     """
+    check_handover()
     if request := current():
         request.add_callback(callback, entered_scopes.get(), on_rollback=True)
     else:

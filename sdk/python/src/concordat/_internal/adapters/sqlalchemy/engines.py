@@ -37,6 +37,7 @@ from ...localtx.scope import Scope
 from ...localtx.transaction import LocalTransaction
 from ...request import testmode
 from ...request.context import check_strict, current
+from ...request.handover import check_handover
 from ...request.request import Request, has_wrapped
 from ...runtime import Asyncio, Runtime
 from ...wire.errors import Error
@@ -245,6 +246,7 @@ def _joining(base: type[Pool], database: _Engine, strict: bool) -> type[Pool]:
     def connect(pool: Pool) -> Any:
         if request := current():
             return _check_out(pool, database, request)
+        check_handover()
         if strict:
             check_strict()
         return base.connect(pool)

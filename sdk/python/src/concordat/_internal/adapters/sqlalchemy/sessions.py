@@ -20,6 +20,7 @@ from ...localtx.scope import Scope
 from ...localtx.transaction import LEFT_OPEN
 from ...log import logger
 from ...request.context import current
+from ...request.handover import check_handover
 from ...request.request import Request
 from .. import versions
 from ..call_site import call_site
@@ -259,8 +260,11 @@ def _refuse_undone(session: Session, state: InstanceState[Any]) -> None:
 @event.listens_for(Engine, "do_execute_no_params")
 def _refuse_bypass(cursor: object, *statement_and_context: Any) -> None:
     """Fail the run if a statement bypasses the library's cursors, because it would commit outside the branch."""
+    if isinstance(cursor, Cursor):
+        return
     request = current()
-    if not request or isinstance(cursor, Cursor):
+    if not request:
+        check_handover()
         return
 
     connection: Connection = statement_and_context[-1].root_connection
