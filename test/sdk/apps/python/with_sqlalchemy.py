@@ -238,6 +238,17 @@ class Database:
         async with entered(self.other.begin()) as connection:
             await done(connection.execute(raw(step)))
 
+    async def unwrapped_driver(self, scope, step):
+        """Run SQL on a connection that the application has opened with the driver."""
+        async with entered(self.other.connect()) as connection:
+            if self.asynchronous:
+                driver = await connection.run_sync(lambda each: each.connection.driver_connection)
+            else:
+                driver = connection.connection.driver_connection
+            await done((driver if hasattr(driver, "execute") else await done(driver.cursor())).execute(step["sql"]))
+            if hasattr(driver, "commit"):
+                await done(driver.commit())
+
     async def driver(self, scope, step):
         """Run SQL on the driver's own connection."""
         async with entered(self.engines[step["db"]].connect()) as connection:

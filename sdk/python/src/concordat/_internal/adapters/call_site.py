@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import sys
 
-_LIBRARIES = sys.stdlib_module_names | {"concordat", "sqlalchemy"}
+_LIBRARIES = sys.stdlib_module_names | {"concordat", "sqlalchemy", "psycopg", "asyncpg", "pymysql", "aiomysql"}
 
 
 def call_site() -> str:

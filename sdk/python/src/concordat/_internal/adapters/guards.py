@@ -12,6 +12,7 @@ from contextlib import suppress
 
 from ..wire.errors import Error
 from . import threads  # noqa: F401 (installed at once, because an application may keep a reference to ``submit``)
+from .drivers import guard_drivers
 
 _SQLALCHEMY, _CELERY = f"{__package__}.sqlalchemy.sessions", f"{__package__}.celery"
 
@@ -19,8 +20,9 @@ _SQLALCHEMY, _CELERY = f"{__package__}.sqlalchemy.sessions", f"{__package__}.cel
 def install_guards() -> None:
     """Install guards for the frameworks that the application has imported so far.
 
-    Each guard is a module that installs itself when it is imported.
+    A framework's guard is a module that installs itself when it is imported.
     """
+    guard_drivers()
     if "sqlalchemy" in sys.modules and _SQLALCHEMY not in sys.modules:
         with suppress(ImportError):  # the installed SQLAlchemy is too old
             importlib.import_module(_SQLALCHEMY)

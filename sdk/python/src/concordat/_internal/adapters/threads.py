@@ -31,7 +31,7 @@ def _new_mark(is_task: bool) -> Handover | None:
     if not request:
         return active_handover()
     # An event loop's timers can keep the context of a request long after it has ended.
-    return None if request.state.ended else Handover(request.state, call_site(), outlasts_request=is_task)
+    return None if request.state.ended else Handover(request, call_site(), outlasts_request=is_task)
 
 
 @functools.wraps(_start)

@@ -12,17 +12,17 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any
 
-from ..branch.state import RunState
 from ..context import context
 from ..log import logger
 from ..wire.errors import JOB_ADVICE, NoTransactionError
+from .request import Request
 
 
 @dataclass(frozen=True)
 class Handover:
     """The mark on a thread, or on an executor's task, that a request has started."""
 
-    state: RunState
+    request: Request
     call_site: str
     # A task belongs to its request for good. A thread may be a worker that goes on to serve others, so its mark lasts
     # only as long as the request.
@@ -48,7 +48,7 @@ def active_handover() -> Handover | None:
         return None
 
     mark, thread = marked
-    has_expired = mark.state.ended and not mark.outlasts_request
+    has_expired = mark.request.state.ended and not mark.outlasts_request
     return mark if thread is threading.current_thread() and not has_expired else None
 
 
@@ -62,9 +62,9 @@ def check_handover() -> None:
         f"this work was handed to another thread at {mark.call_site} without its transaction, and would commit outside "
         f"it: start it with asyncio.to_thread or contextvars.copy_context().run, and wait for it. {JOB_ADVICE}"
     )
-    with mark.state.mutex:
-        if not mark.state.ended:
-            raise mark.state.forbid(message)
+    with mark.request.state.mutex:
+        if not mark.request.state.ended:
+            raise mark.request.state.forbid(message)
 
-    logger.error("transaction %s: %s", mark.state.id, message)  # nobody may ever look at the task's result
-    raise NoTransactionError(message, mark.state.id)
+    logger.error("transaction %s: %s", mark.request.id, message)  # nobody may ever look at the task's result
+    raise NoTransactionError(message, mark.request.id)

@@ -48,7 +48,7 @@ from ...request.context import check_strict, current
 from ...request.handover import check_handover
 from ...request.request import Request, callback_decorators, has_wrapped
 from ...runtime import Callback, thread_cleanups
-from .. import versions
+from .. import drivers, versions
 from ..dbapi import Connection
 from ..overrides import overridden
 from .callbacks import with_request_settings
@@ -63,6 +63,7 @@ _ROLLBACK_IS_WANTED = "rollback_is_wanted"
 def install() -> None:
     """Patch Django's existing and future database wrappers, and register this adapter's hooks with the library."""
     has_wrapped.set()
+    drivers.exemptions.append(_belongs_to_excluded_alias)
     create = overridden(connections, "create_connection")
     vars(connections)["create_connection"] = lambda alias: _extend(create(alias))
     for wrapper in connections.all(initialized_only=True) if settings.configured else ():
@@ -90,6 +91,12 @@ def check_databases() -> None:
 
         if database.dialect is UNSUPPORTED and not testmode.active:
             raise ImproperlyConfigured(_refusal(alias))
+
+
+def _belongs_to_excluded_alias(request: Request, driver: object) -> bool:
+    """Return whether a driver's connection is that of a database with the option OUTSIDE."""
+    wrappers: Sequence[Any] = connections.all(initialized_only=True) if settings.configured else []
+    return any(not isinstance(wrapper, _Mixin) and wrapper.connection is driver for wrapper in wrappers)
 
 
 def _refusal(alias: str) -> str:

@@ -22,7 +22,7 @@ from ...log import logger
 from ...request.context import current
 from ...request.handover import check_handover
 from ...request.request import Request
-from .. import versions
+from .. import drivers, versions
 from ..call_site import call_site
 from ..dbapi import Cursor
 from . import ordinary
@@ -65,6 +65,10 @@ class _Sessions:
             query(connection.connection, "SAVEPOINT concordat_run")
             self._test_connections.add(connection)
         return connection in self._test_connections
+
+    def has_joined_test(self, driver: object) -> bool:
+        """Return whether a driver's connection is one that ``join_test`` has accepted."""
+        return any(connection.connection.driver_connection is driver for connection in self._test_connections)
 
     def check(self) -> None:
         """Fail the run if a session has unflushed changes, which could later commit outside the transaction."""
@@ -128,6 +132,9 @@ def _sessions(request: Request) -> _Sessions:
     with request.state.mutex:
         sessions: _Sessions = request.storage.get(Session) or request.storage.setdefault(Session, _Sessions(request))
     return sessions
+
+
+drivers.exemptions.append(lambda request, driver: request.in_test_mode and _sessions(request).has_joined_test(driver))
 
 
 def _innermost(session: Session) -> SessionTransaction | None:

@@ -29,6 +29,10 @@ _POSTGRES_CONTROL = re.compile(r"(end|abort|prepare transaction|(close|reset|dis
 _READ = re.compile(r"(\( )*(select|show|with|values|table) ")
 _QUERY = re.compile(r"(\( )*(select|with|values|table) ")
 _WRITING_CLAUSE = re.compile(r" (insert|update|delete|merge into|for (key )?share|in share mode) ")
+_CERTAIN_WRITE = re.compile(
+    r"(insert|update|delete|replace|merge|truncate|call|do|load data|create|alter|drop|rename|grant|revoke|refresh) "
+    r"|with .*[()] (insert into|update|delete from|merge into) |copy [^(].* from "
+)
 _OWN_WAIT = re.compile(r" (nowait|wait [0-9]+) ")
 _READS_ID = re.compile(r" (last_insert_id(?! \( [^)])|@ identity) ")
 _READS_SEQUENCE = re.compile(r" ((currval|lastval) \(|previous value for) ")
@@ -76,6 +80,15 @@ def analyze(sql: str, dialect: Dialect, parameters: object = None) -> Statement:
     return statement
 
 
+def certainly_writes(sql: str, postgres: bool) -> bool:
+    """Return whether a SQL string has a command that writes. The trait "write" also covers locks and unknown SQL."""
+    return any(_CERTAIN_WRITE.match(_outline(tokens)) for tokens in split(sql, postgres))
+
+
+def _outline(tokens: list[Token]) -> str:
+    return "".join(f"{token.keyword or '?'} " for token in tokens)
+
+
 def _analyze(sql: str, postgres: bool, parameters: object = None) -> Statement:
     statements = split(sql, postgres)
     lowered = sql.lower()
@@ -86,7 +99,7 @@ def _analyze(sql: str, postgres: bool, parameters: object = None) -> Statement:
     )
 
     for tokens in statements:
-        outline = "".join(f"{token.keyword or '?'} " for token in tokens)
+        outline = _outline(tokens)
         result.is_plain_read = result.is_plain_read and _only_queries(tokens, outline)
         savepoint = _SAVEPOINT.match(outline)
         if len(statements) == 1:
