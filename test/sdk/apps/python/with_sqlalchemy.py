@@ -240,7 +240,9 @@ class Database:
 
     async def unwrapped_driver(self, scope, step):
         """Run SQL on a connection that the application has opened with the driver."""
-        async with entered(self.other.connect()) as connection:
+        async with contextlib.AsyncExitStack() as stack:
+            with concordat.outside():  # the engine's first connection sends SQLAlchemy's own statements
+                connection = await stack.enter_async_context(entered(self.other.connect()))
             if self.asynchronous:
                 driver = await connection.run_sync(lambda each: each.connection.driver_connection)
             else:
