@@ -42,7 +42,7 @@ func init() {
 			"L2/cancellation of a handler*":                     "a servlet does not learn that its client has gone; it prepares, and the agent rolls back",
 			"cluster/a new connection uses renewed credentials": "the library reads them only when it looks for a node, because HttpClient has no hook for a new connection",
 		},
-		Cases: slices.Concat(javaCases, javaBeginCases, javaHoldCases, javaRPCCases, javaReplayCases, roundTripCases("java")),
+		Cases: slices.Concat(javaCases, javaBeginCases, javaHoldCases, javaRPCCases, javaReplayCases, javaSessionCases, roundTripCases("java")),
 	}
 }
 

@@ -57,8 +57,18 @@ final class Plain extends HttpServlet {
         sources.put("druid", new ConcordatDataSource(Main.druid("a")).withParticipant(Main.participant("a")));
     }
 
-    /** Creates a pool with properties for the driver, from a name such as "b?autosave=always". */
+    /**
+     * Creates a pool with properties for the driver, from a name such as "b?autosave=always". A name that is a JDBC URL
+     * gives a pool of one connection, with the user of "b".
+     */
     private static DataSource withProperties(String name) {
+        if (name.startsWith("jdbc:")) {
+            HikariDataSource pool = Main.pool("b");
+            pool.setJdbcUrl(name);
+            pool.setMaximumPoolSize(1);
+            return new ConcordatDataSource(pool).withParticipant(Main.participant("b"));
+        }
+
         String[] parts = name.split("[?]", 2);
         HikariDataSource pool = Main.pool(parts[0]);
         pool.setJdbcUrl(pool.getJdbcUrl() + "?" + parts[1]);

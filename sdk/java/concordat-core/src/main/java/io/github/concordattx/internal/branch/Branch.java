@@ -703,9 +703,7 @@ public final class Branch {
                 dialect.restoreSession();
             }
             inspectEndedBranch();
-            if (connection.getAutoCommit() != initialAutoCommit) {
-                connection.setAutoCommit(initialAutoCommit);
-            }
+            dialect.restoreAutoCommit(initialAutoCommit);
             reusable = !isLost(connection) && users.leaveIntendedSettings(isFinished());
         } catch (SQLException e) {
             Log.LOG.log(Level.DEBUG, "the rollback failed, so the connection is closed", e);

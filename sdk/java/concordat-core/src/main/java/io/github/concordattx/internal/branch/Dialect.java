@@ -209,6 +209,13 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
      */
     void restoreSession() throws SQLException {}
 
+    /** Returns the connection to the auto-commit mode that its driver had before the branch. */
+    void restoreAutoCommit(boolean initial) throws SQLException {
+        if (connection.getAutoCommit() != initial) {
+            connection.setAutoCommit(initial);
+        }
+    }
+
     /**
      * Rolls back an unprepared branch.
      *
@@ -432,7 +439,20 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
 
     /** Returns the value of a setting named in a {@link SqlText}, or null if it cannot be read. */
     public String setting(String name) throws SQLException {
-        return name.equals(SqlText.CATALOG) ? connection.getCatalog() : null;
+        return name.equals(SqlText.CATALOG) ? database() : null;
+    }
+
+    /** Returns the default database as the driver knows it, or null if there is none. */
+    final String database() throws SQLException {
+        return callsDatabaseSchema() ? connection.getSchema() : connection.getCatalog();
+    }
+
+    /**
+     * Returns whether the driver presents a database as a schema, as with databaseTerm=SCHEMA in Connector/J and
+     * useCatalogTerm=SCHEMA in MariaDB's driver. Otherwise, those drivers report no schema.
+     */
+    final boolean callsDatabaseSchema() throws SQLException {
+        return product == Product.MYSQL && connection.unwrap(Connection.class).getSchema() != null;
     }
 
     // Errors

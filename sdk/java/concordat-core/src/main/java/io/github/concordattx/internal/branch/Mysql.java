@@ -51,6 +51,9 @@ final class Mysql extends Dialect {
     /** Error codes that confirm a rollback: deadlock, read-only server, XA_RBROLLBACK, XA_RBTIMEOUT, XA_RBDEADLOCK. */
     static final Set<Integer> REPORTS_ROLLBACK = Set.of(1213, 1290, 1402, 1613, 1614);
 
+    /** XAER_OUTSIDE: the session is in a local transaction or, in MariaDB, merely in manual-commit mode. */
+    private static final int OUTSIDE_XA = 1400;
+
     /** The prefix that qualifies routine names with their database, such as {@code `concordat_bank`.}. */
     private String routines = "";
 
@@ -70,6 +73,11 @@ final class Mysql extends Dialect {
     /** Whether the driver may have left part of a result unread on the connection; see {@link #afterError}. */
     private boolean mayBeStreaming;
 
+    /** Whether the driver was in auto-commit mode before the branch. */
+    private boolean hadAutoCommit;
+    /** Whether the session had auto-commit off before the branch, although the driver reported it as on. */
+    private boolean autoCommitWasOffInSql;
+
     Mysql(Connection connection, Pool pool, RunState state) {
         super(Product.MYSQL, connection, pool, state);
     }
@@ -86,11 +94,23 @@ final class Mysql extends Dialect {
 
     @Override
     void begin(Isolation isolation, boolean independent) throws SQLException {
+        // Unlike MariaDB's driver, Connector/J does not notice if SQL changes the mode.
+        hadAutoCommit = connection.getAutoCommit();
+        autoCommitWasOffInSql = hadAutoCommit
+                && !connection.getMetaData().getDriverName().startsWith("MariaDB")
+                && run("SELECT @@autocommit + 0 LIMIT 1").contains("0");
+
+        // A driver in auto-commit mode assumes that no transaction is open, and may move to another session between two
+        // statements. In manual-commit mode it stays. If it loses the session and reconnects, nothing commits there.
+        if (hadAutoCommit) {
+            connection.setAutoCommit(false);
+        }
+
         // Concordat's stored routines are in a separate database that is named after the application's (for example,
         // concordat_bank for bank). Resolve the name now, because the application may switch to a tenant's database
         // later.
-        String catalog = connection.getCatalog();
-        routines = catalog == null || catalog.isEmpty() ? "" : "`concordat_" + catalog.replace("`", "``") + "`.";
+        String database = database();
+        routines = database == null || database.isEmpty() ? "" : "`concordat_" + database.replace("`", "``") + "`.";
 
         setReceipt(run(call("begin_branch", beginArguments(independent))).get(0));
         pool.onlyParticipant = receipt.participant();
@@ -187,6 +207,14 @@ final class Mysql extends Dialect {
         end();
     }
 
+    @Override
+    void restoreAutoCommit(boolean initial) throws SQLException {
+        super.restoreAutoCommit(initial);
+        if (autoCommitWasOffInSql) {
+            run("SET autocommit = 0");
+        }
+    }
+
     /**
      * Executes the statements and restores the session, stopping at the first error. On MariaDB, this takes a single
      * round trip.
@@ -195,14 +223,18 @@ final class Mysql extends Dialect {
         List<String> statements = new ArrayList<>(List.of(first));
         statements.add(call("end_branch", borrowed));
 
-        // Check the version string, because MySQL's driver reports the product name as MySQL even for MariaDB.
-        if (connection.getMetaData().getDatabaseProductVersion().contains("MariaDB")) {
+        if (isMariadb()) {
             run("BEGIN NOT ATOMIC " + String.join("; ", statements) + "; END");
         } else {
             for (String statement : statements) {
                 run(statement);
             }
         }
+    }
+
+    /** Checks the version string, because MySQL's driver reports the product name as MySQL even for MariaDB. */
+    private boolean isMariadb() throws SQLException {
+        return connection.getMetaData().getDatabaseProductVersion().contains("MariaDB");
     }
 
     @Override
@@ -213,13 +245,39 @@ final class Mysql extends Dialect {
             } catch (SQLException e) {
                 Log.LOG.log(Level.TRACE, "XA END failed, as expected after a deadlock", e);
             }
-            run("XA ROLLBACK " + xid());
+            try {
+                run("XA ROLLBACK " + xid());
+            } catch (SQLException e) {
+                if (e.getErrorCode() != OUTSIDE_XA) {
+                    throw e;
+                }
+
+                // Either the prepare succeeded and end_branch then failed, or this is a new session. In a new session,
+                // the application's statements may be pending, and turning auto-commit on would commit them.
+                run("ROLLBACK");
+                settle(false);
+            }
         }
     }
 
     @Override
     void settle(boolean commit) throws SQLException {
-        run((commit ? "XA COMMIT " : "XA ROLLBACK ") + xid());
+        String statement = (commit ? "XA COMMIT " : "XA ROLLBACK ") + xid();
+
+        // MariaDB settles a prepared branch only in auto-commit mode.
+        if (!isMariadb()) {
+            run(statement);
+        } else if (hadAutoCommit) {
+            connection.setAutoCommit(true);
+            run(statement);
+        } else {
+            run("SET autocommit = 1"); // After setAutoCommit, the pool would reset the mode to its own default.
+            try {
+                run(statement);
+            } finally {
+                run("SET autocommit = 0");
+            }
+        }
     }
 
     /**
@@ -249,7 +307,11 @@ final class Mysql extends Dialect {
             // Both USE and setCatalog are needed. A driver that did not notice the application's USE treats setCatalog
             // as a no-op, while USE alone could leave the driver's cached name out of date.
             run("USE `" + catalogToRestore.replace("`", "``") + "`");
-            connection.setCatalog(catalogToRestore);
+            if (callsDatabaseSchema()) {
+                connection.setSchema(catalogToRestore);
+            } else {
+                connection.setCatalog(catalogToRestore);
+            }
             catalogToRestore = null;
         }
     }
@@ -304,7 +366,8 @@ final class Mysql extends Dialect {
     }
 
     /**
-     * Closes the connection and fails the run if an error has left the driver out of sync with the server.
+     * Closes the connection if an error has ended the session, because the driver may have opened another one. Also
+     * closes it, and fails the run, if an error has left the driver out of sync with the server.
      *
      * <p>If a result is still streaming, the MariaDB driver first sends the next command, and then reads the rest of
      * that result. If the result ends in an error, the driver throws it as the new command's error, and never reads the
@@ -315,8 +378,11 @@ final class Mysql extends Dialect {
      */
     @Override
     void afterError(SQLException error) {
-        boolean isConnectionError = String.valueOf(error.getSQLState()).startsWith("08");
-        if (!mayBeStreaming || isConnectionError) {
+        if (hasEndedSession(error)) {
+            closeForGood();
+            return;
+        }
+        if (!mayBeStreaming) {
             return;
         }
         mayBeStreaming = false;
@@ -333,6 +399,21 @@ final class Mysql extends Dialect {
             connection.abort(Runnable::run);
         } catch (SQLException e) {
             Log.LOG.log(Level.DEBUG, "cannot abort a connection", e);
+        }
+    }
+
+    /** SQLSTATE class 08 is a connection error. MariaDB's driver reports 25S03 after it has reconnected. */
+    private static boolean hasEndedSession(SQLException error) {
+        String sqlState = String.valueOf(error.getSQLState());
+        return sqlState.startsWith("08") || sqlState.equals("25S03") || ENDS_SESSION.contains(error.getErrorCode());
+    }
+
+    /** Closes the physical connection. After an abort, Connector/J's autoReconnect would open it again. */
+    private void closeForGood() {
+        try {
+            connection.unwrap(Connection.class).close();
+        } catch (SQLException e) {
+            Log.LOG.log(Level.DEBUG, "cannot close a connection", e);
         }
     }
 
