@@ -27,6 +27,7 @@ import javax.sql.DataSource;
 import org.junit.jupiter.api.Test;
 import org.springframework.beans.factory.InitializingBean;
 import org.springframework.boot.autoconfigure.AutoConfigurations;
+import org.springframework.boot.autoconfigure.aop.AopAutoConfiguration;
 import org.springframework.boot.test.context.runner.ApplicationContextRunner;
 import org.springframework.boot.test.context.runner.ReactiveWebApplicationContextRunner;
 import org.springframework.boot.test.context.runner.WebApplicationContextRunner;
@@ -267,6 +268,59 @@ class ConcordatAutoConfigurationTest {
                 .run(context -> assertThat(context)
                         .getFailure()
                         .hasMessageContainingAll("a suspend function", "Suspending.pay"));
+    }
+
+    static class Private {
+        @ConcordatTransaction
+        @SuppressWarnings("UnusedMethod")
+        private void pay() {}
+    }
+
+    static class InheritsPrivate extends Private {}
+
+    static class Static {
+        @ConcordatTransaction
+        public static void pay() {}
+    }
+
+    static class Final {
+        @ConcordatTransaction
+        public final void pay() {}
+    }
+
+    static class FinalWithInterface implements Runnable {
+        @Override
+        @ConcordatTransaction
+        public final void run() {}
+    }
+
+    @ConcordatTransaction
+    static class WithHelpers {
+        public void pay() {
+            check();
+        }
+
+        private void check() {}
+
+        static void format() {}
+    }
+
+    @Test
+    void anAnnotationThatSpringCannotApplyStopsTheStart() {
+        ApplicationContextRunner proxying = runner.withConfiguration(AutoConfigurations.of(AopAutoConfiguration.class));
+        Map.of(
+                        Private.class, "Private.pay is private",
+                        InheritsPrivate.class, "Private.pay is private",
+                        Static.class, "Static.pay is static",
+                        Final.class, "Final.pay is final",
+                        FinalWithInterface.class, "FinalWithInterface.run is final")
+                .forEach((type, problem) -> proxying.withBean(type)
+                        .run(context -> assertThat(context).getFailure().hasMessageContaining(problem)));
+
+        proxying.withBean(WithHelpers.class).run(context -> assertThat(context).hasNotFailed());
+        proxying.withPropertyValues("spring.aop.proxy-target-class=false")
+                .withBean(FinalWithInterface.class)
+                .run(context -> assertThat(context).hasNotFailed());
     }
 
     static class Checkout {

@@ -8,11 +8,13 @@ import io.github.concordattx.Concordat;
 import io.github.concordattx.IncomingRequest;
 import io.github.concordattx.OutgoingCall;
 import io.github.concordattx.Route;
+import io.github.concordattx.Service;
 import io.github.concordattx.grpc.ConcordatGrpc;
 import java.io.IOException;
 import java.net.InetAddress;
 import java.net.ServerSocket;
 import java.util.List;
+import java.util.function.BooleanSupplier;
 import org.apache.dubbo.config.annotation.DubboReference;
 import org.apache.dubbo.config.annotation.DubboService;
 import org.apache.dubbo.config.spring.context.annotation.EnableDubbo;
@@ -51,7 +53,21 @@ class RpcTest {
         }
     }
 
-    public static class Provider implements Orders, Maps {}
+    public interface Prices {
+        default boolean cachedByConsumer() {
+            return Concordat.inTransaction();
+        }
+
+        default boolean cachedByProvider() {
+            return Concordat.inTransaction();
+        }
+
+        default boolean fresh() {
+            return Concordat.inTransaction();
+        }
+    }
+
+    public static class Provider implements Orders, Maps, Prices {}
 
     @Configuration(proxyBeanMethods = false)
     @EnableDubbo(scanBasePackages = "none")
@@ -61,6 +77,21 @@ class RpcTest {
 
         @DubboReference(url = "dubbo://" + LOOPBACK + ":${dubbo.protocol.port}", check = false, timeout = 60_000)
         Maps maps;
+
+        @DubboReference(
+                url = "dubbo://" + LOOPBACK + ":${dubbo.protocol.port}",
+                check = false,
+                timeout = 60_000,
+                parameters = {"cachedByConsumer.cache", "lru"})
+        Prices prices;
+
+        @Bean
+        @DubboService(
+                interfaceClass = Prices.class,
+                parameters = {"cachedByProvider.cache", "lru"})
+        Provider pricesProvider() {
+            return new Provider();
+        }
 
         @Bean
         @DubboService(interfaceClass = Orders.class)
@@ -100,20 +131,37 @@ class RpcTest {
                     Application application = context.getBean(Application.class);
                     assertThat(application.orders.create()).isFalse();
 
-                    String header = Callers.header("POST");
-                    IncomingRequest request = Callers.SERVICE.join(
-                            Route.ACCEPT,
-                            "POST",
-                            "/",
-                            name -> name.equals(OutgoingCall.TRANSACTION) ? List.of(header) : List.of());
-                    request.run(() -> {
+                    failureOf(() -> {
                         assertThat(application.orders.create()).isTrue();
                         assertThat(application.maps.find()).isFalse();
                         assertThatThrownBy(application.orders::delete)
                                 .hasMessageContainingAll(Orders.class.getName() + "/delete", "concordat.routes");
                     });
-                    request.finish(500);
                 });
+    }
+
+    /** Returns why the run cannot commit, or null. */
+    private static String failureOf(Runnable handler) throws Service.Answered {
+        String header = Callers.header("POST");
+        IncomingRequest request = Callers.SERVICE.join(
+                Route.ACCEPT, "POST", "/", name -> name.equals(OutgoingCall.TRANSACTION) ? List.of(header) : List.of());
+        request.run(handler::run);
+        return request.finish(200).text();
+    }
+
+    @Test
+    void dubboCachesNoResultOfARun() throws IOException {
+        OutgoingCall.registerClient();
+        withDubbo().withPropertyValues(KEY, "concordat.service.incoming=accept").run(context -> {
+            Prices prices = context.getBean(Application.class).prices;
+            for (BooleanSupplier cached :
+                    List.<BooleanSupplier>of(prices::cachedByConsumer, prices::cachedByProvider)) {
+                assertThat(failureOf(() -> assertThatThrownBy(cached::getAsBoolean)))
+                        .contains("cache option");
+                assertThat(cached.getAsBoolean()).isFalse();
+            }
+            assertThat(failureOf(() -> assertThat(prices.fresh()).isTrue())).isNull();
+        });
     }
 
     @Test

@@ -3,6 +3,7 @@ package io.github.concordattx.spring;
 import static org.assertj.core.api.Assertions.assertThat;
 import static org.assertj.core.api.Assertions.assertThatThrownBy;
 
+import com.baomidou.dynamic.datasource.annotation.DSTransactional;
 import io.github.concordattx.Action;
 import io.github.concordattx.Concordat;
 import io.github.concordattx.ConcordatException;
@@ -130,6 +131,17 @@ class SpringTransactionsTest {
 
         @Transactional(propagation = Propagation.REQUIRES_NEW, readOnly = true)
         public void readApart(Runnable work) {
+            work.run();
+        }
+
+        @ConcordatTransaction
+        @Transactional(propagation = Propagation.REQUIRES_NEW)
+        public void ownRun(Runnable work) {
+            work.run();
+        }
+
+        @DSTransactional
+        public void dynamic(Runnable work) {
             work.run();
         }
 
@@ -264,6 +276,50 @@ class SpringTransactionsTest {
         assertThatThrownBy(() -> shop.run(() -> annotated.required(audit))).hasMessageContaining("Concordat.outside");
         decline(() -> annotated.required(() -> Concordat.outside(audit::run)));
         assertThat(H2.rows(source)).containsExactly("audit");
+    }
+
+    @Test
+    void aTemplateThatWouldCommitAloneIsRefusedWithoutAnOuterTransaction() throws Exception {
+        assertThat(manager).isInstanceOf(JpaTransactionManager.class);
+        for (Propagation mode : List.of(Propagation.REQUIRES_NEW, Propagation.NOT_SUPPORTED)) {
+            TransactionTemplate template = new TransactionTemplate(manager);
+            template.setPropagationBehavior(mode.value());
+            List<String> ran = new ArrayList<>();
+            Runnable audit = () -> template.executeWithoutResult(status -> {
+                ran.add("audit");
+                H2.insert(source, mode.name());
+            });
+
+            assertThatThrownBy(() -> shop.run(() -> assertThatThrownBy(audit::run)))
+                    .isInstanceOf(ConcordatException.RollbackOnly.class)
+                    .hasMessageContainingAll(mode.name(), "Concordat.outside");
+            assertThat(ran).isEmpty();
+
+            decline(() -> Concordat.outside(audit::run));
+            template.setReadOnly(true);
+            shop.run(() -> template.execute(status -> H2.rows(source)));
+        }
+        assertThat(H2.rows(source)).containsExactlyInAnyOrder("REQUIRES_NEW", "NOT_SUPPORTED");
+    }
+
+    @Test
+    void aMethodThatBeginsTheRunMayHaveRequiresNew() {
+        annotated.ownRun(() -> H2.insert(source, "order"));
+        assertThat(H2.rows(source)).containsExactly("order");
+    }
+
+    @Test
+    void dsTransactionalIsRefusedOnlyInARun() {
+        List<String> ran = new ArrayList<>();
+        Runnable call = () -> annotated.dynamic(() -> ran.add("work"));
+        assertThatThrownBy(() -> shop.run(() -> assertThatThrownBy(call::run)))
+                .isInstanceOf(ConcordatException.RollbackOnly.class)
+                .hasMessageContainingAll("Annotated.dynamic", "@DSTransactional");
+        assertThat(ran).isEmpty();
+
+        call.run();
+        decline(() -> Concordat.outside(call::run));
+        assertThat(ran).hasSize(2);
     }
 
     @Test

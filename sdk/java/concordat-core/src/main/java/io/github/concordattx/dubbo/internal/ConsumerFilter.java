@@ -100,6 +100,9 @@ public final class ConsumerFilter implements ClusterFilter, Filter {
         if (UNFIT_CLUSTERS.contains(cluster)) {
             throw refuse(url, invocation, "the cluster " + cluster + " hides responses, unlike failover or failfast");
         }
+        if (Wire.cachesResults(url, invocation)) {
+            throw refuse(url, invocation, Wire.CACHE_PROBLEM);
+        }
         if (Arrays.stream(RpcUtils.getArguments(invocation)).anyMatch(StreamObserver.class::isInstance)) {
             throw refuse(url, invocation, "a stream outlives its call");
         }

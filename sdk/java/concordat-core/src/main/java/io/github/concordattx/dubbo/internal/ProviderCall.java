@@ -69,6 +69,11 @@ final class ProviderCall {
     }
 
     private Result runInTransaction(Invoker<?> handler, Invocation invocation) {
+        if (Wire.cachesResults(handler.getUrl(), invocation)) {
+            return AsyncRpcResult.newDefaultAsyncResult(
+                    ConsumerFilter.refuse(handler.getUrl(), invocation, Wire.CACHE_PROBLEM), invocation);
+        }
+
         Result result = handler.invoke(invocation);
 
         if (result instanceof AsyncRpcResult async && !async.getResponseFuture().isDone()) {

@@ -7,6 +7,7 @@ import java.util.Map;
 import java.util.Objects;
 import org.apache.dubbo.common.URL;
 import org.apache.dubbo.common.constants.CommonConstants;
+import org.apache.dubbo.common.utils.ConfigUtils;
 import org.apache.dubbo.rpc.Constants;
 import org.apache.dubbo.rpc.Invocation;
 import org.apache.dubbo.rpc.support.RpcUtils;
@@ -25,6 +26,8 @@ final class Wire {
      * provider and runs no application code.
      */
     static final String END_OF_HOLD = CommonConstants.$ECHO;
+
+    static final String CACHE_PROBLEM = "its cache option would keep a result that may roll back";
 
     private Wire() {}
 
@@ -45,6 +48,11 @@ final class Wire {
     static boolean belongsToDubbo(URL url, Invocation invocation) {
         return interfaceOf(url).startsWith("org.apache.dubbo.metadata.")
                 || invocation.getMethodName().equals(CommonConstants.$ECHO);
+    }
+
+    /** Returns whether Dubbo's cache filter stores the results of this method, on either side of the call. */
+    static boolean cachesResults(URL url, Invocation invocation) {
+        return ConfigUtils.isNotEmpty(url.getMethodParameter(RpcUtils.getMethodName(invocation), "cache"));
     }
 
     static boolean isInJvm(URL url) {

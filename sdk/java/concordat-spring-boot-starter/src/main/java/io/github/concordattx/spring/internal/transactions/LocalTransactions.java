@@ -26,7 +26,8 @@ import org.springframework.transaction.support.TransactionSynchronizationManager
  *
  * <p>Third, code that uses REQUIRES_NEW or NOT_SUPPORTED propagation expects its writes to survive even if the outer
  * transaction rolls back. That is impossible with a savepoint. {@link Suspension} intercepts methods that are annotated
- * with these modes. This listener detects the remaining uses, such as a {@code TransactionTemplate}.
+ * with these modes, and {@link Templates} checks templates. This listener detects any other use that suspends a local
+ * transaction.
  */
 public final class LocalTransactions implements TransactionExecutionListener {
     /**

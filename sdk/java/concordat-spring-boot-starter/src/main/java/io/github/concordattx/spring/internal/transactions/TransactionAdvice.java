@@ -72,11 +72,37 @@ public final class TransactionAdvice implements MethodInterceptor {
         for (String name : beans.getBeanNamesForType(Object.class, true, false)) {
             Class<?> type = AutoProxyUtils.determineTargetClass(beans, name);
             if (type != null && isAnnotated(type)) {
+                Class<?> exposed = beans.getType(name, false);
+                boolean hasSubclassProxy = exposed != null && exposed != type && type.isAssignableFrom(exposed);
                 ReflectionUtils.doWithMethods(
                         type,
-                        method -> define(anyClient, method, type, environment),
+                        method -> {
+                            checkCanBeAdvised(method, hasSubclassProxy, type);
+                            define(anyClient, method, type, environment);
+                        },
                         ReflectionUtils.USER_DECLARED_METHODS.and(method -> find(method, type) != null));
             }
+        }
+    }
+
+    /**
+     * Rejects an annotation on a method that Spring's proxy cannot intercept. A class's annotation is not meant for such
+     * methods. A final method can be intercepted only through an interface.
+     */
+    private static void checkCanBeAdvised(Method method, boolean hasSubclassProxy, Class<?> type) {
+        int obstacles = method.getModifiers() & (Modifier.PRIVATE | Modifier.STATIC | Modifier.FINAL);
+        boolean isAdvisedByInterface = obstacles == Modifier.FINAL
+                && !hasSubclassProxy
+                && !ClassUtils.getInterfaceMethodIfPossible(method, type).equals(method);
+
+        if (obstacles != 0
+                && !isAdvisedByInterface
+                && AnnotatedElementUtils.hasAnnotation(method, ConcordatTransaction.class)) {
+            throw new IllegalStateException("the method " + ClassUtils.getQualifiedMethodName(method) + " is "
+                    + Modifier.toString(obstacles)
+                    + ", so Spring cannot apply its @ConcordatTransaction, and its writes"
+                    + " would commit independently. Make it a public instance method that is not final, and call it"
+                    + " from another bean");
         }
     }
 

@@ -1,6 +1,7 @@
 package io.github.concordattx.spring.internal.transactions;
 
 import io.github.concordattx.spring.internal.support.ConcordatProperties;
+import io.github.concordattx.spring.internal.support.ConcordatProperties.SuspensionMode;
 import java.util.ArrayList;
 import java.util.List;
 import org.springframework.aop.Advisor;
@@ -10,6 +11,7 @@ import org.springframework.beans.factory.config.BeanPostProcessor;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnClass;
 import org.springframework.context.annotation.Bean;
 import org.springframework.context.annotation.Configuration;
+import org.springframework.context.annotation.Import;
 import org.springframework.context.annotation.Role;
 import org.springframework.core.env.Environment;
 import org.springframework.core.task.TaskDecorator;
@@ -17,6 +19,7 @@ import org.springframework.core.task.support.CompositeTaskDecorator;
 import org.springframework.transaction.ConfigurableTransactionManager;
 import org.springframework.transaction.PlatformTransactionManager;
 import org.springframework.transaction.TransactionExecutionListener;
+import org.springframework.transaction.support.AbstractPlatformTransactionManager;
 
 /**
  * Connects the application's transaction managers to Concordat, by adding a {@link LocalTransactions} listener to each.
@@ -27,6 +30,7 @@ import org.springframework.transaction.TransactionExecutionListener;
  */
 @Configuration(proxyBeanMethods = false)
 @ConditionalOnClass(TransactionExecutionListener.class)
+@Import(DynamicTransactions.class)
 public final class TransactionConfiguration {
     /**
      * Adds the listener to every manager. Spring Boot would add a listener bean only to its auto-configured manager.
@@ -51,6 +55,16 @@ public final class TransactionConfiguration {
                     manager.setTransactionExecutionListeners(listeners);
                 }
                 return bean;
+            }
+
+            @Override
+            public Object postProcessAfterInitialization(Object bean, String name) {
+                // A mock has no listeners, and would stop being a mock if it were copied.
+                return properties.suspension() != SuspensionMode.JOIN
+                                && bean instanceof AbstractPlatformTransactionManager manager
+                                && !manager.getTransactionExecutionListeners().isEmpty()
+                        ? Templates.checkedCopy(manager)
+                        : bean;
             }
         };
     }
