@@ -243,6 +243,17 @@ var javaCases = []Case{
 			x.Is(105)
 		}
 	}},
+	{Name: "Spring/no HTTP client calls a host that is not a destination", Layer: AdapterRule, BothRoles: true, Run: func(c *C) {
+		unlisted := strings.Replace(c.Listen(func(*Message) *Message {
+			c.Check(false, "the call was sent")
+			return Reply(404)
+		}), "127.0.0.1", "localhost", 1)
+		for _, via := range springClients {
+			x := c.Row("a")
+			c.Request(x.Add(1), Try(Call(unlisted).With("via", via))).Fails("rollback-only", "localhost", "concordat.destinations")
+			x.Becomes(100)
+		}
+	}},
 	{Name: "Spring/setRollbackOnly of the local transaction does not let its call commit", Layer: AdapterRule, Run: func(c *C) {
 		x, y := c.Rows()
 		c.Script(Op("annotated_rollback", x.Add(1), c.Call(y.Add(1)))).Fails("rollback-only", "rolled back")

@@ -98,6 +98,11 @@ public final class OutgoingCall implements AutoCloseable {
         call.bodyFailed(error);
     }
 
+    /** Ends a call that must not be sent, and makes the run rollback-only. Returns the exception to throw. */
+    public ConcordatException refuse(String reason) {
+        return call.refuse(reason);
+    }
+
     /** Ends the call without blocking. If {@link #send} has not returned yet, the call's work will not commit. */
     @Override
     public void close() {

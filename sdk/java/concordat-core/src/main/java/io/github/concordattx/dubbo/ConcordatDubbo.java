@@ -7,13 +7,14 @@ import java.util.Collection;
 import java.util.Objects;
 import java.util.Set;
 import java.util.function.Function;
+import java.util.function.Predicate;
 import org.apache.dubbo.rpc.model.ApplicationModel;
 
 /**
  * Configures Concordat's Dubbo filters. Dubbo adds the filters to every reference and service automatically when this
- * library is on the class path. The Spring Boot starter calls both methods for you.
+ * library is on the class path. The Spring Boot starter calls these methods for you.
  *
- * <p>Consumers need no configuration: every call made inside a transaction takes part. A provider refuses these calls
+ * <p>Without the starter, consumers need no configuration: every call made inside a transaction takes part. A provider refuses these calls
  * until you enable its methods with {@link #serve}.
  */
 public final class ConcordatDubbo {
@@ -40,5 +41,15 @@ public final class ConcordatDubbo {
      */
     public static void exclude(ApplicationModel application, Collection<String> interfaces) {
         Settings.of(application).excluded = Set.copyOf(interfaces);
+    }
+
+    /**
+     * Sends the signed header only to some interfaces. In a transaction, a call to any other interface is refused,
+     * unless that is {@linkplain #exclude excluded}.
+     *
+     * @param destinations tests the fully qualified name of an interface
+     */
+    public static void restrict(ApplicationModel application, Predicate<String> destinations) {
+        Settings.of(application).destinations = Objects.requireNonNull(destinations, "destinations");
     }
 }

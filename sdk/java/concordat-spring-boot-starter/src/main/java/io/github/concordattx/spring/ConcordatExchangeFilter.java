@@ -5,6 +5,7 @@ import io.github.concordattx.ConcordatException;
 import io.github.concordattx.LocalScope;
 import io.github.concordattx.OutgoingCall;
 import io.github.concordattx.spring.WebClientTransport.RedirectPolicy;
+import io.github.concordattx.spring.internal.support.Destinations;
 import java.util.Optional;
 import java.util.concurrent.Callable;
 import java.util.concurrent.CancellationException;
@@ -32,8 +33,9 @@ import reactor.util.context.Context;
  * <p>Inside a run, the library must see every redirect, because a redirect response can carry the receipts for work
  * that the service has already done. The client's connector therefore must not follow redirects itself.
  *
- * <p>The starter adds this filter to Spring Boot's builder and to every {@code WebClient} bean. In the following cases,
- * add it yourself with {@link #forConnectorWithoutRedirects}:
+ * <p>The starter adds this filter to Spring Boot's builder and to every {@code WebClient} bean. In a run, those clients
+ * may call only the hosts in {@code concordat.destinations}. In the following cases, add the filter yourself with
+ * {@link #forConnectorWithoutRedirects}:
  *
  * <ul>
  *   <li>You create a client some other way.
@@ -77,8 +79,11 @@ public final class ConcordatExchangeFilter implements ExchangeFilterFunction {
     /** What is known in advance about whether the client's connector follows redirects. */
     private final RedirectPolicy policy;
 
-    ConcordatExchangeFilter(RedirectPolicy policy) {
+    private final Destinations destinations;
+
+    ConcordatExchangeFilter(RedirectPolicy policy, Destinations destinations) {
         this.policy = policy;
+        this.destinations = destinations;
         OutgoingCall.registerClient();
     }
 
@@ -88,7 +93,7 @@ public final class ConcordatExchangeFilter implements ExchangeFilterFunction {
      * service did before redirecting.
      */
     public static ConcordatExchangeFilter forConnectorWithoutRedirects() {
-        return new ConcordatExchangeFilter(RedirectPolicy.DONT_FOLLOW);
+        return new ConcordatExchangeFilter(RedirectPolicy.DONT_FOLLOW, Destinations.ANY);
     }
 
     /** Stores this thread's run, if any, in the context of a chain that is being subscribed to. */
@@ -125,8 +130,8 @@ public final class ConcordatExchangeFilter implements ExchangeFilterFunction {
     }
 
     /** Adds the filter to Spring Boot's builder. The redirect policy is learned later, from the connector. */
-    static void addTo(Object builder) {
-        ((WebClient.Builder) builder).filter(new ConcordatExchangeFilter(RedirectPolicy.UNKNOWN));
+    static void addTo(Object builder, Destinations destinations) {
+        ((WebClient.Builder) builder).filter(new ConcordatExchangeFilter(RedirectPolicy.UNKNOWN, destinations));
     }
 
     /** Returns a connector that behaves as configured outside a run, and does not follow redirects inside a run. */
@@ -197,8 +202,9 @@ public final class ConcordatExchangeFilter implements ExchangeFilterFunction {
                 });
     }
 
-    private static Mono<ClientResponse> send(
+    private Mono<ClientResponse> send(
             Caller caller, OutgoingCall call, ClientRequest request, WebClientTransport transport) {
+        destinations.check(call, request.url());
         return Mono.fromCallable(() -> call.send(
                         request.url(), request.method().name(), SpringHeaders.toMap(request.headers()), transport))
                 .subscribeOn(SENDERS)

@@ -6,6 +6,7 @@ import feign.InvocationHandlerFactory;
 import feign.Request;
 import io.github.concordattx.OutgoingCall;
 import io.github.concordattx.Transport;
+import io.github.concordattx.spring.internal.support.Destinations;
 import java.io.IOException;
 import java.io.InputStream;
 import java.net.URI;
@@ -18,9 +19,21 @@ import java.util.concurrent.TimeUnit;
 
 /**
  * Enlists a Feign client's calls in the calling thread's run. This capability is added to every {@code @FeignClient}
- * automatically. Add it to other clients with {@code Feign.builder().addCapability}.
+ * automatically, and then allows only the hosts in {@code concordat.destinations} in a run. Add it to other clients
+ * with {@code Feign.builder().addCapability}.
  */
 public final class ConcordatFeignCapability implements Capability {
+    private final Destinations destinations;
+
+    /** Creates a capability that sends the signed header to every host that its client calls. */
+    public ConcordatFeignCapability() {
+        this(Destinations.ANY);
+    }
+
+    ConcordatFeignCapability(Destinations destinations) {
+        this.destinations = destinations;
+    }
+
     @Override
     public Client enrich(Client client) {
         OutgoingCall.registerClient();
@@ -30,12 +43,12 @@ public final class ConcordatFeignCapability implements Capability {
                     return client.execute(outside(request), options);
                 }
 
+                URI uri = URI.create(request.url());
+                destinations.check(call, uri);
+
                 String method = request.httpMethod().name();
-                feign.Response response = call.send(
-                        URI.create(request.url()),
-                        method,
-                        request.headers(),
-                        new FeignTransport(client, request, options));
+                feign.Response response =
+                        call.send(uri, method, request.headers(), new FeignTransport(client, request, options));
                 return watch(response, call, method);
             }
         };

@@ -2,6 +2,7 @@ package io.github.concordattx.spring;
 
 import io.github.concordattx.Concordat;
 import io.github.concordattx.OutgoingCall;
+import io.github.concordattx.spring.internal.support.Destinations;
 import java.io.IOException;
 import java.util.List;
 import java.util.concurrent.atomic.AtomicBoolean;
@@ -22,8 +23,9 @@ import org.springframework.web.client.RestTemplate;
  * <p>Inside a run, the library must see every redirect, because a redirect response can carry the receipts for work
  * that the service has already done. The client's request factory therefore must not follow redirects itself.
  *
- * <p>A client takes part automatically if it is a bean or was created by one of Spring Boot's builders. In the
- * following cases, add this interceptor yourself with {@link #forFactoryWithoutRedirects}:
+ * <p>A client takes part automatically if it is a bean or was created by one of Spring Boot's builders. In a run, such
+ * a client may call only the hosts in {@code concordat.destinations}. In the following cases, add this interceptor
+ * yourself with {@link #forFactoryWithoutRedirects}:
  *
  * <ul>
  *   <li>You create a client some other way.
@@ -42,10 +44,15 @@ public final class ConcordatInterceptor implements ClientHttpRequestInterceptor 
     private static final String BALANCER = ConcordatInterceptor.class.getName() + ".balancer";
 
     /** The request initializer installed on every client that takes part in transactions. */
-    static final ClientHttpRequestInitializer BEGIN_CALL = ConcordatInterceptor::beginFirstCall;
+    record BeginCall(Destinations destinations) implements ClientHttpRequestInitializer {
+        @Override
+        public void initialize(ClientHttpRequest request) {
+            beginFirstCall(request, destinations);
+        }
+    }
 
     /**
-     * Holds the {@link OutgoingCall} that tracks the first attempt to send a request. {@link #BEGIN_CALL} begins this
+     * Holds the {@link OutgoingCall} that tracks the first attempt to send a request. {@link BeginCall} begins this
      * call when the request is created, and the interceptor takes it over when the request is sent. If an outer
      * interceptor retries the request, each retry begins a new call.
      */
@@ -76,12 +83,12 @@ public final class ConcordatInterceptor implements ClientHttpRequestInterceptor 
      * even outside a run, so the request factory applies the interceptor instead; see {@link #switchInRun}.
      */
     @SuppressWarnings({"deprecation", "removal"})
-    static void addTo(Object client) {
+    static void addTo(Object client, Destinations destinations) {
         OutgoingCall.registerClient();
         if (client instanceof RestClient.Builder builder) {
-            builder.requestInitializer(BEGIN_CALL);
+            builder.requestInitializer(new BeginCall(destinations));
         } else {
-            ((RestTemplate) client).getClientHttpRequestInitializers().add(BEGIN_CALL);
+            ((RestTemplate) client).getClientHttpRequestInitializers().add(new BeginCall(destinations));
         }
     }
 
@@ -92,9 +99,10 @@ public final class ConcordatInterceptor implements ClientHttpRequestInterceptor 
      * factory never runs. The provisional header then prevents the service from committing on its own. The run fails
      * too, because the call begun here is still open when the run ends.
      */
-    private static void beginFirstCall(HttpRequest request) {
+    private static void beginFirstCall(HttpRequest request, Destinations destinations) {
         OutgoingCall call = takesPart(request) ? null : OutgoingCall.begin();
         if (call != null) {
+            destinations.check(call, request.getURI());
             request.getAttributes().put(FIRST_CALL, new FirstCall(call, new AtomicBoolean()));
             request.getHeaders()
                     .set(

@@ -4,6 +4,7 @@ import feign.Capability;
 import io.github.concordattx.spring.internal.support.BeanProxies;
 import io.github.concordattx.spring.internal.support.ClassPath;
 import io.github.concordattx.spring.internal.support.ConcordatProperties;
+import io.github.concordattx.spring.internal.support.Destinations;
 import io.github.concordattx.spring.internal.support.FinalBeans;
 import java.lang.reflect.Method;
 import java.util.Arrays;
@@ -88,16 +89,19 @@ final class HttpClientConfiguration {
             RootBeanDefinition bean = new RootBeanDefinition(Customizers.class);
             bean.setFactoryMethodName(factoryMethod);
             bean.getConstructorArgumentValues().addIndexedArgumentValue(0, type);
+            bean.setAutowireMode(RootBeanDefinition.AUTOWIRE_CONSTRUCTOR);
             bean.setTargetType(type);
             registry.registerBeanDefinition("concordat" + type.getSimpleName(), bean);
         }
 
-        static <T> T restCustomizer(Class<T> type) {
-            return implement(type, ConcordatInterceptor::addTo);
+        static <T> T restCustomizer(Class<T> type, Environment environment) {
+            Destinations destinations = Destinations.of(environment);
+            return implement(type, client -> ConcordatInterceptor.addTo(client, destinations));
         }
 
-        static <T> T webClientCustomizer(Class<T> type) {
-            return implement(type, ConcordatExchangeFilter::addTo);
+        static <T> T webClientCustomizer(Class<T> type, Environment environment) {
+            Destinations destinations = Destinations.of(environment);
+            return implement(type, builder -> ConcordatExchangeFilter.addTo(builder, destinations));
         }
 
         private static <T> T implement(Class<T> type, Consumer<Object> customizer) {
@@ -125,7 +129,10 @@ final class HttpClientConfiguration {
     @Bean
     static HttpClientPostProcessor concordatHttpClientPostProcessor(
             Environment environment, ConfigurableListableBeanFactory beans) {
-        return new HttpClientPostProcessor(ConcordatProperties.bind(environment).excludedClients(), beans);
+        return new HttpClientPostProcessor(
+                Destinations.of(environment),
+                ConcordatProperties.bind(environment).excludedClients(),
+                beans);
     }
 
     /**
@@ -197,8 +204,8 @@ final class HttpClientConfiguration {
     static final class Feign {
         @Bean
         @ConditionalOnMissingBean
-        ConcordatFeignCapability concordatFeignCapability() {
-            return new ConcordatFeignCapability();
+        ConcordatFeignCapability concordatFeignCapability(Environment environment) {
+            return new ConcordatFeignCapability(Destinations.of(environment));
         }
     }
 }

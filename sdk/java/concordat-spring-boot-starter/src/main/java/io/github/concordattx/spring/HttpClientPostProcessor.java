@@ -2,6 +2,7 @@ package io.github.concordattx.spring;
 
 import io.github.concordattx.Concordat;
 import io.github.concordattx.spring.internal.support.ClassPath;
+import io.github.concordattx.spring.internal.support.Destinations;
 import java.lang.reflect.Proxy;
 import java.util.ArrayList;
 import java.util.List;
@@ -37,15 +38,15 @@ final class HttpClientPostProcessor implements BeanPostProcessor, PriorityOrdere
     private final List<String> excluded;
     private final BeanFactory beans;
 
-    HttpClientPostProcessor(List<String> excluded, BeanFactory beans) {
+    HttpClientPostProcessor(Destinations destinations, List<String> excluded, BeanFactory beans) {
         this.excluded = excluded;
         this.beans = beans;
 
         if (HttpClientConfiguration.REST_CLIENT) {
-            adapters.add(new RestClientBeans());
+            adapters.add(new RestClientBeans(destinations));
         }
         if (HttpClientConfiguration.WEB_CLIENT) {
-            adapters.add(new WebClientBeans());
+            adapters.add(new WebClientBeans(destinations));
         }
     }
 

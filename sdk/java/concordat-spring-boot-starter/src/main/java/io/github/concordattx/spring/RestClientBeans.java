@@ -1,7 +1,9 @@
 package io.github.concordattx.spring;
 
 import io.github.concordattx.Concordat;
+import io.github.concordattx.spring.ConcordatInterceptor.BeginCall;
 import io.github.concordattx.spring.internal.support.BeanProxies;
+import io.github.concordattx.spring.internal.support.Destinations;
 import java.lang.reflect.Method;
 import java.lang.reflect.Modifier;
 import java.net.URI;
@@ -22,7 +24,7 @@ import org.springframework.web.client.RestTemplate;
  * interceptor makes a client buffer request bodies, so {@link ConcordatInterceptor} is applied only to calls inside a
  * run.
  *
- * <p>To propagate transactions, a client needs two components. The request initializer {@code BEGIN_CALL} marks each
+ * <p>To propagate transactions, a client needs two components. The request initializer {@code BeginCall} marks each
  * request that is created in a run, and the interceptor then signs the request and collects the receipts. Clients from
  * Spring Boot's builders already have both. This class adds them to clients that the application built itself.
  */
@@ -40,6 +42,12 @@ final class RestClientBeans implements HttpClientPostProcessor.Adapter {
     private static final Class<?> BALANCER = HttpClientConfiguration.typeOrNull(
             "org.springframework.cloud.client.loadbalancer.BlockingLoadBalancerInterceptor");
 
+    private final Destinations destinations;
+
+    RestClientBeans(Destinations destinations) {
+        this.destinations = destinations;
+    }
+
     @Override
     public Object adapt(Object bean) {
         // The null checks skip mocks, whose getters return null.
@@ -48,7 +56,7 @@ final class RestClientBeans implements HttpClientPostProcessor.Adapter {
         } else if (bean instanceof RestClient client && client.mutate() != null) {
             return adapt(client);
         } else if (bean instanceof RestClient.Builder builder && builder.clone() != null) {
-            return initializers(builder).contains(ConcordatInterceptor.BEGIN_CALL) ? builder : adapt(builder);
+            return beginsCalls(initializers(builder)) ? builder : adapt(builder);
         } else if (BALANCER != null && BALANCER.isInstance(bean)) {
             return adaptBalancer((ClientHttpRequestInterceptor) bean);
         }
@@ -99,20 +107,23 @@ final class RestClientBeans implements HttpClientPostProcessor.Adapter {
     }
 
     private static void markExcluded(List<ClientHttpRequestInitializer> initializers) {
-        initializers.removeIf(ConcordatInterceptor.BEGIN_CALL::equals);
+        initializers.removeIf(BeginCall.class::isInstance);
         initializers.add(EXCLUDED);
     }
 
     /** Returns false if the client is excluded, or if Spring Boot built it and it already has the interceptor. */
     private static boolean needsInterceptor(List<ClientHttpRequestInitializer> initializers) {
-        boolean isFromBoot =
-                initializers.contains(ConcordatInterceptor.BEGIN_CALL) && !initializers.contains(OWN_FACTORY);
+        boolean isFromBoot = beginsCalls(initializers) && !initializers.contains(OWN_FACTORY);
         return !isFromBoot && !initializers.contains(EXCLUDED);
     }
 
-    private static void markOwnFactory(List<ClientHttpRequestInitializer> initializers) {
+    private static boolean beginsCalls(List<ClientHttpRequestInitializer> initializers) {
+        return initializers.stream().anyMatch(BeginCall.class::isInstance);
+    }
+
+    private void markOwnFactory(List<ClientHttpRequestInitializer> initializers) {
         if (!initializers.contains(OWN_FACTORY)) {
-            initializers.addAll(List.of(ConcordatInterceptor.BEGIN_CALL, OWN_FACTORY));
+            initializers.addAll(List.of(new BeginCall(destinations), OWN_FACTORY));
         }
     }
 
@@ -120,7 +131,7 @@ final class RestClientBeans implements HttpClientPostProcessor.Adapter {
      * Installs the interceptor in the request factory, where it runs after all other interceptors, including any that
      * Spring Cloud adds later. It must run last because it may resend requests.
      */
-    private static void adapt(RestTemplate template) {
+    private void adapt(RestTemplate template) {
         List<ClientHttpRequestInterceptor> others = new ArrayList<>(template.getInterceptors());
 
         // A factory that follows redirects would hide the receipts in a redirect response. Applications must disable
@@ -168,12 +179,12 @@ final class RestClientBeans implements HttpClientPostProcessor.Adapter {
      * Builds a copy of the client with the interceptor, for use inside runs. A copy is needed because
      * {@code RestClient}, unlike {@code RestTemplate}, does not expose its request factory for wrapping.
      */
-    private static RestClient adapt(RestClient client) {
+    private RestClient adapt(RestClient client) {
         if (client instanceof BeanProxies.Intercepted || !needsInterceptor(initializers(client.mutate()))) {
             return client;
         }
 
-        RestClient.Builder builder = client.mutate().requestInitializers(RestClientBeans::markOwnFactory);
+        RestClient.Builder builder = client.mutate().requestInitializers(this::markOwnFactory);
         RestClient outsideRun = builder.build();
 
         // If the application has added the interceptor itself, the same client works inside and outside runs.
@@ -194,7 +205,7 @@ final class RestClientBeans implements HttpClientPostProcessor.Adapter {
         });
     }
 
-    private static RestClient.Builder adapt(RestClient.Builder builder) {
+    private RestClient.Builder adapt(RestClient.Builder builder) {
         return BeanProxies.afterBuild(builder, RestClient.Builder.class, client -> adapt((RestClient) client));
     }
 

@@ -2,6 +2,7 @@ package io.github.concordattx.spring;
 
 import io.github.concordattx.spring.WebClientTransport.RedirectPolicy;
 import io.github.concordattx.spring.internal.support.BeanProxies;
+import io.github.concordattx.spring.internal.support.Destinations;
 import java.util.ArrayList;
 import java.util.List;
 import org.springframework.web.reactive.function.client.ExchangeFilterFunction;
@@ -18,6 +19,12 @@ final class WebClientBeans implements HttpClientPostProcessor.Adapter {
      */
     private static final ExchangeFilterFunction EXCLUDED = (request, next) -> next.exchange(request);
 
+    private final Destinations destinations;
+
+    WebClientBeans(Destinations destinations) {
+        this.destinations = destinations;
+    }
+
     @Override
     public Object adapt(Object bean) {
         // The null checks skip mocks, whose methods return null.
@@ -32,7 +39,7 @@ final class WebClientBeans implements HttpClientPostProcessor.Adapter {
             // see the receipts in a redirect response. MAY_FOLLOW therefore tells services to fail the request instead
             // of redirecting it.
             return client.mutate()
-                    .filters(all -> all.add(0, new ConcordatExchangeFilter(RedirectPolicy.MAY_FOLLOW)))
+                    .filters(all -> all.add(0, new ConcordatExchangeFilter(RedirectPolicy.MAY_FOLLOW, destinations)))
                     .build();
         }
         return bean;

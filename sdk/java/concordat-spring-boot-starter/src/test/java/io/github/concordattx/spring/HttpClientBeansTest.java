@@ -118,9 +118,14 @@ class HttpClientBeansTest {
             "webBuilder",
             "feign");
 
+    private static final String EXCLUSIONS =
+            "concordat.excluded-clients=template,declared,fromBoot,client,builder,web,webBuilder,alias";
+
     private record Post(boolean inRun, boolean chunked) {}
 
-    private final ApplicationContextRunner runner = new ApplicationContextRunner().withUserConfiguration(Beans.class);
+    private final ApplicationContextRunner unconfigured =
+            new ApplicationContextRunner().withUserConfiguration(Beans.class);
+    private final ApplicationContextRunner runner = unconfigured.withPropertyValues("concordat.destinations=127.0.0.1");
     private final List<Post> posts = new CopyOnWriteArrayList<>();
     private HttpServer server;
     private String url;
@@ -312,14 +317,67 @@ class HttpClientBeansTest {
 
     @Test
     void onePropertyExcludesABeanAndWhatIsBuiltFromIt() {
-        runner.withPropertyValues(
-                        "concordat.excluded-clients=template,declared,fromBoot,client,builder,web,webBuilder,alias")
+        runner.withPropertyValues(EXCLUSIONS)
                 .run(context -> assertThat(CLIENTS.stream().filter(name -> takesPart(context.getBean(name))))
                         .containsExactly("buffering"));
     }
 
+    private void assertRefused(Object client) {
+        posts.clear();
+        assertThat(failureOf(() -> assertThatThrownBy(() -> post(client, "/?secret"))))
+                .contains(url.replace("http://", ""), "concordat.destinations")
+                .doesNotContain("secret");
+        assertThat(posts).isEmpty();
+    }
+
+    @Test
+    void aCallToAnUnnamedHostIsRefusedBeforeItIsSent() {
+        for (String others : List.of("", "payments, 127.0.0.1:1")) {
+            unconfigured.withPropertyValues("concordat.destinations=" + others).run(context -> {
+                for (String name : CLIENTS) {
+                    Object client = context.getBean(name);
+                    assertRefused(client);
+
+                    post(client, "/");
+                    assertThat(failureOf(() -> Concordat.outside(() -> post(client, "/"))))
+                            .isNull();
+                    assertThat(posts).as(name).extracting(Post::inRun).containsExactly(false, false);
+                }
+                assertRefused(
+                        context.getBean("client", RestClient.class).mutate().build());
+            });
+        }
+    }
+
+    @Test
+    void theBuildersOfBootRefuseAnUnnamedHostWithAnyTransport() {
+        new ApplicationContextRunner()
+                .withUserConfiguration(HttpClientsTest.Beans.class)
+                .run(context -> {
+                    assertRefused(context.getBean(RestClient.Builder.class));
+                    assertRefused(context.getBean(RestClient.Builder.class)
+                            .requestFactory(new SimpleClientHttpRequestFactory()));
+                });
+    }
+
+    @Test
+    void aClientThatIsExcludedOrAdaptedByHandNeedsNoDestination() {
+        unconfigured.withPropertyValues(EXCLUSIONS + ",buffering").run(context -> {
+            assertThat(CLIENTS).noneMatch(name -> takesPart(context.getBean(name)));
+            assertThat(List.of(
+                            RestClient.builder().requestInterceptor(ConcordatInterceptor.forFactoryWithoutRedirects()),
+                            WebClient.builder().filter(ConcordatExchangeFilter.forConnectorWithoutRedirects()),
+                            Feign.builder()
+                                    .addCapability(new ConcordatFeignCapability())
+                                    .target(Orders.class, "http://unused")))
+                    .allMatch(this::takesPart);
+        });
+    }
+
     @Test
     void aWrongNameStopsTheStart() {
+        runner.withPropertyValues("concordat.destinations=*")
+                .run(context -> assertThat(context).getFailure().hasStackTraceContaining("concordat.destinations"));
         runner.withPropertyValues("concordat.excluded-clients=tempalte")
                 .run(context -> assertThat(context).getFailure().hasMessageContaining("no such bean"));
         runner.withBean("mail", Object.class)

@@ -15,6 +15,7 @@ import io.github.concordattx.Route;
 import io.github.concordattx.Service;
 import io.github.concordattx.http.ConcordatHttpClient;
 import io.github.concordattx.servlet.ConcordatFilter;
+import io.github.concordattx.spring.internal.support.Destinations;
 import jakarta.servlet.http.HttpServletRequest;
 import java.io.ByteArrayInputStream;
 import java.io.IOException;
@@ -48,6 +49,7 @@ import org.springframework.http.client.SimpleClientHttpRequestFactory;
 import org.springframework.http.client.reactive.JdkClientHttpConnector;
 import org.springframework.mock.web.MockHttpServletRequest;
 import org.springframework.mock.web.MockHttpServletResponse;
+import org.springframework.test.context.TestPropertySource;
 import org.springframework.test.context.junit.jupiter.SpringJUnitConfig;
 import org.springframework.web.client.RestClient;
 import org.springframework.web.client.RestTemplate;
@@ -57,6 +59,7 @@ import reactor.core.publisher.Mono;
 
 /** Tests the clients from Spring Boot's builders against a service that answers a POST with a redirect. */
 @SpringJUnitConfig
+@TestPropertySource(properties = "concordat.destinations=127.0.0.1")
 @SuppressWarnings({"deprecation", "removal"})
 class HttpClientsTest {
     @Configuration(proxyBeanMethods = false)
@@ -302,7 +305,8 @@ class HttpClientsTest {
 
     @Test
     void theApplicationsConnectorFailsTheRunUntilItsRedirectsAreOff() {
-        WebClient.Builder web = WebClient.builder().apply(ConcordatExchangeFilter::addTo);
+        WebClient.Builder web =
+                WebClient.builder().apply(each -> ConcordatExchangeFilter.addTo(each, Destinations.ANY));
         Runnable post =
                 () -> web.build().post().uri(url).retrieve().toBodilessEntity().block();
 

@@ -127,6 +127,7 @@ class RpcTest {
         OutgoingCall.registerClient();
         withDubbo()
                 .withPropertyValues(KEY, "concordat.excluded-clients=" + Maps.class.getName())
+                .withPropertyValues("concordat.destinations=" + Orders.class.getName())
                 .run(context -> {
                     Application application = context.getBean(Application.class);
                     assertThat(application.orders.create()).isFalse();
@@ -137,6 +138,10 @@ class RpcTest {
                         assertThatThrownBy(application.orders::delete)
                                 .hasMessageContainingAll(Orders.class.getName() + "/delete", "concordat.routes");
                     });
+
+                    assertThat(failureOf(() -> assertThatThrownBy(application.prices::fresh)))
+                            .contains(Prices.class.getName(), "concordat.destinations");
+                    assertThat(application.prices.fresh()).isFalse();
                 });
     }
 
@@ -152,16 +157,19 @@ class RpcTest {
     @Test
     void dubboCachesNoResultOfARun() throws IOException {
         OutgoingCall.registerClient();
-        withDubbo().withPropertyValues(KEY, "concordat.service.incoming=accept").run(context -> {
-            Prices prices = context.getBean(Application.class).prices;
-            for (BooleanSupplier cached :
-                    List.<BooleanSupplier>of(prices::cachedByConsumer, prices::cachedByProvider)) {
-                assertThat(failureOf(() -> assertThatThrownBy(cached::getAsBoolean)))
-                        .contains("cache option");
-                assertThat(cached.getAsBoolean()).isFalse();
-            }
-            assertThat(failureOf(() -> assertThat(prices.fresh()).isTrue())).isNull();
-        });
+        withDubbo()
+                .withPropertyValues(KEY, "concordat.service.incoming=accept", "concordat.destinations=io.github.*")
+                .run(context -> {
+                    Prices prices = context.getBean(Application.class).prices;
+                    for (BooleanSupplier cached :
+                            List.<BooleanSupplier>of(prices::cachedByConsumer, prices::cachedByProvider)) {
+                        assertThat(failureOf(() -> assertThatThrownBy(cached::getAsBoolean)))
+                                .contains("cache option");
+                        assertThat(cached.getAsBoolean()).isFalse();
+                    }
+                    assertThat(failureOf(() -> assertThat(prices.fresh()).isTrue()))
+                            .isNull();
+                });
     }
 
     @Test

@@ -66,6 +66,13 @@ public final class ConsumerFilter implements ClusterFilter, Filter {
         }
 
         try (OutgoingCall call = OutgoingCall.begin()) {
+            if (call != null && !settings.destinations.test(Wire.interfaceOf(url))) {
+                throw call.refuse("the Dubbo interface " + Wire.interfaceOf(url) + " is not a destination of"
+                        + " transactions, so the call was not sent. If it is your own service, add it to"
+                        + " concordat.destinations, or without Spring to ConcordatDubbo.restrict. A third party must not"
+                        + " get the transaction's signed header: if its work may commit independently, wrap the call in"
+                        + " Concordat.outside");
+            }
             return call == null ? callWithoutTransaction(next, invocation) : callInRun(call, next, invocation);
         }
     }

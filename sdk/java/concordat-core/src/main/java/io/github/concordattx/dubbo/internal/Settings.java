@@ -4,6 +4,7 @@ import io.github.concordattx.Route;
 import io.github.concordattx.Service;
 import java.util.Set;
 import java.util.function.Function;
+import java.util.function.Predicate;
 import org.apache.dubbo.rpc.model.ApplicationModel;
 
 /**
@@ -17,6 +18,9 @@ public final class Settings {
     public volatile Provider provider;
 
     public volatile Set<String> excluded = Set.of();
+
+    /** The interfaces that may receive the signed header. */
+    public volatile Predicate<String> destinations = name -> true;
 
     private Settings() {}
 

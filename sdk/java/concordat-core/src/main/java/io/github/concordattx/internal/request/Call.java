@@ -322,6 +322,12 @@ public final class Call {
         }
     }
 
+    public ConcordatException refuse(String reason) {
+        ConcordatException refusal = request.run.refuse(reason);
+        close();
+        return refusal;
+    }
+
     public void close() {
         if (!closed.getAndSet(true)) {
             request.endCall();

@@ -5,6 +5,7 @@ import io.github.concordattx.Service;
 import io.github.concordattx.dubbo.ConcordatDubbo;
 import io.github.concordattx.grpc.ConcordatGrpc;
 import io.github.concordattx.spring.internal.support.ConcordatProperties;
+import io.github.concordattx.spring.internal.support.Destinations;
 import java.util.LinkedHashMap;
 import java.util.Map;
 import java.util.function.Function;
@@ -64,6 +65,7 @@ final class RpcConfiguration {
             // The bean is missing if Dubbo is on the class path but not in use.
             beans.getBeanProvider(ApplicationModel.class).ifAvailable(application -> {
                 ConcordatDubbo.exclude(application, properties.excludedClients());
+                ConcordatDubbo.restrict(application, new Destinations(properties.destinations())::includesInterface);
                 if (hasProviders()) {
                     ConcordatDubbo.serve(application, beans.getBean(Service.class), routes(properties));
                 }

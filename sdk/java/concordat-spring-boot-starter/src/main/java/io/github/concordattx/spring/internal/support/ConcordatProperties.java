@@ -29,6 +29,9 @@ import org.springframework.util.Assert;
  *     Read-only work always joins.
  * @param cleanupSynchronizations Class names of transaction synchronizations that use afterCompletion only for cleanup.
  *     They run when the local transaction ends, without waiting for the global outcome.
+ * @param destinations Your own services, which alone receive the transaction's signed header. Each entry is a host,
+ *     HOST:PORT, *.DOMAIN, a URL, a Dubbo interface or PACKAGE.*. In a transaction, any other call is refused, unless
+ *     its client is excluded.
  * @param excludedClients Clients whose calls do not take part in transactions, such as clients for third-party
  *     services. Each entry is the bean name of an HTTP client or the name of a Dubbo interface.
  * @param service Options for this service, and defaults for its routes.
@@ -45,6 +48,7 @@ public record ConcordatProperties(
         @DefaultValue List<String> signingKeys,
         @DefaultValue("refuse") SuspensionMode suspension,
         @DefaultValue List<String> cleanupSynchronizations,
+        @DefaultValue List<String> destinations,
         @DefaultValue List<String> excludedClients,
         @DefaultValue Service service,
         @DefaultValue List<RouteOverride> routes,
