@@ -11,6 +11,7 @@ import io.github.concordattx.spring.internal.support.BeanProxies;
 import io.github.concordattx.spring.internal.support.ClassPath;
 import io.github.concordattx.spring.internal.support.ConcordatProperties;
 import io.github.concordattx.spring.internal.support.FinalBeans;
+import io.github.concordattx.spring.internal.threads.ExecutorPostProcessor;
 import io.github.concordattx.spring.internal.tracing.MicrometerTracing;
 import io.github.concordattx.spring.internal.transactions.TransactionAdvice;
 import io.github.concordattx.spring.internal.transactions.TransactionConfiguration;
@@ -91,6 +92,11 @@ public final class ConcordatAutoConfiguration {
     @Bean
     static CacheManagerPostProcessor concordatCacheManagerPostProcessor(ConfigurableListableBeanFactory beans) {
         return new CacheManagerPostProcessor(beans);
+    }
+
+    @Bean
+    static ExecutorPostProcessor concordatExecutorPostProcessor() {
+        return new ExecutorPostProcessor();
     }
 
     /**

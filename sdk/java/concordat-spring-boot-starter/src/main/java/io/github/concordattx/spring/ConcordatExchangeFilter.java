@@ -1,11 +1,10 @@
 package io.github.concordattx.spring;
 
 import io.github.concordattx.Concordat;
-import io.github.concordattx.ConcordatException;
-import io.github.concordattx.LocalScope;
 import io.github.concordattx.OutgoingCall;
 import io.github.concordattx.spring.WebClientTransport.RedirectPolicy;
 import io.github.concordattx.spring.internal.support.Destinations;
+import io.github.concordattx.spring.internal.threads.Runs;
 import java.util.Optional;
 import java.util.concurrent.Callable;
 import java.util.concurrent.CancellationException;
@@ -98,7 +97,7 @@ public final class ConcordatExchangeFilter implements ExchangeFilterFunction {
 
     /** Stores this thread's run, if any, in the context of a chain that is being subscribed to. */
     private static Publisher<Object> captureRun(Publisher<Object> chain) {
-        if (!worksForRun()) {
+        if (!Runs.worksForRun()) {
             return chain;
         }
 
@@ -110,23 +109,6 @@ public final class ConcordatExchangeFilter implements ExchangeFilterFunction {
             return mono.contextWrite(capture);
         }
         return chain instanceof Flux<Object> flux ? flux.contextWrite(capture) : chain;
-    }
-
-    /**
-     * Returns whether this thread is working for a run.
-     *
-     * <p>A run may start a background task, such as an {@code @Async} method, without propagating the transaction to
-     * it. The task's calls would escape the transaction, so they must be rejected. This method returns true in such a
-     * task too, so that the calls are rejected even if Reactor sends them from another thread.
-     */
-    private static boolean worksForRun() {
-        try {
-            // begin() is only a probe: it returns null outside a run, and throws in a task that lacks its run's
-            // context.
-            return LocalScope.begin() != null;
-        } catch (ConcordatException.NoTransaction guarded) {
-            return true;
-        }
     }
 
     /** Adds the filter to Spring Boot's builder. The redirect policy is learned later, from the connector. */

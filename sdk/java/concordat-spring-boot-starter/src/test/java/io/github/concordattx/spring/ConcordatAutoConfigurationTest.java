@@ -399,12 +399,13 @@ class ConcordatAutoConfigurationTest {
             return task;
         };
         runner.withBean(TaskDecorator.class, () -> own)
-                .run(context -> new TestMode()
-                        .client()
-                        .transaction()
-                        .run(() -> assertThatThrownBy(
-                                        context.getBean(TaskDecorator.class).decorate(OutgoingCall::begin)::run)
-                                .hasMessageContaining("another thread")));
+                .run(context -> assertThatThrownBy(() -> new TestMode()
+                                .client()
+                                .transaction()
+                                .run(() -> context.getBean(TaskDecorator.class)
+                                        .decorate(OutgoingCall::begin)
+                                        .run()))
+                        .hasMessageContaining("another thread"));
         assertThat(decorated).hasValue(1);
     }
 

@@ -61,7 +61,8 @@ class FeignThreadCheckTest {
     void aGuardedTaskCannotEscapeThroughTheBreaker() {
         assertThatThrownBy(() -> transaction.run(
                         () -> Concordat.guard(onAnotherThread::take).run()))
-                .isInstanceOf(ConcordatException.NoTransaction.class);
+                .isInstanceOf(ConcordatException.RollbackOnly.class)
+                .hasMessageContaining("Concordat.propagate");
         assertThat(sent).hasValue(0);
     }
 

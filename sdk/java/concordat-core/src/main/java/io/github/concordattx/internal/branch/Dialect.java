@@ -46,7 +46,19 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
     enum Product {
         POSTGRES,
         MYSQL,
-        OTHER
+        OTHER;
+
+        static Product named(String name) {
+            return switch (name) {
+                case "PostgreSQL" -> POSTGRES;
+                case "MariaDB", "MySQL" -> MYSQL;
+                default -> OTHER;
+            };
+        }
+
+        Syntax syntax() {
+            return this == MYSQL ? Syntax.MYSQL : Syntax.POSTGRES;
+        }
     }
 
     private final Product product;
@@ -81,11 +93,7 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
     /** Returns the dialect for a connection. {@code inTransaction} can be true only in test mode. */
     static Dialect of(Connection connection, Pool pool, RunState state, boolean inTransaction) throws SQLException {
         String name = connection.getMetaData().getDatabaseProductName();
-        Product product = switch (name) {
-            case "PostgreSQL" -> Product.POSTGRES;
-            case "MariaDB", "MySQL" -> Product.MYSQL;
-            default -> Product.OTHER;
-        };
+        Product product = Product.named(name);
         pool.knownAsPostgres = product == Product.POSTGRES;
 
         if (state.role == RunState.Role.TEST) {
@@ -105,7 +113,11 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
     // Database behavior
 
     public final Syntax syntax() {
-        return product == Product.MYSQL ? Syntax.MYSQL : Syntax.POSTGRES;
+        return product.syntax();
+    }
+
+    public static Syntax syntaxOf(Connection connection) throws SQLException {
+        return Product.named(connection.getMetaData().getDatabaseProductName()).syntax();
     }
 
     /** Returns whether a failed statement aborts the whole transaction, rather than being undone on its own. */

@@ -1,9 +1,7 @@
 package io.github.concordattx.internal.request;
 
 import io.github.concordattx.Action;
-import io.github.concordattx.ConcordatException;
 import io.github.concordattx.Work;
-import io.github.concordattx.internal.wire.RunState;
 import java.util.Map;
 
 /**
@@ -55,10 +53,19 @@ public record Context(Request request, boolean joined, Map<Thread, Integer> pare
             return null;
         }
         if (!context.joined) {
-            throw new ConcordatException.NoTransaction(
-                    context.request.run.id,
-                    "this task runs on another thread, where its work would commit outside the transaction. To take"
-                            + " part, submit Concordat.propagate(task) and wait for it. " + RunState.JOB_ADVICE);
+            throw LostContext.onAnotherThread(context.request.run);
+        }
+        return context.request;
+    }
+
+    /** Like {@link #currentRequest}, for a statement or call. A refusal also fails the run. */
+    public static Request requestForWork() {
+        Context context = CURRENT.get();
+        if (context == null || context.request == null) {
+            return null;
+        }
+        if (!context.joined) {
+            throw LostContext.refuse(context.request.run);
         }
         return context.request;
     }
@@ -81,6 +88,9 @@ public record Context(Request request, boolean joined, Map<Thread, Integer> pare
     private static Context enter(Context context) {
         Context outer = CURRENT.get();
         CURRENT.set(context);
+        if (context != null && context.request != null) {
+            LostContext.markNewThreads();
+        }
         return outer;
     }
 

@@ -2,6 +2,7 @@ package io.github.concordattx.internal.adapters.jdbc;
 
 import io.github.concordattx.ConcordatException;
 import io.github.concordattx.Work;
+import io.github.concordattx.internal.branch.Dialect;
 import io.github.concordattx.internal.branch.IsolationLevels;
 import io.github.concordattx.internal.branch.Pool;
 import io.github.concordattx.internal.branch.SqlText;
@@ -9,6 +10,7 @@ import io.github.concordattx.internal.localtx.Handle;
 import io.github.concordattx.internal.localtx.Session;
 import io.github.concordattx.internal.localtx.SqlTextScanner;
 import io.github.concordattx.internal.request.Context;
+import io.github.concordattx.internal.request.LostContext;
 import io.github.concordattx.internal.request.Request;
 import io.github.concordattx.internal.wire.RunState;
 import java.lang.reflect.InvocationHandler;
@@ -102,7 +104,7 @@ public final class ConnectionHandle implements InvocationHandler {
      * leaves the previous session and opens a new one whenever the thread's request has changed.
      */
     Session route() throws SQLException {
-        Request request = Context.currentRequest();
+        Request request = Context.requestForWork();
         if (session != null && !owner.equals(request)) {
             // The application may have passed this connection to a thread that has no current request. If we switched
             // to a pooled connection, that thread's statements would silently commit outside the transaction. On such a
@@ -226,8 +228,12 @@ public final class ConnectionHandle implements InvocationHandler {
      * Tracks transactions and setting changes outside a run. This is called for every statement, so it parses only SQL
      * that looks as if it might change a setting.
      */
-    void beforeStatementOutside(String sql) throws SQLException {
+    void beforeStatementOutside(String sql, boolean isBatch) throws SQLException {
         checkUseOutsideRun();
+        if (LostContext.isSuspected()
+                && (isBatch || SqlTextScanner.mayChangeData(sql, Dialect.syntaxOf(handle.own())))) {
+            throw LostContext.refuseWrite();
+        }
         handle.own(); // The statement may be older than a run that changed flags such as auto-commit. This applies
         // them.
         handle.setInOwnTransaction(!handle.autoCommit());

@@ -81,7 +81,7 @@ final class StatementHandle implements InvocationHandler {
                         + " and would run there. Create it where you execute it");
             }
             if (origin == null) {
-                handle.beforeStatementOutside(sql);
+                handle.beforeStatementOutside(sql, name.endsWith("Batch"));
             }
         }
         if (origin == null) {

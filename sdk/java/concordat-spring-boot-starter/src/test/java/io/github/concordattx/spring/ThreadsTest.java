@@ -1,0 +1,283 @@
+package io.github.concordattx.spring;
+
+import static org.assertj.core.api.Assertions.assertThat;
+import static org.assertj.core.api.Assertions.assertThatThrownBy;
+import static org.assertj.core.api.Assertions.catchThrowable;
+
+import io.github.concordattx.Action;
+import io.github.concordattx.Concordat;
+import io.github.concordattx.ConcordatException;
+import io.github.concordattx.TestMode;
+import java.time.Duration;
+import java.time.Instant;
+import java.util.ArrayList;
+import java.util.List;
+import java.util.UUID;
+import java.util.concurrent.BlockingQueue;
+import java.util.concurrent.Callable;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.CountDownLatch;
+import java.util.concurrent.Executor;
+import java.util.concurrent.ExecutorCompletionService;
+import java.util.concurrent.ExecutorService;
+import java.util.concurrent.Executors;
+import java.util.concurrent.ForkJoinPool;
+import java.util.concurrent.FutureTask;
+import java.util.concurrent.LinkedBlockingQueue;
+import java.util.concurrent.ScheduledExecutorService;
+import java.util.concurrent.ThreadPoolExecutor;
+import java.util.stream.IntStream;
+import javax.sql.DataSource;
+import org.junit.jupiter.api.AfterEach;
+import org.junit.jupiter.api.Test;
+import org.springframework.beans.factory.InitializingBean;
+import org.springframework.beans.factory.annotation.Autowired;
+import org.springframework.context.ApplicationContext;
+import org.springframework.context.annotation.Bean;
+import org.springframework.context.annotation.Configuration;
+import org.springframework.core.task.SimpleAsyncTaskExecutor;
+import org.springframework.core.task.SyncTaskExecutor;
+import org.springframework.jdbc.core.JdbcTemplate;
+import org.springframework.scheduling.TaskScheduler;
+import org.springframework.scheduling.concurrent.ThreadPoolTaskExecutor;
+import org.springframework.scheduling.concurrent.ThreadPoolTaskScheduler;
+import org.springframework.test.context.junit.jupiter.SpringJUnitConfig;
+
+/** Tests which work on other threads is refused with the default options, and which is left alone. */
+@SpringJUnitConfig
+@ConcordatTestMode
+class ThreadsTest {
+    @Configuration(proxyBeanMethods = false)
+    static class Beans {
+        @Bean
+        DataSource dataSource() {
+            return new H2();
+        }
+
+        @Bean
+        InitializingBean migration(DataSource source) {
+            return () -> new JdbcTemplate(source).execute("CREATE TABLE migrated (n int)");
+        }
+
+        @Bean
+        ThreadPoolTaskExecutor springPool() {
+            return new ThreadPoolTaskExecutor();
+        }
+
+        @Bean
+        ThreadPoolTaskScheduler scheduler() {
+            return new ThreadPoolTaskScheduler();
+        }
+
+        @Bean
+        SimpleAsyncTaskExecutor threadPerTask() {
+            return new SimpleAsyncTaskExecutor();
+        }
+
+        @Bean
+        ThreadPoolExecutor fixed() {
+            return (ThreadPoolExecutor) Executors.newFixedThreadPool(2);
+        }
+
+        @Bean
+        ExecutorService single() {
+            return Executors.newSingleThreadExecutor();
+        }
+
+        @Bean
+        ScheduledExecutorService scheduled() {
+            return Executors.newScheduledThreadPool(1);
+        }
+
+        @Bean
+        ForkJoinPool forkJoin() {
+            return new ForkJoinPool(1);
+        }
+
+        @Bean(destroyMethod = "")
+        Executor common() {
+            return ForkJoinPool.commonPool();
+        }
+
+        @Bean
+        Executor lambda() {
+            Executor pool = Executors.newCachedThreadPool();
+            return task -> pool.execute(() -> task.run());
+        }
+
+        @Bean
+        SyncTaskExecutor sameThread() {
+            return new SyncTaskExecutor();
+        }
+    }
+
+    private static final List<String> BEANS = List.of(
+            "springPool", "scheduler", "threadPerTask", "fixed", "single", "scheduled", "forkJoin", "common", "lambda");
+
+    private static final Executor NEW_THREAD = task -> new Thread(task).start();
+
+    @Autowired
+    ApplicationContext context;
+
+    @Autowired
+    DataSource source;
+
+    @Autowired
+    TestMode mode;
+
+    @AfterEach
+    void reset() {
+        new JdbcTemplate(source).update("DELETE FROM t");
+    }
+
+    private Executor bean(String name) {
+        return context.getBean(name, Executor.class);
+    }
+
+    private List<Executor> visibleHandOvers() {
+        List<Executor> all = new ArrayList<>(BEANS.stream().map(this::bean).toList());
+        all.add(NEW_THREAD);
+        all.add(task -> NEW_THREAD.execute(() -> NEW_THREAD.execute(task)));
+        all.add(task -> bean("springPool").execute(() -> bean("fixed").execute(task)));
+        return all;
+    }
+
+    private void write() {
+        H2.insert(source, UUID.randomUUID().toString());
+    }
+
+    private void run(Action<Exception> work) throws Exception {
+        mode.client().transaction().timeout(Duration.ofSeconds(30)).run(work);
+    }
+
+    /** Waits without helping, so that the work never runs on this thread unless the executor chooses that. */
+    private static void on(Executor executor, Runnable work) throws Exception {
+        FutureTask<Void> task = new FutureTask<>(work, null);
+        executor.execute(task);
+        task.get();
+    }
+
+    private void assertFailsAlthoughCaught(Action<Exception> handOver) {
+        Action<Exception> swallowing = () -> {
+            Throwable unused = catchThrowable(handOver::run);
+        };
+        assertThatThrownBy(() -> run(swallowing))
+                .isInstanceOf(ConcordatException.RollbackOnly.class)
+                .hasMessageContaining("Concordat.propagate");
+        assertThat(H2.rows(source)).isEmpty();
+    }
+
+    @Test
+    void aWriteThatARunHandsOverFailsTheRun() {
+        for (Executor executor : visibleHandOvers()) {
+            assertFailsAlthoughCaught(() -> on(executor, this::write));
+        }
+    }
+
+    @Test
+    void everyWayToSubmitIsGuarded() {
+        ExecutorService pool = context.getBean("fixed", ThreadPoolExecutor.class);
+        Callable<Object> write = Executors.callable(this::write);
+
+        assertFailsAlthoughCaught(() -> pool.submit(write).get());
+        assertFailsAlthoughCaught(() -> pool.invokeAll(List.of(write, write)));
+        assertFailsAlthoughCaught(() -> pool.invokeAny(List.of(write)));
+        assertFailsAlthoughCaught(
+                () -> new ExecutorCompletionService<>(pool).submit(write).get());
+        assertFailsAlthoughCaught(() -> context.getBean("springPool", ThreadPoolTaskExecutor.class)
+                .submitCompletable(write)
+                .get());
+    }
+
+    @Test
+    @SuppressWarnings("FutureReturnValueIgnored")
+    void aCompletableFutureOrParallelStreamCannotWrite() {
+        CountDownLatch otherThread = new CountDownLatch(1);
+        Thread owner = Thread.currentThread();
+        Runnable writeOnBoth = () -> {
+            if (Thread.currentThread().equals(owner)) {
+                assertThat(catchThrowable(otherThread::await)).isNull();
+            }
+            try {
+                write();
+            } finally {
+                otherThread.countDown();
+            }
+        };
+
+        for (Action<Exception> handOver : List.<Action<Exception>>of(
+                () -> on(CompletableFuture::runAsync, this::write),
+                () -> IntStream.range(0, 2).parallel().forEach(i -> writeOnBoth.run()))) {
+            assertThatThrownBy(() -> run(handOver)).hasStackTraceContaining("Concordat.propagate");
+            assertThat(H2.rows(source)).isEmpty();
+        }
+    }
+
+    @Test
+    void theAdviceWorksOnEveryThread() {
+        List<Executor> all = visibleHandOvers();
+        all.addAll(List.of(ForkJoinPool.commonPool(), bean("sameThread")));
+
+        assertThatThrownBy(() -> run(() -> {
+                    for (Executor executor : all) {
+                        on(executor, () -> Concordat.outside(this::write));
+                        on(executor, Concordat.propagate(this::write));
+                    }
+                    on(bean("sameThread"), this::write);
+                    throw new Exception("declined");
+                }))
+                .hasMessage("declined");
+        assertThat(H2.rows(source)).hasSameSizeAs(all);
+    }
+
+    @Test
+    void ordinaryWorkWritesWhereverTheHandOverIsVisible() throws Exception {
+        for (Executor executor : visibleHandOvers()) {
+            on(executor, this::write);
+            Concordat.outside(() -> on(executor, this::write));
+        }
+        assertThat(H2.rows(source)).hasSize(2 * visibleHandOvers().size());
+    }
+
+    @Test
+    void theCommonPoolOnlyReadsWithoutAContext() throws Exception {
+        JdbcTemplate jdbc = new JdbcTemplate(source);
+        on(ForkJoinPool.commonPool(), () -> jdbc.queryForList("SELECT 'insert', v FROM t FOR UPDATE"));
+
+        for (Runnable write : List.<Runnable>of(this::write, () -> jdbc.batchUpdate("INSERT INTO t VALUES ('a')"))) {
+            assertThatThrownBy(() -> on(ForkJoinPool.commonPool(), write))
+                    .hasRootCauseInstanceOf(ConcordatException.NoTransaction.class);
+        }
+        assertThat(H2.rows(source)).isEmpty();
+    }
+
+    @Test
+    void aPoolThatARunStartsServesOthersEvenDuringThatRun() throws Exception {
+        ExecutorService pool = Executors.newSingleThreadExecutor();
+        try {
+            run(() -> {
+                on(pool, () -> {});
+                Concordat.outside(() -> on(pool, this::write));
+            });
+            on(pool, this::write);
+        } finally {
+            pool.shutdown();
+        }
+        assertThat(H2.rows(source)).hasSize(2);
+    }
+
+    @Test
+    void aWorkerOrScheduledJobThatARunStartsWorksAfterwards() throws Exception {
+        BlockingQueue<Runnable> queue = new LinkedBlockingQueue<>();
+        Runnable worker =
+                () -> assertThat(catchThrowable(() -> queue.take().run())).isNull();
+
+        run(() -> NEW_THREAD.execute(worker));
+        on(queue::add, this::write);
+
+        run(() -> assertThat(context.getBean(TaskScheduler.class).schedule(worker, Instant.now()) != null)
+                .isTrue());
+        on(queue::add, this::write);
+        assertThat(H2.rows(source)).hasSize(2);
+    }
+}
