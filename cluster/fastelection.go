@@ -66,7 +66,7 @@ func (r *Replica) replaceLeader(id string) bool {
 // elect makes Raft forget the lost leader, and campaigns if a majority agrees.
 func (r *Replica) elect(lost lostLeader) {
 	others := slices.DeleteFunc(r.voters(), func(m Member) bool { return m.memberID() == lost.leader })
-	rank := slices.IndexFunc(others, func(m Member) bool { return m.ID == r.cfg.NodeID })
+	rank := rankAmong(others, r.self)
 	if err := r.trans.ForgetLeader(lost.term); err != nil {
 		r.cfg.Logger.Debug("cannot make Raft forget the lost leader", "leader", lost.leader, "error", err)
 		return
@@ -94,6 +94,12 @@ func (r *Replica) elect(lost lostLeader) {
 	if err := r.trans.Campaign(lost.term + 1); err != nil {
 		r.cfg.Logger.Debug("cannot start an election", "term", lost.term+1, "error", err)
 	}
+}
+
+// rankAmong returns the position of a member among the candidates, or -1. A node that joins again replays configurations
+// in which its predecessor votes under the same node id, so only the member id identifies it.
+func rankAmong(candidates []Member, memberID string) int {
+	return slices.IndexFunc(candidates, func(m Member) bool { return m.memberID() == memberID })
 }
 
 // awaitPreVote reports whether this node wins a pre-vote within one election timeout, and before another election starts.

@@ -199,6 +199,19 @@ func TestPreVotes(t *testing.T) {
 	})
 }
 
+// Raft lets a learner lead if it is told to campaign, and no other node would then promote it.
+func TestSuccessorDoesNotCampaignForItsPredecessor(t *testing.T) {
+	predecessor := Member{Peer: Peer{ID: "n3"}, Voter: true}
+	successor := Member{Peer: Peer{ID: "n3"}, Joined: 482}
+	candidates := []Member{{Peer: Peer{ID: "n2"}, Voter: true}, predecessor}
+	if rank := rankAmong(candidates, successor.memberID()); rank != -1 {
+		t.Errorf("the learner has the rank %d", rank)
+	}
+	if rank := rankAmong(candidates, predecessor.memberID()); rank != 1 {
+		t.Errorf("the voter has the rank %d", rank)
+	}
+}
+
 // With pre-vote, an isolated node does not raise its term, so it does not depose the leader when it returns.
 func TestIsolatedFollowerKeepsItsTerm(t *testing.T) {
 	withCluster(t, 3, func(t *testing.T, c *testCluster) {
