@@ -51,7 +51,7 @@ func init() {
 			{Name: "django-asyncio+asgi+httpx", On: []Engine{Postgres}, Skip: skip(django, asgi, Skip{"Django/on_commit keeps*": "the steps of this variant need the event loop"})},
 			{Name: "django+asgi+httpx", On: []Engine{MySQL, MariaDB}, Skip: skip(django, asgi, blocking, withoutPool)},
 		},
-		Cases: slices.Concat(pythonCases, pythonHoldCases, roundTripCases("python")),
+		Cases: slices.Concat(pythonCases, pythonHoldCases, pythonSessionCases, roundTripCases("python")),
 	}
 }
 

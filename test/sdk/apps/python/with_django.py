@@ -269,6 +269,16 @@ class Database:
         """Run SQL on the driver's own connection."""
         await orm(scope, lambda: connections[step["db"]].cursor().connection.cursor().execute(step["sql"]))
 
+    async def reconnect(self, scope, step):
+        """Give the session's id, run steps, call a method of the driver or its proxy, and commit SQL on the driver."""
+        driver = await orm(scope, lambda: connections[step["db"]].cursor().connection)
+        target = await orm(scope, lambda: connections[step["db"]].connection) if step["proxy"] else driver
+        scope.give(driver.thread_id())
+        await scope.run(step["steps"])
+        getattr(target, step["method"])(*step["args"])
+        if step["sql"]:
+            driver.cursor().execute(step["sql"])
+
     async def compose(self, scope, step):
         scope.give(await orm(scope, lambda: connections[step["db"]].ops.compose_sql("SELECT %s", ["it's"])))
 

@@ -263,6 +263,21 @@ class Database:
             if step.get("end") != "nothing":
                 await done(connection.commit())
 
+    async def reconnect(self, scope, step):
+        """Give the session's id, run steps, call a method of the driver or its proxy, and commit SQL on the driver."""
+        async with entered(self.engines[step["db"]].connect()) as connection:
+            if self.asynchronous:  # SQLAlchemy's adapter for these drivers cannot reconnect
+                target = driver = await connection.run_sync(lambda each: each.connection.driver_connection)
+            else:
+                driver = connection.connection.driver_connection
+                target = connection.connection if step["proxy"] else driver
+            scope.give(driver.thread_id())
+            await scope.run(step["steps"])
+            await done(getattr(target, step["method"])(*step["args"]))
+            if step["sql"]:
+                await done((await done(driver.cursor())).execute(step["sql"]))
+                await done(driver.commit())
+
     async def psycopg2_helpers(self, scope, step):
         """Insert an account with composed SQL, and read it back with a type that only this cursor has."""
         from psycopg2 import extensions, extras, sql

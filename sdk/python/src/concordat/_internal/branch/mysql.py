@@ -13,6 +13,7 @@ MySQL runs /*!80000 ... */.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
@@ -21,6 +22,7 @@ from .branch import Branch
 from .dialect import Dialect, Query
 from .driver import Lease
 from .isolation import Isolation, parse_level
+from .reconnect import pin_session
 from .sqlerror import NEEDS_AUTOCOMMIT, error_code
 from .state import RunState
 from .statement import Statement
@@ -79,6 +81,7 @@ class MySQLBranch(Branch):
     _counters: object = None  # the latest write counters, cached until the application's next statement
     # True once the branch has been prepared, committed in one phase, or ended as read-only.
     _succeeded = False
+    _unpin_session: Callable[[], None] | None = None
 
     def _before_statement(self, statement: Statement) -> None:
         # A change to the session cannot be undone. Record it, so that if the branch stays open in a hold, the next call
@@ -168,6 +171,7 @@ class MySQLBranch(Branch):
                 self.query(f"SET TRANSACTION ISOLATION LEVEL {isolation}")
             self.query(f"XA START {self._xid}")
         self.is_open = True
+        self._unpin_session = self._unpin_session or pin_session(self.lease.driver)
 
         if self.step is not None or self.state.header.serializable:
             # Held and serializable branches must keep their read locks and their snapshot. However, if a savepoint is
@@ -232,6 +236,8 @@ class MySQLBranch(Branch):
             self.query(self._end_branch)
 
     def _restore_connection(self) -> bool:
+        if self._unpin_session:
+            self._unpin_session()
         if self._succeeded or not self.begun:
             return True
         self._refuse_session_locks()

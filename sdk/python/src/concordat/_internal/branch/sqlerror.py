@@ -25,6 +25,7 @@ LISTS_SETTINGS = "YC006"
 NO_ROUTINE = {"3F000", "42883", 1305, 1370}
 # The agent has already settled the prepared branch. In the case of 55000, the agent is still settling it.
 SETTLED_BY_AGENT = {"42704", "55000", 1397}
+LOST_SESSION = (1053, 1927, 2006, 2013, 4031)  # a shutdown, a killed session, a lost connection or an idle timeout
 REPORTS_ROLLBACK = {1213, 1290, 1402, 1613, 1614}  # the server has rolled the transaction back
 # The application tried to commit the branch itself.
 COMMITTED_BY_APPLICATION = "YC003"
@@ -78,7 +79,7 @@ def is_disconnection(error: BaseException) -> bool:
         return True
 
     # These codes stand for connection errors, server shutdowns, killed sessions and idle timeouts.
-    return code.startswith(("08", "57P", "25P03")) if isinstance(code, str) else code in (1053, 1927, 2006, 2013, 4031)
+    return code.startswith(("08", "57P", "25P03")) if isinstance(code, str) else code in LOST_SESSION
 
 
 def can_follow_commit(error: BaseException) -> bool:
