@@ -31,6 +31,7 @@ type Server struct {
 	afterStart func(ctx context.Context)                             // may be nil
 	password   string
 	databases  atomic.Int64 // number of databases created
+	inService  bool         // it has accepted queries, and nobody has stopped it since
 
 	user        *syscall.Credential // nil for the user of this process
 	dir         string
@@ -160,6 +161,7 @@ func (s *Server) Restart(ctx context.Context) error {
 	if err != nil {
 		return errors.Join(fmt.Errorf("%w: %w: %s", err, refused, s.Tail(3000)), s.Kill())
 	}
+	s.inService = refused == nil
 	return s.Crashed()
 }
 
@@ -191,9 +193,14 @@ func (s *Server) Resume() error {
 	return nil
 }
 
-// Close kills the server and removes its data.
+// Close kills the server and removes its data. If the server has exited by itself, Close first prints the exit status and
+// the end of the log, because its clients have seen only broken connections.
 func (s *Server) Close() error {
 	defer s.reservation.Close()
+	if s.inService && !s.Running() {
+		status, _, _ := strings.Cut(fmt.Sprint(s.Crashed()), "\n")
+		fmt.Fprintf(os.Stderr, "%s\n%s\n", status, s.Tail(8000)) // enough for MySQL's stack trace
+	}
 	return errors.Join(s.Kill(), os.RemoveAll(s.dir))
 }
 
@@ -207,6 +214,7 @@ func (s *Server) signalAll(sig syscall.Signal) (pids []int) {
 
 // AwaitExit waits until the server and the given processes have exited.
 func (s *Server) AwaitExit(pids []int) error {
+	s.inService = false
 	return s.await("exit", func() bool {
 		if s.Running() {
 			return false
