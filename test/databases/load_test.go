@@ -64,12 +64,7 @@ func newLoad(w *fixture, participants ...string) *load {
 func (l *load) start() (stop func()) {
 	t := l.w.T
 	l.Client = l.w.newLibraryClient()
-	pools := map[string]*sql.DB{}
-	for _, kind := range databases {
-		pool := concordat.WrapDB(connect(t, kind, dbs[kind].dsn).DB)
-		t.Cleanup(func() { _ = pool.Close() })
-		pools[kind] = pool
-	}
+	pools := l.w.wrappedPools()
 
 	// A random account makes the transfers meet in every order.
 	transfer := func(kind string) func() {
@@ -97,6 +92,17 @@ func (l *load) start() (stop func()) {
 			stop()
 		}
 	}
+}
+
+// wrappedPools returns a pool of the Go library for each database.
+func (w *fixture) wrappedPools() map[string]*sql.DB {
+	pools := map[string]*sql.DB{}
+	for _, kind := range databases {
+		pool := concordat.WrapDB(connect(w.T, kind, dbs[kind].dsn).DB)
+		w.T.Cleanup(func() { _ = pool.Close() })
+		pools[kind] = pool
+	}
+	return pools
 }
 
 // newLibraryClient returns a client of an application that may use all participants.

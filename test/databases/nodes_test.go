@@ -24,9 +24,11 @@ import (
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
+	concordat "github.com/concordat-tx/concordat/sdk/go"
 	"github.com/concordat-tx/concordat/test/support/certs"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/eventually"
+	"github.com/concordat-tx/concordat/test/support/workload"
 )
 
 // hosting is a cluster of three processes: the nodes run the agents, and each has its own links to the databases.
@@ -285,6 +287,44 @@ func TestNodesTakeOverFromAKilledOne(t *testing.T) {
 	_, err := h.Client.RemoveMember(within(t), &pb.RemoveMemberRequest{Node: leader.ID})
 	must(t, err)
 	h.awaitEndpoints(pg, 2, 2)
+}
+
+// By default, the libraries run a function once. The death of a leader must not need more.
+func TestKilledLeaderFailsNoTransaction(t *testing.T) {
+	h := startHosting(t)
+	for _, kind := range databases { // each client gets an account of its own, so that none has a conflict
+		_, err := dbs[kind].Exec("INSERT INTO account VALUES (1, 0), (2, 0), (3, 0)")
+		must(t, err)
+	}
+	l := newLoad(&h.fixture, pg, maria)
+	l.Client = h.newLibraryClient()
+	pools := h.wrappedPools()
+
+	var clients []func()
+	for account := range 4 {
+		clients = append(clients, func() {
+			number := l.NextNumber()*accounts + account
+			l.Transfer(within(t), workload.Interactive, number, pools, concordat.WithMaxRetries(0), concordat.WithTimeout(receipt.MaxTimeout))
+		})
+	}
+	stop := workload.Repeat(t.Context(), 0, clients...)
+	defer stop() // also when it fails
+
+	for range 2 {
+		l.AwaitCommits(t, workload.Interactive)
+		leader := h.MustLead()
+		h.Kill(leader.Process)
+		l.AwaitCommits(t, workload.Interactive)
+		h.Restart(leader.Process)
+	}
+	stop()
+
+	l.logProgress()
+	if failed := l.Matching(func(r workload.Request) bool { return r.Err != nil }); len(failed) > 0 {
+		t.Errorf("these transfers have failed: %v", failed)
+	}
+	h.nothingPrepared(*settleLimit)
+	must(t, l.Audit(l.contents()))
 }
 
 // A new leader commits the waiting transaction on sessions that its agents opened as standbys: here, no login completes.

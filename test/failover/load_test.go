@@ -86,10 +86,10 @@ func executeAll(ctx context.Context, db *sql.DB, statements []string) error {
 	return nil
 }
 
-// startLoad makes requests until stopLoad.
+// startLoad makes requests until stopLoad. One of the interactive clients has the library's default of no retries.
 func (s *system) startLoad() {
-	var clients []func()
-	for _, kind := range []string{interactive, interactive, submitted, submitted, plainSQL} {
+	clients := []func(){func() { s.request(interactive, s.bank, concordat.WithMaxRetries(0)) }}
+	for _, kind := range []string{interactive, submitted, submitted, plainSQL} {
 		clients = append(clients, func() { s.request(kind, s.bank) })
 	}
 	s.stopLoad = workload.Repeat(s.t.Context(), cmp.Or(s.interval, pause), clients...)
