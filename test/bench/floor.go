@@ -179,7 +179,7 @@ func (f *floorBed) messages(ctx context.Context) []string {
 		branch := fmt.Sprintf("{id}:{run}:%s:9990:%012x", f.owner(ctx, i, begin), i)
 		receipts[i] = ledgers[i] + "=" + branch
 		env = append(env,
-			fmt.Sprintf("FLOOR_PREPARE_%d=RELEASE s; CALL concordat.mark_branch('%s', 0); PREPARE TRANSACTION '%s'", i, receipts[i], branch),
+			fmt.Sprintf("FLOOR_PREPARE_%d=RELEASE s; SAVEPOINT concordat_mark; CALL concordat.mark_branch('%s', 0); PREPARE TRANSACTION '%s'", i, receipts[i], branch),
 			fmt.Sprintf("FLOOR_COMMIT_%d=COMMIT PREPARED '%s'", i, branch))
 	}
 

@@ -62,8 +62,7 @@ func testAdmission(t *testing.T, s *System, language string, p *pass, changing, 
 }
 
 var admissionCases = []Case{
-	// This is here because it stops every commit of its server for a moment. It comes first because it allows no retry,
-	// and after a new epoch the receipts that the pool remembers cause one.
+	// This is here because it stops every commit of its server for a moment.
 	{Name: "cluster/a caller accepts that its branch is busy, because the agent is committing it", Layer: DatabaseRule, On: []Engine{Postgres}, Run: func(c *C) {
 		x := c.Row("a")
 		busy := c.Event("the branch is busy")
@@ -196,6 +195,17 @@ var admissionCases = []Case{
 
 		c.Script(Transaction(x.Exec(1)).With("max_retries", 0)).OK().Ran(1)
 		x.Is(102)
+	}},
+	// A connection to a pooler survives a failover, and so does the receipt that the library remembers for it.
+	{Name: "L5/the first write in a new epoch needs no retry on an old connection", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {
+		x := c.Row("strict")
+		c.Transaction(x.Exec(1)).OK()
+
+		for i, transaction := range []Step{Transaction(c.Call(x.Exec(1))), Serializable(x.Exec(1))} {
+			suspendAdmission(c)()
+			c.Script(transaction.With("max_retries", 0)).OK().Ran(1)
+			x.Is(102 + int64(i))
+		}
 	}},
 }
 
@@ -339,7 +349,7 @@ func commitsInARetry(c *C, p *nodeProxy, form form, first ...Step) {
 	x.Becomes(101)
 	y.Becomes(101)
 
-	// The report names the latest failure. A retry may also meet the first run's locks, or use an outdated receipt.
+	// The report names the latest failure. A retry may also meet the first run's locks.
 	conflicts := []string{"SERIALIZATION_FAILURE", "OTHER_CONFLICT", "LOCK_TIMEOUT"}
 	reported := p.lastReport(submit)
 	c.Check(r.Runs > 1 && slices.Contains(conflicts, reported.Failure), "want a retry after a conflict, got %d runs and %+v", r.Runs, reported)

@@ -55,7 +55,7 @@ test("one write on a used connection needs only begin_branch and mark_branch", a
   assert.deepEqual(outline(log.slice(earlier)), [
     "BEGIN; CALL concordat.begin_branch; SAVEPOINT concordat_0",
     "UPDATE t",
-    "RELEASE SAVEPOINT concordat_0; CALL concordat.mark_branch; PREPARE TRANSACTION",
+    "RELEASE SAVEPOINT concordat_0; SAVEPOINT concordat_mark; CALL concordat.mark_branch; PREPARE TRANSACTION",
     "COMMIT PREPARED",
   ]);
 });

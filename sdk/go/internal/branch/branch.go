@@ -78,6 +78,8 @@ type Branch struct {
 	watchedUntil  int64        // when the service stops polling for the outcome (Unix ms); 0 if it does not poll
 	mayBePrepared bool         // a prepare was sent, and may have succeeded even if it returned an error
 	committed     bool         // a one-phase commit succeeded
+
+	hasDerivedReceipt bool // the receipt was built from an earlier one, and so may be outdated
 	commitErr     error        // the error from a one-phase commit
 	rolledBack    bool         // the database confirmed the rollback of the unprepared branch
 }

@@ -113,28 +113,51 @@ func (p postgresProtocol) needsPrepare(ctx context.Context) (bool, error) {
 	// example after a failover.
 	//
 	// A receipt has the form PARTICIPANT=ID:RUN:OWNER:TIMEOUT:NONCE. Only PARTICIPANT and OWNER come from the server.
-	physical := b.Conn.Physical()
-	if last, ok := b.Pool.receipts.get(physical); ok && (b.RanDML || b.scope.Serializable) {
+	if last, ok := b.Pool.receipts.get(b.Conn.Physical()); ok && (b.RanDML || b.scope.Serializable) {
+		b.hasDerivedReceipt = true
 		owner, _, _ := strings.Cut(last.Qualifier, ":")
 		return true, b.setReceipt(fmt.Sprintf("%s=%s:%s:%s:%012x", last.Participant, b.scope.Run, owner, wire.Millis(b.scope.Remaining()), rand.Uint64()>>16))
 	}
+	return p.askForReceipt(ctx, b.isPreparedEvenIfOnlyRead())
+}
 
-	// Otherwise ask the database. name_branch returns NULL if the branch can end without a prepare.
+// askForReceipt calls name_branch, which returns NULL if the branch can end without a prepare.
+func (p postgresProtocol) askForReceipt(ctx context.Context, evenIfOnlyRead bool) (bool, error) {
+	b := p.b
 	mayLock := b.SentWrite || b.SentSessionLock
-	text, err := first(b.Conn.Query(ctx, fmt.Sprintf("SELECT concordat.name_branch(%t, %t)", b.isPreparedEvenIfOnlyRead(), mayLock)))
+	text, err := first(b.Conn.Query(ctx, fmt.Sprintf("SELECT concordat.name_branch(%t, %t)", evenIfOnlyRead, mayLock)))
 	if text == "" {
 		return false, err
 	}
 	if err := b.setReceipt(text); err != nil {
 		return false, err
 	}
-	b.Pool.receipts.put(physical, b.receipt, b.Pool.Open())
+	b.Pool.receipts.put(b.Conn.Physical(), b.receipt, b.Pool.Open())
 	return true, nil
 }
 
-// prepare writes the marker and prepares the transaction. If a service will poll for the outcome, watchedUntil tells
-// the database how long to keep the marker.
+// prepare prepares the transaction. If mark_branch rejects a derived receipt, a savepoint keeps the branch usable, and the
+// library asks for a current one.
 func (p postgresProtocol) prepare(ctx context.Context, closing []string) error {
+	if !p.b.hasDerivedReceipt {
+		return p.markAndPrepare(ctx, closing)
+	}
+	if err := p.markAndPrepare(ctx, append(slices.Clip(closing), "SAVEPOINT concordat_mark")); !isOutdatedReceipt(err) {
+		return err
+	}
+
+	if err := p.b.Exec(ctx, "ROLLBACK TO SAVEPOINT concordat_mark"); err != nil {
+		return err
+	}
+	if _, err := p.askForReceipt(ctx, true); err != nil {
+		return err
+	}
+	return p.markAndPrepare(ctx, nil)
+}
+
+// markAndPrepare writes the marker and prepares the transaction. If a service will poll for the outcome, watchedUntil
+// tells the database how long to keep the marker.
+func (p postgresProtocol) markAndPrepare(ctx context.Context, closing []string) error {
 	b := p.b
 	statements := []string{fmt.Sprintf("CALL concordat.mark_branch('%s', %d)", b.receipt, b.watchedUntil), "PREPARE TRANSACTION '" + b.receipt.Branch() + "'"}
 

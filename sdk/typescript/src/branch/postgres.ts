@@ -14,7 +14,7 @@ import type { BranchState, Dialect, Protocol } from "./dialect.js";
 import type { IsolationLevel } from "./isolation.js";
 import { PostgresSavepoints } from "./postgres-savepoints.js";
 import { timeLeft } from "./scope.js";
-import { isListingSettings } from "./sql-error.js";
+import { isListingSettings, isOutdatedReceipt } from "./sql-error.js";
 
 /** The version of Concordat's schema that this library requires. */
 const SCHEMA_VERSION = 2;
@@ -104,6 +104,7 @@ class PostgresProtocol implements Protocol {
    * is "unused".
    */
   #keptLocks = "";
+  #hasDerivedReceipt = false;
 
   constructor(private readonly branch: BranchState) {
     this.savepoints = new PostgresSavepoints(branch);
@@ -175,18 +176,25 @@ class PostgresProtocol implements Protocol {
 
   async endIfOnlyRead(mustPrepare: boolean): Promise<boolean> {
     const { branch } = this;
-    const receipt = this.#deriveReceipt() ?? (await this.#queryReceipt(mustPrepare));
+    const derived = this.#deriveReceipt();
+    this.#hasDerivedReceipt = derived !== undefined;
+    const receipt = derived ?? (await this.#queryReceipt(mustPrepare));
     if (this.#usesSessionLocks) branch.defer(`CALL concordat.transfer_locks('${this.#keptLocks}')`);
 
     if (receipt) {
-      branch.setReceipt(receipt);
-      if (branch.connection) this.#cache.lastReceipts.set(branch.connection, receipt);
+      this.#useReceipt(receipt);
       return false;
     }
 
     // Use COMMIT, because ROLLBACK would undo the application's session changes, such as a reset of the tenant schema.
     await branch.sql("CALL concordat.end_read_only_branch()", "COMMIT");
     return true;
+  }
+
+  #useReceipt(receipt: string): void {
+    const { branch } = this;
+    branch.setReceipt(receipt);
+    if (branch.connection) this.#cache.lastReceipts.set(branch.connection, receipt);
   }
 
   /**
@@ -216,10 +224,25 @@ class PostgresProtocol implements Protocol {
 
   // Ending the branch.
 
-  prepare(): Promise<void> {
+  /** If mark_branch rejects a derived receipt, this returns to a savepoint and asks for a current one. */
+  async prepare(): Promise<void> {
     const { branch } = this;
     branch.mayBePrepared = true;
+    if (!this.#hasDerivedReceipt) return this.#markAndPrepare();
 
+    try {
+      branch.defer("SAVEPOINT concordat_mark");
+      await this.#markAndPrepare();
+    } catch (error) {
+      if (!isOutdatedReceipt(error)) throw error;
+      branch.defer("ROLLBACK TO SAVEPOINT concordat_mark");
+      this.#useReceipt(await this.#queryReceipt(true));
+      await this.#markAndPrepare();
+    }
+  }
+
+  #markAndPrepare(): Promise<void> {
+    const { branch } = this;
     return this.#sendFinalBatch(
       `CALL concordat.mark_branch('${branch.receipt}', ${branch.watchedUntil})`,
       `PREPARE TRANSACTION ${this.#name}`,

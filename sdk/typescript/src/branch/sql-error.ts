@@ -105,6 +105,11 @@ export function isListingSettings(error: unknown): boolean {
   return codes(error).state === "YC006";
 }
 
+/** Reports whether mark_branch has rejected a receipt for its owner. Real conflicts have the same SQLSTATE. */
+export function isOutdatedReceipt(error: unknown): boolean {
+  return codes(error).state === "40001" && String(error).includes("began with outdated information");
+}
+
 /** Reports whether the database refused a statement because it would have committed the branch. */
 export function isRefusedCommit(error: unknown): boolean {
   const { state, errno } = codes(error);

@@ -26,7 +26,7 @@ from .branch import Branch
 from .dialect import Dialect, Query
 from .driver import Lease
 from .isolation import Isolation, parse_level
-from .sqlerror import LISTS_SETTINGS, NOT_SUPPORTED, error_code
+from .sqlerror import LISTS_SETTINGS, NOT_SUPPORTED, error_code, is_outdated_receipt
 from .statement import UNKNOWN, Statement
 
 _SCHEMA_VERSION = 2  # the version of Concordat's schema that this library requires
@@ -289,18 +289,35 @@ class PostgresBranch(Branch):
 
     def send_prepare(self) -> None:
         try:
-            if receipt := self._receipt():
-                self.receipt, self.name = receipt, receipt.partition("=")[2]
-                mark = f"CALL concordat.mark_branch('{receipt}', {self.watched_until})"
-                self._send_ending(mark, f"PREPARE TRANSACTION '{self.name}'", *self._validation())
+            if receipt := self._derive_receipt():
+                self._prepare_with_derived(receipt)
+            elif receipt := self._ask_for_receipt(self.is_prepared_even_if_only_read):
+                self._send_ending(*self._prepare_statements(receipt))
             else:
                 self._end_read()
         except Exception as error:
-            # ``_receipt`` derives new receipts from cached ones, which a failover invalidates. Clear the cache for
-            # every connection, because a retry may get a different one.
+            # The cause may be a failover, which invalidates every connection's cached receipt.
             self.database.last_receipts.clear()
             self._explain(error)
             raise
+
+    def _prepare_with_derived(self, receipt: str) -> None:
+        """Prepare the branch. If mark_branch rejects the receipt, return to a savepoint and ask for a current one."""
+        try:
+            self._send_ending("SAVEPOINT concordat_mark", *self._prepare_statements(receipt))
+        except Exception as error:
+            if not is_outdated_receipt(error):
+                raise
+            self.database.last_receipts.clear()
+            self._batch("ROLLBACK TO SAVEPOINT concordat_mark")
+            self._batch(*self._prepare_statements(self._ask_for_receipt(even_if_only_read=True)))
+            self.is_open = False
+
+    def _prepare_statements(self, receipt: str) -> list[str]:
+        """Give the branch this receipt, and return the statements that prepare it."""
+        self.receipt, self.name = receipt, receipt.partition("=")[2]
+        mark = f"CALL concordat.mark_branch('{receipt}', {self.watched_until})"
+        return [mark, f"PREPARE TRANSACTION '{self.name}'", *self._validation()]
 
     def _validation(self) -> list[str]:
         """Return the statements that check a serializable branch for conflicts after it is prepared (L17).
@@ -317,7 +334,12 @@ class PostgresBranch(Branch):
 
     def send_one_phase_commit(self) -> None:
         try:
-            if self._changed_rows or self._receipt():  # the receipt is used only to learn whether the branch wrote
+            # The receipt is used only to learn whether the branch wrote.
+            if (
+                self._changed_rows
+                or self._derive_receipt()
+                or self._ask_for_receipt(self.is_prepared_even_if_only_read)
+            ):
                 with self._committing():
                     self._send_ending("CALL concordat.allow_one_phase_commit()", "COMMIT")
             else:
@@ -366,8 +388,8 @@ class PostgresBranch(Branch):
                 error,
             )
 
-    def _receipt(self) -> str | None:
-        """Return a receipt for the branch, or None if the branch only read and need not be prepared."""
+    def _derive_receipt(self) -> str | None:
+        """Return a receipt for the branch, or None if the database must be asked."""
         state, last = self.state, self.database.last_receipts.get(self.lease.driver)
         is_sure_to_prepare = self._changed_rows or state.header.serializable
         # Save a round trip by deriving the receipt from the connection's previous one. A receipt has the form
@@ -377,16 +399,19 @@ class PostgresBranch(Branch):
             participant, owner = last.partition("=")[0], last.split(":")[2]
             qualifier = f"{owner}:{milliseconds(state.remaining())}:{secrets.token_hex(6)}"
             return f"{participant}={state.id}:{state.run}:{qualifier}"
+        return None
 
+    def _ask_for_receipt(self, even_if_only_read: bool) -> str:
+        """Return a receipt for the branch, or "" if the branch only read and need not be prepared."""
         # name_branch normally returns NULL if the branch only read. However, a branch that holds an advisory lock must
         # be prepared, so that the lock lasts until the global commit. Looking for these locks is slow, so name_branch
         # does so only if ``may_lock`` is true.
-        even_if_only_read = str(self.is_prepared_even_if_only_read).lower()
+        watched = str(even_if_only_read).lower()
         may_lock = str(self.is_writer or self._uses_session_locks).lower()
-        receipt: str | None = self.query(f"SELECT concordat.name_branch({even_if_only_read}, {may_lock})")[0][0]
+        receipt: str | None = self.query(f"SELECT concordat.name_branch({watched}, {may_lock})")[0][0]
         if receipt:
             self.database.last_receipts[self.lease.driver] = receipt
-        return receipt
+        return receipt or ""
 
     def _roll_back(self) -> None:
         self._end_transaction()

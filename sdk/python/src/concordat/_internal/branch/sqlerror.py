@@ -98,3 +98,8 @@ def can_follow_commit(error: BaseException) -> bool:
 
     # The SQLSTATE classes are insufficient resources, operator intervention, system error and internal error.
     return is_disconnection(error) or (isinstance(code, str) and code.startswith(("53", "57", "58", "XX")))
+
+
+def is_outdated_receipt(error: BaseException) -> bool:
+    """Return whether mark_branch has rejected a receipt for its owner. Real conflicts have the same SQLSTATE."""
+    return error_code(error) == "40001" and "began with outdated information" in str(error)

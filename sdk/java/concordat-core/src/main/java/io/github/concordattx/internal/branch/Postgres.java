@@ -81,6 +81,8 @@ final class Postgres extends Dialect {
      */
     private SQLException carrierError;
 
+    /** Whether the receipt was built from an earlier one, and so may be outdated. */
+    private boolean hasDerivedReceipt;
     /** Whether a prepare has been attempted but the branch has not yet passed its serializability check. */
     private boolean awaitsValidation;
 
@@ -130,29 +132,57 @@ final class Postgres extends Dialect {
 
         // If the branch will certainly be prepared, save a round trip by deriving its receipt from the last one issued
         // on this connection. mark_branch later validates the derived receipt.
-        Connection physical = connection.unwrap(Connection.class);
-        Receipt last = pool.lastReceipts.get(physical);
+        Receipt last = pool.lastReceipts.get(connection.unwrap(Connection.class));
         if (last != null && (changedRows || state.terms.serializable())) {
             receipt = last.derive(state);
+            hasDerivedReceipt = true;
             return true;
         }
+        return askForReceipt(isPreparedEvenIfOnlyRead(watched));
+    }
 
-        // Otherwise ask the database. It returns a receipt, or NULL if the branch needs no prepare.
-        String text = forgettingReceiptsOnError(() ->
-                query("SELECT concordat.name_branch(" + isPreparedEvenIfOnlyRead(watched) + ", " + mayLock + ")"));
+    /** Calls name_branch, which returns a receipt, or NULL if the branch needs no prepare. */
+    private boolean askForReceipt(boolean evenIfOnlyRead) throws SQLException {
+        String text = forgettingReceiptsOnError(
+                () -> query("SELECT concordat.name_branch(" + evenIfOnlyRead + ", " + mayLock + ")"));
         if (text != null) {
             setReceipt(text);
-            pool.lastReceipts.put(physical, receipt);
+            pool.lastReceipts.put(connection.unwrap(Connection.class), receipt);
         }
         return text != null;
+    }
+
+    /** If mark_branch rejects a derived receipt, this returns to a savepoint and asks for a current one. */
+    @Override
+    void prepare(long watchedUntil) throws SQLException {
+        queueTransferOfLocks();
+        if (hasDerivedReceipt) {
+            pending.add("SAVEPOINT concordat_mark");
+        }
+        try {
+            markAndPrepare(watchedUntil);
+        } catch (SQLException e) {
+            if (!hasDerivedReceipt || !isOutdatedReceipt(e)) {
+                throw e;
+            }
+            run("ROLLBACK TO SAVEPOINT concordat_mark");
+            askForReceipt(true);
+            markAndPrepare(watchedUntil);
+        }
+        restoreSession();
+    }
+
+    /** Whether mark_branch has rejected a receipt for its owner. Real conflicts have the same SQLSTATE. */
+    private static boolean isOutdatedReceipt(SQLException error) {
+        return "40001".equals(error.getSQLState())
+                && String.valueOf(error.getMessage()).contains("began with outdated information");
     }
 
     /**
      * Writes the marker row that will prove a commit, and prepares the transaction. In a serializable run, a short
      * follow-up transaction then checks the prepared branch for conflicts with other serializable branches.
      */
-    @Override
-    void prepare(long watchedUntil) throws SQLException {
+    private void markAndPrepare(long watchedUntil) throws SQLException {
         String mark = "CALL concordat.mark_branch('" + receipt + "', " + watchedUntil + ")";
         String prepare = "PREPARE TRANSACTION '" + receipt.branch() + "'";
         if (state.terms.serializable()) {
@@ -164,11 +194,11 @@ final class Postgres extends Dialect {
         } else {
             end(mark, prepare);
         }
-        restoreSession();
     }
 
     @Override
     void commitOnePhase() throws SQLException {
+        queueTransferOfLocks();
         end("CALL concordat.allow_one_phase_commit()", "COMMIT");
     }
 
@@ -178,25 +208,30 @@ final class Postgres extends Dialect {
      */
     @Override
     void endRead() throws SQLException {
+        queueTransferOfLocks();
         end("CALL concordat.end_read_only_branch()", "COMMIT");
         restoreSession();
     }
 
-    /** Sends the given statements, which must end the transaction by preparing or committing it. */
-    private void end(String... statements) throws SQLException {
-        // Convert the branch's session-level advisory locks to transaction-level locks. Do this even if keptLocks is
-        // empty, because the last statement may have taken a lock that is not listed there yet.
+    /**
+     * Converts the branch's session-level advisory locks to transaction-level locks. This is needed even if keptLocks is
+     * empty, because the last statement may have taken a lock that is not listed there yet.
+     */
+    private void queueTransferOfLocks() {
         if (usedSessionLocks) {
             pending.add("CALL concordat.transfer_locks('" + keptLocks + "', '" + exemptLocks + "')");
         }
+    }
+
+    /** Sends the given statements, which must end the transaction by preparing or committing it. */
+    private void end(String... statements) throws SQLException {
         pending.addAll(List.of(statements));
         forgettingReceiptsOnError(this::flush);
     }
 
     /**
      * Runs a step, and clears the pool's entire receipt cache if the step fails. The failure may be due to a database
-     * restart or failover, which makes every cached receipt stale. If the cache were kept, a retry on another
-     * connection would fail too.
+     * restart or failover, which makes every cached receipt stale.
      */
     private <T> T forgettingReceiptsOnError(Work<T, SQLException> step) throws SQLException {
         try {
