@@ -201,7 +201,8 @@ same values cannot be seen. A strict pool finds a statement that has lost its co
 fail. For remedies, see
 https://github.com/concordat-tx/concordat/blob/main/docs/guides/testing.md#diagnosing-escaped-writes
 If a table is meant to change without a commit, as those of sessions, error logs and id generators
-are, exclude it with --ignore TABLE.`
+are, exclude it with --ignore TABLE. Never exclude a table of idempotency keys or stored responses:
+it must roll back, or a retry would succeed without its work.`
 )
 
 // addCauses adds only the causes that fit what the check has seen.

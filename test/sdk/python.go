@@ -338,6 +338,14 @@ var pythonCases = []Case{
 		c.Request(Begin("a", Op("outside_here", durable))).OK()
 		x.Is(101)
 	}},
+	{Name: "Django/a route that defers durable blocks commits and rolls back with its caller", Run: func(c *C) {
+		x := c.Row("a")
+		call := Call(c.App.URL+"/durable", Begin("a", x.Add(1)).With("durable", true))
+		c.Transaction(call, Fail(500)).Fails("other", "failed on purpose")
+		x.Is(100)
+		c.Transaction(call).OK()
+		x.Is(101)
+	}},
 	{Name: "Django/on_commit keeps the tenant of its request", On: []Engine{Postgres}, BothRoles: true, Run: func(c *C) {
 		ran := c.Event("the callback has run")
 		check := c.Ask(func(_ int, soFar Report) []Step {

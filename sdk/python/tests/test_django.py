@@ -1,6 +1,6 @@
 """Django on SQLite, which conftest.py configures. This module is also the URLconf."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 
 import pytest
@@ -30,7 +30,14 @@ def add(request: HttpRequest) -> HttpResponse:
     return HttpResponse()
 
 
+def add_durably(request: HttpRequest) -> HttpResponse:
+    with transaction.atomic(durable=True):
+        return add(request)
+
+
 urlpatterns = [
+    path("durable/reviewed", add_durably),
+    path("durable/other", add_durably),
     path("add", add),
     path("rest", api_view()(lambda request: concordat.after_commit(int) or 1 / 0)),
     path("fail", lambda request: HttpResponse(concordat.after_commit(int) or int("no number"))),
@@ -78,6 +85,25 @@ def test_test_mode_commits_without_a_test_case() -> None:
 def test_a_durable_block_is_advised_to_use_a_job_queue() -> None:
     with pytest.raises(concordat.RollbackOnlyError, match="job-queues"):
         concordat.transaction(transaction.atomic(durable=True)(rows))()
+
+
+@concordat.testing.enable()
+@override_settings(
+    CONCORDAT_SERVICE={"incoming": "accept", "routes": {"/durable/reviewed": {"defer_durable_blocks": True}}}
+)
+@pytest.mark.parametrize("afterwards", [lambda: Client().post("/durable/other"), lambda: add_durably(HttpRequest())])
+def test_only_a_reviewed_route_defers_a_durable_block(afterwards: Callable[[], object]) -> None:
+    @concordat.transaction
+    def work() -> None:
+        assert Client().post("/durable/reviewed").status_code == 200
+        assert rows() == [2]
+        afterwards()
+
+    with pytest.raises(concordat.RollbackOnlyError) as refusal:
+        work()
+    assert f"test_django.py:{add_durably.__code__.co_firstlineno + 1} " in str(refusal.value)
+    assert "outside" not in str(refusal.value)  # the block may store the response for an idempotency key
+    assert rows() == []
 
 
 @concordat.testing.enable()

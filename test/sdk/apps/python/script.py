@@ -44,6 +44,7 @@ SERVICE = {
         "/run": {"incoming": "accept"},
         "/required": {"incoming": "require"},
         "/ignored": {"incoming": "ignore"},
+        "/durable": {"incoming": "accept", "defer_durable_blocks": True},
         "/independent": {"incoming": "accept", "independent": True},
         **{f"/{name}": {"incoming": "accept"} for name in ("default", "idle", "guarded", "headers")},
         **{f"/{name}": {"incoming": "accept", "isolation": level} for name, level in LEVELS.items()},
@@ -60,7 +61,7 @@ THREADS = int(os.environ.get("THREADS") or 256)
 if os.environ.get("VARIANT", "").split("+")[1:2] in (["flask"], ["wsgi"]):
     SERVICE["threads"] = THREADS
 
-PATHS = ["run", "default", "idle", "refused", "required", "guarded", "independent", *LEVELS]
+PATHS = ["run", "default", "idle", "refused", "required", "guarded", "durable", "independent", *LEVELS]
 METHODS = ["GET", "HEAD", "OPTIONS", "POST", "PUT", "PATCH", "DELETE"]
 HEADERS_PATHS = ["headers", "ignored"]
 CACHEABLE = {"Cache-Control": "max-age=60"}

@@ -347,7 +347,7 @@ class RequestFromTest(IncomingRequest):
         """Do nothing, because the run belongs to the test and outlives this request."""
 
     def end(self, status: int | None, headers: Headers = (), *, responds: bool = True) -> Reply | None:
-        state = self._request.state
+        state, self._request.defers_durable_blocks = self._request.state, False
         has_failed = status is None or status >= 400 or self._exception is not None
         if has_failed and self._count_changes() > self._changes_before:
             problem = (

@@ -61,6 +61,7 @@ class Request:
 
     is_caller = False
     in_test_mode = False
+    defers_durable_blocks = False  # the route's option
 
     def __init__(
         self, runtime: Runtime, header: TransactionHeader, keys: Sequence[str], isolation: Isolation | None, limit: str

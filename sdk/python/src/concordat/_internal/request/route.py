@@ -32,6 +32,12 @@ class Route(TypedDict, total=False):
     SERIALIZABLE transactions, so before you declare that level for a route that uses PostgreSQL, switch all code that
     writes to the route's tables to SERIALIZABLE.
     """
+    defer_durable_blocks: bool
+    """Treats Django's ``atomic(durable=True)`` as an ordinary block, whose writes last only if the caller commits.
+
+    First review the code after each such block. Work that relies on the commit, such as a charge at a third party,
+    belongs in a job or in ``on_commit``.
+    """
     independent: bool
     """Allows a request to use a database that its transaction already uses, as when two services share one.
 
@@ -75,8 +81,9 @@ def check_options(options: Route, known: Iterable[str]) -> None:
         raise TypeError(f"the options {sorted(unknown)} are unknown: use {sorted(known)}")
     if options.get("incoming", "accept") not in ("accept", "require", "ignore"):
         raise ValueError(f"incoming must be 'accept', 'require' or 'ignore', not {options['incoming']!r}")
-    if not isinstance(options.get("independent", False), bool):
-        raise TypeError(f"independent must be True or False, not {options['independent']!r}")
+    for name in ("defer_durable_blocks", "independent"):
+        if not isinstance(value := options.get(name, False), bool):
+            raise TypeError(f"{name} must be True or False, not {value!r}")
     check_level(options.get("isolation"))
 
 

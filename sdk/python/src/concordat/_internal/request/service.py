@@ -86,6 +86,7 @@ def _join_test(run: Request, route: RouteEntry, method: str, path: str) -> Incom
             return text_reply(403, str(error))
 
     run.state.isolation = strictest(run.state.isolation, route.options.get("isolation"))
+    run.defers_durable_blocks = route.options.get("defer_durable_blocks", False)
     return RequestFromTest(run)
 
 
@@ -341,6 +342,7 @@ class _Admission:
         limit = f"its timeout, of which this service had {self.header.timeout_ms / 1000:g} s"
         request = Request(self.runtime, self.header, self.service._keys, self.route.get("isolation"), limit)
         request.state.independent = self.route.get("independent", False)
+        request.defers_durable_blocks = self.route.get("defer_durable_blocks", False)
 
         # In its own outgoing calls, the service sends BUSY as its ticket, so that ``decide`` can recognize a cycle.
         request.tickets = {**(self.header.tickets or {}), self.holder.service_name: BUSY} if holding else None

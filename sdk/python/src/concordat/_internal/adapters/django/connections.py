@@ -49,6 +49,7 @@ from ...request.handover import check_handover
 from ...request.request import Request, callback_decorators, has_wrapped
 from ...runtime import Callback, thread_cleanups
 from .. import drivers, versions
+from ..call_site import call_site
 from ..dbapi import Connection
 from ..overrides import overridden
 from .callbacks import with_request_settings
@@ -126,12 +127,18 @@ def _follow_atomic(callback: Callable[[], None], on_rollback: bool) -> bool:
 
 
 def _watch_atomic_blocks() -> None:
-    """Patch ``atomic`` to detect silent rollbacks.
+    """Patch ``atomic`` to detect silent rollbacks, and to record where a durable block begins.
 
     If code inside a block catches an ORM error and carries on, Django rolls the block back on exit without raising. The
     handler then reports success, and the rest of the distributed transaction would commit without those writes.
     """
-    original = transaction.Atomic.__exit__
+    enter, original = transaction.Atomic.__enter__, transaction.Atomic.__exit__
+
+    @functools.wraps(enter)
+    def enter_block(self: Any) -> None:
+        if self.durable and (request := current()):
+            request.storage[self] = call_site()
+        enter(self)
 
     @functools.wraps(original)
     def exit_block(self: Any, exc_type: Any, exc_value: Any, traceback: Any) -> None:
@@ -139,6 +146,7 @@ def _watch_atomic_blocks() -> None:
             wrapper._before_block_ends(raised=exc_type is not None)
         original(self, exc_type, exc_value, traceback)
 
+    transaction.Atomic.__enter__ = enter_block  # type: ignore[method-assign]
     transaction.Atomic.__exit__ = exit_block  # type: ignore[method-assign]
 
 
@@ -448,11 +456,12 @@ def _guard(execute: Callable[..., Any], sql: str, params: Any, many: bool, detai
             "cursor inside the transaction, or both open and use it in concordat.outside() if its work may commit "
             "independently"
         )
-    elif wrapper.atomic_blocks and wrapper.atomic_blocks[0].durable:
+    elif wrapper.atomic_blocks and wrapper.atomic_blocks[0].durable and not request.defers_durable_blocks:
         raise request.state.forbid(
-            "atomic(durable=True) promises a commit at its end, but the transaction commits later: remove durable and "
-            "move the work that relies on the commit into a job, as described in docs/guides/job-queues.md. If it may "
-            "be lost, move it to on_commit; if the block may commit independently, run it in concordat.outside()"
+            f"atomic(durable=True) at {request.storage.get(wrapper.atomic_blocks[0])} promises a commit at its end, "
+            "but the transaction commits later: move the work that relies on the commit into a job, as described in "
+            "docs/guides/job-queues.md, or to on_commit if it may be lost. Then remove durable, or give the service's "
+            "route defer_durable_blocks=True"
         )
     return execute(sql, params, many, details)
 

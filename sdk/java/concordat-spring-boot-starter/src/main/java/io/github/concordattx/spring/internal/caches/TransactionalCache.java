@@ -122,7 +122,7 @@ final class TransactionalCache implements Cache {
     public ValueWrapper putIfAbsent(Object key, Object value) {
         if (!mayFill()) {
             String message = "putIfAbsent would publish a value before the commit; if the value may survive a rollback"
-                    + " (a lock, for example), wrap it in Concordat.outside";
+                    + " (a lock, but never an idempotency key), wrap it in Concordat.outside";
             Concordat.setRollbackOnly(message);
             throw new IllegalStateException(message);
         }

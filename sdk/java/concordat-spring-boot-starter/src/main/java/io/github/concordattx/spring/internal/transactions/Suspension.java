@@ -70,8 +70,8 @@ public final class Suspension extends StaticMethodMatcherPointcut {
         String message = what + " would commit even if the Concordat transaction rolls back. If it only reads, declare"
                 + " it readOnly. To let all such work take part, set concordat.suspension=join. REQUIRED takes part"
                 + " too, but keeps the outer transaction's database, whatever @DS or another router chooses. If the"
-                + " work must commit independently, wrap its call in Concordat.outside, and remove any"
-                + " @ConcordatTransaction from its method";
+                + " work must survive a rollback (an audit record, but never an idempotency key), wrap its call in"
+                + " Concordat.outside, and remove any @ConcordatTransaction from its method";
         Concordat.setRollbackOnly(message);
         return new IllegalTransactionStateException(message);
     }
