@@ -196,6 +196,21 @@ def test_a_celery_task_is_sent_only_after_the_commit() -> None:
             assert queue.qsize() == 1
 
 
+@concordat.testing.enable()
+def test_a_huey_task_is_enqueued_only_after_the_commit(tmp_path: Path) -> None:
+    huey = importlib.import_module("huey")
+    for queue in huey.MemoryHuey(), huey.SqliteHuey(filename=tmp_path / "queue"):
+        task, enqueue = queue.task(name="mail")(concordat.in_transaction), queue.enqueue  # djhuey keeps such an alias
+        for send in task, functools.partial(enqueue, task.s()):
+            with pytest.raises(concordat.RollbackOnlyError, match=r"test_client.py:\d+ would start before"):
+                concordat.Client().run(send)
+        concordat.transaction(concordat.after_commit)(task)
+        assert queue.pending_count() == 1
+
+        queue.immediate = True  # the task then runs inside the transaction
+        assert concordat.Client().run(task).value.get() is True
+
+
 def test_the_library_works_without_opentelemetry() -> None:
     program = """
 import concordat.testing, sys

@@ -2,8 +2,11 @@
 
 import asyncio
 import inspect
+import subprocess
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 import aiomysql  # type: ignore[import-untyped]
@@ -51,7 +54,7 @@ def send(owner: type, method: str, *args: Any, **options: Any) -> None:
         (asyncpg.Connection, "execute", ["SELECT 1; TRUNCATE t"], {}),
         (asyncpg.Connection, "executemany", [], {"command": INSERT, "args": []}),
         (asyncpg.Connection, "fetchval", ["WITH gone AS (DELETE FROM t RETURNING n) SELECT count(*) FROM gone"], {}),
-        (asyncpg.Connection, "prepare", ["/* audit */ update t SET n = 1"], {}),
+        (asyncpg.Connection, "fetch", ["/* audit */ update t SET n = 1"], {}),
         (asyncpg.Connection, "copy_records_to_table", ["t"], {"records": []}),
         (pymysql.Connection, "query", [bytearray(b"REPLACE INTO t VALUES ('\xff')")], {}),
         (aiomysql.Connection, "query", ["CALL debit(1)"], {}),
@@ -121,3 +124,40 @@ def test_the_connection_of_a_test_fixture_may_write() -> None:
             write_on(connection.connection.driver_connection)
 
         work()
+
+
+class Prepared(Unconnected):
+    _connection = None
+
+    def __init__(self, sql: str) -> None:
+        self.get_query = lambda: sql
+
+
+@pytest.mark.parametrize("method", ["fetch", "fetchval", "fetchrow", "fetchmany", "executemany", "cursor"])
+@concordat.testing.enable()
+def test_a_write_that_asyncpg_prepared_earlier_fails_the_run(method: str) -> None:
+    @concordat.transaction
+    def execute(statement: Prepared) -> None:
+        with suppress(ConnectionError):  # the statement has reached the driver
+            asyncio.run(getattr(asyncpg.prepared_stmt.PreparedStatement, method)(statement, []))
+
+    execute(Prepared("SELECT 1"))
+    with pytest.raises(concordat.RollbackOnlyError, match="driver's own connection"):
+        execute(Prepared(INSERT))
+
+
+@pytest.mark.parametrize("driver", ["pymysql", "aiomysql"])
+def test_a_driver_that_is_first_imported_in_the_run_is_guarded(driver: str) -> None:
+    program = f"""
+import asyncio, concordat.testing
+with concordat.testing.enable():
+    @concordat.transaction
+    def write():
+        import {driver}
+        assert {driver}.__loader__ is {driver}.__spec__.loader and "concordat" not in repr({driver}.__loader__)
+        asyncio.run({driver}.Connection.query(None, "{INSERT}"))
+    write()
+"""
+    directory = Path(concordat.__file__).parents[1]
+    result = subprocess.run([sys.executable, "-c", program], cwd=directory, capture_output=True, text=True)
+    assert "driver's own connection" in result.stderr.splitlines()[-1]

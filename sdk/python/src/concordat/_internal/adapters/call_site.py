@@ -5,7 +5,10 @@ from __future__ import annotations
 import inspect
 import sys
 
-_LIBRARIES = sys.stdlib_module_names | {"concordat", "sqlalchemy", "psycopg", "asyncpg", "pymysql", "aiomysql"}
+_LIBRARIES = sys.stdlib_module_names | {
+    *("concordat", "django", "sqlalchemy", "celery", "huey"),
+    *("psycopg", "asyncpg", "pymysql", "aiomysql", "MySQLdb"),
+}
 
 
 def call_site() -> str:

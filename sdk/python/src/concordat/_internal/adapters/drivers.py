@@ -1,16 +1,13 @@
 """Rejects a write that a request sends on a driver's connection of its own, where it would commit separately.
 
 Reads are allowed, as they are on a replica. The drivers offer no hook, so this module patches their public methods.
-psycopg2 and asyncmy are compiled, and cannot be patched.
+The cursors of psycopg2 and asyncmy are compiled, and cannot be patched.
 """
 
 from __future__ import annotations
 
 import functools
-import importlib
 import inspect
-import sys
-import threading
 from collections.abc import Callable
 from typing import Any
 
@@ -19,6 +16,7 @@ from ..request.context import current
 from ..request.handover import active_handover, check_handover
 from ..request.request import Request
 from .call_site import call_site
+from .imports import Guards
 
 # Functions with which an ORM's adapter lets a request write on a connection that is not one of its branches.
 exemptions: list[Callable[[Request, object], bool]] = []
@@ -84,26 +82,25 @@ def _guard_asyncpg(asyncpg: Any) -> None:
     def writes(connection: object, query: str = "", *args: Any, command: str = "", **options: Any) -> bool:
         return certainly_writes(query or command, postgres=True)
 
-    for name in "execute", "executemany", "fetch", "fetchmany", "fetchrow", "fetchval", "prepare", "cursor":
+    for name in "execute", "executemany", "fetch", "fetchmany", "fetchrow", "fetchval", "cursor":
         _guard(asyncpg.Connection, name, writes)
     for name in "copy_to_table", "copy_records_to_table":
         _guard(asyncpg.Connection, name, lambda *args, **options: True)
 
+    def is_prepared_write(statement: Any, *args: Any, **options: Any) -> bool:
+        return certainly_writes(statement.get_query(), postgres=True)
+
+    for name in "executemany", "fetch", "fetchmany", "fetchrow", "fetchval", "cursor":
+        _guard(asyncpg.prepared_stmt.PreparedStatement, name, is_prepared_write, lambda each: each._connection)
+
 
 def _guard_mysql(driver: Any) -> None:
-    """Guard PyMySQL or aiomysql, whose cursors send every statement through the connection's ``query``."""
+    """Guard PyMySQL, aiomysql or mysqlclient, whose cursors send every statement through the connection's ``query``."""
     _guard(driver.Connection, "query", lambda self, sql, *args, **options: certainly_writes(_text(sql), postgres=False))
 
 
-_unguarded = {"psycopg": _guard_psycopg, "asyncpg": _guard_asyncpg, "pymysql": _guard_mysql, "aiomysql": _guard_mysql}
-_installing = threading.Lock()
-
-
-def guard_drivers() -> None:
-    """Guard the drivers that the application has imported so far."""
-    for name in [name for name in list(_unguarded) if sys.modules.get(name)]:
-        driver = importlib.import_module(name)  # waits if another thread is still importing it
-        with _installing:
-            if name in _unguarded:
-                _unguarded[name](driver)
-                del _unguarded[name]
+GUARDS: Guards = {
+    "psycopg": _guard_psycopg,
+    "asyncpg": _guard_asyncpg,
+    **dict.fromkeys(["pymysql", "aiomysql", "MySQLdb.connections"], _guard_mysql),
+}

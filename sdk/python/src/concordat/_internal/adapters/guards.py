@@ -11,23 +11,23 @@ import sys
 from contextlib import suppress
 
 from ..wire.errors import Error
-from . import threads  # noqa: F401 (installed at once, because an application may keep a reference to ``submit``)
-from .drivers import guard_drivers
+from . import drivers, queues
+from . import threads as threads  # installed at once, because an application may keep a reference to ``submit``
+from .imports import PendingGuards
 
-_SQLALCHEMY, _CELERY = f"{__package__}.sqlalchemy.sessions", f"{__package__}.celery"
+_SQLALCHEMY = f"{__package__}.sqlalchemy.sessions"
+_pending = PendingGuards({**drivers.GUARDS, **queues.GUARDS})
 
 
 def install_guards() -> None:
     """Install guards for the frameworks that the application has imported so far.
 
-    A framework's guard is a module that installs itself when it is imported.
+    SQLAlchemy's guard is a module that installs itself when it is imported.
     """
-    guard_drivers()
+    _pending.install()
     if "sqlalchemy" in sys.modules and _SQLALCHEMY not in sys.modules:
         with suppress(ImportError):  # the installed SQLAlchemy is too old
             importlib.import_module(_SQLALCHEMY)
-    if "celery.app.base" in sys.modules:
-        importlib.import_module(_CELERY)
 
 
 def check_django() -> None:
