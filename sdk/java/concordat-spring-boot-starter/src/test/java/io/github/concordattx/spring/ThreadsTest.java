@@ -1,6 +1,7 @@
 package io.github.concordattx.spring;
 
 import static org.assertj.core.api.Assertions.assertThat;
+import static org.assertj.core.api.Assertions.assertThatNoException;
 import static org.assertj.core.api.Assertions.assertThatThrownBy;
 import static org.assertj.core.api.Assertions.catchThrowable;
 
@@ -12,10 +13,13 @@ import java.time.Duration;
 import java.time.Instant;
 import java.util.ArrayList;
 import java.util.List;
+import java.util.Map;
+import java.util.Optional;
 import java.util.UUID;
 import java.util.concurrent.BlockingQueue;
 import java.util.concurrent.Callable;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.CopyOnWriteArrayList;
 import java.util.concurrent.CountDownLatch;
 import java.util.concurrent.Executor;
 import java.util.concurrent.ExecutorCompletionService;
@@ -26,19 +30,40 @@ import java.util.concurrent.FutureTask;
 import java.util.concurrent.LinkedBlockingQueue;
 import java.util.concurrent.ScheduledExecutorService;
 import java.util.concurrent.ThreadPoolExecutor;
+import java.util.concurrent.atomic.AtomicLong;
+import java.util.logging.LogRecord;
+import java.util.logging.Logger;
 import java.util.stream.IntStream;
 import javax.sql.DataSource;
+import org.apache.kafka.clients.consumer.ConsumerRecord;
+import org.apache.kafka.clients.consumer.MockConsumer;
+import org.apache.kafka.common.TopicPartition;
 import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.Test;
+import org.quartz.Job;
+import org.quartz.JobBuilder;
+import org.quartz.JobDataMap;
+import org.quartz.JobExecutionContext;
+import org.quartz.JobKey;
+import org.quartz.Scheduler;
+import org.quartz.impl.StdSchedulerFactory;
 import org.springframework.beans.factory.InitializingBean;
 import org.springframework.beans.factory.annotation.Autowired;
 import org.springframework.context.ApplicationContext;
 import org.springframework.context.annotation.Bean;
 import org.springframework.context.annotation.Configuration;
+import org.springframework.core.task.AsyncTaskExecutor;
 import org.springframework.core.task.SimpleAsyncTaskExecutor;
 import org.springframework.core.task.SyncTaskExecutor;
 import org.springframework.jdbc.core.JdbcTemplate;
+import org.springframework.kafka.listener.ContainerProperties;
+import org.springframework.kafka.listener.KafkaMessageListenerContainer;
+import org.springframework.kafka.listener.MessageListener;
+import org.springframework.kafka.mock.MockConsumerFactory;
+import org.springframework.kafka.support.TopicPartitionOffset;
 import org.springframework.scheduling.TaskScheduler;
+import org.springframework.scheduling.annotation.EnableScheduling;
+import org.springframework.scheduling.annotation.Scheduled;
 import org.springframework.scheduling.concurrent.ThreadPoolTaskExecutor;
 import org.springframework.scheduling.concurrent.ThreadPoolTaskScheduler;
 import org.springframework.test.context.junit.jupiter.SpringJUnitConfig;
@@ -47,8 +72,23 @@ import org.springframework.test.context.junit.jupiter.SpringJUnitConfig;
 @SpringJUnitConfig
 @ConcordatTestMode
 class ThreadsTest {
+    static class Poller {
+        final BlockingQueue<Runnable> queue = new LinkedBlockingQueue<>();
+
+        @Scheduled(fixedDelay = 10, scheduler = "scheduled")
+        void poll() {
+            Optional.ofNullable(queue.poll()).ifPresent(Runnable::run);
+        }
+    }
+
     @Configuration(proxyBeanMethods = false)
+    @EnableScheduling
     static class Beans {
+        @Bean
+        Poller poller() {
+            return new Poller();
+        }
+
         @Bean
         DataSource dataSource() {
             return new H2();
@@ -269,8 +309,7 @@ class ThreadsTest {
     @Test
     void aWorkerOrScheduledJobThatARunStartsWorksAfterwards() throws Exception {
         BlockingQueue<Runnable> queue = new LinkedBlockingQueue<>();
-        Runnable worker =
-                () -> assertThat(catchThrowable(() -> queue.take().run())).isNull();
+        Runnable worker = () -> runNext(queue);
 
         run(() -> NEW_THREAD.execute(worker));
         on(queue::add, this::write);
@@ -279,5 +318,93 @@ class ThreadsTest {
                 .isTrue());
         on(queue::add, this::write);
         assertThat(H2.rows(source)).hasSize(2);
+    }
+
+    /** The library cannot tell a late background job from a worker's loop, and the job's run may have rolled back. */
+    @Test
+    void aTaskOfAnExecutorBeanIsRefusedEvenAfterItsRunUnlessItIsOutsideWork() throws Exception {
+        BlockingQueue<Runnable> queue = new LinkedBlockingQueue<>();
+        Executor executor = bean("lambda");
+
+        List<LogRecord> logged = new CopyOnWriteArrayList<>();
+        Logger log = Logger.getLogger("io.github.concordattx");
+        log.setFilter(logged::add);
+        try {
+            run(() -> executor.execute(() -> runNext(queue)));
+            assertThatThrownBy(() -> on(queue::add, this::write))
+                    .hasRootCauseInstanceOf(ConcordatException.NoTransaction.class);
+        } finally {
+            log.setFilter(null);
+        }
+        assertThat(logged).anyMatch(entry -> entry.getMessage().contains("Concordat.propagate"));
+        assertThat(H2.rows(source)).isEmpty();
+
+        run(() -> Concordat.outside(() -> executor.execute(() -> runNext(queue))));
+        on(queue::add, this::write);
+        assertThat(H2.rows(source)).hasSize(1);
+    }
+
+    @Test
+    void aScheduledMethodWritesDuringARun() throws Exception {
+        assertWorksDuringAndAfterARun(context.getBean(Poller.class).queue::add);
+    }
+
+    public static class QuartzJob implements Job {
+        @Override
+        public void execute(JobExecutionContext execution) {
+            ((Runnable) execution.getMergedJobDataMap().get("task")).run();
+        }
+    }
+
+    @Test
+    void aQuartzJobWritesDuringARun() throws Exception {
+        Scheduler quartz = StdSchedulerFactory.getDefaultScheduler();
+        quartz.start();
+        try {
+            JobKey job = JobKey.jobKey("job");
+            quartz.addJob(
+                    JobBuilder.newJob(QuartzJob.class)
+                            .withIdentity(job)
+                            .storeDurably()
+                            .build(),
+                    false);
+            assertWorksDuringAndAfterARun(task -> assertThatNoException()
+                    .isThrownBy(() -> quartz.triggerJob(job, new JobDataMap(Map.of("task", task)))));
+        } finally {
+            quartz.shutdown();
+        }
+    }
+
+    @Test
+    void aMessageListenerOnAnExecutorBeanWritesDuringARun() throws Exception {
+        TopicPartition partition = new TopicPartition("tasks", 0);
+        MockConsumer<String, Runnable> consumer = new MockConsumer<>("earliest");
+        consumer.updateBeginningOffsets(Map.of(partition, 0L));
+
+        ContainerProperties properties = new ContainerProperties(new TopicPartitionOffset("tasks", 0));
+        properties.setGroupId("shop");
+        properties.setListenerTaskExecutor(context.getBean("springPool", AsyncTaskExecutor.class));
+        properties.setMessageListener(
+                (MessageListener<String, Runnable>) message -> message.value().run());
+        var container = new KafkaMessageListenerContainer<>(new MockConsumerFactory<>(() -> consumer), properties);
+
+        container.start();
+        try {
+            AtomicLong offset = new AtomicLong();
+            assertWorksDuringAndAfterARun(task -> consumer.schedulePollTask(
+                    () -> consumer.addRecord(new ConsumerRecord<>("tasks", 0, offset.getAndIncrement(), "", task))));
+        } finally {
+            container.stop();
+        }
+    }
+
+    private void assertWorksDuringAndAfterARun(Executor framework) throws Exception {
+        run(() -> on(framework, this::write));
+        on(framework, this::write);
+        assertThat(H2.rows(source)).hasSize(2);
+    }
+
+    private static void runNext(BlockingQueue<Runnable> queue) {
+        assertThatNoException().isThrownBy(() -> queue.take().run());
     }
 }

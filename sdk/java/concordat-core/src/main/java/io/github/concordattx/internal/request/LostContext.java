@@ -1,7 +1,9 @@
 package io.github.concordattx.internal.request;
 
 import io.github.concordattx.ConcordatException;
+import io.github.concordattx.internal.support.Log;
 import io.github.concordattx.internal.wire.RunState;
+import java.lang.System.Logger.Level;
 import java.util.concurrent.ForkJoinPool;
 import java.util.concurrent.ForkJoinWorkerThread;
 
@@ -74,10 +76,15 @@ public final class LostContext {
                         + " Concordat.outside within the task");
     }
 
-    /** Fails a run whose work has reached another thread, because the application may never see the exception. */
+    /**
+     * Fails a run whose work has reached another thread, because the application may never see the exception. If the run
+     * has ended, logs the refusal instead.
+     */
     static ConcordatException refuse(RunState run) {
         ConcordatException refusal = onAnotherThread(run);
-        if (!run.hasEnded()) {
+        if (run.hasEnded()) {
+            Log.LOG.log(Level.ERROR, "transaction " + run.id + ": " + ON_ANOTHER_THREAD, refusal);
+        } else {
             run.failUnlessFailed(ON_ANOTHER_THREAD, refusal);
         }
         return refusal;
