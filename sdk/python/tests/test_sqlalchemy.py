@@ -157,6 +157,24 @@ def test_a_commit_listener_is_refused_unless_the_application_says_when_it_runs(t
     assert shop.order(1) == [1]
 
 
+@pytest.mark.parametrize("delay", [None, True])
+@concordat.testing.enable()
+def test_a_second_session_on_the_connection_does_not_hide_a_commit_listener(delay: bool | None, tmp_path: Path) -> None:
+    def write_history(session: Session, flush: object) -> None:  # as SQLAlchemy-Continuum does
+        with Session(session.connection()) as history:
+            history.execute(sqlalchemy.text("SELECT 1"))
+
+    shop = Shop(tmp_path, delay=delay)
+    sqlalchemy.event.listen(shop.session, "after_flush", write_history)
+    if delay:
+        assert concordat.transaction(lambda: list(shop.order(1)))() == []
+        assert shop.announced == [1]
+    else:
+        with pytest.raises(concordat.RollbackOnlyError, match="after_commit listeners"):
+            concordat.transaction(shop.order)(1)
+        assert shop.announced == []
+
+
 @concordat.testing.enable()
 def test_a_declared_commit_listener_may_refer_to_any_data(tmp_path: Path) -> None:
     shop, mailer = Shop(tmp_path), threading.local()

@@ -420,8 +420,9 @@ class PooledConnection(Connection):
         super().__init__(request, scheduler, autocommit)
         self.is_valid = True
         self.session_scope: Scope | None = None  # tracks the calls made in the owning ORM session's transaction
-        # Called after each local commit, so that the session's commit listeners can be postponed.
-        self.after_commit: Callable[[], None] | None = None
+        # For each session that has used this connection, the function that postpones its commit listeners. All are
+        # called after each local commit.
+        self.after_commit: dict[object, Callable[[], None]] = {}
         # The transaction that the latest ``rollback`` ended, for ``_close_special``.
         self._rolled_back: LocalTransaction | None = None
 
@@ -447,8 +448,8 @@ class PooledConnection(Connection):
 
     def commit(self) -> None:
         super().commit()
-        if self.after_commit:
-            self.after_commit()
+        for postpone_listeners in list(self.after_commit.values()):
+            postpone_listeners()
 
     def rollback(self) -> None:
         """Roll back the local transaction, and record whether the rollback affects calls to other services.

@@ -246,7 +246,7 @@ def _note_connection(session: Session, transaction: SessionTransaction, connecti
         # moment to postpone them.
         if database.delay_commit_listeners is not False:
             on_loop, declared = not database.blocks, bool(database.delay_commit_listeners)
-            pooled.after_commit = lambda: _sessions(request).begun[session].intercept(on_loop, declared)
+            pooled.after_commit[session] = lambda: _sessions(request).begun[session].intercept(on_loop, declared)
 
 
 @event.listens_for(Session, "after_attach", raw=True)
