@@ -108,6 +108,7 @@
 // Callbacks are best-effort. For a message that must not be lost, see docs/guides/job-queues.md.
 //
 // If a call returns a status of 400 or higher, only that call is rolled back, and the transaction can still commit.
+// The exception is a 4xx status from a handler that has committed a write; see [Route.DiscardDeclinedWrites].
 // Check the status, and return an error if the transaction needs that work.
 //
 // A run times out after 10 s by default; see [WithTimeout]. It holds its locks until it ends, so do slow work before or

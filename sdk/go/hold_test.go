@@ -203,12 +203,11 @@ func TestFailedCallStaysInItsHold(t *testing.T) {
 	is(t, err, ErrConflict)
 }
 
-// A framework may render a handler's error after the middleware has treated the empty response as a success.
-func TestLateErrorStatusReportsProtectedReads(t *testing.T) {
-	w := newWorld(t)
-	w.database.protectedReads = "bank"
-	service := newService(t, ServiceConfig{})
-	url := serve(t, http.HandlerFunc(func(rw http.ResponseWriter, req *http.Request) {
+// serveLateError imitates a framework that renders a handler's error after the middleware has treated the empty
+// response as a success.
+func serveLateError(t *testing.T, w *world, route Route) (url string) {
+	service := newService(t, ServiceConfig{Default: route})
+	return serve(t, http.HandlerFunc(func(rw http.ResponseWriter, req *http.Request) {
 		service.Middleware(http.HandlerFunc(func(inner http.ResponseWriter, req *http.Request) {
 			_, err := w.db.ExecContext(req.Context(), "UPDATE tokens SET used = true; SELECT 1")
 			is(t, err, nil)
@@ -216,6 +215,18 @@ func TestLateErrorStatusReportsProtectedReads(t *testing.T) {
 		})).ServeHTTP(rw, req)
 		http.NotFound(rw, req)
 	}))
+}
+
+func TestLateErrorStatusReportsADiscardedWrite(t *testing.T) {
+	w := newWorld(t)
+	_, err := w.Transaction(background, fetchAll(serveLateError(t, w, Route{})))
+	mentions(t, err, "declined the call")
+}
+
+func TestLateErrorStatusReportsProtectedReads(t *testing.T) {
+	w := newWorld(t)
+	w.database.protectedReads = "bank"
+	url := serveLateError(t, w, Route{DiscardDeclinedWrites: true})
 
 	readThenWrite := func(ctx context.Context) error {
 		_, _, err := fetch(ctx, url)

@@ -122,7 +122,7 @@ func TestMiddleware(t *testing.T) {
 			e.database.fail(markStatement, postgresError("23505"))
 			e.Header().Set("Content-Length", "2")
 			_ = e.write(e.ctx)
-		}, 500, "none", "23505"},
+		}, 500, "none;discarded", "23505"},
 		"no agent": {func(e env) {
 			e.database.fail("BEGIN", postgresError("3F000"))
 			http.Error(e, fmt.Sprint(e.write(e.ctx)), 500)
@@ -348,7 +348,7 @@ func TestRedirectAfterAWrite(t *testing.T) {
 	mentions(t, err, "another origin")
 
 	// A service that forwards the failure must not return that write's ticket as read-only.
-	gateway, err := NewService(ServiceConfig{Name: "gateway", Default: Route{Incoming: Accept}})
+	gateway, err := NewService(ServiceConfig{Name: "gateway", Default: Route{Incoming: Accept, DiscardDeclinedWrites: true}})
 	must(t, err)
 	_, err = w.Transaction(background, fetchAll(serve(t, gateway.Middleware(http.HandlerFunc(func(rw http.ResponseWriter, req *http.Request) {
 		_, _, _ = fetch(req.Context(), url+"/write?then=/missing")

@@ -44,11 +44,18 @@ type Route struct {
 	// use the same database. It is equivalent to calling [Independent] at the start of the handler, and carries the
 	// same risks. The other branches must be independent too.
 	Independent bool
+	// DiscardDeclinedWrites lets a transaction commit without the writes that the handler committed, or made through its
+	// own calls, before it responded with a 4xx status. Such writes are always rolled back. By default, the caller then
+	// receives the response, but cannot commit.
+	DiscardDeclinedWrites bool
 }
 
 func (r Route) internal() request.Route {
 	modes := map[Incoming]request.Mode{Accept: request.Accept, Require: request.Require, Ignore: request.Ignore}
-	return request.Route{Incoming: modes[r.Incoming], Isolation: r.Isolation, MaxTimeout: r.MaxTimeout, Independent: r.Independent}
+	return request.Route{
+		Incoming: modes[r.Incoming], Isolation: r.Isolation, MaxTimeout: r.MaxTimeout, Independent: r.Independent,
+		DiscardDeclinedWrites: r.DiscardDeclinedWrites,
+	}
 }
 
 // ServiceConfig configures a [Service]. With the zero value, no route takes part.

@@ -81,6 +81,9 @@ var goCases = []Case{
 		k.declines(Op("grpc", Fail(404)))
 		k.breaks("SERVICE_ERROR", Op("grpc", Fail(500)))
 	}},
+	{Name: "Go/a gRPC call's declined write is not omitted", Once: true, Run: func(c *C) {
+		c.Transaction(Try(Op("grpc", c.Row("b").Add(1), Fail(404)))).Fails("rollback-only", "declined the call")
+	}},
 	{Name: "Go/a panic is counted as a fault, and propagates", Once: true, Run: func(c *C) {
 		k := newNameStats(c)
 		for _, before := range []Step{c.Row("a").Add(1), Op("cancel")} {

@@ -8,7 +8,7 @@ import (
 
 // rpcVariants have Dubbo or gRPC in place of HTTP. Rpc.java explains how the suite's HTTP reaches them.
 func rpcVariants() []Variant {
-	only := []string{"headers/*", "L[234579]/*", "L1[1247]/*", "H?/*", "RPC/*"}
+	only := []string{"headers/*", "L[234579]/*", "L1[12479]/*", "H?/*", "RPC/*"}
 
 	const noURL, noRedirect, noMethod, noBody = "a call has no URL", "there are no redirects", "a call has no HTTP method", "a response is one message"
 	skip := func(more Skip) Skip {
@@ -40,7 +40,10 @@ func rpcVariants() []Variant {
 		})
 		return more
 	}
-	dubbo := skip(Skip{"H5/a gateway that answers OPTIONS*": "without a status, that is a lost hold"})
+	dubbo := skip(Skip{
+		"H5/a gateway that answers OPTIONS*": "without a status, that is a lost hold",
+		"L19/a 5xx status*":                  "every exception is a decline",
+	})
 	grpc := skip(Skip{
 		"L2/a handled exception*":                      "gRPC has no error handler",
 		"headers/a service can put only a short line*": "metadata cannot have a tab",
@@ -86,10 +89,20 @@ func commitsAndRollsBack(c *C) {
 	y.Is(102)
 }
 
+// keepsDeclinedWrite is the short form of the cases of L19.
+func keepsDeclinedWrite(c *C) {
+	x, route := c.Row("b"), c.App.URL+"/default"
+	c.Transaction(Try(Call(route, x.Add(1), Fail(404)))).Fails("rollback-only", "declined the call").Yields("other")
+	c.Transaction(Try(Call(route, x.Read(), Fail(404)))).OK("other")
+}
+
 // javaRPCCases cover what the translators hide: the frameworks' own balancing, retries, threads and kinds of calls.
 var javaRPCCases = []Case{
 	{Name: "Dubbo/calls commit, roll back and hold", Only: withDubbo, Run: commitsAndRollsBack},
 	{Name: "gRPC/calls commit, roll back and hold", Only: withGRPC, Run: commitsAndRollsBack},
+
+	{Name: "Dubbo/a declined write is not omitted", Only: withDubbo, Run: keepsDeclinedWrite},
+	{Name: "gRPC/a declined write is not omitted", Only: withGRPC, Run: keepsDeclinedWrite},
 
 	{Name: "Dubbo/a provider's exception is not counted as a fault", Only: withDubbo, Run: func(c *C) {
 		rpc, k := rpcTo(c, c.App), newNameStats(c)

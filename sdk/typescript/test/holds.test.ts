@@ -204,7 +204,7 @@ test("a call that fails while its own call is in progress is held without its wr
   const silent = await listen(t, () => {});
   const url = await listen(
     t,
-    serviceOf(async (_req, res) => {
+    express().use(middleware({ ...OPTIONS, discardDeclinedWrites: true }), async (_req, res) => {
       await pool.query("UPDATE t");
       post(silent).catch(() => {});
       res.sendStatus(404);

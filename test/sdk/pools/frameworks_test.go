@@ -30,9 +30,10 @@ func serve(t *testing.T, handler http.Handler) string {
 	return server.URL
 }
 
-// newService returns a service that may hold the only connection of a pool.
+// newService returns a service that may hold the only connection of a pool, and whose callers may commit after a 4xx status.
 func newService(t *testing.T) *concordat.Service {
-	service, err := concordat.NewService(concordat.ServiceConfig{Name: "items", Default: concordat.Route{Incoming: concordat.Accept}, MaxHolds: new(1)})
+	route := concordat.Route{Incoming: concordat.Accept, DiscardDeclinedWrites: true}
+	service, err := concordat.NewService(concordat.ServiceConfig{Name: "items", Default: route, MaxHolds: new(1)})
 	must(t, err)
 	return service
 }

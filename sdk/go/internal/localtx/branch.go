@@ -88,6 +88,8 @@ type callState struct {
 	ownWait         bool // the application set its own lock timeout
 	releasedLocks   bool // a transaction that only locked rows was rolled back
 
+	commits commitLog // what the local transactions have committed; see committed.go
+
 	open    []*Tx      // the application's open local transactions
 	current *Tx        // the open transaction that currently owns the savepoints, or nil; see overlap.go
 	last    *Statement // the latest statement, until CompleteStatement is called

@@ -54,6 +54,7 @@ type Tx struct {
 	read      bool          // it has sent a query
 	aborted   bool          // a statement has failed, and the database accepts only a rollback
 	settings  localSettings // its SET LOCAL values
+	work      work          // what its commit would keep; see committed.go
 
 	lockingRead bool // it locked rows, as with SELECT FOR UPDATE; tracked only by checkReleasedLocks
 	changedRows bool // it sent a write other than a locking read; tracked only by checkReleasedLocks
@@ -67,13 +68,14 @@ type Tx struct {
 	readsBeside int  // the number of reads by other transactions that could see this one's uncommitted writes
 }
 
-// savepoint is a point to which a transaction can roll back. It stores three counters as they were at that point, so
+// savepoint is a point to which a transaction can roll back. It stores some counters as they were at that point, so
 // that a rollback can tell what has happened since.
 type savepoint struct {
 	name           string
 	effects        int // the number of calls, payloads and callbacks that the request has recorded
 	readsBeside    int // the number of reads by other transactions that could see this one's writes
 	settingChanges int // the number of statements that changed a setting
+	work           work
 
 	// inexact means that rolling back to this savepoint would fail to undo a SET LOCAL. This happens if the transaction
 	// runs SAVEPOINT, then SET LOCAL, and is then suspended. When it resumes, the library reapplies the setting first
@@ -119,7 +121,7 @@ func (scope *Scope) Begin(ctx context.Context, from Source, mode sqltext.Mode) (
 
 // mark returns a savepoint for the transaction's present state. It sends no SQL.
 func (tx *Tx) mark(name string) savepoint {
-	return savepoint{name: name, effects: tx.scope.Effects.Count(), readsBeside: tx.readsBeside, settingChanges: tx.settings.changes}
+	return savepoint{name: name, effects: tx.scope.Effects.Count(), readsBeside: tx.readsBeside, settingChanges: tx.settings.changes, work: tx.work}
 }
 
 // End commits or rolls back the transaction. If a rollback fails, End returns no error, but the branch can no longer
@@ -158,6 +160,7 @@ func (tx *Tx) commit() error {
 	}
 
 	defer tx.leave()
+	b.commits.commit(tx.work)
 	if b.current != tx { // only the current transaction can have written
 		return nil
 	}
@@ -226,6 +229,8 @@ func (tx *Tx) leave() {
 // prepares, to avoid committing work that the application meant to undo. If another local transaction may have read the
 // writes that are being undone, the request can no longer succeed.
 func (tx *Tx) rewind(to savepoint) {
+	tx.work = to.work
+
 	// Read-only transactions routinely end with a rollback, which does not mean that their calls should be undone.
 	if !tx.ReadOnly && !tx.implicit {
 		tx.scope.Effects.RollBack(to.effects, tx.goroutine)

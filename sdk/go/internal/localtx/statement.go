@@ -49,6 +49,7 @@ type Statement struct {
 	ownWait bool           // the application set its own lock timeout, as with NOWAIT, and handles the error
 
 	changesSettings bool // its SQL text changes a setting, and the database has routines to track settings
+	changedNoRows   bool // see ReportRows
 
 	cancel func()
 	err    error
@@ -325,6 +326,8 @@ func (b *Branch) CompleteStatement() {
 	if s == nil || b.scope.Failures.Failure() != nil {
 		return
 	}
+
+	s.countWork()
 
 	tx := s.tx
 	switch {

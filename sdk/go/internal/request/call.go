@@ -37,6 +37,8 @@ type Calls struct {
 	inProgress atomic.Int32  // the number of calls whose results have not been recorded yet
 
 	unconfirmed atomic.Bool // a service did not confirm serializability; see serializable.go
+
+	omitted atomic.Pointer[string] // a declined call whose write was discarded; see declined.go
 }
 
 func newCalls(scope *branch.Scope, turns *localtx.Turns, effects *Effects, usedPool func() bool, config Config) *Calls {
@@ -178,6 +180,7 @@ func (cs *Calls) send(ctx context.Context, c Call, e *effect) (status int, err e
 	}
 
 	cs.sender.Reads.Add(response.Reads)
+	cs.noteOmission(reply, response)
 	result, failure := cs.readResponse(reply, response)
 	if failure == nil && !cs.sender.ExpectsTickets(result.tickets, tickets) {
 		failure = missingReceipt()

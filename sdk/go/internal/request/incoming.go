@@ -31,6 +31,8 @@ type Incoming struct {
 	kept     keptCall // set by Finish if the work stays open in a hold
 	readOnly bool     // whether the request had nothing to commit; see wasReadOnly
 
+	committedWrite bool // a rollback of the request discards a write that must be reported; see declined.go
+
 	releaseGoroutine func()                                       // undoes Request.ClaimGoroutine; may be nil
 	endSpan          func(attributes map[string]any, failed bool) // ends the trace span; nil afterwards
 	succeeded        bool                                         // the result to record in the span

@@ -56,7 +56,11 @@ func (in *Incoming) respond(status int) (string, error) {
 	if r.Calls.sender.Holding {
 		keep = in.keepCall
 	}
-	if err := r.finish(keep); err != nil {
+	err := r.finish(func() error {
+		in.committedWrite = in.hasCommittedWrite((*localtx.Branch).SeemsToHaveCommittedWrite) // in case of Withdraw
+		return keep()
+	})
+	if err != nil {
 		return in.failedResponse(r.Failures.Failure()), err
 	}
 
@@ -64,6 +68,7 @@ func (in *Incoming) respond(status int) (string, error) {
 	hasReceipts := len(sum.Own)+len(sum.Receipts) > 0
 	wroteInHold := r.Calls.sender.Holding && !in.kept.readOnly
 	in.readOnly = !hasReceipts && !wroteInHold
+	in.committedWrite = in.committedWrite && !in.readOnly
 	return in.successResponse(), nil
 }
 
@@ -128,6 +133,7 @@ func (in *Incoming) endFailed(status int) {
 	// The adapters for those frameworks always report such a failure to the library as status 500. Skip the check for
 	// any other status, because it can cost a query.
 	in.readOnly = status == http.StatusInternalServerError && in.failedBeforeWriting()
+	in.committedWrite = in.hasCommittedWrite((*localtx.Branch).HasCommittedWrite)
 
 	// In a hold, undo the writes but keep the database transaction open, because the caller may act on what this call
 	// read, for example after a 404. If there is no hold, or if the writes cannot be undone separately, roll back the
@@ -176,13 +182,18 @@ func (in *Incoming) withdraw(f *wire.Failure) string {
 // successResponse returns the signed header that lists the request's receipts and tickets, including those from its own
 // calls. In a serializable run, the header also confirms that the reads will be checked for conflicts.
 func (in *Incoming) successResponse() string {
+	return in.sign(in.keptResponse())
+}
+
+// keptResponse lists the work that the request has prepared, or left in its hold.
+func (in *Incoming) keptResponse() wire.Response {
 	sum := in.request.Effects.Summary()
-	return in.sign(wire.Response{
+	return wire.Response{
 		Value:   wire.ReceiptList(slices.Concat(sum.Own, sum.Receipts)),
 		Tickets: in.kept.tickets, ReadOnly: in.kept.readOnly,
 
 		Serializable: in.request.confirmsLevel(true),
-	})
+	}
 }
 
 // failedResponse returns the signed header for a request whose writes were rolled back. f is the failure of the run, or
@@ -191,13 +202,16 @@ func (in *Incoming) failedResponse(f *wire.Failure) string {
 	// To prevent lost updates, the caller needs a complete list of the databases that the request read (see sign). The
 	// list may be incomplete if a branch ended without reporting its reads. In that case, Reads.Failure is not nil, and
 	// the whole run fails.
-	switch f := cmp.Or(f, in.request.scope.Reads.Failure()); {
-	case f != nil:
+	if f := cmp.Or(f, in.request.scope.Reads.Failure()); f != nil {
 		return in.sign(f.Response())
-	case in.kept.readOnly: // the hold is still open, so the caller needs its ticket despite the error status
-		return in.successResponse()
 	}
-	return in.sign(wire.Response{Value: wire.ReceiptList(nil), Serializable: in.request.confirmsLevel(false)})
+
+	response := wire.Response{Value: wire.ReceiptList(nil), Serializable: in.request.confirmsLevel(false)}
+	if in.kept.readOnly { // the hold is still open, so the caller needs its ticket despite the error status
+		response = in.keptResponse()
+	}
+	response.Discarded = in.committedWrite
+	return in.sign(response)
 }
 
 // sign adds the fields that every response carries, and returns the signed header.
@@ -208,6 +222,7 @@ func (in *Incoming) sign(response wire.Response) string {
 	// branch that did the reading has ended, it is no longer safe for the run to write to that database. List these
 	// databases, so that the caller can reject such writes.
 	response.Reads = r.Calls.ProtectedReads()
+	response.Omitted = r.Calls.omission()
 
 	// The remaining fields only improve the caller's error messages and reports. For example, Leaf means that the
 	// service made no calls and used at most one pool. Suppose that calls to services A and B both open a branch in the

@@ -37,6 +37,8 @@ type Route struct {
 	Isolation   sql.IsolationLevel
 	MaxTimeout  time.Duration
 	Independent bool
+
+	DiscardDeclinedWrites bool
 }
 
 func (route Route) takesPart() bool { return route.Incoming == Accept || route.Incoming == Require }
@@ -114,6 +116,7 @@ func newRouter(config ServiceConfig) (*router, error) {
 		route.Isolation = cmp.Or(route.Isolation, config.Default.Isolation)
 		route.MaxTimeout = cmp.Or(route.MaxTimeout, config.Default.MaxTimeout)
 		route.Independent = route.Independent || config.Default.Independent
+		route.DiscardDeclinedWrites = route.DiscardDeclinedWrites || config.Default.DiscardDeclinedWrites
 		s.routes.Handle(pattern, &routeEntry{Route: route})
 	}
 	return s, nil

@@ -25,6 +25,11 @@ type Response struct {
 	ReadOnly    bool // the call added no writes to the holds in Tickets
 	Unavailable bool // a database or service could not take part in the request or its calls
 
+	// Discarded means that the request failed, and that its rollback undid a write that its handler had committed.
+	Discarded bool
+	// Omitted describes a downstream call that was declined with a 4xx status, and whose response was marked Discarded.
+	Omitted string
+
 	Serializable bool // all of the request's reads will be checked for serializability
 
 	// Service is the name of the responding service, and may be empty. Together with Leaf, it helps the caller explain
@@ -79,6 +84,12 @@ func (r Response) String() string {
 	if r.Serializable {
 		text += ";serializable"
 	}
+	if r.Discarded {
+		text += ";discarded"
+	}
+	if call := Printable(r.Omitted); call != "" {
+		text += ";omitted=" + reasonEncoder.Replace(call)
+	}
 	if len(r.Tickets) > 0 {
 		text += ";hold=" + r.Tickets.String()
 		if r.ReadOnly {
@@ -110,6 +121,8 @@ func ParseResponse(text string) Response {
 		r.Leaf = parameters["leaf"] != nil
 	}
 	r.Reason = Printable(reasonDecoder.Replace(strings.Join(parameters["reason"], " ")))
+	r.Discarded = parameters["discarded"] != nil
+	r.Omitted = Printable(reasonDecoder.Replace(strings.Join(parameters["omitted"], " ")))
 
 	tickets, ticketsOK := parameters.tickets()
 	reads, readsOK := parameters.list("read")

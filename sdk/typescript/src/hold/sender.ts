@@ -29,6 +29,8 @@ export class Sender {
   /** The history of the calls, which is used to give specific advice in error messages. */
   readonly log = new CallLog();
   madeCall = false;
+  /** The first call whose service discarded a committed write by declining it (L19). */
+  omitted?: string;
   /**
    * Whether a response was based on reads that cannot be validated, for example because the service rolled back. A
    * serializable run must validate its reads, that is, check them for conflicts, before it commits.

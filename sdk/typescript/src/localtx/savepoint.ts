@@ -12,6 +12,7 @@
 import type { Branch } from "../branch/branch.js";
 import { isStricter } from "../branch/isolation.js";
 import { isFromDatabase } from "../branch/sql-error.js";
+import { CommitLog } from "./committed.js";
 import { Settings } from "./settings.js";
 import { SharedReads } from "./shared-reads.js";
 import type { Statement } from "./sqltext/sqltext.js";
@@ -27,6 +28,7 @@ import type { Turns } from "./turns.js";
 export class Savepoints {
   readonly branch: Branch;
   readonly settings: Settings;
+  readonly commits: CommitLog;
   /**
    * Whether a transaction was rolled back after locking rows without modifying any, as SELECT FOR UPDATE does. In
    * PostgreSQL, the rollback releases the locks. This matters in a hold, where the caller may expect the rows to stay
@@ -52,6 +54,7 @@ export class Savepoints {
   ) {
     this.branch = statements.branch;
     this.settings = new Settings(this.branch);
+    this.commits = new CommitLog(this.branch);
 
     const shared = this.#routines?.shared;
     if (shared) this.#sharedReads = new SharedReads(statements, shared);
@@ -244,6 +247,7 @@ export class Savepoints {
       return;
     }
 
+    this.commits.commit(transaction);
     this.#started.delete(transaction);
     if (transaction !== this.#current) return;
 
@@ -293,6 +297,7 @@ export class Savepoints {
   async rollBack(scope: Scope): Promise<void> {
     scope.rolledBack = true;
     scope.transaction.keptWrites = scope.earlierWrites;
+    scope.transaction.work = scope.earlierWork;
     if (!scope.parent && !scope.failed && scope.transaction.onlyLocked) this.releasedLocks = true;
     await this.#undo(scope);
   }

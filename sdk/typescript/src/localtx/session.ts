@@ -28,6 +28,8 @@ export interface Query<T> {
   values: { readonly copy: unknown; readonly changed: boolean };
   /** Sends the statement on the branch's connection. */
   send(): Promise<T>;
+  /** Returns the number of rows that the statement changed, if the result has a single such count. */
+  changedRows(result: T): number | null | undefined;
   /** Fabricates the driver's result for a command such as BEGIN, which is emulated instead of being sent. */
   reply(command: string): T;
 }
@@ -133,10 +135,10 @@ export class Session {
   /** Sends a statement to the database. In autocommit mode, the statement gets a local transaction of its own. */
   async #run<T>(
     statement: Statement,
-    { send, values }: Query<T>,
+    { send, changedRows, values }: Query<T>,
     sender: Pick<Job, "inside" | "ancestors">,
   ): Promise<T> {
-    const { branch, scheduler, turns } = this.shared;
+    const { branch, savepoints, scheduler, turns } = this.shared;
     const scope = this.scope ?? new LocalTransaction(this.#takeNextMode(), true).root;
     this.#checkAllowed(statement);
 
@@ -157,12 +159,14 @@ export class Session {
 
       this.shared.lastValues.check(this, statement);
       const result = await send();
+      savepoints.commits.count(scope.transaction, statement, changedRows(result));
       if (statement.traits.has("session")) this.#noteChangedState();
       return result;
     };
     try {
       return await scheduler.run({ scope, statement, query, ...sender, admit: () => this.#admit(statement) });
     } catch (error) {
+      savepoints.commits.failed = true;
       if (this.#dialect.errorAborts && isFromDatabase(error)) scope.failed = true;
       throw error;
     }

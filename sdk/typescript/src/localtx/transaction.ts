@@ -4,6 +4,16 @@
 
 import type { Mode } from "./sqltext/control.js";
 
+/** Counts the statements that may have written, and that have not been rolled back; see committed.ts. */
+export interface Work {
+  /** Statements that look as if they change rows, unless the driver reported that they changed none. */
+  readonly writes: number;
+  /** Queries that call a function, which could write. */
+  readonly queries: number;
+}
+
+export const NO_WORK: Work = { writes: 0, queries: 0 };
+
 /** A transaction that the application began inside a branch, or a single statement in autocommit mode. */
 export class LocalTransaction {
   /**
@@ -11,6 +21,8 @@ export class LocalTransaction {
    * into a rollback after an error, this shows whether anything was lost.
    */
   keptWrites = 0;
+  /** What a commit would keep. */
+  work = NO_WORK;
   /** The outermost scope, which stands for the transaction itself. */
   readonly root: Scope = new Scope(this);
   /**
@@ -59,6 +71,8 @@ export class Scope {
   readonly path: Scope[];
   /** The transaction's `keptWrites` when this scope began. A rollback restores that value. */
   readonly earlierWrites: number;
+  /** The same for the transaction's `work`. */
+  readonly earlierWork: Work;
   /** Whether a statement has failed, after which PostgreSQL would accept only a rollback. */
   failed = false;
   rolledBack = false;
@@ -74,6 +88,7 @@ export class Scope {
   ) {
     this.path = [...(parent?.path ?? []), this];
     this.earlierWrites = transaction.keptWrites;
+    this.earlierWork = transaction.work;
   }
 
   /**

@@ -11,6 +11,7 @@ import type { LoggedCall } from "../wire/call-log.js";
 import { BUSY, holderOf, type Tickets } from "../wire/ticket.js";
 import { application } from "./application.js";
 import { current } from "./context.js";
+import { noteOmission } from "./declined.js";
 import type { Request } from "./request.js";
 import { checkConfirmation, forbidSuccessAfter } from "./serializable.js";
 
@@ -154,6 +155,7 @@ class Call<T> {
 
       try {
         for (const participant of answer.receipts?.reads ?? []) request.sender.protectedReads.add(participant);
+        noteOmission(request, answer, () => exchange.describe(response));
         await exchange.checkFailure(answer, this.#secondCallAdvice(logged));
 
         // `checkFailure` throws for every failure except a conflict. After a conflict, the application still gets the

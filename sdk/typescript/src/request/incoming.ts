@@ -16,6 +16,7 @@ import { DONE, type Tickets } from "../wire/ticket.js";
 import type { Span } from "../wire/trace.js";
 import { application } from "./application.js";
 import { type ScopedCallback, trackCallbacks } from "./callback.js";
+import { hasCommittedWrite } from "./declined.js";
 import type { Request } from "./request.js";
 import type { Route } from "./route.js";
 
@@ -84,6 +85,8 @@ export class JoinedRequest implements IncomingRequest {
   readonly joined = true;
   matched?: object;
   #handlerFailed = false;
+  /** Whether the request failed after a write that the caller must be told about; see declined.ts. */
+  #discarded = false;
 
   /**
    * `call` is the request's signature, which is needed to sign the response. `service` is the registry of holds. It is
@@ -183,6 +186,7 @@ export class JoinedRequest implements IncomingRequest {
   async #endAfterFailure(): Promise<Reply["headers"]> {
     const { request } = this;
     await request.drainBriefly();
+    this.#discarded = !this.route.discardDeclinedWrites && (await hasCommittedWrite(request));
 
     if (request.hold && !request.lostBranch) {
       await request.rollBackCall();
@@ -300,6 +304,8 @@ export class JoinedRequest implements IncomingRequest {
       participant: request.failure && request.failures.participant,
       unavailable: request.failures.unavailable,
       serializable: this.#confirmsLevel(kept !== undefined),
+      discarded: this.#discarded,
+      omitted: request.sender.omitted,
       service: service?.name,
       // Tells the caller that this request made no calls and used at most one database. The caller uses this to improve
       // its error messages.

@@ -30,6 +30,12 @@ export interface RouteOptions {
    * that calls an independent route fails with `rollback-only`.
    */
   independent?: boolean;
+  /**
+   * Lets a transaction commit without the writes that the handler committed, or made through its own calls, before it
+   * responded with a 4xx status. Such writes are always rolled back. By default, the caller then receives the response,
+   * but cannot commit.
+   */
+  discardDeclinedWrites?: boolean;
 }
 
 export interface ServiceOptions extends RouteOptions {

@@ -9,20 +9,23 @@ export class Route {
   readonly incoming: RouteOptions["incoming"];
   readonly isolation: RouteOptions["isolation"];
   readonly independent: boolean;
+  readonly discardDeclinedWrites: boolean;
   /** The warnings already logged, as "TOPIC METHOD", keyed by the framework's route object. */
   readonly #warned = new WeakMap<object, Set<string>>();
 
-  constructor({ incoming, isolation, independent = false }: RouteOptions) {
+  constructor({ incoming, isolation, independent = false, discardDeclinedWrites = false }: RouteOptions) {
     if (incoming !== undefined && !["accept", "require", "ignore"].includes(incoming)) {
       throw new TypeError(`incoming must be "accept", "require" or "ignore"; got "${incoming}"`);
     }
     checkIsolation(isolation);
-    if (typeof independent !== "boolean")
-      throw new TypeError(`independent must be true or false; got "${independent}"`);
+    for (const [name, value] of Object.entries({ independent, discardDeclinedWrites })) {
+      if (typeof value !== "boolean") throw new TypeError(`the option ${name} must be true or false; got "${value}"`);
+    }
 
     this.incoming = incoming;
     this.isolation = isolation;
     this.independent = independent;
+    this.discardDeclinedWrites = discardDeclinedWrites;
   }
 
   /**
@@ -61,7 +64,12 @@ export class Routes {
         throw new TypeError(`the route "${pattern}" is not a pattern such as "/orders/*" or "POST /bookings"`);
       }
 
-      const { incoming = service.incoming, isolation = service.isolation, independent = service.independent } = options;
+      const {
+        incoming = service.incoming,
+        isolation = service.isolation,
+        independent = service.independent,
+        discardDeclinedWrites = service.discardDeclinedWrites,
+      } = options;
       if (!incoming) {
         throw new TypeError(
           `the route "${pattern}" would not accept transactions; give it incoming: "require", or remove it`,
@@ -70,7 +78,7 @@ export class Routes {
       this.#named.push({
         method,
         matches: matcherOf(normalize(path)),
-        route: new Route({ incoming, isolation, independent }),
+        route: new Route({ incoming, isolation, independent, discardDeclinedWrites }),
       });
     }
   }

@@ -27,6 +27,10 @@ export interface Receipts {
   unavailable?: boolean;
   /** Whether everything that the request read is checked for serialization conflicts before the commit (L17). */
   serializable?: boolean;
+  /** Whether the request failed, and its rollback undid a write that its handler had committed (L19). */
+  discarded?: boolean;
+  /** A downstream call that was declined with a 4xx status, and whose response had `discarded`. */
+  omitted?: string;
   /** The name of the responding service. */
   service?: string;
   /** Whether the service made no calls of its own, and used at most one pool. */
@@ -41,6 +45,10 @@ export function printable(text: string): string {
   return line.slice(0, MAX_REASON).trim();
 }
 
+// A semicolon would end the parameter, and a comma would look like a repeated header.
+const encodeText = (text: string) => printable(text).replace(/[%,;]/g, encodeURIComponent);
+const decodeText = (text: string) => printable(text.replace(/%(25|2C|3B)/g, decodeURIComponent)) || undefined;
+
 /** Formats a header that consists only of a value, such as "refused", and a reason. */
 export function formatReason(value: string, reason: string): string {
   return formatReceipts({ words: [value], tickets: new Map(), readOnly: false, reads: [], reason });
@@ -54,6 +62,8 @@ export function formatReceipts({
   participant,
   unavailable,
   serializable,
+  discarded,
+  omitted,
   service,
   leaf,
   reason,
@@ -65,10 +75,11 @@ export function formatReceipts({
   if (participant) parts.push(`participant=${participant}`);
   if (unavailable) parts.push("unavailable");
   if (serializable) parts.push("serializable");
+  if (discarded) parts.push("discarded");
+  if (omitted) parts.push(`omitted=${encodeText(omitted)}`);
   if (service) parts.push(`service=${service}`);
   if (service && leaf) parts.push("leaf");
-  // A semicolon would end the parameter, and a comma would look like a repeated header.
-  if (reason) parts.push(`reason=${printable(reason).replace(/[%,;]/g, encodeURIComponent)}`);
+  if (reason) parts.push(`reason=${encodeText(reason)}`);
   return parts.join(";");
 }
 
@@ -95,8 +106,10 @@ export function parseReceipts(value: string): Receipts | undefined {
     participant: [parameter("participant")].find(isParticipant),
     unavailable: parts.includes("unavailable"),
     serializable: parts.includes("serializable"),
+    discarded: parts.includes("discarded"),
+    omitted: decodeText(parameter("omitted")),
     service,
     leaf: service !== undefined && parts.includes("leaf"),
-    reason: printable(parameter("reason").replace(/%(25|2C|3B)/g, decodeURIComponent)) || undefined,
+    reason: decodeText(parameter("reason")),
   };
 }

@@ -99,10 +99,10 @@ func newService() (*concordat.Service, error) {
 		},
 	}
 	for _, path := range []string{"/run", "/default", "/idle", "/guarded", "/headers", "/gateway"} {
-		config.Routes[path] = concordat.Route{Incoming: concordat.Accept}
+		config.Routes[path] = concordat.Route{Incoming: concordat.Accept, DiscardDeclinedWrites: path != "/default"}
 	}
 	for name, level := range levels {
-		config.Routes["/"+name] = concordat.Route{Incoming: concordat.Accept, Isolation: level}
+		config.Routes["/"+name] = concordat.Route{Incoming: concordat.Accept, Isolation: level, DiscardDeclinedWrites: true}
 	}
 	if n, err := strconv.Atoi(os.Getenv("MAX_HOLDS")); err == nil {
 		config.MaxHolds = &n

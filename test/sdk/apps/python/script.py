@@ -40,13 +40,15 @@ LEVELS = {
 }
 SERVICE = {
     "max_timeout": 30,
+    "discard_declined_writes": True,
     "routes": {
         "/run": {"incoming": "accept"},
+        "/default": {"incoming": "accept", "discard_declined_writes": False},
         "/required": {"incoming": "require"},
         "/ignored": {"incoming": "ignore"},
         "/durable": {"incoming": "accept", "defer_durable_blocks": True},
         "/independent": {"incoming": "accept", "independent": True},
-        **{f"/{name}": {"incoming": "accept"} for name in ("default", "idle", "guarded", "headers")},
+        **{f"/{name}": {"incoming": "accept"} for name in ("idle", "guarded", "headers")},
         **{f"/{name}": {"incoming": "accept", "isolation": level} for name, level in LEVELS.items()},
     },
 }

@@ -15,7 +15,7 @@ const port = Number(process.env.PORT);
 const { SERVICE_NAME, MAX_HOLDS, OTEL_EXPORTER_OTLP_ENDPOINT } = process.env;
 const routes: Record<string, RouteOptions> = {
   "/run": { incoming: "accept" },
-  "/default": { incoming: "accept" },
+  "/default": { incoming: "accept", discardDeclinedWrites: false },
   "/idle": { incoming: "accept" },
   "/guarded": { incoming: "accept" },
   "/required": { incoming: "require" },
@@ -31,6 +31,7 @@ const isOnlyCaller = !process.env.CONCORDAT_SIGNING_KEYS && !process.env.TEST_MO
 const options: ServiceOptions = {
   routes: isOnlyCaller ? {} : { ...routes, "/headers": { incoming: "accept" }, "/ignored": { incoming: "ignore" } },
   maxTimeout: 30_000,
+  discardDeclinedWrites: true,
   serviceName: SERVICE_NAME,
   maxHolds: MAX_HOLDS ? Number(MAX_HOLDS) : undefined,
 };

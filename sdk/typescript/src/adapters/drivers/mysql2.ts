@@ -97,6 +97,7 @@ export const mysql2Driver: Driver<mysql.Connection> = {
           text: command.sql,
           values,
           send: () => send(connection, method, options),
+          changedRows: ([rows]) => (rows as Partial<mysql.ResultSetHeader> | undefined)?.affectedRows,
           reply: (): Result => [{ ...OK }],
         });
         return deliver(result, command);

@@ -67,6 +67,7 @@ export const pgDriver: Driver<Client> = {
           text,
           values,
           send: () => client.query(copy, values.copy),
+          changedRows: ({ rowCount }) => rowCount,
           reply: (command): QueryResult => ({ command, rowCount: null, oid: 0, rows: [], fields: [] }),
         });
         return deliver(result, args);

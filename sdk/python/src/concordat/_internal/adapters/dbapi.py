@@ -289,10 +289,13 @@ class Connection:
     def _commits_each_statement(self) -> bool:
         return self.autocommit and not self._transaction
 
-    def statement(self, statement: Statement, autocommit: bool = False) -> AbstractContextManager[None]:
+    def statement(
+        self, statement: Statement, autocommit: bool = False, rows: Callable[[], int] = lambda: -1
+    ) -> AbstractContextManager[None]:
         """Return a context manager in which the driver may run a statement. Raise if the statement is forbidden.
 
         With ``autocommit``, the statement runs in a local transaction of its own, whatever the connection's mode.
+        ``rows`` returns the driver's row count afterwards.
         """
         request = self.request
         request.state.check()
@@ -307,7 +310,7 @@ class Connection:
         transaction = self._new_transaction(None) if autocommit or self._commits_each_statement else self.begin()
         if transaction.scope:
             transaction.scope.enter()
-        return self._scheduler.statement(transaction, statement)
+        return self._scheduler.statement(transaction, statement, rows)
 
     def control(self, statement: Statement) -> bool:
         """Emulate a transaction control statement. Return False if it must be sent to the database instead."""
@@ -446,7 +449,7 @@ class Cursor:
 
     def _run(self, statement: Statement, method: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
         vars(self)["_last"] = statement
-        with self._connection.statement(statement):
+        with self._connection.statement(statement, rows=lambda: getattr(self._cursor, "rowcount", -1)):
             result = method(*args, **options)
 
         if self._connection.on_statement:

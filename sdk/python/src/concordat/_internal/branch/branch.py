@@ -81,6 +81,7 @@ class Branch(ABC):
     # Database properties that affect local transactions. They are declared here rather than in Dialect, because they do
     # not apply to test-mode branches, which use the same Dialect objects.
     saves_settings = False  # Concordat's routines can undo a SET LOCAL when its local transaction commits
+    reports_writes = False  # ``call_has_written`` needs no baseline, and never mistakes a plain read for a write
     # Consecutive simple SELECTs may share a savepoint, which saves round trips.
     shares_reads = False
     keeps_first_snapshot = False  # at REPEATABLE READ, the first plain read fixes the snapshot of the whole branch
@@ -201,7 +202,7 @@ class Branch(ABC):
         try:
             with ending_transactions, self.breaking_on_error():
                 is_in_use = self.is_open and (self._in_call or not self.held)
-                return self._looked_like_write or (is_in_use and self._call_has_written())
+                return self._looked_like_write or (is_in_use and self.call_has_written())
         except Exception:
             return True
 
@@ -335,7 +336,7 @@ class Branch(ABC):
                 with self.breaking_on_error():
                     if not succeeded:  # keep the snapshot, because the caller may rely on what the failed call read
                         self.defer(f"ROLLBACK TO SAVEPOINT concordat_call_{self._steps[-1]}")
-                    wrote = succeeded and (self._looked_like_write or self._call_has_written())
+                    wrote = succeeded and (self._looked_like_write or self.call_has_written())
                     self._end_call(wrote)
                     self.flush()
                     return wrote
@@ -602,7 +603,7 @@ class Branch(ABC):
         """Prevent one call's settings from leaking into the next call."""
         return None
 
-    def _call_has_written(self) -> bool:
+    def call_has_written(self) -> bool:
         """Ask the database whether the current request has written."""
         return False
 

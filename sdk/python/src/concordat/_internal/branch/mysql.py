@@ -148,9 +148,9 @@ class MySQLBranch(Branch):
         self.defer(*then)
 
     def _only_read(self) -> bool:
-        return not (self._earlier_call_wrote or self._looked_like_write or self._call_has_written())
+        return not (self._earlier_call_wrote or self._looked_like_write or self.call_has_written())
 
-    def _call_has_written(self) -> bool:
+    def call_has_written(self) -> bool:
         return self._first_counters is not None and self.has_written(self._first_counters)
 
     def _end_call(self, wrote: bool) -> None:

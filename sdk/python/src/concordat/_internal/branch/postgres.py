@@ -89,7 +89,7 @@ def _has_left_transaction(driver: Any) -> bool:
 class PostgresBranch(Branch):
     """A branch that ends with PREPARE TRANSACTION. The base class documents the methods that are overridden here."""
 
-    saves_settings = shares_reads = True
+    saves_settings = shares_reads = reports_writes = True
     cached_subtransactions = 64
 
     # The driver's autocommit mode before the branch took the connection.
@@ -196,7 +196,7 @@ class PostgresBranch(Branch):
     def has_written(self, counters: object) -> bool:
         return self._savepoint_has_written(len(self._steps) + 1)
 
-    def _call_has_written(self) -> bool:
+    def call_has_written(self) -> bool:
         return self._savepoint_has_written(len(self._steps))
 
     def _savepoint_has_written(self, depth: int) -> bool:
@@ -215,7 +215,7 @@ class PostgresBranch(Branch):
         """
         # ``admit`` has rejected the obvious writes. Ask the database about writes hidden in the application's
         # functions.
-        if wrote and self._lost_locks and self._call_has_written():
+        if wrote and self._lost_locks and self.call_has_written():
             self.state.forbid(_WRITE_WITHOUT_LOCK)
 
         # Remember whether a local rollback in this call released row locks. Skip failed calls, because the caller does

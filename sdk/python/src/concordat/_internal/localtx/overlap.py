@@ -22,7 +22,7 @@ from __future__ import annotations
 
 import itertools
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -87,11 +87,12 @@ class Scheduler:
         self._history.shared_reads.is_driver_exposed = True
 
     @contextmanager
-    def statement(self, transaction: LocalTransaction, statement: Statement) -> Iterator[None]:
+    def statement(self, transaction: LocalTransaction, statement: Statement, rows: Callable[[], int]) -> Iterator[None]:
         """Return a context manager in which the driver may execute one application statement.
 
         It waits for the connection, checks that the statement is allowed, and sets the right savepoint. An autocommit
-        statement arrives as a transaction whose ``scope`` is None, and is committed on exit.
+        statement arrives as a transaction whose ``scope`` is None, and is committed on exit. ``rows`` then returns
+        the number of rows that the statement changed, or -1 if that is unknown.
         """
         with self._exclusive_use(transaction, statement):
             # The request may have ended during the wait, in which case ``check`` raises.
@@ -136,7 +137,9 @@ class Scheduler:
                 with savepoint:
                     self.last_values.check(transaction.checkout, statement)
                     yield
+                self.savepoints.commits.count(transaction, statement, rows())
             except Exception:
+                self.savepoints.commits.failed = True
                 self._history.shared_reads.note_possible_write()
                 raise
             finally:
@@ -163,6 +166,11 @@ class Scheduler:
                 self.savepoints.finish(left_open, commit=False)
             self._history.shared_reads.release(self.branch)
             yield
+
+    def has_committed_write(self) -> bool:
+        """Return whether a local transaction of this request has written and committed. This may query the database."""
+        with self.branch.lock:
+            return self.savepoints.commits.has_write()
 
     def end_call(self, succeeded: bool) -> bool:
         """Leave a held branch ready for the next call, and return whether this call wrote."""

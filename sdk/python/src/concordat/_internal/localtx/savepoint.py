@@ -18,6 +18,7 @@ from contextlib import contextmanager, suppress
 from ..branch.branch import Branch
 from ..branch.sqlerror import error_code
 from ..branch.statement import Statement
+from .committed import CommitLog
 from .settings import Settings
 from .shared_reads import SharedReads
 from .transaction import LOST_WRITES, LocalTransaction, Savepoint, forbid_overlap
@@ -32,6 +33,7 @@ class Savepoints:
         self._dialect = branch.dialect
         self._settings = settings
         self._shared = shared
+        self.commits = CommitLog(branch)
 
         self.open: set[LocalTransaction] = set()  # the open transactions that have sent a statement
         self.current: LocalTransaction | None = None
@@ -47,7 +49,9 @@ class Savepoints:
             for older in transaction.savepoints:
                 if older.name == name and self._dialect.replaces_savepoints:
                     older.name = ""  # it keeps its place in the list, which determines the names in the database
-            transaction.savepoints.append(Savepoint(name, transaction.scope.for_savepoint(), transaction.kept_writes))
+            transaction.savepoints.append(
+                Savepoint(name, transaction.scope.for_savepoint(), transaction.kept_writes, transaction.work)
+            )
             if self.has_savepoints(transaction):
                 self._branch.defer(f"SAVEPOINT concordat_{len(transaction.savepoints)}")
 
@@ -62,9 +66,11 @@ class Savepoints:
         with self._branch.lock:
             savepoint = transaction.savepoints[index]
             self._close_savepoints(transaction, index, rolled_back=not transaction.read_only)
-            transaction.kept_writes = savepoint.earlier_writes
+            transaction.kept_writes, transaction.work = savepoint.earlier_writes, savepoint.earlier_work
             transaction.savepoints.append(
-                Savepoint(savepoint.name, savepoint.scope.for_savepoint(), savepoint.earlier_writes)
+                Savepoint(
+                    savepoint.name, savepoint.scope.for_savepoint(), savepoint.earlier_writes, savepoint.earlier_work
+                )
             )
             transaction.aborted = False
 
@@ -225,6 +231,8 @@ class Savepoints:
     def finish(self, transaction: LocalTransaction, commit: bool) -> None:
         """End a transaction in the database."""
         self.open.discard(transaction)
+        if commit and not transaction.aborted:
+            self.commits.commit(transaction)
         try:
             if not self.has_savepoints(transaction):
                 return  # the transaction is suspended, or the whole branch is being rolled back

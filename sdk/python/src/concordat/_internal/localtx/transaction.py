@@ -45,6 +45,17 @@ class Checkout:
     lost: set[LastValue] = field(default_factory=set)  # the values that another checkout may have overwritten
 
 
+@dataclass(frozen=True)
+class Work:
+    """Counts the statements that may have written, and that have not been rolled back; see ``committed``."""
+
+    writes: int = 0  # statements that look as if they change rows, unless the driver reported that they changed none
+    queries: int = 0  # queries that call a function, which could write
+
+    def __add__(self, other: Work) -> Work:
+        return Work(self.writes + other.writes, self.queries + other.queries)
+
+
 @dataclass
 class Savepoint:
     """A savepoint that the application set inside a local transaction."""
@@ -55,6 +66,7 @@ class Savepoint:
     scope: Scope
     # The number of writes that the transaction had made when the savepoint was set.
     earlier_writes: int
+    earlier_work: Work  # the transaction's ``work`` at that time
     # True if a statement has changed a setting since the savepoint was set.
     changed_settings: bool = False
     # True if the transaction was suspended while changed_settings was true. When the transaction resumes, the library
@@ -105,6 +117,7 @@ class LocalTransaction:
     # How many row-changing statements have succeeded and not been rolled back. After an error, PostgreSQL treats COMMIT
     # as ROLLBACK. This count shows whether that would silently discard any writes.
     kept_writes: int = 0
+    work: Work = Work()  # what a commit would keep
 
     worker: object = None  # the thread or task that sent its last statement
     overdue: bool = False  # another transaction timed out waiting for this one

@@ -29,6 +29,7 @@ from ..wire.names import BUSY, DONE, Tickets
 from ..wire.response import ReceiptsHeader
 from ..wire.signing import KEYS_VARIABLE
 from .context import current, require_request
+from .declined import note_omission
 from .request import has_wrapped
 from .serializable import check_confirmation, forbid_success
 
@@ -300,6 +301,7 @@ class OutgoingCall:
         # ``Request.check_protected_reads``.
         if outcome:
             self._request.state.protected_reads.update(outcome.reads)
+            note_omission(self._request, f"{exchange.method} {exchange.target}", answer.status, outcome)
 
         failure = exchange.failure(answer, outcome)
         if failure and failure.kind is SecondCallError:

@@ -33,6 +33,7 @@ from ..wire.signing import Signature
 from ..wire.trace import Span
 from .call import REDIRECTS, REDIRECTS_WITHOUT_EFFECT
 from .context import current, require_request
+from .declined import has_committed_write
 from .request import Request, has_wrapped
 from .serializable import confirms_level
 from .warnings import MANY_SUBTRANSACTIONS, NO_WORK
@@ -69,6 +70,7 @@ class IncomingRequest:
         request: Request,
         signature: Signature,
         expects_work: bool,
+        may_discard: bool,
         warn: Callable[[str, str, str], None],
         holder: Holder,
         span: Span,
@@ -76,12 +78,14 @@ class IncomingRequest:
         """Wrap a request that ``Service`` has admitted.
 
         ``signature`` signs the response header. ``expects_work`` means that the handler should use a database or call a
-        service. ``warn(warning, pattern, transaction_id)`` logs a warning once per route. ``holder`` tracks the
-        service's holds, callbacks and busy threads in this process.
+        service. ``may_discard`` is the route's option ``discard_declined_writes``. ``warn(warning, pattern,
+        transaction_id)`` logs a warning once per route. ``holder`` tracks the service's holds, callbacks and busy
+        threads in this process.
         """
         self._request = request
         self._signature = signature
         self._expects_work = expects_work
+        self._may_discard = may_discard
         self._warn = warn
         self._holder = holder
         self._span = span
@@ -153,6 +157,7 @@ class IncomingRequest:
                         "more, or catch the exception in the handler if it is harmless"
                     )
                 watched = self._check_success(status) if succeeded else None
+                discarded = not succeeded and not self._may_discard and await has_committed_write(request)
 
                 # If the handler raised an exception, its branches must never be prepared. The check above covers
                 # branches that wrote data, and read-only branches are normally not prepared anyway. A serializable run
@@ -176,7 +181,9 @@ class IncomingRequest:
             self._warn(MANY_SUBTRANSACTIONS, self.pattern, request.id)
 
         failure = request.state.failure
-        outcome = replace(outcome, service=self._holder.service_name, leaf=is_leaf)
+        outcome = replace(
+            outcome, service=self._holder.service_name, leaf=is_leaf, discarded=discarded, omitted=request.omitted
+        )
         self.receipts = self._signature.sign_response(str(outcome))
         if not failure:
             return text_reply(500, "the handler failed", self.receipts) if status is None else None

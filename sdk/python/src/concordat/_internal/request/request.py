@@ -91,6 +91,7 @@ class Request:
         self.calls_in_progress = 0
         # Whether a called service has written, or a payload was added.
         self.wrote_elsewhere = False
+        self.omitted = ""  # the first declined call whose write was discarded; see ``declined``
         # In a serializable run, each branch's reads are *validated* (checked for conflicts) when it is prepared (L17).
         # True if a called service's reads will miss that check, for example because the service rolled back.
         self.has_unvalidated_reads = False

@@ -45,6 +45,12 @@ class Route(TypedDict, total=False):
     The transaction's other work in that database must be declared independent too. Serializable transactions cannot
     call an independent route.
     """
+    discard_declined_writes: bool
+    """Lets a transaction commit without the writes that the handler committed before it responded with a 4xx status.
+
+    Such writes, including those of the handler's own calls, are always rolled back. By default, the caller then
+    receives the response, but cannot commit.
+    """
 
 
 class ServiceOptions(Route, total=False):
@@ -81,9 +87,9 @@ def check_options(options: Route, known: Iterable[str]) -> None:
         raise TypeError(f"the options {sorted(unknown)} are unknown: use {sorted(known)}")
     if options.get("incoming", "accept") not in ("accept", "require", "ignore"):
         raise ValueError(f"incoming must be 'accept', 'require' or 'ignore', not {options['incoming']!r}")
-    for name in ("defer_durable_blocks", "independent"):
+    for name in ("defer_durable_blocks", "discard_declined_writes", "independent"):
         if not isinstance(value := options.get(name, False), bool):
-            raise TypeError(f"{name} must be True or False, not {value!r}")
+            raise TypeError(f"the option {name} must be True or False, not {value!r}")
     check_level(options.get("isolation"))
 
 

@@ -350,7 +350,8 @@ class _Admission:
 
     def _join(self, request: Request) -> IncomingRequest:
         span = Span("concordat.request", self.arrival.headers)
-        return IncomingRequest(request, self.signature, self.expects_work, self.warn, self.holder, span)
+        may_discard = self.route.get("discard_declined_writes", False)
+        return IncomingRequest(request, self.signature, self.expects_work, may_discard, self.warn, self.holder, span)
 
     async def _without_hold(self, advice: str) -> IncomingRequest | Reply:
         """Admit a request whose work is prepared as soon as its handler returns.

@@ -11,10 +11,10 @@ def printable(text: str) -> str:
     return re.sub("[^!-~]+", " ", text).strip()[:MAX_REASON].strip()
 
 
-def format_reason(text: str) -> str:
+def format_reason(text: str, parameter: str = "reason") -> str:
     # A semicolon would end the parameter, and a comma would look like a repeated header.
     encoded = printable(text).replace("%", "%25").replace(",", "%2C").replace(";", "%3B")
-    return f";reason={encoded}" if encoded else ""
+    return f";{parameter}={encoded}" if encoded else ""
 
 
 def parse_reason(encoded: str) -> str:

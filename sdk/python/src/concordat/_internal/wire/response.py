@@ -39,6 +39,9 @@ class ReceiptsHeader:
     serializable: bool = False
     service: str = ""  # the name of the responding service
     leaf: bool = False  # the service made no calls of its own, and used at most one pool
+    # True if the request failed, and its rollback undid a write that its handler had committed (L19).
+    discarded: bool = False
+    omitted: str = ""  # a downstream call that was declined with a 4xx status, and whose response was ``discarded``
 
     @property
     def has_writes(self) -> bool:
@@ -55,6 +58,9 @@ class ReceiptsHeader:
             text += ";unavailable"
         if self.serializable:
             text += ";serializable"
+        if self.discarded:
+            text += ";discarded"
+        text += format_reason(self.omitted, "omitted")
         if self.tickets:
             text += format_tickets(self.tickets) + (";read-only" if self.read_only else "")
         if self.service:
@@ -94,6 +100,8 @@ class ReceiptsHeader:
             serializable="serializable" in parameters,
             service=service,
             leaf=bool(service) and "leaf" in parameters,
+            discarded="discarded" in parameters,
+            omitted=parse_reason(joined("omitted")),
         )
 
     def receipts(self, request: TransactionHeader) -> list[str] | None:

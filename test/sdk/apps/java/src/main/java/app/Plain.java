@@ -143,9 +143,10 @@ final class Plain extends HttpServlet {
     }
 
     static Route routeOf(String path) {
-        Route route = Route.ACCEPT.withMaxTimeout(Duration.ofSeconds(30));
+        Route route = Route.ACCEPT.withMaxTimeout(Duration.ofSeconds(30)).withDiscardDeclinedWrites(true);
         return switch (path) {
-            case "/run", "/default", "/idle", "/guarded", "/headers" -> route;
+            case "/run", "/idle", "/guarded", "/headers" -> route;
+            case "/default" -> route.withDiscardDeclinedWrites(false);
             case "/required" -> route.withIncoming(Route.Incoming.REQUIRE);
             case "/ignored" -> route.withIncoming(Route.Incoming.IGNORE);
             case "/independent" -> route.withIndependent(true);

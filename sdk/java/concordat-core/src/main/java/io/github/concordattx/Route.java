@@ -18,11 +18,19 @@ import java.util.Objects;
  *     two services use the same database. This is equivalent to calling {@link Concordat#independentCalls} at the start
  *     of the handler, and carries the same risks. The other branches must be independent too. A serializable
  *     transaction that calls such a route fails
+ * @param discardDeclinedWrites whether a transaction may commit without the writes that the handler committed, or made
+ *     through its own calls, before it responded with a 4xx status or, with Dubbo, threw an exception. Such writes are
+ *     always rolled back. By default, the caller then receives the response, but cannot commit
  */
-public record Route(Incoming incoming, Isolation isolation, Duration maxTimeout, boolean independent) {
+public record Route(
+        Incoming incoming,
+        Isolation isolation,
+        Duration maxTimeout,
+        boolean independent,
+        boolean discardDeclinedWrites) {
     /** Accepts transactions, and limits their timeout to 60 s. */
     public static final Route ACCEPT =
-            new Route(Incoming.ACCEPT, Isolation.DEFAULT, Duration.ofMillis(Terms.MAX_TIMEOUT), false);
+            new Route(Incoming.ACCEPT, Isolation.DEFAULT, Duration.ofMillis(Terms.MAX_TIMEOUT), false, false);
 
     /** Whether a route joins its caller's transaction. */
     public enum Incoming {
@@ -44,18 +52,22 @@ public record Route(Incoming incoming, Isolation isolation, Duration maxTimeout,
     }
 
     public Route withIncoming(Incoming value) {
-        return new Route(value, isolation, maxTimeout, independent);
+        return new Route(value, isolation, maxTimeout, independent, discardDeclinedWrites);
     }
 
     public Route withIsolation(Isolation value) {
-        return new Route(incoming, value, maxTimeout, independent);
+        return new Route(incoming, value, maxTimeout, independent, discardDeclinedWrites);
     }
 
     public Route withMaxTimeout(Duration value) {
-        return new Route(incoming, isolation, value, independent);
+        return new Route(incoming, isolation, value, independent, discardDeclinedWrites);
     }
 
     public Route withIndependent(boolean value) {
-        return new Route(incoming, isolation, maxTimeout, value);
+        return new Route(incoming, isolation, maxTimeout, value, discardDeclinedWrites);
+    }
+
+    public Route withDiscardDeclinedWrites(boolean value) {
+        return new Route(incoming, isolation, maxTimeout, independent, value);
     }
 }

@@ -394,6 +394,14 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
         return hasWritten();
     }
 
+    /**
+     * Asks whether the current request has written or locked a row. Returns {@code assumed} if the database cannot tell.
+     * The counters of MySQL, for example, include the temporary tables of a read.
+     */
+    public boolean verifyWrites(boolean assumed) throws SQLException {
+        return assumed;
+    }
+
     /** Returns whether the server's small subtransaction cache needs an entry for each savepoint with writes. */
     public boolean hasSubtransactions() {
         return false;

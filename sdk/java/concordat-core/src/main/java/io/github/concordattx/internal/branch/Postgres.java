@@ -483,6 +483,11 @@ final class Postgres extends Dialect {
     }
 
     @Override
+    public boolean verifyWrites(boolean assumed) throws SQLException {
+        return savepointHasWritten(callDepth);
+    }
+
+    @Override
     public boolean hasSubtransactions() {
         return true;
     }

@@ -130,6 +130,11 @@ public final class LocalBranch {
                 && (!branch.isUsable() || overlap.isAborted() || branch.own(branch.dialect()::hasWritten)));
     }
 
+    /** Returns whether a local transaction of this request has written and committed. This may query the database. */
+    public boolean hasCommittedWrite() {
+        return overlap.commits.hasWrite();
+    }
+
     public boolean haveTouchedSettings() {
         return settings.wereTouched();
     }

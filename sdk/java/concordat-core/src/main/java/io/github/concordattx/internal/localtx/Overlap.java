@@ -50,6 +50,8 @@ final class Overlap {
     /** Detects interference through state that all local transactions share, such as the snapshot and session locks. */
     final SharedState sharedState;
 
+    final CommitLog commits;
+
     private final LocalBranch local;
     /**
      * The underlying branch. Its {@code own} and {@code ownRun} methods execute the library's own SQL, and mark the run
@@ -81,6 +83,7 @@ final class Overlap {
         this.currentEnded = currentEnded;
         sharedReads = new SharedReads(branch);
         sharedState = new SharedState(branch);
+        commits = new CommitLog(branch);
         lastValues = new LastValues(branch);
     }
 
@@ -192,6 +195,7 @@ final class Overlap {
             }
             T result = watch(text, statement, method);
             transaction.statementSucceeded(text);
+            commits.count(transaction, text, statement, result);
             branch.dialect().keepSettings(text);
             text.savepoints().forEach(command -> trackSavepoint(transaction, command));
             return result;
@@ -213,6 +217,7 @@ final class Overlap {
             return branch.watch(text, statement, method);
         } catch (SQLException e) {
             sharedReads.mayHaveWritten();
+            commits.statementFailed();
             local.calls.statementFailed();
             throw e;
         }
@@ -428,6 +433,7 @@ final class Overlap {
             markReadersStale(transaction);
             branch.ownRun(transaction::commit);
         }
+        commits.commit(transaction);
         end(transaction);
     }
 

@@ -34,8 +34,9 @@ final class SavepointTransaction {
         IMPLICIT
     }
 
-    /** A savepoint set by the application. {@code earlierWrites} counts the writes that survive a rollback to it. */
-    public record Mark(int id, String name, Scope scope, int earlierWrites) implements Savepoint {
+    /** A savepoint set by the application. The last two components count the statements that survive a rollback to it. */
+    public record Mark(int id, String name, Scope scope, int earlierWrites, CommitLog.Counts earlierCounts)
+            implements Savepoint {
         @Override
         public int getSavepointId() {
             return id;
@@ -78,6 +79,8 @@ final class SavepointTransaction {
     boolean hasUnknownSetting;
     /** The number of successful statements that may have changed rows and have not been rolled back. */
     int keptWrites;
+    /** What a commit would keep. */
+    CommitLog.Counts counts = CommitLog.Counts.NONE;
 
     private final LocalBranch local;
     /** The enclosing branch. The library runs its queries through {@code branch.own}, which fails the run on error. */
@@ -283,7 +286,7 @@ final class SavepointTransaction {
     /** Records an application savepoint without sending any SQL. A null name is replaced by a generated one. */
     Mark addMark(String name) {
         int id = local.nextSavepoint();
-        Mark mark = new Mark(id, name != null ? name : "concordat_" + id, local.beginScope(), keptWrites);
+        Mark mark = new Mark(id, name != null ? name : "concordat_" + id, local.beginScope(), keptWrites, counts);
         marks.add(mark);
         return mark;
     }
@@ -324,6 +327,7 @@ final class SavepointTransaction {
                 .clear();
         if (rolledBack) {
             keptWrites = mark.earlierWrites;
+            counts = mark.earlierCounts;
             reportRollback(mark);
         }
     }

@@ -339,7 +339,12 @@ public final class Admission {
             request.declareIndependent();
         }
 
-        Incoming incoming = new Incoming(request, arrival.header, () -> noteNoWork(arrival, request), holder);
+        Incoming incoming = new Incoming(
+                request,
+                arrival.header,
+                arrival.route.discardDeclinedWrites(),
+                () -> noteNoWork(arrival, request),
+                holder);
         request.run.sendWarningsTo(remark -> warnOnce(arrival, incoming, remark));
         return incoming;
     }

@@ -90,6 +90,11 @@ public final class Branches {
         return localBranches().stream().anyMatch(LocalBranch::hasWritten);
     }
 
+    /** Returns whether a local transaction of this request has written and committed. This may query the databases. */
+    boolean haveCommittedWrite() {
+        return localBranches().stream().anyMatch(LocalBranch::hasCommittedWrite);
+    }
+
     /** Returns whether any prepare was attempted. Even a failed attempt may have left a prepared branch behind. */
     public boolean haveTriedToPrepare() {
         return all().stream().anyMatch(Branch::hasTriedToPrepare);

@@ -190,6 +190,7 @@ public final class Call {
         // database, it would use a new branch, and could overwrite a concurrent update. The header lists the databases
         // at risk. Record them even if the call failed, so that such a write can be detected.
         request.run.receipts.addProtectedReads(header.reads());
+        request.omission.note(answer);
 
         // Any reported failure prevents the commit. After a conflict, the application still receives the response.
         Failure failure = answer.failure(request.sender);

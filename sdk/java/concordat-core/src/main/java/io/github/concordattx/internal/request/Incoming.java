@@ -36,6 +36,8 @@ public final class Incoming implements Joined {
     final Request request;
     /** The request's transaction header, from which the response's signature is derived. */
     private final SignedHeader header;
+    /** Whether the route lets a run commit without the writes of a request that it declines. */
+    private final boolean mayDiscard;
     /**
      * Called if the handler succeeds without using a wrapped pool or calling a service. Such a handler may have written
      * through an unwrapped pool.
@@ -47,10 +49,13 @@ public final class Incoming implements Joined {
     private volatile Throwable handlerError;
     /** The route pattern that the framework matched. It is used to log each warning only once per route. */
     private volatile String pattern = "";
+    /** Whether the request failed after a write that the caller must be told about; see {@link Omission}. */
+    private volatile boolean discarded;
 
-    Incoming(Request request, SignedHeader header, Runnable onNoWork, Holder holder) {
+    Incoming(Request request, SignedHeader header, boolean mayDiscard, Runnable onNoWork, Holder holder) {
         this.request = request;
         this.header = header;
+        this.mayDiscard = mayDiscard;
         this.onNoWork = onNoWork;
         this.holder = holder;
     }
@@ -92,6 +97,8 @@ public final class Incoming implements Joined {
                 checkSuccess(status);
             } else {
                 request.end();
+                request.run.throwFailure();
+                discarded = !mayDiscard && (request.effects.commitSomething() || request.branches.haveCommittedWrite());
             }
             request.run.throwFailure();
 
@@ -318,6 +325,7 @@ public final class Incoming implements Joined {
         boolean isLeaf = !request.hasCalled() && request.branches.all().size() <= 1;
         return header.signResponse(response.withService(Objects.requireNonNullElse(holder.name, ""), isLeaf)
                 .withUnavailable(request.run.wasUnavailable())
+                .withLostWrites(discarded, request.omission.call())
                 .toString());
     }
 

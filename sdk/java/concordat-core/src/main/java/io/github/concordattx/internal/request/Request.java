@@ -61,6 +61,8 @@ public final class Request {
 
     /** In a serializable run, tracks whether the reads of all called services will be checked for conflicts. */
     final Confirmation confirmation;
+    /** Tracks whether a called service has discarded a write by declining. */
+    final Omission omission;
 
     private final Thread creator = Thread.currentThread();
     /** Rolls back the branches when the run times out. */
@@ -74,6 +76,7 @@ public final class Request {
         run = new RunState(role, terms, tickets.holding);
         sender = new Sender(run, keys, tickets, trace);
         confirmation = new Confirmation(run);
+        omission = new Omission(run);
 
         branches = new Branches(run, isolation, effects);
         heldCall = new HeldCall(

@@ -27,6 +27,8 @@ import java.util.stream.Collectors;
  * @param reason a human-readable explanation of a failure or refusal, or ""
  * @param service the name of the responding service, or ""
  * @param leaf whether that service made no calls and used at most one pool
+ * @param discarded whether the request failed, and its rollback undid a write that its handler had committed (L19)
+ * @param omitted a downstream call that was declined with a 4xx status, and whose response had {@code discarded}, or ""
  */
 public record ResponseHeader(
         String value,
@@ -38,7 +40,9 @@ public record ResponseHeader(
         boolean serializable,
         String reason,
         String service,
-        boolean leaf) {
+        boolean leaf,
+        boolean discarded,
+        String omitted) {
     public static final String HEADER = "Concordat-Receipts";
 
     /** The request prepared no branch. */
@@ -65,17 +69,39 @@ public record ResponseHeader(
 
     public ResponseHeader(
             String value, List<String> reads, String participant, List<Ticket> tickets, boolean readOnly) {
-        this(value, reads, participant, tickets, readOnly, false, false, "", "", false);
+        this(value, reads, participant, tickets, readOnly, false, false, "", "", false, false, "");
     }
 
     public ResponseHeader withUnavailable(boolean isUnavailable) {
         return new ResponseHeader(
-                value, reads, participant, tickets, readOnly, isUnavailable, serializable, reason, service, leaf);
+                value,
+                reads,
+                participant,
+                tickets,
+                readOnly,
+                isUnavailable,
+                serializable,
+                reason,
+                service,
+                leaf,
+                discarded,
+                omitted);
     }
 
     public ResponseHeader withSerializable(boolean confirms) {
         return new ResponseHeader(
-                value, reads, participant, tickets, readOnly, unavailable, confirms, reason, service, leaf);
+                value,
+                reads,
+                participant,
+                tickets,
+                readOnly,
+                unavailable,
+                confirms,
+                reason,
+                service,
+                leaf,
+                discarded,
+                omitted);
     }
 
     public ResponseHeader withReason(String text) {
@@ -89,12 +115,41 @@ public record ResponseHeader(
                 serializable,
                 printable(text),
                 service,
-                leaf);
+                leaf,
+                discarded,
+                omitted);
     }
 
     public ResponseHeader withService(String name, boolean isLeaf) {
         return new ResponseHeader(
-                value, reads, participant, tickets, readOnly, unavailable, serializable, reason, name, isLeaf);
+                value,
+                reads,
+                participant,
+                tickets,
+                readOnly,
+                unavailable,
+                serializable,
+                reason,
+                name,
+                isLeaf,
+                discarded,
+                omitted);
+    }
+
+    public ResponseHeader withLostWrites(boolean hasDiscarded, String omittedCall) {
+        return new ResponseHeader(
+                value,
+                reads,
+                participant,
+                tickets,
+                readOnly,
+                unavailable,
+                serializable,
+                reason,
+                service,
+                leaf,
+                hasDiscarded,
+                printable(omittedCall));
     }
 
     /** Sanitizes text for headers, logs and terminals by reducing it to one bounded line of printable ASCII. */
@@ -145,7 +200,9 @@ public record ResponseHeader(
                     parameters.containsKey("serializable"),
                     printable(decode(parameters.getOrDefault("reason", ""))),
                     isNamed ? service : "",
-                    isNamed && parameters.containsKey("leaf"));
+                    isNamed && parameters.containsKey("leaf"),
+                    parameters.containsKey("discarded"),
+                    printable(decode(parameters.getOrDefault("omitted", ""))));
         } catch (IllegalArgumentException e) {
             return of(value).isFailure() ? of(value) : MALFORMED;
         }
@@ -184,6 +241,8 @@ public record ResponseHeader(
                 + (participant.isEmpty() ? "" : ";participant=" + participant)
                 + (unavailable ? ";unavailable" : "")
                 + (serializable ? ";serializable" : "")
+                + (discarded ? ";discarded" : "")
+                + (omitted.isEmpty() ? "" : ";omitted=" + encode(omitted))
                 + (tickets.isEmpty() ? "" : ";hold=" + Ticket.join(tickets))
                 + (readOnly && !tickets.isEmpty() ? ";read-only" : "")
                 + (service.isEmpty() ? "" : ";service=" + service)

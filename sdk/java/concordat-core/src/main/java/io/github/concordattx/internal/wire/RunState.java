@@ -271,6 +271,10 @@ public final class RunState {
         statementsInProgress++;
     }
 
+    public synchronized boolean hasStatementInProgress() {
+        return statementsInProgress > 0;
+    }
+
     public synchronized void endStatement() {
         statementsInProgress--;
         notifyAll();

@@ -33,6 +33,8 @@ public final class Signing {
             "serializable",
             "service",
             "leaf",
+            "discarded",
+            "omitted",
             "unavailable");
     private static final Pattern END = Pattern.compile("prepare|drop");
     /** The tolerated difference between the clocks of caller and service, in milliseconds. */

@@ -74,6 +74,8 @@ public record ConcordatProperties(
      * @param independent Whether requests may share a database with other branches of their transaction, as when two
      *     services use the same database. Such branches can block on each other's locks, can lose updates, and cannot
      *     see each other's writes.
+     * @param discardDeclinedWrites Whether a transaction may commit without the writes that a handler committed before it
+     *     responded with a 4xx status. Such writes are always rolled back.
      * @param name Name of this service, used to identify its holds. Defaults to spring.application.name.
      * @param maxHolds Maximum number of connections per pool that can be held between calls, or 0 to disable holds.
      *     Defaults to three quarters of the pool size.
@@ -86,6 +88,7 @@ public record ConcordatProperties(
             @DefaultValue("default") Isolation isolation,
             @DefaultValue("60s") Duration maxTimeout,
             boolean independent,
+            boolean discardDeclinedWrites,
             String name,
             Integer maxHolds,
             Integer threads,
@@ -93,7 +96,9 @@ public record ConcordatProperties(
 
         /** Returns the options for routes not listed in concordat.routes, or null if they do not take part. */
         public Route toRoute() {
-            return incoming == null ? null : new Route(incoming, isolation, maxTimeout, independent);
+            return incoming == null
+                    ? null
+                    : new Route(incoming, isolation, maxTimeout, independent, discardDeclinedWrites);
         }
     }
 
@@ -110,7 +115,8 @@ public record ConcordatProperties(
             Route.Incoming incoming,
             Isolation isolation,
             Duration maxTimeout,
-            Boolean independent) {
+            Boolean independent,
+            Boolean discardDeclinedWrites) {
 
         public RouteOverride {
             Assert.notEmpty(paths, "each entry of concordat.routes needs paths");
@@ -125,7 +131,8 @@ public record ConcordatProperties(
                     Objects.requireNonNullElse(incoming, defaults.incoming()),
                     Objects.requireNonNullElse(isolation, defaults.isolation()),
                     Objects.requireNonNullElse(maxTimeout, defaults.maxTimeout()),
-                    Objects.requireNonNullElse(independent, defaults.independent()));
+                    Objects.requireNonNullElse(independent, defaults.independent()),
+                    Objects.requireNonNullElse(discardDeclinedWrites, defaults.discardDeclinedWrites()));
         }
     }
 

@@ -1,0 +1,104 @@
+package sdk
+
+import "fmt"
+
+// declining returns a call that runs steps and then answers 402, on the route that does not discard declined writes.
+func declining(c *C, steps ...Step) Step {
+	return Try(Call(c.App.URL+"/default", append(steps, Fail(402))...))
+}
+
+// omits asserts that the caller saw the declined call's error, and that its transaction then failed without a retry.
+func (r Result) omits() {
+	r.c.Helper()
+	r.Fails("rollback-only", "declined the call", "default", "discard").Yields("other").Ran(1)
+}
+
+var declinedCases = []Case{
+	{Name: "L19/a run cannot commit without a write that a handler committed before it declined", Run: func(c *C) {
+		x, y := c.Rows()
+		for _, steps := range [][]Step{
+			{y.Add(1)},
+			{y.Exec(1)},
+			{Begin("b", y.Add(1))},
+			{Begin("b", y.Add(1), rolledBack("b", y.Add(1)))},
+			{y.Add(1), rolledBack("b", y.Add(1))},
+			{y.Add(1), Try(y.Insert(1))},
+		} {
+			c.Transaction(x.Add(1), declining(c, steps...)).omits()
+			x.Unlocked()
+		}
+		c.Holding(c.Call(y.Add(1)), declining(c, y.Add(1))).omits()
+	}},
+	{Name: "L19/a handler may decline if it has committed no write", Run: func(c *C) {
+		x, y, absent := c.Row("a"), c.Row("b"), c.AbsentRow("b")
+		harmless := [][]Step{
+			{y.Read()},
+			{Begin("b", y.Read())},
+			{forUpdate(y)},
+			{absent.Exec(1)},
+			{Begin("b", y.Read().With("lock", true), absent.Exec(1))},
+			{Try(y.Insert(1))},
+			{rolledBack("b", y.Add(1)), y.Read()},
+			{Begin("b", y.Read(), rolledBack("b", y.Add(1)))},
+			{Query("b", "SELECT balance FROM (SELECT sum(balance) AS balance FROM accounts WHERE id < 0 GROUP BY balance) AS sums")},
+		}
+		for _, steps := range harmless {
+			c.Transaction(x.Add(1), declining(c, steps...)).OK("other")
+		}
+		x.Is(100 + int64(len(harmless)))
+
+		c.Holding(c.Call(y.Add(1)), declining(c, y.Read())).OK("other") // the write belongs to an earlier call
+		y.Is(101)
+	}},
+	{Name: "L19/PostgreSQL tells whether a function or a statement with a result has written", Layer: DatabaseRule, On: []Engine{Postgres}, Run: func(c *C) {
+		y, absent := c.Row("b"), c.AbsentRow("b")
+		function := Unique("credit")
+		c.B.Define(c, "CREATE FUNCTION "+function+"(account bigint) RETURNS int LANGUAGE sql AS 'UPDATE accounts SET balance = balance + 1 WHERE id = account; SELECT 1'")
+		calling := func(r *Row) Step { return Query("b", fmt.Sprintf("SELECT %s(%d)", function, r.ID)) }
+		returning := func(r *Row) Step { return Query("b", r.Update(1)+" RETURNING balance") }
+
+		for _, write := range []func(*Row) Step{calling, returning} {
+			c.Transaction(declining(c, Begin("b", write(y)))).omits()
+			c.Transaction(declining(c, Begin("b", write(absent)))).OK("other")
+			c.Transaction(declining(c, Begin("b", calling(absent)), rolledBack("b", write(y)))).OK("other")
+		}
+		c.Holding(c.Call(y.Add(1)), declining(c, Begin("b", calling(absent)))).OK("other")
+		y.Is(101)
+	}},
+	{Name: "L19/a caller that fails after a declined write gets its own error", Layer: ProtocolRule, Run: func(c *C) {
+		c.Transaction(declining(c, c.Row("b").Add(1)), Fail(409)).Fails("other", "failed on purpose")
+	}},
+	{Name: "L19/a route may declare that its declined writes are discarded", Layer: AdapterRule, Run: func(c *C) {
+		x, y := c.Rows()
+		c.Transaction(x.Add(1), Try(c.Call(y.Add(1), Fail(402)))).OK("other")
+		x.Is(101)
+	}},
+	{Name: "L19/a 5xx status is not a decline", Layer: ProtocolRule, Run: func(c *C) {
+		x, y := c.Rows()
+		c.Transaction(x.Add(1), Try(Call(c.App.URL+"/default", y.Add(1), Fail(500)))).OK("other")
+		x.Is(101)
+	}},
+	{Name: "L19/the writes of a declining handler's own calls count", Layer: ProtocolRule, Run: func(c *C) {
+		y := c.Row("b")
+		c.Transaction(declining(c, c.Call(y.Add(1)))).omits()
+		y.Unlocked()
+		c.Transaction(declining(c, c.Call(y.Read()))).OK("other")
+	}},
+	{Name: "L19/a service passes on a declined write, whatever it answers and declares", Layer: ProtocolRule, Run: func(c *C) {
+		declined := declining(c, c.Row("b").Add(1))
+		c.Transaction(c.Call(c.Call(declined))).omits()
+		c.Transaction(Try(c.Call(declined, Fail(402)))).omits()
+		c.Transaction(Try(c.Call(declined, Fail(500)))).omits()
+		c.Transaction(c.Call(declined), Fail(409)).Fails("other", "failed on purpose")
+	}},
+	{Name: "L19/the parameters are the same in every library", Layer: ProtocolRule, Run: func(c *C) {
+		r := c.NewRun().Post("/default", c.Row("b").Add(1), Fail(404)).Answers(404, "none")
+		c.Check(r.HasParameter("discarded"), "%v", r.Message)
+		c.Transaction(Try(c.Replies(404, "none;discarded"))).Fails("rollback-only", "declined the call")
+
+		omitted := c.Replies(200, "none;omitted=POST /a%3Bb%2C%25: 402")
+		c.Transaction(omitted).Fails("rollback-only", "(POST /a;b,%: 402)")
+		r = c.Serve(omitted).Answers(200, "none")
+		c.Check(r.Parameter("omitted") == "POST /a%3Bb%2C%25: 402", "%v", r.Message)
+	}},
+}
