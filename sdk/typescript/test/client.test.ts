@@ -168,6 +168,25 @@ test("a function that throws after a test client's failed write keeps its own er
   await assert.rejects(client.transaction(work), { message: "declined" });
 });
 
+test("redirect() in Next.js becomes an error only if it rolls back a write", async (t) => {
+  const { client } = inTestMode(t);
+  const { pool } = database();
+  const redirect = Object.assign(new Error("NEXT_REDIRECT"), { digest: "NEXT_REDIRECT;push;/done;307;" });
+  const redirectAfter = (sql: string) => async () => {
+    await pool.query(sql);
+    throw redirect;
+  };
+
+  const write = redirectAfter("UPDATE t");
+  for (const work of [write, () => client.transaction(write)]) {
+    await assert.rejects(client.transaction(work), (error: Error) => {
+      assert.match(error.message, /call redirect\(\) after the transaction/);
+      return error.cause === undefined;
+    });
+  }
+  await assert.rejects(client.transaction(redirectAfter("SELECT 1")), (error) => error === redirect);
+});
+
 test("test mode enforces route options, except that it never requires a transaction", async (t) => {
   const { client, app, post } = await serviceInTestMode(t);
   const write = () => post({ action: "write", status: 200 });

@@ -6,6 +6,7 @@
 
 import type { KeyObject } from "node:crypto";
 import { subtransactionsWarning } from "../localtx/subtransactions.js";
+import { hasCommittedWrite } from "../request/declined.js";
 import { Request } from "../request/request.js";
 import { enter } from "../support/storage.js";
 import { race } from "../support/time.js";
@@ -59,6 +60,21 @@ interface Attempt {
   mayRetry: boolean;
 }
 
+/** Recognizes the exception with which `redirect()` in Next.js leaves a function. Next.js treats it as a success. */
+function isNextRedirect(error: unknown): boolean {
+  const { digest } = Object(error);
+  return typeof digest === "string" && digest.startsWith("NEXT_REDIRECT");
+}
+
+/** The error has no `cause`, because `unstable_rethrow` in Next.js would find the redirect there and perform it. */
+function redirectAfterWrite(id: string): ConcordatError {
+  const message =
+    "the transaction function called redirect() after a write, which rolled the transaction back; call redirect() " +
+    "after the transaction has returned. To roll back on purpose, throw another error, catch it outside, and redirect " +
+    "there";
+  return new ConcordatError("rollback-only", message, { id });
+}
+
 export class Run<T> {
   constructor(
     private readonly client: Shared,
@@ -106,11 +122,12 @@ export class Run<T> {
 
       // Give running statements a moment to finish, because interrupting one closes its connection.
       await request.drainBriefly();
+      const hidesRollback = isNextRedirect(reported) && (await hasCommittedWrite(request));
       await decision.rollBack(request);
       this.attempt.permit.exhausted = request.failures.exhaustedResource;
       this.history.failure = { failure, participant: participantAtFault(request, failure) };
       await request.effects.runCallbacks("rollback");
-      throw reported;
+      throw hidesRollback ? redirectAfterWrite(request.id) : reported;
     });
     this.attempt.permit.exhausted = request.failures.exhaustedResource;
 

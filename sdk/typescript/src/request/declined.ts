@@ -6,14 +6,14 @@
 import type { Answer } from "../hold/exchange.js";
 import type { Request } from "./request.js";
 
-/** Reports whether the handler has committed a write, or made a call that wrote. Call this before the rollback. */
+/** Reports whether the request has committed a write, or made a call that wrote. Call this before the rollback. */
 export async function hasCommittedWrite(request: Request): Promise<boolean> {
-  if (request.failure) return false;
   if (request.effects.hasRemoteWrites) return true;
 
-  // Do not wait for a statement that is about to be interrupted.
+  // Do not wait for a statement that is about to be interrupted, or query a branch that may have been rolled back.
   const branches = [...request.branches.values()];
-  if (request.turns.isBusy) return branches.some(({ savepoints }) => savepoints.commits.seemsToHaveWrite);
+  if (request.turns.isBusy || request.failure)
+    return branches.some(({ savepoints }) => savepoints.commits.seemsToHaveWrite);
 
   const answers = await request.turns.inTurn(() =>
     Promise.all(branches.map(({ branch, savepoints }) => branch.limit(0, () => savepoints.commits.hasWrite()))),
