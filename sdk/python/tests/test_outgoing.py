@@ -47,6 +47,43 @@ def test_httpx_keeps_its_mounts_and_leaves_the_request_unchanged(package: Any) -
     assert (outside, unlimited["read"]) == ([], None)
 
 
+@pytest.mark.parametrize("package", [httpx, httpx2])
+@pytest.mark.parametrize(
+    ("url", "allowed"),
+    [
+        ("/orders", True),
+        ("http://SHOP:80/other", True),
+        ("https://shop/orders", True),
+        ("http://shop:8080/orders", False),
+        ("http://ann:secret@maps/?secret", False),
+    ],
+)
+def test_httpx_signs_only_calls_to_its_base_url(package: Any, url: str, allowed: bool) -> None:
+    sent = []
+
+    def service(request: Any) -> Any:
+        sent.append("Concordat-Transaction" in request.headers)
+        return package.Response(404)
+
+    def choose_replica(request: Any) -> None:
+        request.url = request.url.copy_with(host="replica-1")
+
+    hooks = {"request": [choose_replica]}
+    client = package.Client(base_url="http://shop/api", transport=package.MockTransport(service), event_hooks=hooks)
+    concordat.httpx.wrap(client)
+
+    def call() -> None:
+        with concordat.outside():
+            client.get(url)
+        with suppress(concordat.Error):
+            client.get(url)
+
+    response = handle(call)
+    assert sent == ([False, True] if allowed else [False])
+    assert receipts(response) == ("none" if allowed else "failed rollback-only")
+    assert "secret" not in response.text
+
+
 @pytest.mark.parametrize("total", [None, 600])
 def test_requests_caps_a_timeout_object_without_modifying_it(total: int | None) -> None:
     adapter = Mock(requests.adapters.HTTPAdapter)

@@ -317,6 +317,31 @@ test("a copy of a wrapped axios instance uses its own settings, and propagates t
   assert.deepEqual(await call(), [200, `1 ${RECEIPT}`, "copy"]);
 });
 
+test("axios signs only calls to the origin of their baseURL", async (t) => {
+  const { pool } = database();
+  const service = await listenAsService(t, (_req, res) => pool.query("CALL p()", () => res.json("done")));
+  const signed: boolean[] = [];
+  const thirdParty = await listen(t, (req, res) => {
+    signed.push("concordat-transaction" in req.headers);
+    res.writeHead(404).end();
+  });
+
+  const instance = wrapAxios(axios.create({ baseURL: `${service}/api`, proxy: false, validateStatus: null }));
+  const elsewhere = instance.create({ baseURL: thirdParty });
+  for (const post of [() => instance.post(`${service}/other`), () => elsewhere.post("/", null, { baseURL: service })]) {
+    const call = await serve(t, async (_req, res) => res.end((await post()).data));
+    assert.deepEqual(await call(), [200, `1 ${RECEIPT}`, "done"]);
+  }
+
+  const call = await serve(t, async (_req, res) => {
+    await concordat.outside(() => instance.post(thirdParty));
+    await instance.post(thirdParty).catch(() => {});
+    res.end();
+  });
+  assert.match(String(await call()), /^500,failed rollback-only.*leaves its client's base URL/);
+  assert.deepEqual(signed, [false]);
+});
+
 test("an axios instance can be wrapped again, also after its interceptors were cleared", async (t) => {
   const { pool } = database();
   const baseURL = await listenAsService(t, (_req, res) => pool.query("CALL p()", () => res.json("done")));

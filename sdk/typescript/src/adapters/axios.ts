@@ -31,7 +31,8 @@ const interceptors = processWide("axiosInterceptors", new WeakMap<object, Interc
  * Makes an axios instance, or `axios` itself, propagate the active transaction, and returns the same instance. Calls
  * follow the same rules as this library's `fetch`. A copy from the instance's `create` method is wrapped too. An
  * instance from `axios.create()` is not, even if `axios` itself is wrapped, because it may belong to another package.
- * If you clear the instance's request interceptors, wrap it again.
+ * If you clear the instance's request interceptors, wrap it again. If a request has a `baseURL`, it must stay within
+ * that origin during a transaction.
  *
  * @throws {TypeError} if the axios version is not supported
  */
@@ -132,6 +133,7 @@ function callOf(bare: AxiosInstance, config: InternalAxiosRequestConfig): Outgoi
   return {
     method: config.method?.toUpperCase() ?? "GET",
     url: new URL(bare.getUri(config), config.socketPath ? "http://localhost" : undefined),
+    baseUrl: config.baseURL && URL.canParse(config.baseURL) ? new URL(config.baseURL) : undefined,
     headers: lowerCase(headers.toJSON(true)),
     signal: config.signal as AbortSignal | undefined,
 

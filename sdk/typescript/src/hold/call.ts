@@ -9,6 +9,8 @@ export interface OutgoingCall<T> {
   /** The HTTP method, in upper case. */
   method: string;
   url: URL;
+  /** The client's base URL, if it has one. A call to another origin then fails the run before it is sent. */
+  baseUrl?: URL;
   /** The request headers, with lowercase names. */
   headers: Record<string, string>;
   signal?: AbortSignal;

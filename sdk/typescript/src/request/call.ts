@@ -65,6 +65,7 @@ class Call<T> {
   async make(): Promise<T> {
     const { request, call } = this;
     request.checkOpen();
+    this.#checkDestination();
 
     // Remember which local transactions are open. If the service writes and one of them then rolls back, the run must
     // fail, because that rollback cannot undo the service's write.
@@ -128,6 +129,19 @@ class Call<T> {
       request.turns.calls--;
       request.turns.progress++;
     }
+  }
+
+  /** Fails the run if the call leaves the origin of its client's base URL, which names the intended service. */
+  #checkDestination(): void {
+    const { url, baseUrl } = this.call;
+    if (!baseUrl || url.origin === baseUrl.origin) return;
+
+    throw this.request.failures.fail(
+      "rollback-only",
+      `a call leaves its client's base URL for ${url.origin}, which may not be meant to receive the transaction's ` +
+        "signed header; call a third party with a client that is not wrapped, and another of your services with a " +
+        "wrapped client of its own",
+    );
   }
 
   /** Adds the call's receipts, tickets and holds to the request, so that the service's work commits with the run. */

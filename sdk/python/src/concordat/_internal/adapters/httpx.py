@@ -30,6 +30,7 @@ def wrap(client: ClientT) -> ClientT:
 
     The client keeps its configuration. In a transaction, a call's timeouts are capped at the run's remaining time, and
     calling a service that does not participate raises MissingReceiptError. The result of ``copy.copy`` is wrapped too.
+    If the client has a ``base_url``, a transaction can use it only for that scheme, host and port.
 
     Raises:
         TypeError: The argument is not a client from a supported version of httpx or httpx2.
@@ -49,19 +50,26 @@ def wrap(client: ClientT) -> ClientT:
 def _as_one_call(client: Any) -> Any:
     """Wrap the client's ``send`` method, so that a request and its redirects form one OutgoingCall."""
 
-    def call() -> AbstractContextManager[object]:
+    def call(request: Any) -> AbstractContextManager[object]:
         check_handover()
-        return OutgoingCall() if in_transaction() else nullcontext()
+        if not in_transaction():
+            return nullcontext()
+
+        outgoing = OutgoingCall()
+        # Check the URL that the application gave. An event hook may replace its host by the address of a replica.
+        if client.base_url.host:
+            outgoing.check_destination(str(request.url), str(client.base_url))
+        return outgoing
 
     send = overridden(client, "send")
 
-    def blocking(*args: Any, **options: Any) -> Any:
-        with call():
-            return send(*args, **options)
+    def blocking(request: Any, *args: Any, **options: Any) -> Any:
+        with call(request):
+            return send(request, *args, **options)
 
-    async def asynchronous(*args: Any, **options: Any) -> Any:
-        with call():
-            return await send(*args, **options)
+    async def asynchronous(request: Any, *args: Any, **options: Any) -> Any:
+        with call(request):
+            return await send(request, *args, **options)
 
     return asynchronous if hasattr(client, "aclose") else blocking
 

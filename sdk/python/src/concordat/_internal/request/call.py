@@ -105,6 +105,16 @@ class OutgoingCall:
         with self._request.state.mutex:
             self._request.calls_in_progress -= 1
 
+    def check_destination(self, url: str, base_url: str) -> None:
+        """Fail the run if the call leaves the origin of its client's base URL, which names the intended service."""
+        if not self._request.in_test_mode and not _keeps_credentials(base_url, url):
+            target = urlsplit(url)
+            raise self._request.state.forbid(
+                f"a call leaves its client's base URL for {target.scheme}://{target.netloc.rpartition('@')[2]}, which "
+                "may not be meant to receive the transaction's signed header: call a third party with a client that is "
+                "not wrapped, and another of your services with a wrapped client of its own"
+            )
+
     @contextmanager
     def reading_body(self) -> Iterator[None]:
         """Wrap each read of a streamed response that happens after the call's ``with`` block has ended.
