@@ -35,7 +35,25 @@ func advanceOutcomeClock(c *C, run *Run) {
 	c.A.Do(c, strings.Replace(definition, clock, clock+advanced, 1))
 }
 
+const onLambda = "AWS_LAMBDA_FUNCTION_NAME=orders"
+
 var callbackCases = []Case{
+	{Name: "L7/on AWS Lambda, a service's callback is refused and a caller's runs", Layer: ProtocolRule, Run: func(c *C) {
+		app, x := c.StartApp(c.Pools, onLambda), c.Row("a")
+		for _, callback := range []Step{AfterCommit(c.Never("the callback runs")), AfterRollback(c.Never("the callback runs"))} {
+			c.Transaction(Call(app.URL+"/run", x.Add(1), Try(callback))).Fails("rollback-only", "AWS Lambda")
+			x.Unlocked()
+		}
+
+		c.Transaction(Call(app.URL+"/run", x.Add(1))).OK()
+		c.PostTo(app, "/run", nil, Transaction(x.Add(2), AfterCommit(x.Add(4)))).OK()
+		x.Is(107)
+	}},
+	{Name: "L7/a service's callback runs on a managed instance of AWS Lambda", Once: true, Thorough: true, Run: func(c *C) {
+		app, x := c.StartApp(c.Pools, onLambda, "AWS_LAMBDA_INITIALIZATION_TYPE=lambda-managed-instances"), c.Row("a")
+		c.Transaction(Call(app.URL+"/run", x.Add(1), AfterCommit(x.Add(2)))).OK()
+		x.Becomes(103)
+	}},
 	{Name: "L7/a background job that follows the advice finds the row of its request", Layer: ProtocolRule, On: []Engine{Postgres}, BothRoles: true, Run: func(c *C) {
 		c.UseStrict()
 		c.Request(Op("lost", c.Row("strict").Exec(1))).Fails(Any, "For a background job", "only the queue survives a crash")

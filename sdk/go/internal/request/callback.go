@@ -3,12 +3,14 @@ package request
 import (
 	"context"
 	"log"
+	"os"
 	"runtime/debug"
 	"slices"
 	"sync"
 
 	"github.com/concordat-tx/concordat/sdk/go/internal/hold"
 	"github.com/concordat-tx/concordat/sdk/go/internal/localtx"
+	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
 // This file implements AfterCommit and AfterRollback. A caller learns the outcome from the cluster, and runs its
@@ -25,7 +27,16 @@ func (es *Effects) AfterRollback(f func()) error { return es.addCallback(f, true
 // must decide whether f was registered inside it. That is certain only if the same goroutine both began the transaction
 // and registered f.
 func (es *Effects) addCallback(f func(), onRollback bool) error {
+	if es.inService && freezesAfterResponse() {
+		return es.failures.FailIfFirst(wire.RollbackOnly("a service's callback runs after the response, when AWS Lambda has frozen the process, so it could be lost; "+
+			"enqueue a job in the database (see docs/guides/job-queues.md), or register the callback in the caller", nil))
+	}
 	return es.add(&effect{callback: f, onRollback: onRollback, goroutine: localtx.GoroutineID()}, nil)
+}
+
+// freezesAfterResponse reports whether the process runs on AWS Lambda, which freezes all but its managed instances.
+func freezesAfterResponse() bool {
+	return os.Getenv("AWS_LAMBDA_FUNCTION_NAME") != "" && os.Getenv("AWS_LAMBDA_INITIALIZATION_TYPE") != "lambda-managed-instances"
 }
 
 // inheritCallbacks takes over the callbacks that the earlier calls in a hold registered.

@@ -25,8 +25,9 @@ import (
 // Effects records the work of a request that rolling back to a savepoint cannot undo: calls, payloads and callbacks. It
 // is safe for concurrent use.
 type Effects struct {
-	turns    *localtx.Turns // knows whether the request still accepts work
-	failures *wire.Failures // records why the request cannot commit
+	turns     *localtx.Turns // knows whether the request still accepts work
+	failures  *wire.Failures // records why the request cannot commit
+	inService bool           // the request is a service's handler, not the caller's function
 
 	mu        sync.Mutex
 	list      []*effect       // in the order in which they were added

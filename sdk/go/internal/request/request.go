@@ -76,7 +76,7 @@ func Start(ctx context.Context, config Config) *Request {
 
 	// Turns makes the request's statements run one at a time, and rejects work once the request has ended.
 	turns := localtx.NewTurns(ctx, r.ID, r.Failures)
-	r.Effects = &Effects{turns: turns, failures: r.Failures}
+	r.Effects = &Effects{turns: turns, failures: r.Failures, inService: config.inService()}
 	r.Branches = newBranches(scope, turns, r.Effects, config)
 	r.Calls = newCalls(scope, turns, r.Effects, r.Branches.hasUsedPool, config)
 	r.scope = r.Branches.scope

@@ -20,6 +20,12 @@ interface RemoteWrite {
   response?: CallResponse<unknown>;
 }
 
+/** Reports whether the process runs on AWS Lambda, which freezes all but its managed instances. */
+function freezesAfterResponse(): boolean {
+  const { AWS_LAMBDA_FUNCTION_NAME, AWS_LAMBDA_INITIALIZATION_TYPE } = process.env;
+  return Boolean(AWS_LAMBDA_FUNCTION_NAME) && AWS_LAMBDA_INITIALIZATION_TYPE !== "lambda-managed-instances";
+}
+
 /** Tracks a request's effects outside its own databases, which rolling back a local transaction cannot undo. */
 export class Effects {
   readonly payloads: Payload[] = [];
@@ -30,6 +36,7 @@ export class Effects {
   constructor(
     private readonly id: string,
     private readonly turns: Turns,
+    private readonly inService: boolean,
   ) {}
 
   get hasRemoteWrites(): boolean {
@@ -70,6 +77,14 @@ export class Effects {
 
   /** Registers a callback. It runs outside the transaction, but keeps other async context, such as the tenant. */
   addCallback(callback: () => unknown, after: Ending, scopes = this.turns.openScopes): void {
+    if (this.inService && freezesAfterResponse()) {
+      throw this.turns.failures.fail(
+        "rollback-only",
+        "a service's callback runs after the response, when AWS Lambda has frozen the process, so it could be lost; " +
+          "enqueue a job in the database (see docs/guides/job-queues.md), or register the callback in the caller",
+      );
+    }
+
     const run = AsyncResource.bind(() => outside(callback));
     this.callbacks.push({ run, after, scopes, inside: this.turns.ownership.known });
   }

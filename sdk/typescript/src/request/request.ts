@@ -128,7 +128,7 @@ export class Request {
 
     this.failures = new Failures(options.id, options.holdMode);
     this.turns = new Turns(options.id, this.signal, this.failures);
-    this.effects = new Effects(options.id, this.turns);
+    this.effects = new Effects(options.id, this.turns, options.role === "service");
     this.sender = new Sender(options, this.#deadline, this.turns);
     this.remoteHolds = new RemoteHolds(this.sender);
 

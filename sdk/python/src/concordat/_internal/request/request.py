@@ -15,6 +15,7 @@ marks the run as rollback-only.
 from __future__ import annotations
 
 import functools
+import os
 import threading
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextvars import copy_context
@@ -51,6 +52,12 @@ guard_installers: list[Callable[[], object]] = []
 # Decorators that carry a framework's thread-local state over to a callback, which may run on another thread. Given an
 # async function, a decorator must return an async function.
 callback_decorators: list[Callable[[Callback], Callback]] = []
+
+
+def _freezes_after_response() -> bool:
+    """Return whether the process runs on AWS Lambda, which freezes all but its managed instances."""
+    is_managed = os.environ.get("AWS_LAMBDA_INITIALIZATION_TYPE") == "lambda-managed-instances"
+    return bool(os.environ.get("AWS_LAMBDA_FUNCTION_NAME")) and not is_managed
 
 
 class Request:
@@ -220,6 +227,13 @@ class Request:
         With ``on_rollback``, it runs instead if the run or any of the scopes rolls back.
         """
         self.state.check()
+        if not self.is_caller and _freezes_after_response():
+            raise self.state.forbid(
+                "a service's callback runs after the response, when AWS Lambda has frozen the process, so it could be "
+                "lost: enqueue a job in the database (see docs/guides/job-queues.md), or move the callback or the "
+                "background task to the caller"
+            )
+
         for decorate in callback_decorators:
             callback = decorate(callback)
 

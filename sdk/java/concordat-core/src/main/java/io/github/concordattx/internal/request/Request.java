@@ -43,6 +43,11 @@ import java.util.stream.Stream;
  * returns the connections, and rolls back whatever was not prepared.
  */
 public final class Request {
+    /** Whether the process runs on AWS Lambda, which freezes all but its managed instances. */
+    private static final boolean FREEZES_AFTER_RESPONSE =
+            !System.getenv().getOrDefault("AWS_LAMBDA_FUNCTION_NAME", "").isEmpty()
+                    && !"lambda-managed-instances".equals(System.getenv("AWS_LAMBDA_INITIALIZATION_TYPE"));
+
     /** The run's identity and remaining time, and its failure, if any. */
     public final RunState run;
     /** Signs outgoing calls, and tracks the holds that they begin in other services. */
@@ -197,6 +202,11 @@ public final class Request {
     public void addCallback(Consumer<Outcome> callback, Effects.Trigger trigger) {
         synchronized (run) {
             run.checkOpen();
+            if (run.role == RunState.Role.SERVICE && FREEZES_AFTER_RESPONSE) {
+                throw run.refuse("a service's callback runs after the response, when AWS Lambda has frozen the process,"
+                        + " so it could be lost. Enqueue a job in the database (see docs/guides/job-queues.md), or move"
+                        + " the callback or the cache update to the caller");
+            }
             effects.addCallback(callback, trigger);
         }
     }
