@@ -192,13 +192,16 @@ public final class ConcordatInterceptor implements ClientHttpRequestInterceptor 
     private static ClientHttpResponse execute(
             Transports<ClientHttpRequestFactory> factories, HttpRequest request, byte[] body) throws IOException {
         // If the configured factory would have followed redirects, the library must follow them in its place.
-        RestTransport transport = (RestTransport) request.getAttributes().get(RestTransport.ATTRIBUTE);
+        RestTransport transport = RestTransport.of(request);
         transport.wantsRedirects = factories.followsRedirects;
+        return send(factories.forRun(transport.newConnection), request, body);
+    }
 
+    static ClientHttpResponse send(ClientHttpRequestFactory factory, HttpRequest request, byte[] body)
+            throws IOException {
         // Even without interceptors, this wrapper is useful: it passes the buffered body to the factory exactly as
         // Spring does at the end of an interceptor chain.
-        ClientHttpRequest copy = new InterceptingClientHttpRequestFactory(
-                        factories.forRun(transport.newConnection), List.of())
+        ClientHttpRequest copy = new InterceptingClientHttpRequestFactory(factory, List.of())
                 .createRequest(request.getURI(), request.getMethod());
         SpringHeaders.putAll(SpringHeaders.toMap(request.getHeaders()), copy.getHeaders());
         copy.getAttributes().putAll(request.getAttributes());

@@ -142,8 +142,7 @@ final class RestClientBeans implements HttpClientPostProcessor.Adapter {
         }
 
         template.getInterceptors().clear(); // Otherwise getRequestFactory would return a wrapper.
-        template.setRequestFactory(
-                interceptInRun(template.getRequestFactory(), new ConcordatInterceptor(!redirectsAreOff)));
+        template.setRequestFactory(interceptInRun(template.getRequestFactory(), redirectsAreOff));
         template.getInterceptors().addAll(others);
         markOwnFactory(template.getClientHttpRequestInitializers());
     }
@@ -151,11 +150,13 @@ final class RestClientBeans implements HttpClientPostProcessor.Adapter {
     /**
      * Returns a factory that applies the interceptor inside a run, and delegates directly to {@code factory} otherwise.
      */
-    private static ClientHttpRequestFactory interceptInRun(
-            ClientHttpRequestFactory factory, ConcordatInterceptor join) {
+    private static ClientHttpRequestFactory interceptInRun(ClientHttpRequestFactory factory, boolean redirectsAreOff) {
+        boolean canCopy = SimpleFactoryWithoutRedirects.canReplace(factory);
+        ConcordatInterceptor join = new ConcordatInterceptor(!redirectsAreOff && !canCopy);
+
         // Check each request, because an excluded client may share this factory.
         ClientHttpRequestInterceptor ifTakesPart = (request, body, execution) -> ConcordatInterceptor.takesPart(request)
-                ? join.intercept(request, body, execution)
+                ? join.intercept(request, body, canCopy ? SimpleFactoryWithoutRedirects.inPlaceOf(factory) : execution)
                 : execution.execute(request, body);
         ClientHttpRequestFactory inRun = new InterceptingClientHttpRequestFactory(factory, List.of(ifTakesPart));
         ClientHttpRequestFactory choice =

@@ -49,6 +49,11 @@ final class RestTransport implements Transport<ClientHttpResponse> {
         this.execution = execution;
     }
 
+    /** Returns the transport that is sending a signed request. */
+    static RestTransport of(HttpRequest signed) {
+        return (RestTransport) signed.getAttributes().get(ATTRIBUTE);
+    }
+
     @Override
     public boolean wantsRedirects() {
         return wantsRedirects;

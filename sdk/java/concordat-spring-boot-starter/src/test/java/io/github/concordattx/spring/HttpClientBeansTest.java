@@ -302,17 +302,47 @@ class HttpClientBeansTest {
     @Test
     void aRedirectFailsTheRunUnlessTheLibraryIsSureToSeeIt() {
         runner.run(context -> {
-            for (String name : List.of("template", "buffering", "client", "builder", "web", "webBuilder")) {
+            for (String name : List.of("buffering", "client", "builder", "web", "webBuilder")) {
                 assertThat(failureOf(() -> post(context.getBean(name), "/moved")))
                         .as(name)
                         .contains("redirect");
             }
-            for (String name : List.of("declared", "fromBoot")) {
+            for (String name : List.of("template", "declared", "fromBoot")) {
                 assertThat(failureOf(() -> post(context.getBean(name), "/moved")))
                         .as(name)
                         .isNull();
             }
         });
+    }
+
+    @Test
+    @SuppressWarnings("AddressSelection")
+    void aPlainTemplateFollowsARedirectOnlyWithinItsOrigin() throws IOException {
+        HttpServer gateway = HttpServer.create(new InetSocketAddress("127.0.0.1", 0), 0);
+        gateway.createContext("/", exchange -> {
+            try (exchange) {
+                exchange.getResponseHeaders().set("Location", url);
+                exchange.sendResponseHeaders(307, -1);
+            }
+        });
+        gateway.start();
+        String toOtherOrigin = "http://127.0.0.1:" + gateway.getAddress().getPort();
+
+        try {
+            runner.run(context -> {
+                RestTemplate template = context.getBean("template", RestTemplate.class);
+                assertThatThrownBy(() -> failureOf(() -> template.getForObject(toOtherOrigin, String.class)))
+                        .hasMessageContaining("another origin");
+                assertThat(posts).isEmpty();
+
+                assertThat(failureOf(() -> template.getForObject(url + "/moved", String.class)))
+                        .isNull();
+                template.getForObject(toOtherOrigin, String.class);
+                assertThat(posts).extracting(Post::inRun).containsExactly(true, true, false);
+            });
+        } finally {
+            gateway.stop(0);
+        }
     }
 
     @Test
