@@ -190,6 +190,13 @@ var pythonCases = []Case{
 		c.Request(Op("unwrapped_driver").With("sql", "SELECT 1"), Outside(write)).OK()
 		x.Is(101)
 	}},
+	{Name: "SQLAlchemy/a tracer's proxy for the driver's connection takes part", Only: "sqlalchemy+*", On: []Engine{Postgres, MySQL, MariaDB}, Run: func(c *C) {
+		x := c.Row("a")
+		write := Exec("traced", x.Update(1))
+		c.Transaction(write).OK()
+		c.Transaction(write, Try(Op("unwrapped_driver").With("sql", x.Update(2)))).Fails("rollback-only", "driver's own connection")
+		x.Is(101)
+	}},
 	{Name: "Python/a statement on the driver's own connection is part of the branch", BothRoles: true, Run: func(c *C) {
 		x := c.Row("a")
 		direct := x.Exec(1).With("op", "driver")

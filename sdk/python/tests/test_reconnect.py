@@ -1,5 +1,7 @@
 """Tests of the reconnection of mysqlclient, which has no wheel. test/sdk checks the other drivers against a server."""
 
+from types import SimpleNamespace
+
 import pytest
 
 from concordat._internal.branch.reconnect import pin_session
@@ -14,6 +16,9 @@ class Mysqlclient:
         self.errors = [OSError(code, "the statement has failed")]
         self.sent: list[str] = []
 
+    def thread_id(self) -> int:
+        return 1
+
     def query(self, sql: str) -> None:
         if self.errors:
             raise self.errors.pop()
@@ -22,7 +27,7 @@ class Mysqlclient:
 
 def test_nothing_is_sent_after_a_lost_session_until_the_branch_ends() -> None:
     driver = Mysqlclient(2013)
-    unpin = pin_session(driver)
+    unpin = pin_session(SimpleNamespace(thread_id=driver.thread_id))  # a tracer's proxy
     for sql in "first", "second":
         with pytest.raises(OSError, match="2013"):
             driver.query(sql)

@@ -57,6 +57,23 @@ def add_tenant_hooks(pool, postgres):
     event.listen(pool, "checkin", lambda connection, record: switch(connection, record, ""))
 
 
+class Traced:
+    """Forwards everything to a driver's connection, as the proxies of OpenTelemetry and Datadog do."""
+
+    def __init__(self, driver):
+        vars(self)["traced"] = driver
+
+    @property
+    def __class__(self):
+        return type(self.traced)
+
+    def __getattr__(self, name):
+        return getattr(self.traced, name)
+
+    def __setattr__(self, name, value):
+        setattr(self.traced, name, value)
+
+
 def raw(step):
     return text(step["sql"].replace(":", r"\:"))
 
@@ -98,6 +115,14 @@ class Database:
             self.create(pools["a"], *DRIVERS[access]), participant=pools["a"].get("participant") or None
         )
         add_tenant_hooks(hooked.pool, pools["a"]["kind"] == "postgres")
+
+        # For blocking drivers.
+        traced = self.engines["traced"] = concordat.sqlalchemy.wrap(
+            self.create(pools["a"], *DRIVERS[access]), participant=pools["a"].get("participant") or None
+        )
+        event.listen(
+            traced.dialect, "do_connect", lambda dialect, _, args, options: Traced(dialect.connect(*args, **options))
+        )
 
         # A listener gives each connection the address of another engine.
         routed = self.engines["routed"] = concordat.sqlalchemy.wrap(

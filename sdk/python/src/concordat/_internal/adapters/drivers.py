@@ -25,10 +25,19 @@ exemptions: list[Callable[[Request, object], bool]] = []
 _Writes = Callable[..., bool]
 
 
+def leads_to(candidate: object, connection: object) -> bool:
+    """Return whether ``candidate`` is a driver's connection, or a proxy for it such as a tracer's or a pool's."""
+    # A proxy forwards these attributes of psycopg, asyncpg and MySQL's drivers, which differ for each connection.
+    return candidate is connection or any(
+        (value := getattr(candidate, name, None)) is not None and value == getattr(connection, name, None)
+        for name in ("pgconn", "_protocol", "thread_id")
+    )
+
+
 def _refuse(request: Request, connection: object, writes: Callable[[], bool]) -> None:
     if request.state.ended and current():  # the pools are resetting the request's connections
         return
-    if any(branch.connected and branch.lease.driver is connection for branch in request.branches):
+    if any(branch.connected and leads_to(branch.lease.driver, connection) for branch in request.branches):
         return
     if not writes() or any(is_exempt(request, connection) for is_exempt in exemptions):
         return

@@ -16,6 +16,7 @@ from .sqlerror import LOST_SESSION, error_code
 
 def pin_session(driver: Any) -> Callable[[], None]:
     """Keep the driver's connection in its session. Return the function that allows it to reconnect again."""
+    driver = getattr(driver.thread_id, "__self__", driver)  # the connection behind a tracer's proxy
     ping = driver.ping
 
     def refuse(*args: object, **options: object) -> None:

@@ -97,7 +97,7 @@ def check_databases() -> None:
 def _belongs_to_excluded_alias(request: Request, driver: object) -> bool:
     """Return whether a driver's connection is that of a database with the option OUTSIDE."""
     wrappers: Sequence[Any] = connections.all(initialized_only=True) if settings.configured else []
-    return any(not isinstance(wrapper, _Mixin) and wrapper.connection is driver for wrapper in wrappers)
+    return any(not isinstance(each, _Mixin) and drivers.leads_to(each.connection, driver) for each in wrappers)
 
 
 def _refusal(alias: str) -> str:

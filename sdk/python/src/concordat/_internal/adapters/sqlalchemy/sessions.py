@@ -68,7 +68,7 @@ class _Sessions:
 
     def has_joined_test(self, driver: object) -> bool:
         """Return whether a driver's connection is one that ``join_test`` has accepted."""
-        return any(connection.connection.driver_connection is driver for connection in self._test_connections)
+        return any(drivers.leads_to(each.connection.driver_connection, driver) for each in self._test_connections)
 
     def check(self) -> None:
         """Fail the run if a session has unflushed changes, which could later commit outside the transaction."""
