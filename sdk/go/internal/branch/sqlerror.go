@@ -86,7 +86,7 @@ func hasState(err error, want string) bool {
 
 // isOutdatedReceipt reports whether mark_branch has rejected a receipt for its owner. Real conflicts have the same SQLSTATE.
 func isOutdatedReceipt(err error) bool {
-	return hasState(err, stateSerializationFailure) && strings.Contains(err.Error(), "began with outdated information")
+	return hasState(err, stateSerializationFailure) && strings.Contains(err.Error(), "outdated information")
 }
 
 // SQLState returns the SQLSTATE of a database error, or "" for an error raised by the driver itself.

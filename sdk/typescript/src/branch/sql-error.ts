@@ -107,7 +107,7 @@ export function isListingSettings(error: unknown): boolean {
 
 /** Reports whether mark_branch has rejected a receipt for its owner. Real conflicts have the same SQLSTATE. */
 export function isOutdatedReceipt(error: unknown): boolean {
-  return codes(error).state === "40001" && String(error).includes("began with outdated information");
+  return codes(error).state === "40001" && String(error).includes("outdated information");
 }
 
 /** Reports whether the database refused a statement because it would have committed the branch. */

@@ -102,4 +102,4 @@ def can_follow_commit(error: BaseException) -> bool:
 
 def is_outdated_receipt(error: BaseException) -> bool:
     """Return whether mark_branch has rejected a receipt for its owner. Real conflicts have the same SQLSTATE."""
-    return error_code(error) == "40001" and "began with outdated information" in str(error)
+    return error_code(error) == "40001" and "outdated information" in str(error)

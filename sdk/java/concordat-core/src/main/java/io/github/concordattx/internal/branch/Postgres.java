@@ -175,7 +175,7 @@ final class Postgres extends Dialect {
     /** Whether mark_branch has rejected a receipt for its owner. Real conflicts have the same SQLSTATE. */
     private static boolean isOutdatedReceipt(SQLException error) {
         return "40001".equals(error.getSQLState())
-                && String.valueOf(error.getMessage()).contains("began with outdated information");
+                && String.valueOf(error.getMessage()).contains("outdated information");
     }
 
     /**
