@@ -4,8 +4,10 @@ import static org.assertj.core.api.Assertions.assertThat;
 import static org.assertj.core.api.Assertions.assertThatThrownBy;
 
 import com.baomidou.dynamic.datasource.annotation.DSTransactional;
+import com.zaxxer.hikari.HikariDataSource;
 import io.github.concordattx.Action;
 import io.github.concordattx.Concordat;
+import io.github.concordattx.ConcordatDataSource;
 import io.github.concordattx.ConcordatException;
 import io.github.concordattx.TestMode;
 import io.github.concordattx.spring.internal.support.ConcordatProperties.SuspensionMode;
@@ -202,6 +204,22 @@ class SpringTransactionsTest {
 
         TestTransaction.end();
         assertThat(H2.rows(source)).isEmpty();
+    }
+
+    @Test
+    void aRunJoinsATestsUnusedTransactionInAPoolWithoutAutoCommit() {
+        try (HikariDataSource pool = new HikariDataSource()) {
+            pool.setDataSource(new H2());
+            pool.setAutoCommit(false);
+            DataSource wrapped = ConcordatDataSource.ofAnyDatabase(pool);
+
+            new TransactionTemplate(new JdbcTransactionManager(wrapped)).executeWithoutResult(test -> {
+                mode.client().transaction().run(() -> H2.insert(wrapped, "order"));
+                assertThat(H2.rows(wrapped)).containsExactly("order");
+                test.setRollbackOnly();
+            });
+            assertThat(H2.rows(wrapped)).isEmpty();
+        }
     }
 
     @Test

@@ -19,6 +19,8 @@ public final class SpringHook implements FrameworkHook {
     public static final boolean TRANSACTIONS =
             ClassPath.has("org.springframework.transaction.TransactionExecutionListener");
 
+    private static final boolean JDBC = ClassPath.has("org.springframework.jdbc.datasource.ConnectionHolder");
+
     static final boolean JPA = ClassPath.has("org.springframework.orm.jpa.EntityManagerHolder")
             && ClassPath.has("jakarta.persistence.EntityManager");
 
@@ -54,6 +56,9 @@ public final class SpringHook implements FrameworkHook {
 
         // The run is a savepoint in the test's transaction. Flush the test's fixtures before the savepoint, and the
         // run's changes inside it.
+        if (JDBC) {
+            Concordat.outside(() -> TestTransactions.announce());
+        }
         Concordat.outside(SpringHook::flush);
         T result = function.call();
         flush();
