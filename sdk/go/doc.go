@@ -150,8 +150,8 @@
 //   - Calling a service inside a local transaction and then rolling that transaction back, if the service wrote data.
 //     The service's writes would still commit.
 //   - Requesting a stricter isolation level after the first statement (see [Route] and [WithIsolation]).
-//   - In MariaDB and MySQL, starting a local transaction after the request has read data, because it would inherit that
-//     read's snapshot. Declaring an isolation level lifts this restriction.
+//   - In MariaDB and MySQL at REPEATABLE READ, most requests that have a local transaction and other work, because one
+//     snapshot cannot serve both. Declaring an isolation level lifts this restriction.
 //   - Using GET_LOCK, NOTIFY, or a pg_advisory_lock that the request does not release.
 //
 // # Tenants

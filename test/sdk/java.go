@@ -311,7 +311,7 @@ var javaCases = []Case{
 
 		setSession(c, "SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ", "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED")
 		y := c.Row("strict")
-		work := []Step{Query("strict", y.Select()), Begin("strict", Query("strict", y.Select()), y.Exec(1))}
+		work := []Step{Query("strict", y.Select()), Begin("strict", y.Exec(1), Query("strict", y.Select()))}
 		c.Transaction(work...).Fails("rollback-only", "@ConcordatTransaction(isolation = Isolation.READ_COMMITTED)")
 		c.Script(Op("annotated_read_committed", work...)).OK()
 		y.Is(101)

@@ -58,7 +58,7 @@ var knownDifferences = map[feature]struct {
 	stricterIsolation:  {"isolation level was set too late", unsupported, "requests a stricter isolation level after the request's first statement"},
 	undeclaredSetting:  {"has changed the setting search_path", unsupported, "a function that changes a setting [with no declared scope]"},
 	readOnlyWrite:      {"read-only local transaction wrote", unsupported, "a read-only local transaction or session writes"},
-	sharedSnapshot:     {"snapshot of an earlier read", unsupported, "beginning a local transaction after the request has already read data"},
+	sharedSnapshot:     {oldSnapshot, unsupported, "reading outside the request's first local transaction"},
 	viewWrite:          {"a read had a side effect", unsupported, "a view that writes before a later read fails"},
 	viewSetting:        {"shared its savepoint", unsupported, "a view that changes a setting"},
 	ignoredError:       {"ignored a later error", unsupported, "a local transaction writes, catches a database error and then commits"},

@@ -164,37 +164,6 @@ var requestCases = []Case{
 	{Name: "L1/a read after a lock does not use the snapshot of an earlier read", Layer: DatabaseRule, BothRoles: true, Run: func(c *C) {
 		c.Request(lockThenRead(c)...).OK("99")
 	}},
-	{Name: "L1/at an undeclared REPEATABLE READ, no transaction inherits a snapshot", Layer: DatabaseRule, On: onInnoDB, BothRoles: true, Run: func(c *C) {
-		x, y := c.Row("a"), c.Row("a")
-		first := func(steps ...Step) Step { return Begin("a", steps...).With("isolation", "repeatable-read") }
-		for _, later := range []Step{Begin("a", y.Exec(1), x.Read()), forUpdate(y), Begin("a", x.Read())} {
-			c.Request(first(x.Read()), Try(later)).Fails("rollback-only", "snapshot", "read committed")
-			c.Request(first(x.Exec(1), x.Read()), Try(later)).Fails("rollback-only", "snapshot", "read committed")
-		}
-
-		// Writes and locks take no snapshot, and a transaction may use its own.
-		c.Request(first(x.Exec(1)), forUpdate(x), Begin("a", x.Read(), y.Exec(1), x.Read())).OK()
-		x.Is(101)
-		y.Is(101)
-	}},
-	{Name: "L1/a session at REPEATABLE READ needs a declared level for a transaction after a read", Layer: DatabaseRule, On: onInnoDB, Run: func(c *C) {
-		setSession(c, "SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ", "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED")
-		account, entries := c.Row("strict"), c.Row("strict")
-		sum := Query("strict", entries.Select())
-		deposit := c.Then(func() {
-			c.A.Do(c, entries.Update(1))
-			entries.Is(entries.Balance())
-		})
-		recount := []Step{account.Exec(0), sum, deposit, Begin("strict", account.Exec(0), sum)} // the UPDATE is the lock
-
-		c.Transaction(recount...).Fails("rollback-only", "snapshot", "read committed")
-		c.Script(Transaction(recount...).With("isolation", "read-committed")).OK("102")
-		c.Transaction(Call(c.App.URL+"/read-committed", recount...)).OK("103")
-		c.Transaction(Call(c.App.URL+"/repeatable-read", recount...)).OK("103") // it has asked to share the snapshot
-
-		// The calls of a hold count as one request.
-		c.Holding(Call(c.App.URL+"/repeatable-read", Query("a", entries.Select())), c.Call(Begin("a", Query("a", entries.Select())))).Fails("rollback-only", "snapshot", "whole service")
-	}},
 	{Name: "L1/a transaction does not inherit a level below the session's", Layer: DatabaseRule, On: onPostgres, BothRoles: true, Run: func(c *C) {
 		// A library that does not take BEGIN as a text refuses it, which is safe too.
 		weaker := onConnection("a", Exec("a", "BEGIN ISOLATION LEVEL READ UNCOMMITTED"), Query("a", "SELECT 1"), Exec("a", "COMMIT"))

@@ -22,6 +22,7 @@ TESTDATA = Path(__file__).parents[2] / "testdata"
 HEADERS = json.loads((TESTDATA / "headers.json").read_text())
 IDENTITIES = json.loads((TESTDATA / "identities.json").read_text())
 STATEMENTS = json.loads((TESTDATA / "statements.json").read_text())["cases"]
+ACCESSES = json.loads((TESTDATA / "accesses.json").read_text())["cases"]
 PLAIN_READS = json.loads((TESTDATA / "plain-reads.json").read_text())
 ERRORS = json.loads((TESTDATA / "database-errors.json").read_text())["errors"]
 REPORTS = json.loads((TESTDATA / "reports.json").read_text())
@@ -138,6 +139,11 @@ def test_statement(case: dict[str, Any]) -> None:
         assert (refused or statement.traits) == set(case["traits"])
         if not refused:
             assert (statement.local, statement.session) == (case.get("local", []), case.get("session", []))
+
+
+@pytest.mark.parametrize("case", ACCESSES, ids=lambda case: case["sql"])
+def test_accesses(case: dict[str, Any]) -> None:
+    assert analyze(case["sql"], MYSQL).accesses == case["accesses"]
 
 
 def test_the_words_of_plain_reads() -> None:

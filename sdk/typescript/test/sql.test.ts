@@ -31,6 +31,12 @@ test("a savepoint command is emulated only if its text shows the name", () => {
   }
 });
 
+test("statements access rows as in all libraries", () => {
+  for (const { sql, accesses } of require("../../testdata/accesses.json").cases) {
+    assert.deepEqual(new Statement(sql, "mysql").accesses, accesses, sql);
+  }
+});
+
 test("plain reads are those of all libraries", () => {
   const { words, plain, other } = require("../../testdata/plain-reads.json");
   assert.deepEqual([...PLAIN_WORDS], words);

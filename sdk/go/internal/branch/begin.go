@@ -20,9 +20,9 @@ type Options struct {
 	Test        bool // whether to use an ordinary transaction, for test mode
 	Independent bool // whether the run may have other branches in the same database
 
-	// Declared is the isolation level configured for the route or transaction function. Asked is the level that the
-	// application passed to its first BeginTx. Either may be empty.
-	Declared, Asked string
+	// Declared is the isolation level configured for the route or transaction function, or empty.
+	Declared string
+	First    FirstUse
 
 	// MayBlockOthers reports whether the run may already hold a connection or lock that others are waiting for. If so,
 	// the wait for a connection is limited; see connect.
@@ -37,11 +37,20 @@ type Options struct {
 	Savepoints func(*Dialect) []string
 }
 
+// FirstUse describes the local transaction or autocommit statement for which a branch begins.
+type FirstUse struct {
+	// Isolation is the level that the application passed to BeginTx, or empty.
+	Isolation string
+	// SuitsReadCommitted is set for an autocommit statement. It reports whether that would behave the same at READ
+	// COMMITTED as at REPEATABLE READ.
+	SuitsReadCommitted func(Syntax) bool
+}
+
 // Begin acquires a connection using ctx, and begins a branch on it.
 func Begin(ctx context.Context, scope *Scope, p *Pool, options Options) (*Branch, error) {
 	for tries := 1; ; tries++ {
-		b := &Branch{Pool: p, scope: scope, independent: options.Independent, connectCtx: ctx}
-		b.chooseIsolation(options.Declared, options.Asked)
+		b := &Branch{Pool: p, scope: scope, independent: options.Independent, first: options.First, connectCtx: ctx}
+		b.chooseIsolation(options.Declared, options.First.Isolation)
 		if options.TakeSlot != nil {
 			b.Depth = 1 // a held branch has one savepoint per call, and this is its first call
 		}

@@ -50,6 +50,10 @@ type Branch struct {
 	Conn    Conn // nil once released
 	Dialect *Dialect
 
+	// RunsReadCommitted means that the session's level is REPEATABLE READ, which Isolation also reports, but that the
+	// branch runs at READ COMMITTED to give autocommit statements a snapshot each.
+	RunsReadCommitted bool
+
 	// Packages localtx and hold maintain these fields as they execute the application's statements. This package reads
 	// them to decide how to end the branch. For example, if RanDML is set, the branch is known to need a prepare.
 	RanDML          bool // an INSERT, UPDATE or DELETE has succeeded
@@ -62,6 +66,7 @@ type Branch struct {
 	callState
 
 	scope        *Scope   // the request that is using the branch
+	first        FirstUse // what the branch begins for
 	protocol     protocol // sends the database-specific SQL that begins and ends the branch
 	independent  bool     // the run may have other branches in the same database
 	isolation    string   // the isolation level; empty if it is the session's default and has not been queried

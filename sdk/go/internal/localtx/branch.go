@@ -37,9 +37,9 @@ type Scope struct {
 
 	// Isolation returns the level declared by the route or transaction function, or "".
 	Isolation func() string
-	// Branch returns the request's branch in p, ready for the next statement. If there is none, it begins one with at
-	// least the given isolation level. It is called with the request lock held.
-	Branch func(ctx context.Context, p *branch.Pool, isolation string) (*Branch, error)
+	// Branch returns the request's branch in p, ready for the next statement. If there is none, it begins one that
+	// suits first. It is called with the request lock held.
+	Branch func(ctx context.Context, p *branch.Pool, first branch.FirstUse) (*Branch, error)
 
 	// ManySubtransactions is set when a branch has created enough subtransactions to slow down other sessions.
 	ManySubtransactions atomic.Bool
@@ -61,14 +61,14 @@ type Branch struct {
 	*branch.Branch
 	scope *Scope
 
-	savepoint   savepointState // the state of the savepoint that marks the start of a local transaction
-	deferred    []string       // SQL that cleans up settings, to send once that savepoint is released
-	session     sessionState   // the application's changes to the session; see session.go
-	locks       advisoryLocks  // the advisory locks to keep until the commit; see advisory.go
-	shared      sharedReads    // the queries that share the open savepoint; see sharedreads.go
-	history     writeHistory   // whether the branch has written in any call
-	writers     int            // the number of local transactions that have sent a write
-	firstReader *Tx            // the first local transaction that may have taken the branch's snapshot, or nil
+	savepoint savepointState // the state of the savepoint that marks the start of a local transaction
+	deferred  []string       // SQL that cleans up settings, to send once that savepoint is released
+	session   sessionState   // the application's changes to the session; see session.go
+	locks     advisoryLocks  // the advisory locks to keep until the commit; see advisory.go
+	shared    sharedReads    // the queries that share the open savepoint; see sharedreads.go
+	history   writeHistory   // whether the branch has written in any call
+	writers   int            // the number of local transactions that have sent a write
+	snapshot  snapshot       // who may have taken the branch's snapshot; see snapshot.go
 
 	// untrackedCommit means that a local transaction committed before the branch tracked settings, and so has not run
 	// its deferred triggers. It is never cleared, because rolling back a call can make them pending again.

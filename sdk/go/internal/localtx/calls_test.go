@@ -63,7 +63,7 @@ func TestCallThatCannotRestoreItsVariablesFailsTheRun(t *testing.T) {
 func TestTransactionEndsWithTheRollbackOfItsCall(t *testing.T) {
 	scope := newScope()
 	b := beginBranch(t, scope, mariaDB{})
-	scope.Branch = func(context.Context, *branch.Pool, string) (*Branch, error) { return b, nil }
+	scope.Branch = func(context.Context, *branch.Pool, branch.FirstUse) (*Branch, error) { return b, nil }
 	tx := &Tx{scope: scope, branch: b, ended: make(chan struct{})}
 	b.open = append(b.open, tx)
 	if err := b.RollbackCall(scope.Ctx); err != nil {

@@ -56,6 +56,8 @@ type Tx struct {
 	settings  localSettings // its SET LOCAL values
 	work      work          // what its commit would keep; see committed.go
 
+	accesses []sqltext.Access // how it has reached rows; tracked only by needsRepeatableRead
+
 	lockingRead bool // it locked rows, as with SELECT FOR UPDATE; tracked only by checkReleasedLocks
 	changedRows bool // it sent a write other than a locking read; tracked only by checkReleasedLocks
 
@@ -92,7 +94,7 @@ func (scope *Scope) Begin(ctx context.Context, from Source, mode sqltext.Mode) (
 	defer cancel()
 
 	err = scope.Turns.InTurn(ctx, func() error {
-		b, err := scope.Branch(from.Handle.routing(ctx), from.Pool, mode.Isolation)
+		b, err := scope.Branch(from.Handle.routing(ctx), from.Pool, branch.FirstUse{Isolation: mode.Isolation})
 		if err != nil {
 			return err
 		}

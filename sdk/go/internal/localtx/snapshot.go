@@ -1,49 +1,89 @@
 package localtx
 
-// At REPEATABLE READ, the default in MariaDB and MySQL, the first nonlocking read establishes the snapshot for the
-// whole branch, whereas the application expects each local transaction to get a fresh one.
+// At REPEATABLE READ, the default in MariaDB and MySQL, the application expects a fresh snapshot for each local
+// transaction and each autocommit statement. A branch has only one, and its level cannot change. Unless the application
+// has declared a level, the first statement therefore decides:
 //
-// For example, a handler reads a user's profile. It then begins a transaction, locks an account, and sums the account's
-// entries. Inside a branch, the sum would use the snapshot from the profile query, and miss entries that the previous
-// lock holder committed. The library cannot tell whether the code relies on a fresh snapshot, so the application must
-// declare a level: READ COMMITTED for fresh data, or REPEATABLE READ to accept the shared snapshot.
+//   - In autocommit mode, it begins the branch at READ COMMITTED, where every statement gets a fresh snapshot. Work that
+//     needs the snapshot or the gap locks of REPEATABLE READ is then refused.
+//   - In a local transaction, it leaves the level as it is. Only that transaction may then read from the snapshot.
 
-import "github.com/concordat-tx/concordat/sdk/go/internal/wire"
+import (
+	"cmp"
+	"slices"
 
-// checkSnapshot fails the run if a transaction would reuse an earlier snapshot without having opted in.
+	"github.com/concordat-tx/concordat/sdk/go/internal/localtx/sqltext"
+	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
+)
+
+// snapshot tracks who may have taken a branch's snapshot, across all its calls.
+type snapshot struct {
+	first  *Tx  // the first transaction that accessed rows
+	shared bool // another one has done so too
+	reader *Tx  // the first transaction that read from the snapshot
+}
+
+// isInherited records an access by tx, and reports whether it could use a snapshot that another transaction took.
+func (s *snapshot) isInherited(tx *Tx, access sqltext.Access) bool {
+	s.first = cmp.Or(s.first, tx)
+	s.shared = s.shared || tx != s.first
+
+	reads := access == sqltext.SnapshotRead
+	if reads && s.reader == nil {
+		s.reader = tx
+		return s.shared // even a write can take the snapshot, through a trigger
+	}
+	return s.reader != nil && s.reader != tx && (reads || !tx.implicit)
+}
+
+// needsRepeatableRead records an access by tx, and reports whether it could behave differently at READ COMMITTED.
+func (tx *Tx) needsRepeatableRead(access sqltext.Access) bool {
+	switch {
+	case tx.isolation == "READ COMMITTED", tx.isolation == "READ UNCOMMITTED":
+		return false
+	case tx.implicit:
+		return access == sqltext.JoinedWrite
+	}
+
+	reliesOnGaps := access == sqltext.JoinedWrite || access == sqltext.LockingRead || slices.Contains(tx.accesses, sqltext.Search)
+	readsAgain := access == sqltext.SnapshotRead && slices.Contains(tx.accesses, access)
+	if !slices.Contains(tx.accesses, access) {
+		tx.accesses = append(tx.accesses, access)
+	}
+	return reliesOnGaps || readsAgain
+}
+
+// checkSnapshot fails the run if the statement could see other rows than it would outside a branch.
 func (s *Statement) checkSnapshot() error {
 	b := s.branch
-	tx := s.tx
-	traits := s.traits
-	if !b.Dialect.SharesSnapshot || !traits.Read && !traits.Write {
+	if !b.Dialect.SharesSnapshot {
 		return nil
 	}
 
-	// There is no snapshot yet. A nonlocking read establishes one, and so may a statement such as CALL, whose procedure
-	// could read. DML and locking reads do not count.
-	if b.firstReader == nil {
-		plainRead := !traits.Write
-		call := !traits.Read && !traits.DML
-		if plainRead || call {
-			b.firstReader = tx
+	declared := b.scope.Isolation()
+	for _, access := range s.traits.Accesses {
+		switch {
+		case b.RunsReadCommitted:
+			if declared == "REPEATABLE READ" || declared == "" && s.tx.needsRepeatableRead(access) {
+				return b.requireDeclaredLevel("this statement needs the locks or the snapshot of REPEATABLE READ, but an earlier autocommit statement began the branch at READ COMMITTED")
+			}
+		case b.snapshot.isInherited(s.tx, access) && declared != "REPEATABLE READ":
+			level, err := b.Isolation()
+			if err != nil {
+				return err
+			}
+			if level == "REPEATABLE READ" {
+				return b.requireDeclaredLevel("at REPEATABLE READ, this statement could use the snapshot of an earlier one, and miss what was committed since")
+			}
 		}
-		return nil
 	}
+	return nil
+}
 
-	// The snapshot may be used by the transaction that established it, by single statements outside a transaction, and
-	// by any transaction if the application has declared REPEATABLE READ.
-	if tx == b.firstReader || tx.implicit || b.scope.Isolation() == "REPEATABLE READ" {
-		return nil
-	}
-
-	// The problem exists only if the branch is actually running at REPEATABLE READ.
-	if level, err := b.Isolation(); err != nil || level != "REPEATABLE READ" {
-		return err
-	}
-	advice := "with Route.Isolation in a service or WithIsolation in a caller"
+func (b *Branch) requireDeclaredLevel(problem string) error {
+	where := "with Route.Isolation in a service or WithIsolation in a caller"
 	if b.HasEarlierCalls {
-		advice = "for the whole service, with ServiceConfig.Default.Isolation"
+		where = "for the whole service, with ServiceConfig.Default.Isolation"
 	}
-	return b.scope.Failures.Fail(wire.RollbackOnly("at REPEATABLE READ, this local transaction would use the snapshot of an earlier read, and miss what was committed since; "+
-		"declare the isolation level READ COMMITTED, or REPEATABLE READ to share that snapshot, "+advice, nil))
+	return b.scope.Failures.Fail(wire.RollbackOnly(problem+"; check the code as docs/guides/mysql.md describes, and then declare READ COMMITTED or REPEATABLE READ "+where, nil))
 }

@@ -108,7 +108,10 @@ func (scope *Scope) Do(ctx context.Context, from Source, batch []sqltext.SQL, se
 
 // start finds or begins the branch, checks that the statement can run there, and sends any SQL that must precede it.
 func (scope *Scope) start(s *Statement, from Source, batch []sqltext.SQL) error {
-	b, err := scope.Branch(from.Handle.routing(s.Ctx), from.Pool, "")
+	first := branch.FirstUse{SuitsReadCommitted: func(syntax branch.Syntax) bool {
+		return sqltext.Analyze(syntax, batch...).SuitsReadCommitted()
+	}}
+	b, err := scope.Branch(from.Handle.routing(s.Ctx), from.Pool, first)
 	if err != nil {
 		return err
 	}
@@ -163,7 +166,7 @@ func (scope *Scope) start(s *Statement, from Source, batch []sqltext.SQL) error 
 	//
 	//   - An earlier call in the hold locked some rows, but released the locks by rolling back its local transaction.
 	//     The rows may have changed since then, so writing now could cause a lost update.
-	//   - The statement's local transaction would reuse the snapshot of an earlier one, and so could read stale data.
+	//   - The statement could read from the snapshot of an earlier one, or lack the locks that it expects.
 	if err := s.checkReleasedLocks(); err != nil {
 		return err
 	}

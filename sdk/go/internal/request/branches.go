@@ -66,7 +66,7 @@ func (bs *Branches) Do(ctx context.Context, from localtx.Source, batch []sqltext
 
 // get returns the request's branch in p, ready for the next statement. On the first use of p, it begins a branch or
 // borrows one from the hold. It implements localtx.Scope.Branch.
-func (bs *Branches) get(ctx context.Context, p *branch.Pool, isolation string) (b *localtx.Branch, err error) {
+func (bs *Branches) get(ctx context.Context, p *branch.Pool, first branch.FirstUse) (b *localtx.Branch, err error) {
 	if b := bs.find(p); b != nil {
 		return b, b.MakeIdle()
 	}
@@ -74,7 +74,7 @@ func (bs *Branches) get(ctx context.Context, p *branch.Pool, isolation string) (
 	// Waiting for a connection can deadlock if the run already holds locks or other connections, because the requests
 	// that are using the pool may themselves be waiting for this run. MayBlockOthers puts a time limit on the wait. Set
 	// it if the request runs in a service, already has a branch, or has made a call (Summary.Exposed).
-	options := branch.Options{Test: bs.test, Asked: isolation, MayBlockOthers: bs.inService || len(bs.list) > 0 || bs.effects.Summary().Exposed}
+	options := branch.Options{Test: bs.test, First: first, MayBlockOthers: bs.inService || len(bs.list) > 0 || bs.effects.Summary().Exposed}
 	bs.mu.Lock()
 	bs.usedPool = true
 	options.Independent = bs.independent

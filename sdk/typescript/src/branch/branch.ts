@@ -80,6 +80,11 @@ export class Branch implements BranchState {
   independent = false;
   /** The branch's isolation level. Undefined if it uses the session's default and that has not been queried yet. */
   knownIsolation?: IsolationLevel;
+  /**
+   * Whether the session's level is REPEATABLE READ, which `isolation` also reports, but the branch runs at READ
+   * COMMITTED to give autocommit statements a snapshot each.
+   */
+  runsReadCommitted = false;
   /** The number of calls on a held branch, each of which has an open savepoint. 0 if the branch is not held. */
   depth: number;
   /**
@@ -391,9 +396,9 @@ export class Branch implements BranchState {
   /**
    * Begins the branch if necessary. Fails the run if the branch's isolation level is weaker than `wanted`, because the
    * level cannot change once the transaction has begun. "default" asks for the session's default level, and undefined
-   * accepts any level.
+   * accepts any level. `suitsReadCommitted` means that the work is an autocommit statement that can run at that level.
    */
-  async ensureRunning(wanted?: IsolationLevel | "default"): Promise<void> {
+  async ensureRunning(wanted?: IsolationLevel | "default", suitsReadCommitted = false): Promise<void> {
     if (this.lost) throw this.lost;
     const { scope } = this;
     let level = wanted === "default" ? undefined : wanted;
@@ -401,7 +406,7 @@ export class Branch implements BranchState {
     if (this.state === "new") {
       this.state = "running";
       this.independent = scope.independent;
-      return this.protocol.begin(this.#chooseIsolation(level)).catch((error: Error) => {
+      return this.protocol.begin(this.#chooseIsolation(level), suitsReadCommitted).catch((error: Error) => {
         scope.failures.unavailable ||= !scope.failures.failure && !scope.signal.aborted;
         this.lost ??= error; // with no transaction open, later statements would autocommit
         throw error;

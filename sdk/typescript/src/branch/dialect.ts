@@ -86,7 +86,10 @@ export interface BranchState {
   readonly writeStatements: number;
   readonly seemsWritten: boolean;
   mayBePrepared: boolean;
+  runsReadCommitted: boolean;
 
+  isolation(): Promise<IsolationLevel>;
+  preventsLostUpdates(): Promise<boolean>;
   setReceipt(receipt: string): void;
   setCallSavepoint(): void;
   /** Queues statements to be sent before the next query. */
@@ -101,7 +104,7 @@ export interface BranchState {
 
 /** Sends the SQL that begins and ends one branch. Implemented for PostgreSQL, MariaDB and MySQL, and test mode. */
 export interface Protocol {
-  begin(isolation?: IsolationLevel): Promise<void>;
+  begin(isolation: IsolationLevel | undefined, suitsReadCommitted: boolean): Promise<void>;
   /**
    * Called when a batch of statements fails. If the batch was meant to begin the branch and the error can be corrected,
    * returns the batch to send instead.

@@ -84,7 +84,7 @@ class MysqlProtocol implements Protocol {
     return `CALL \`concordat_${database.replaceAll("`", "``")}\`.concordat_${procedure}`;
   }
 
-  async begin(isolation?: IsolationLevel): Promise<void> {
+  async begin(isolation: IsolationLevel | undefined, suitsReadCommitted: boolean): Promise<void> {
     const { branch } = this;
     if (!databases.get(branch.pool)) {
       const version = await branch.step("SELECT VERSION() LIMIT 1");
@@ -101,7 +101,9 @@ class MysqlProtocol implements Protocol {
     }
     participants.set(branch.pool, participantOf(branch.receipt));
 
-    if (isolation) await branch.step(`SET TRANSACTION ISOLATION LEVEL ${isolation}`);
+    branch.runsReadCommitted = !isolation && suitsReadCommitted && (await this.#mayLowerLevel());
+    const level = branch.runsReadCommitted ? "read committed" : isolation;
+    if (level) await branch.step(`SET TRANSACTION ISOLATION LEVEL ${level}`);
     await branch.step(`XA START ${this.#xid}`);
 
     // A branch that is serializable or held (kept open between calls) must keep its read locks and snapshot. If a
@@ -109,6 +111,16 @@ class MysqlProtocol implements Protocol {
     // this, call the stored procedure hold_branch, which accesses a table, before setting any savepoint.
     if (branch.held || branch.scope.serializable) await branch.step(this.#call("hold_branch()"));
     if (branch.held) branch.setCallSavepoint();
+  }
+
+  /**
+   * Autocommit statements expect a snapshot each, which one transaction provides only at READ COMMITTED. A level that
+   * prevents lost updates is kept, because the application may rely on that.
+   */
+  async #mayLowerLevel(): Promise<boolean> {
+    const { branch } = this;
+    if ((await branch.isolation()) !== "repeatable read") return false;
+    return !(mariadbPools.has(branch.pool) && (await branch.preventsLostUpdates()));
   }
 
   /**

@@ -185,7 +185,8 @@ export class Scheduler {
     // A transaction without an explicit isolation level expects the session's default. An autocommit statement accepts
     // any level.
     const implicitLevel = transaction.singleStatement ? undefined : "default";
-    await branch.ensureRunning(statement.isolation ?? transaction.mode.isolation ?? implicitLevel);
+    const suitsReadCommitted = transaction.singleStatement && statement.suitsReadCommitted;
+    await branch.ensureRunning(statement.isolation ?? transaction.mode.isolation ?? implicitLevel, suitsReadCommitted);
 
     // If another transaction is current, first give it a chance to finish, and then try to suspend it. If it cannot be
     // suspended, the statement either waits for it or runs beside it.

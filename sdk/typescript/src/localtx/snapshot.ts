@@ -1,48 +1,87 @@
-// In MariaDB and MySQL, each transaction at REPEATABLE READ gets its own snapshot. Inside a branch, however, the
-// application's own ("local") transactions are savepoints in one real transaction, so they all share the first
-// snapshot. A later local transaction could then miss rows that it would normally see. This file detects that case.
+// At REPEATABLE READ, the default in MariaDB and MySQL, the application expects a fresh snapshot for each of its own
+// ("local") transactions and each autocommit statement. A branch has only one, and its level cannot change. Unless the
+// application has declared a level, the first statement therefore decides:
+//
+// - In autocommit mode, it begins the branch at READ COMMITTED, where every statement gets a fresh snapshot. Work that
+//   needs the snapshot or the gap locks of REPEATABLE READ is then refused.
+// - In a local transaction, it leaves the level as it is. Only that transaction may then read from the snapshot.
 
 import type { Branch } from "../branch/branch.js";
+import { isStricter } from "../branch/isolation.js";
+import type { Access } from "./sqltext/access.js";
 import type { Statement } from "./sqltext/sqltext.js";
 import type { LocalTransaction } from "./transaction.js";
 
-/** Prevents a local transaction from silently inheriting an earlier one's snapshot, across all calls on a branch. */
+/** Tracks which local transaction may have taken a branch's snapshot, across all calls. */
 export class Snapshot {
-  /** The transaction whose statement may have established the snapshot. */
-  #firstReader?: LocalTransaction;
+  /** The first transaction that accessed rows. */
+  #first?: LocalTransaction;
+  /** Whether another one has done so too. */
+  #isShared = false;
+  /** The first transaction that read from the snapshot. */
+  #reader?: LocalTransaction;
+  /** How each transaction has reached rows, in a branch that runs at READ COMMITTED instead. */
+  readonly #accesses = new WeakMap<LocalTransaction, Set<Access>>();
 
   constructor(private readonly branch: Branch) {}
 
-  /**
-   * Fails the run if the transaction would read from an older transaction's snapshot.
-   *
-   * At REPEATABLE READ, the first non-locking read establishes the snapshot for the whole branch. Suppose a handler
-   * looks up its user, and then begins a transaction that locks a flight and counts its bookings. The count would miss
-   * any bookings that were committed since the lookup, despite the lock.
-   *
-   * The library cannot tell whether the code depends on a fresh snapshot, so the application must choose. Declaring
-   * READ COMMITTED gives every read current data, and declaring REPEATABLE READ accepts the shared snapshot.
-   */
+  /** Fails the run if the statement could see other rows than it would outside a branch. */
   async check(statement: Statement, transaction: LocalTransaction): Promise<void> {
     const { branch } = this;
-    if (!branch.dialect.sharesSnapshot || !(statement.traits.has("write") || statement.isQuery)) return;
+    if (!branch.dialect.sharesSnapshot) return;
 
-    // Writes and locking reads work on the latest rows, so they do not establish the snapshot.
-    if (!this.#firstReader) {
-      if (!statement.onlyModifiesRows && !statement.isLockingRead) this.#firstReader = transaction;
-      return;
+    const declared = branch.scope.isolation;
+    for (const access of statement.accesses) {
+      if (branch.runsReadCommitted) {
+        if (declared === "repeatable read" || (!declared && this.#needsRepeatableRead(transaction, access))) {
+          throw this.#requireDeclaredLevel(
+            "this statement needs the locks or the snapshot of REPEATABLE READ, but an earlier autocommit statement " +
+              "began the branch at READ COMMITTED",
+          );
+        }
+      } else if (this.#isInherited(transaction, access) && declared !== "repeatable read") {
+        if ((await branch.isolation()) === "repeatable read") {
+          throw this.#requireDeclaredLevel(
+            "at REPEATABLE READ, this statement could use the snapshot of an earlier one, and miss what was " +
+              "committed since",
+          );
+        }
+      }
     }
+  }
 
-    // `scope.isolation` is the level that the application declared, and `isolation()` is the level in effect.
-    const inheritsSnapshot = !transaction.singleStatement && transaction !== this.#firstReader;
-    if (!inheritsSnapshot || branch.scope.isolation === "repeatable read") return;
-    if ((await branch.isolation()) !== "repeatable read") return;
+  /** Records an access, and reports whether it could use a snapshot that another transaction took. */
+  #isInherited(transaction: LocalTransaction, access: Access): boolean {
+    this.#first ??= transaction;
+    this.#isShared ||= transaction !== this.#first;
 
-    const owner = branch.held ? "the whole service" : "the route or the transaction function";
-    throw branch.scope.failures.fail(
+    if (access === "read" && !this.#reader) {
+      this.#reader = transaction;
+      return this.#isShared; // even a write can take the snapshot, through a trigger
+    }
+    const hasOtherReader = this.#reader !== undefined && this.#reader !== transaction;
+    return hasOtherReader && (access === "read" || !transaction.singleStatement);
+  }
+
+  /** Records an access, and reports whether it could behave differently at READ COMMITTED. */
+  #needsRepeatableRead(transaction: LocalTransaction, access: Access): boolean {
+    const { isolation } = transaction.mode;
+    if (isolation && !isStricter(isolation, "read committed")) return false;
+    if (transaction.singleStatement) return access === "join";
+
+    const earlier = this.#accesses.get(transaction) ?? new Set();
+    const reliesOnGaps = access === "join" || access === "lock" || earlier.has("search");
+    const readsAgain = access === "read" && earlier.has(access);
+    this.#accesses.set(transaction, earlier.add(access));
+    return reliesOnGaps || readsAgain;
+  }
+
+  #requireDeclaredLevel(problem: string): Error {
+    const owner = this.branch.held ? "the whole service" : "the route or the transaction function";
+    return this.branch.scope.failures.fail(
       "rollback-only",
-      "at REPEATABLE READ, this local transaction would use the snapshot of an earlier read, and miss what was committed since; " +
-        `give ${owner} the option isolation: "read committed", or "repeatable read" to share that snapshot`,
+      `${problem}; check the code as docs/guides/mysql.md describes, and then give ${owner} the option ` +
+        'isolation: "read committed" or "repeatable read"',
     );
   }
 }

@@ -248,6 +248,8 @@ class Database:
 
     async def connection(self, scope, step):
         async with entered(self.engines[step["db"]].connect()) as connection:
+            if step.get("autocommit"):
+                await done(connection.execution_options(isolation_level="AUTOCOMMIT"))
             await scope.but(begun={}, held={**scope.held, step["db"]: connection}).in_schema(step)
 
     async def tenant(self, scope, step):

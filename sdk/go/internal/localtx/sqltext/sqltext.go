@@ -47,7 +47,8 @@ type Traits struct {
 
 	Isolation  string // the isolation level chosen by a SET statement, for the transaction or the session
 	Savepoints []Savepoint
-	Statements int // the number of statements that are not empty
+	Accesses   []Access // in order; only in MariaDB and MySQL
+	Statements int      // the number of statements that are not empty
 }
 
 // Savepoint describes a statement that sets, releases or rolls back to a savepoint.
@@ -79,6 +80,7 @@ func Analyze(syntax branch.Syntax, batch ...SQL) Traits {
 			}
 			a.command(statement)
 			a.clauses(statement)
+			a.Accesses = append(a.Accesses, a.grammar.accesses(statement)...)
 			onlyPlainReads = onlyPlainReads && a.grammar.isPlainRead(statement)
 		}
 	}
@@ -110,6 +112,8 @@ type grammar interface {
 	call(a *analysis, function string, rest tokens)
 	// isPlainRead reports whether a statement has the syntax required for Traits.PlainRead.
 	isPlainRead(ts tokens) bool
+	// accesses returns a statement's part of Traits.Accesses.
+	accesses(ts tokens) []Access
 	// savepointName quotes and normalizes a name for Savepoint.Name.
 	savepointName(name string) string
 }

@@ -79,6 +79,28 @@ func TestSharedCases(t *testing.T) {
 	}
 }
 
+func TestAccesses(t *testing.T) {
+	var file struct {
+		Cases []struct {
+			SQL      string
+			Accesses []Access
+		}
+	}
+	text, err := os.ReadFile("../../../../testdata/accesses.json")
+	if err == nil {
+		err = json.Unmarshal(text, &file)
+	}
+	if err != nil || len(file.Cases) == 0 {
+		t.Fatal("no cases: ", err)
+	}
+
+	for _, c := range file.Cases {
+		if got := Analyze(branch.MySQLSyntax, SQL{Text: c.SQL}).Accesses; !slices.Equal(got, c.Accesses) {
+			t.Errorf("%q: got %v, want %v", c.SQL, got, c.Accesses)
+		}
+	}
+}
+
 func TestPlainReads(t *testing.T) {
 	var file struct{ Words, Plain, Other []string }
 	text, err := os.ReadFile("../../../../testdata/plain-reads.json")

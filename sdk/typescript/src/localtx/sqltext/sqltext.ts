@@ -4,6 +4,7 @@
 
 import type { Syntax } from "../../branch/dialect.js";
 import { type IsolationLevel, isolationIn } from "../../branch/isolation.js";
+import { type Access, findAccesses } from "./access.js";
 import { type Control, parseControl } from "./control.js";
 import { isPlainQuery } from "./plain-read.js";
 import { argumentsAt, keyword, outline, splitCommands, type Token, tokenize } from "./token.js";
@@ -82,8 +83,6 @@ export class Statement {
   readonly onlyModifiesRows: boolean;
   /** Whether this is a write other than UPDATE, DELETE or a locking read. */
   readonly mayInsert: boolean;
-  /** Whether the text starts with SELECT or WITH. */
-  readonly isQuery: boolean;
   /** Whether the text is a single SELECT that acquires locks, such as SELECT FOR UPDATE. */
   readonly isLockingRead: boolean;
   /**
@@ -91,6 +90,8 @@ export class Statement {
    * write, if it reads a view that calls a function.
    */
   readonly isPlainRead: boolean;
+  /** How the commands reach rows in MariaDB or MySQL, in order. */
+  readonly accesses: Access[] = [];
   /** The PostgreSQL settings that the statement changes for the current transaction only. */
   readonly localSettings: string[] = [];
   /** The PostgreSQL settings that the statement changes for the session. */
@@ -108,7 +109,6 @@ export class Statement {
     this.control = commands.length === 1 ? parseControl(first) : undefined;
     // MariaDB and MySQL ignore the case of a savepoint's name even if it is quoted.
     if (syntax === "mysql" && this.control?.savepoint) this.control.savepoint = this.control.savepoint.toLowerCase();
-    this.isQuery = ["select", "with", "("].includes(keyword(first[0]));
     this.modifiesRows = modifiesRows(first);
     this.onlyModifiesRows = commands.every(modifiesRows);
 
@@ -129,7 +129,7 @@ export class Statement {
       if (!looksLikeRead && !SETTING.test(words)) this.traits.add("write");
 
       if (syntax === "postgres") this.#readPostgres(command);
-      else this.#readMysql(words);
+      else this.#readMysql(command, words);
     }
 
     // To keep an advisory lock until the global commit, the library acquires it a second time before the application
@@ -144,6 +144,11 @@ export class Statement {
     if (this.traits.has("session") && /isolation/i.test(text)) this.isolation = isolationIn(text);
   }
 
+  /** Whether the statement accesses rows, and in autocommit mode behaves at READ COMMITTED as at REPEATABLE READ. */
+  get suitsReadCommitted(): boolean {
+    return this.accesses.length > 0 && !this.accesses.includes("join");
+  }
+
   /** Whether the statement acquires or releases a session-level advisory lock in PostgreSQL. */
   get changesSessionLocks(): boolean {
     return this.traits.has("advisory-lock") || this.traits.has("advisory-unlock");
@@ -152,7 +157,8 @@ export class Statement {
   /**
    * Scans the outline of a MariaDB or MySQL command. `:=` and `INTO @` assign user variables, which are session state.
    */
-  #readMysql(words: string): void {
+  #readMysql(tokens: Token[], words: string): void {
+    this.accesses.push(...findAccesses(tokens, words));
     if (/^lock tables? |\bget_lock \(/.test(words)) this.traits.add("session-lock");
     if (SETTING.test(words) || /@ \S+ :=| into @/.test(words)) this.traits.add("session");
     if (/^set .*lock_wait_timeout\b/.test(words)) this.traits.add("own-wait");

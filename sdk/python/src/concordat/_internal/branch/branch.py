@@ -114,6 +114,11 @@ class Branch(ABC):
         # The library's statements that are queued to be sent before the next query.
         self._deferred: list[str] = []
         self._isolation: Isolation | None = None  # None means the session's default level
+        self._default_level: Isolation | None = None  # the session's default level, if the begin has asked for it
+        self._suits_read_committed = False  # the branch begins for an autocommit statement that can run at that level
+        # True if the session's level is REPEATABLE READ, which ``level`` also reports, but the branch runs at READ
+        # COMMITTED to give autocommit statements a snapshot each.
+        self.runs_read_committed = False
         # True if the application has set its own lock timeout, and therefore expects lock timeout errors.
         self._limits_own_waits = False
         self._looked_like_write = False  # a statement in this request looked like a write
@@ -380,11 +385,13 @@ class Branch(ABC):
         if self._broken:
             raise self._lost()
 
-    def begin(self, isolation: Isolation | None, single_statement: bool = False, then: Sequence[str] = ()) -> None:
+    def begin(
+        self, isolation: Isolation | None, single_statement: Statement | None = None, then: Sequence[str] = ()
+    ) -> None:
         """Begin the database transaction. If it is already open, check that its isolation level is strict enough.
 
-        If this begins a transaction, the statements in ``then`` are sent next, in the same round trip if the driver
-        allows.
+        ``single_statement`` is the statement that follows, if it runs in autocommit mode. If this begins a transaction,
+        the statements in ``then`` are sent next, in the same round trip if the driver allows.
         """
         isolation = strictest(isolation, self.state.isolation)
         if self.is_open:
@@ -392,6 +399,7 @@ class Branch(ABC):
                 self._require(isolation)
             return
 
+        self._suits_read_committed = bool(single_statement and single_statement.suits_read_committed)
         try:
             self._begin(isolation, [*self._call_savepoint(), *then])
         except Exception as error:
@@ -564,7 +572,7 @@ class Branch(ABC):
 
     def level(self) -> Isolation | None:
         """Return the branch's effective isolation level, which may be the session's default."""
-        return self._isolation or self._session_level()
+        return self._isolation or self._default_level or self._session_level()
 
     def prevents_lost_updates(self) -> bool:
         """Return whether the branch's isolation level guarantees that no update is lost."""

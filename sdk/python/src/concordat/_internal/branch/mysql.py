@@ -165,10 +165,25 @@ class MySQLBranch(Branch):
         # If begin_branch failed, it returned no name, so fall back to the last name seen on this pool.
         return self._participant or self.database.reported_participant
 
+    def _choose_level(self) -> Isolation | None:
+        """Return the level to use instead of the session's, if any.
+
+        Autocommit statements expect a snapshot each, which one transaction provides only at READ COMMITTED. A level
+        that prevents lost updates is kept, because the application may rely on that.
+        """
+        if not self._suits_read_committed:
+            return None
+
+        self._default_level = self._session_level()
+        if self._default_level != "REPEATABLE READ" or (self.database.is_mariadb and self.prevents_lost_updates()):
+            return None
+        self.runs_read_committed = True
+        return "READ COMMITTED"
+
     def _start(self, isolation: Isolation | None) -> None:
         with self.breaking_on_error():
-            if isolation:
-                self.query(f"SET TRANSACTION ISOLATION LEVEL {isolation}")
+            if level := isolation or self._choose_level():
+                self.query(f"SET TRANSACTION ISOLATION LEVEL {level}")
             self.query(f"XA START {self._xid}")
         self.is_open = True
         self._unpin_session = self._unpin_session or pin_session(self.lease.driver)

@@ -39,6 +39,15 @@ Trait = Literal[
     "reads-diagnostics",
 ]
 
+# The ways in which a statement of MariaDB or MySQL reaches rows:
+#
+# - read: may read from the snapshot.
+# - lock: locks the rows that it reads, and at REPEATABLE READ the gaps between them.
+# - insert: adds given rows.
+# - search: updates or deletes matching rows of one table, and locks in the same way.
+# - join: writes with a subquery or a join, whose rows only REPEATABLE READ is sure to lock.
+Access = Literal["read", "lock", "insert", "search", "join"]
+
 UNKNOWN: Final = "?"  # stands for a setting whose name or scope cannot be determined from the text
 
 
@@ -49,6 +58,7 @@ class Statement:
     traits: set[Trait] = field(default_factory=set)
     local: list[str] = field(default_factory=list)  # the PostgreSQL settings changed for the transaction
     session: list[str] = field(default_factory=list)  # the PostgreSQL settings changed for the session
+    accesses: list[Access] = field(default_factory=list)  # in order; only in MariaDB and MySQL
     # True if the text contains the word "isolation", and so may change the session's default level.
     mentions_isolation: bool = False
     mentions_read_only: bool = False  # the same for "only", and the default access mode
@@ -74,6 +84,11 @@ class Statement:
     def is_locking_read(self) -> bool:
         """Whether this is a SELECT that takes locks, such as SELECT FOR UPDATE."""
         return "write" in self.traits and self.outline.lstrip("( ").startswith("select ")
+
+    @property
+    def suits_read_committed(self) -> bool:
+        """Whether this accesses rows, and in autocommit mode behaves at READ COMMITTED as at REPEATABLE READ."""
+        return bool(self.accesses) and "join" not in self.accesses
 
     @property
     def names_session_lock(self) -> bool:

@@ -109,7 +109,7 @@ class Scheduler:
                 raise Error("current transaction is aborted: roll it back first", self._state.id)
 
             if not transaction.aborted:
-                self.savepoints.begin_branch(transaction)
+                self.savepoints.begin_branch(transaction, statement)
             self._check_allowed(transaction, statement)
 
             # If another transaction is still current after the wait, it must have uncommitted writes. This statement

@@ -124,11 +124,11 @@ class Savepoints:
 
     # Operations called by ``overlap.Scheduler``, which already holds the branch's lock.
 
-    def begin_branch(self, transaction: LocalTransaction) -> None:
+    def begin_branch(self, transaction: LocalTransaction, statement: Statement) -> None:
         """Begin the branch if necessary. In PostgreSQL, send the first SAVEPOINT along with BEGIN."""
         sets_savepoint = not self._branch.is_open and self._dialect.error_aborts_transaction
         then = ["SAVEPOINT concordat_0"] if sets_savepoint else []
-        self._branch.begin(transaction.isolation, single_statement=not transaction.scope, then=then)
+        self._branch.begin(transaction.isolation, single_statement=None if transaction.scope else statement, then=then)
         self._has_first_savepoint |= sets_savepoint
 
     def has_written(self, current: LocalTransaction) -> bool:

@@ -1,56 +1,82 @@
-"""Prevents a local transaction in MariaDB or MySQL from silently inheriting an earlier transaction's snapshot.
+"""Ensures that a statement in MariaDB or MySQL sees the rows that it would see outside a distributed transaction.
 
-The application's own (*local*) transactions would normally get a snapshot each. Inside a distributed transaction, they
-are savepoints in one real transaction, the branch, and so share its snapshot. A later local transaction could then miss
-rows that it would normally see.
+At REPEATABLE READ, the default, the application expects a fresh snapshot for each of its own (*local*) transactions and
+each autocommit statement. A branch has only one, and its level cannot change. Unless the application has declared a
+level, the first statement therefore decides:
+
+- In autocommit mode, it begins the branch at READ COMMITTED, where every statement gets a fresh snapshot. Work that
+  needs the snapshot or the gap locks of REPEATABLE READ is then refused.
+- In a local transaction, it leaves the level as it is. Only that transaction may then read from the snapshot.
 """
 
 from __future__ import annotations
 
 from ..branch.branch import Branch
 from ..branch.isolation import Isolation
-from ..branch.statement import Statement
+from ..branch.statement import Access, Statement
+from ..wire.errors import Error
 from .transaction import LocalTransaction
 
 
 class Snapshot:
-    """Tracks which local transaction established a branch's snapshot, across all calls."""
+    """Tracks which local transaction may have taken a branch's snapshot, across all calls."""
 
     def __init__(self) -> None:
-        self._first_reader: LocalTransaction | None = None  # the transaction that may have taken the snapshot
+        self._first: LocalTransaction | None = None  # the first transaction that accessed rows
+        self._is_shared = False  # another one has done so too
+        self._reader: LocalTransaction | None = None  # the first transaction that read from the snapshot
         self._known_level: Isolation | None = None
 
     def check(self, branch: Branch, transaction: LocalTransaction, statement: Statement) -> None:
-        """Fail the run if the transaction would read from an older transaction's snapshot.
-
-        At REPEATABLE READ, which is the default, the first non-locking read fixes the snapshot for the whole branch.
-        Suppose a handler looks up its user, and then begins a transaction that locks a flight and counts its bookings.
-        The count would miss any bookings that were committed since the lookup, despite the lock.
-
-        The library cannot tell whether the code depends on a fresh snapshot, so the application must choose. Declaring
-        READ COMMITTED gives every read current data, and declaring REPEATABLE READ accepts the shared snapshot.
-        """
-        only_sets = "write" not in statement.traits and statement.outline.startswith(("set ", "use "))
-        if only_sets or not branch.keeps_first_snapshot:
+        """Fail the run if the statement could see other rows than it would outside a branch."""
+        if not branch.keeps_first_snapshot:
             return
 
-        # Writes and locking reads work on the latest rows, so they do not establish the snapshot.
-        if not self._first_reader:
-            if not statement.is_dml and not statement.is_locking_read:
-                self._first_reader = transaction
-            return
+        declared = branch.state.isolation
+        for access in statement.accesses:
+            if branch.runs_read_committed:
+                if declared == "REPEATABLE READ" or (not declared and _needs_repeatable_read(transaction, access)):
+                    raise _require_declared_level(
+                        branch,
+                        "this statement needs the locks or the snapshot of REPEATABLE READ, but an earlier autocommit "
+                        "statement began the branch at READ COMMITTED",
+                    )
+            elif self._is_inherited(transaction, access) and declared != "REPEATABLE READ":
+                self._known_level = self._known_level or branch.level()
+                if self._known_level == "REPEATABLE READ":
+                    raise _require_declared_level(
+                        branch,
+                        "at REPEATABLE READ, this statement could use the snapshot of an earlier one, and miss what "
+                        "was committed since",
+                    )
 
-        # Autocommit statements, which have no ``scope``, are not checked.
-        inherits_snapshot = transaction.scope and transaction is not self._first_reader
-        if not inherits_snapshot or branch.state.isolation == "REPEATABLE READ":
-            return
+    def _is_inherited(self, transaction: LocalTransaction, access: Access) -> bool:
+        """Record an access, and return whether it could use a snapshot that another transaction took."""
+        self._first = self._first or transaction
+        self._is_shared |= transaction is not self._first
 
-        # The application has not accepted a shared snapshot, so find out which level is actually in effect.
-        self._known_level = self._known_level or branch.level()
-        if self._known_level == "REPEATABLE READ":
-            owner = "the whole service" if branch.held else "the route or transaction"
-            raise branch.state.forbid(
-                "at REPEATABLE READ, this local transaction would use the snapshot of an earlier read, and miss what "
-                f'was committed since: give {owner} the option isolation="READ COMMITTED", or "REPEATABLE READ" to '
-                "share that snapshot"
-            )
+        if access == "read" and not self._reader:
+            self._reader = transaction
+            return self._is_shared  # even a write can take the snapshot, through a trigger
+        return self._reader not in (None, transaction) and (access == "read" or bool(transaction.scope))
+
+
+def _needs_repeatable_read(transaction: LocalTransaction, access: Access) -> bool:
+    """Record an access, and return whether it could behave differently at READ COMMITTED."""
+    if transaction.isolation in ("READ UNCOMMITTED", "READ COMMITTED"):
+        return False
+    if not transaction.scope:  # an autocommit statement
+        return access == "join"
+
+    relies_on_gaps = access in ("join", "lock") or "search" in transaction.accesses
+    reads_again = access == "read" and access in transaction.accesses
+    transaction.accesses.add(access)
+    return relies_on_gaps or reads_again
+
+
+def _require_declared_level(branch: Branch, problem: str) -> Error:
+    owner = "the whole service" if branch.held else "the route or transaction"
+    return branch.state.forbid(
+        f"{problem}: check the code as docs/guides/mysql.md describes, and then give {owner} the option "
+        'isolation="READ COMMITTED" or "REPEATABLE READ"'
+    )

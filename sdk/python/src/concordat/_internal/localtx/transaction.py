@@ -14,6 +14,7 @@ from typing import Final, Literal
 
 from ..branch.isolation import Isolation
 from ..branch.state import RunState
+from ..branch.statement import Access
 from ..wire.errors import Error
 from .scope import Scope
 
@@ -112,6 +113,7 @@ class LocalTransaction:
     # True if another transaction may have read this one's uncommitted writes. A rollback would make that a dirty read.
     read_beside: bool = False
 
+    accesses: set[Access] = field(default_factory=set)  # how it has reached rows; see ``snapshot``
     locked_rows: bool = False  # it sent a locking read, such as SELECT FOR UPDATE
     changed_rows: bool = False  # it sent a statement that looks like a write, other than a locking read
     # How many row-changing statements have succeeded and not been rolled back. After an error, PostgreSQL treats COMMIT

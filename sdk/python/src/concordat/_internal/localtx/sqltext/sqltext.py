@@ -19,6 +19,7 @@ from typing import Any, Final
 
 from ...branch.dialect import Dialect
 from ...branch.statement import UNKNOWN, Statement
+from .access import find_accesses
 from .token import Token, split, tokenize
 
 # These patterns match the *outline* of one statement: its lowercased words and symbols, each followed by a space, with
@@ -176,6 +177,7 @@ def _calls(tokens: list[Token]) -> list[tuple[str, int]]:
 
 def _read_mysql(result: Statement, tokens: list[Token], outline: str) -> None:
     """Add the traits of one MariaDB or MySQL statement to ``result``."""
+    result.accesses += find_accesses(tokens, outline)
     if outline.startswith("xa "):
         result.traits.add("control")
     if outline.startswith("lock ") or any(name == "get_lock" for name, _ in _calls(tokens)):

@@ -102,6 +102,8 @@ public final class Branch {
     private Isolation isolation = Isolation.DEFAULT;
     /** The connection's default level, or null until it is needed. Reading it may cost a round trip. */
     private Isolation connectionIsolation;
+    /** Whether the branch runs at READ COMMITTED, although the two fields above stand for REPEATABLE READ. */
+    private boolean runsReadCommitted;
     /** Whether the application set its own lock timeout, and therefore expects lock timeout errors. */
     private boolean ownLockTimeout;
 
@@ -445,8 +447,9 @@ public final class Branch {
      *
      * @param ofLocalTransaction the level that the application set on its JDBC connection, or DEFAULT
      * @param singleStatement whether that connection is in auto-commit mode
+     * @param next the SQL that follows
      */
-    public void begin(Isolation ofLocalTransaction, boolean singleStatement) {
+    public void begin(Isolation ofLocalTransaction, boolean singleStatement, SqlText next) {
         Isolation wanted = IsolationLevels.stricter(options.isolation(), ofLocalTransaction);
         if (state == State.NOT_BEGUN) {
             // Save the connection's default level before the branch overrides it. If a later local transaction or call
@@ -458,11 +461,18 @@ public final class Branch {
             if (mayBeWeaker) {
                 own(this::connectionIsolation);
             }
+            if (wanted == Isolation.DEFAULT
+                    && singleStatement
+                    && next.suitsReadCommitted()
+                    && dialect.takesSnapshotLate()) {
+                connectionIsolation = own(dialect::sessionLevel);
+                runsReadCommitted = own(() -> dialect.mayLowerLevel(connectionIsolation));
+            }
             state = State.BEGUN;
             isolation = wanted;
             independent = options.isIndependent();
             try {
-                ownRun(() -> dialect.begin(wanted, independent));
+                ownRun(() -> dialect.begin(runsReadCommitted ? Isolation.READ_COMMITTED : wanted, independent));
             } catch (ConcordatException.RollbackOnly e) {
                 if (e.getCause() instanceof SQLException) {
                     run.markUnavailable();
@@ -485,21 +495,23 @@ public final class Branch {
         }
     }
 
-    /**
-     * Fails the run if a local transaction would silently reuse an earlier snapshot.
-     *
-     * <p>In InnoDB at REPEATABLE READ, the first nonlocking read establishes the snapshot for the whole branch. Suppose
-     * that a later local transaction locks a row and then runs a query. Without Concordat, the query would get a new
-     * snapshot and see everything committed before the lock was acquired. In the branch, it gets the old snapshot and
-     * may read stale data. The library cannot tell whether that matters, so the application must choose: READ COMMITTED
-     * for current data, or an explicit REPEATABLE READ to accept the shared snapshot.
-     */
-    public void checkSharedSnapshot() {
-        boolean isDeclared = options.isolation() == Isolation.REPEATABLE_READ;
-        if (!dialect.takesSnapshotLate() || isDeclared || actualIsolation() != Isolation.REPEATABLE_READ) {
-            return;
-        }
+    /** Returns whether the branch runs at READ COMMITTED for auto-commit statements, in place of REPEATABLE READ. */
+    public boolean runsReadCommitted() {
+        return runsReadCommitted;
+    }
 
+    /** Returns whether the first nonlocking read establishes the snapshot for the whole branch. */
+    public boolean keepsFirstSnapshot() {
+        return dialect.takesSnapshotLate() && actualIsolation() == Isolation.REPEATABLE_READ;
+    }
+
+    /** Returns the level of the route or of the transaction function, or DEFAULT. */
+    public Isolation declaredIsolation() {
+        return options.isolation();
+    }
+
+    /** Fails the run because of a problem that a declared isolation level resolves, and returns the exception. */
+    public ConcordatException requireDeclaredLevel(String problem) {
         // Name the option that applies to this request. An application can be both a service and a caller, and the
         // isolation level set on its routes does not apply to the transactions that it begins.
         boolean isService = run.role == RunState.Role.SERVICE;
@@ -507,9 +519,8 @@ public final class Branch {
         String inSpring = isService
                 ? "concordat.service.isolation=read-committed"
                 : "@ConcordatTransaction(isolation = Isolation.READ_COMMITTED)";
-        throw run.refuse("at REPEATABLE READ, this local transaction would use the snapshot of an earlier read, and"
-                + " miss what was committed since. Set the isolation option of " + owner + " to READ COMMITTED, or to"
-                + " REPEATABLE READ to share that snapshot (in Spring, " + inSpring + ")");
+        return run.refuse(problem + ". Check the code as docs/guides/mysql.md describes, and then set the isolation"
+                + " option of " + owner + " to READ COMMITTED or REPEATABLE READ (in Spring, " + inSpring + ")");
     }
 
     /** Returns whether the branch's isolation level prevents lost updates. */
@@ -582,6 +593,7 @@ public final class Branch {
             successor.initialAutoCommit = initialAutoCommit;
             successor.isolation = isolation;
             successor.connectionIsolation = connectionIsolation;
+            successor.runsReadCommitted = runsReadCommitted;
             successor.writeStatements.set(writeStatements());
             successor.mayHaveQueried = mayHaveQueried;
             successor.independent = independent;

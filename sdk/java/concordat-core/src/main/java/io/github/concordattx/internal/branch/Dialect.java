@@ -168,6 +168,15 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
         return false;
     }
 
+    Isolation sessionLevel() throws SQLException {
+        return IsolationLevels.fromJdbc(connection.getTransactionIsolation());
+    }
+
+    /** Returns whether a branch that begins with an auto-commit statement runs at READ COMMITTED instead. */
+    boolean mayLowerLevel(Isolation sessionLevel) throws SQLException {
+        return false;
+    }
+
     final boolean preventsLostUpdates(Isolation level) throws SQLException {
         if (level == Isolation.REPEATABLE_READ && product == Product.MYSQL) {
             return run(Mysql.SNAPSHOT_ISOLATION).contains("ON");

@@ -87,6 +87,23 @@ final class Mysql extends Dialect {
         return true;
     }
 
+    /** Asks the server for the session's isolation level. A driver's own record of it can be out of date. */
+    @Override
+    Isolation sessionLevel() throws SQLException {
+        String level = run("SELECT /*M! @@tx_isolation */ /*!80000 @@transaction_isolation */ LIMIT 1")
+                .get(0);
+        return Isolation.valueOf(level.replace('-', '_'));
+    }
+
+    /**
+     * Auto-commit statements expect a snapshot each, which one transaction provides only at READ COMMITTED. A level that
+     * prevents lost updates is kept, because the application may rely on that.
+     */
+    @Override
+    boolean mayLowerLevel(Isolation sessionLevel) throws SQLException {
+        return sessionLevel == Isolation.REPEATABLE_READ && !(isMariadb() && preventsLostUpdates(sessionLevel));
+    }
+
     /** Returns the XA transaction id as SQL: the run as its global part, followed by the branch qualifier. */
     private String xid() {
         return "'" + receipt.id() + ":" + receipt.run() + "','" + receipt.qualifier() + "'";

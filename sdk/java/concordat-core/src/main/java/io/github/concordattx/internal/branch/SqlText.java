@@ -10,13 +10,15 @@ import java.util.Set;
  *
  * @param localSettings the settings changed for the current transaction. The names are safe to embed in an SQL literal
  * @param sessionSettings the settings changed for the session. These names are also safe to embed
+ * @param accesses how the statements reach rows in MariaDB or MySQL, in order
  */
 public record SqlText(
         Set<Trait> traits,
         Set<Form> forms,
         Set<String> localSettings,
         Set<String> sessionSettings,
-        List<SavepointCommand> savepoints) {
+        List<SavepointCommand> savepoints,
+        List<Access> accesses) {
     /** A placeholder for a setting whose name or scope cannot be determined from the SQL. */
     public static final String UNKNOWN = "?";
     /** A pseudo-setting that represents the session's default database in MariaDB and MySQL. */
@@ -50,6 +52,20 @@ public record SqlText(
         READS_DIAGNOSTICS
     }
 
+    /** The ways in which a statement of MariaDB or MySQL reaches rows. */
+    public enum Access {
+        /** May read from the snapshot. */
+        READ,
+        /** Locks the rows that it reads, and at REPEATABLE READ the gaps between them. */
+        LOCK,
+        /** Adds given rows. */
+        INSERT,
+        /** Updates or deletes matching rows of one table, and locks as {@link #LOCK} does. */
+        SEARCH,
+        /** Writes with a subquery or a join, whose rows only REPEATABLE READ is sure to lock. */
+        JOIN
+    }
+
     /** A savepoint statement. The verb is "savepoint", "release" or "rollback", and the name is a quoted identifier. */
     public record SavepointCommand(String verb, String name) {}
 
@@ -81,11 +97,11 @@ public record SqlText(
 
     /** Returns an instance with the given traits, for a JDBC method that uses the database but takes no SQL. */
     public static SqlText of(Trait... traits) {
-        return new SqlText(Set.of(traits), Set.of(), Set.of(), Set.of(), List.of());
+        return new SqlText(Set.of(traits), Set.of(), Set.of(), Set.of(), List.of(), List.of());
     }
 
     public static SqlText ofSessionSetting(String name) {
-        return new SqlText(Set.of(Trait.SESSION), Set.of(), Set.of(), Set.of(name), List.of());
+        return new SqlText(Set.of(Trait.SESSION), Set.of(), Set.of(), Set.of(name), List.of(), List.of());
     }
 
     public boolean has(Form form) {
@@ -102,6 +118,11 @@ public record SqlText(
      */
     public boolean isPlainRead() {
         return has(Form.PLAIN) && !has(Form.NOT_PLAIN) && traits.isEmpty();
+    }
+
+    /** Returns whether the SQL accesses rows, and in auto-commit mode behaves at READ COMMITTED as at REPEATABLE READ. */
+    boolean suitsReadCommitted() {
+        return !accesses.isEmpty() && !accesses.contains(Access.JOIN);
     }
 
     /** Returns whether the SQL takes or releases a PostgreSQL session-level advisory lock. */

@@ -7,6 +7,7 @@ import io.github.concordattx.internal.branch.BranchOptions;
 import io.github.concordattx.internal.branch.OnePhase;
 import io.github.concordattx.internal.branch.Pool;
 import io.github.concordattx.internal.branch.Prepare;
+import io.github.concordattx.internal.branch.SqlText;
 import io.github.concordattx.internal.support.Log;
 import io.github.concordattx.internal.wire.Receipt;
 import io.github.concordattx.internal.wire.RunState;
@@ -174,7 +175,7 @@ public final class LocalBranch {
                 overlap.endOpenTransactions(early);
                 settings.verify(lender); // The lender gets the connection back, and expects its own settings.
                 if (watched && !branch.hasBegun()) {
-                    branch.begin(Isolation.DEFAULT, true);
+                    branch.begin(Isolation.DEFAULT, true, SqlText.of());
                 }
             }
         });

@@ -145,7 +145,7 @@ final class Overlap {
 
         // Fail the run if the statement would inherit another transaction's setting or stale snapshot.
         sharedState.checkSettings(transaction);
-        sharedState.checkSnapshot(transaction, text);
+        sharedState.checkSnapshot(session, transaction, text);
         sharedReads.beforeStatement(text, transaction.kind != SavepointTransaction.Kind.STATEMENT);
         transaction.hasRead |= !text.onlyChangesSettings() && text.savepoints().isEmpty();
 

@@ -7,9 +7,11 @@ import io.github.concordattx.internal.branch.SqlText;
 import java.sql.SQLException;
 import java.sql.Savepoint;
 import java.util.ArrayList;
+import java.util.EnumSet;
 import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
+import java.util.Set;
 
 /**
  * Emulates one local transaction, or one auto-commit statement, with savepoints in a branch. A rollback returns to the
@@ -55,6 +57,9 @@ final class SavepointTransaction {
     final List<Mark> marks = new ArrayList<>();
     /** The names that the application passed to setSavepoint. The database sees generated names instead. */
     private final Map<Mark, String> givenNames = new HashMap<>();
+
+    /** How the transaction has reached rows; see {@link Snapshot}. */
+    final Set<SqlText.Access> accesses = EnumSet.noneOf(SqlText.Access.class);
 
     /** The thread that executed the latest statement, or null before the first statement. */
     Thread thread;

@@ -233,7 +233,7 @@ public final class Session {
                     + " begun. Set the isolation option of the route or of the transaction");
         }
 
-        branch.begin(handle.isolation, handle.autoCommit());
+        branch.begin(handle.isolation, handle.autoCommit(), text);
         if (text.has(Trait.SESSION_LOCK)) {
             throw run.refuse("this session lock would be released before the global commit, and so would protect"
                     + " nothing. Use a row lock (SELECT ... FOR UPDATE). In PostgreSQL, you can also send the lock and"

@@ -18,8 +18,7 @@ import io.github.concordattx.internal.branch.SqlText;
 final class SharedState {
     private final Branch branch;
 
-    /** The transaction that may have established the branch's snapshot, or null. */
-    private SavepointTransaction snapshotOwner;
+    private Snapshot snapshot = new Snapshot();
     /** The application's open JDBC connection that has taken a session-level lock, or null. */
     private Session lockOwner;
     /** The transaction that executed a SET LOCAL that cannot be reverted, or null. */
@@ -29,31 +28,13 @@ final class SharedState {
         this.branch = branch;
     }
 
-    /** Inherits the earlier call's snapshot owner, because all calls in a hold share one snapshot. */
+    /** Inherits the earlier call's snapshot, which all calls in a hold share. */
     void continueAfter(SharedState earlierCall) {
-        snapshotOwner = earlierCall.snapshotOwner;
+        snapshot = earlierCall.snapshot;
     }
 
-    /**
-     * Checks that a local transaction does not unknowingly use an earlier transaction's snapshot.
-     *
-     * <p>In MariaDB and MySQL at REPEATABLE READ, the first nonlocking read establishes the snapshot for the whole
-     * branch. A later local transaction expects a fresh snapshot, but would miss everything committed since that read.
-     * {@link Branch#checkSharedSnapshot} decides whether this applies to the branch's database and isolation level.
-     */
-    void checkSnapshot(SavepointTransaction transaction, SqlText text) {
-        boolean writes = text.has(SqlText.Trait.WRITE);
-        if (!writes && !text.has(SqlText.Form.QUERY)) {
-            return;
-        }
-
-        if (snapshotOwner == null) {
-            // Row changes and locking reads do not establish a snapshot. Other queries and procedure calls may.
-            boolean onlyLocks = text.onlyChangesRows() || (text.has(SqlText.Form.QUERY) && writes);
-            snapshotOwner = onlyLocks ? null : transaction;
-        } else if (transaction.kind != SavepointTransaction.Kind.STATEMENT && !transaction.equals(snapshotOwner)) {
-            branch.checkSharedSnapshot();
-        }
+    void checkSnapshot(Session session, SavepointTransaction transaction, SqlText text) {
+        snapshot.check(branch, transaction, session.handle.isolation, text);
     }
 
     /**

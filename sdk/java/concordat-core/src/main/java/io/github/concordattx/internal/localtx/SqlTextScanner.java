@@ -42,6 +42,7 @@ public final class SqlTextScanner {
 
     private final Set<String> sessionSettings = new LinkedHashSet<>();
     private final List<SavepointCommand> savepoints = new ArrayList<>();
+    private final List<SqlText.Access> accesses = new ArrayList<>();
 
     private final boolean mysql;
     /** The statement that is being examined. */
@@ -76,6 +77,9 @@ public final class SqlTextScanner {
     private SqlText examine(String sql, Map<Integer, String> parameters) {
         for (List<Token> statement : split(SqlTokens.of(sql, mysql, parameters))) {
             tokens = statement;
+            if (mysql) {
+                accesses.addAll(Accesses.of(statement));
+            }
             examineForm();
             examineWords();
             examineCommand();
@@ -94,7 +98,7 @@ public final class SqlTextScanner {
         // the application releases it, so that the lock remains held. The library cannot do this if one string both
         // locks and unlocks. Mark such SQL as SESSION_LOCK, so that it is rejected.
         addIf(Trait.SESSION_LOCK, traits.contains(Trait.ADVISORY_LOCK) && traits.contains(Trait.ADVISORY_UNLOCK));
-        return new SqlText(traits, forms, localSettings, sessionSettings, savepoints);
+        return new SqlText(traits, forms, localSettings, sessionSettings, savepoints, accesses);
     }
 
     /** Splits at semicolons, except those in the body of BEGIN [NOT] ATOMIC. */

@@ -62,7 +62,7 @@ class BranchLifeTest {
     void aFailedBeginIsFollowedOnlyByARollback() throws SQLException {
         Branch branch = newBranch("missing");
         branch.connect(60_000, null);
-        branch.begin(Isolation.DEFAULT, true);
+        branch.begin(Isolation.DEFAULT, true, SqlText.of());
         assertThatThrownBy(() -> branch.dialect().beforeStatement(SqlText.of(), false))
                 .hasMessage("no such table");
 

@@ -56,6 +56,19 @@ class SqlTextTest {
     }
 
     @Test
+    void findsTheAccessesOfTheSharedCases() throws IOException {
+        assertThat(Fixtures.shared("accesses.json").at("/cases").elements())
+                .isNotEmpty()
+                .allSatisfy(c -> {
+                    String sql = c.at("/sql").text();
+                    assertThat(SqlTextScanner.scan(sql, Syntax.MYSQL, Map.of()).accesses())
+                            .as(sql)
+                            .map(access -> access.name().toLowerCase(Locale.ROOT))
+                            .isEqualTo(Fixtures.strings(c.at("/accesses")));
+                });
+    }
+
+    @Test
     void parametersNameASettingButCannotInjectSql() {
         String sql = "SELECT '?', tags ?? 'a', set_config(?, ?, ?)";
         assertThat(SqlTextScanner.scan(sql, Syntax.POSTGRES, Map.of(1, "App.Tenant", 3, "true"))
