@@ -160,6 +160,24 @@ var conflictCases = []Case{
 			x.Is(107)
 		}
 	}},
+	{Name: "L5/an application that resets its lock timeout returns to the run's", Layer: DatabaseRule, Run: func(c *C) {
+		busy := c.Row("a")
+		_, release := busy.Hold()
+		defer release()
+
+		own, resets := "SET innodb_lock_wait_timeout = 40", []string{"SET innodb_lock_wait_timeout = DEFAULT"}
+		if c.Engine.IsPostgres() {
+			own, resets = "SET LOCAL lock_timeout = '40s'", []string{"SET LOCAL lock_timeout = '0'", "SET LOCAL lock_timeout TO DEFAULT", "RESET lock_timeout"}
+		}
+		for _, reset := range resets {
+			c.NewRun().With(Timeout, 2*time.Second).Call(Begin("a", Exec("a", own), lockTimeout(c, "a"), Exec("a", reset), lockTimeout(c, "a")), Fail(500)).Yields("40000", Any, "2000")
+			c.NewRun().With(Timeout, briefest).Call(Try(Begin("a", Exec("a", own), Exec("a", reset), busy.Add(1)))).Answers(409, lockTimedOut)
+		}
+
+		// The limit also applies to the local transactions that follow.
+		reset := Exec("a", c.Dialect("SET lock_timeout = 0", "SET innodb_lock_wait_timeout = DEFAULT"))
+		c.NewRun().With(Timeout, 2*time.Second).Call(onConnection("a", reset, lockTimeout(c, "a")), Fail(500)).Yields("2000")
+	}},
 	{Name: "L5/a statement that limits its own wait still has other conflicts", Once: true, On: onPostgres, Run: func(c *C) {
 		x := c.Row("a")
 		overwrite := c.InRun(1, c.Then(func() { c.A.Do(c, x.Update(1)) }))

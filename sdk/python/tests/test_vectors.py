@@ -146,6 +146,12 @@ def test_accesses(case: dict[str, Any]) -> None:
     assert analyze(case["sql"], MYSQL).accesses == case["accesses"]
 
 
+@pytest.mark.parametrize("sql", ["SET LOCAL lock_timeout = %s", "SELECT set_config('lock_timeout', %s, true)"])
+@pytest.mark.parametrize(("value", "trait"), [(0, "default-wait"), ("0", "default-wait"), ("3s", "own-wait")])
+def test_a_parameter_gives_the_lock_timeout(sql: str, value: object, trait: str) -> None:
+    assert analyze(sql, POSTGRES, [value]).traits == {trait}
+
+
 def test_the_words_of_plain_reads() -> None:
     assert set(PLAIN_READS["words"]) == PLAIN_WORDS
 

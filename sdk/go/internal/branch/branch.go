@@ -157,6 +157,9 @@ func (b *Branch) Ask(query string, args ...any) (string, error) {
 	return first(b.Conn.Query(b.scope.Ctx, query, args...))
 }
 
+// LimitLockWaits applies the run's lock timeout again, unless the session's is shorter.
+func (b *Branch) LimitLockWaits() error { return b.Send(b.protocol.limitLockWaits()...) }
+
 // RestoreVariables returns the SQL that resets a held branch's user variables between calls. Only MariaDB and MySQL
 // need it, because their variables survive a rollback.
 func (b *Branch) RestoreVariables() []string { return b.protocol.restoreVariables() }

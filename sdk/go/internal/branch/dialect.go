@@ -122,6 +122,8 @@ type protocol interface {
 	endRead(ctx context.Context, closing []string) error
 	// rollback ends a running branch, even if its begin or prepare failed.
 	rollback(ctx context.Context) error
+	// limitLockWaits returns the SQL that lowers the session's lock timeout to the run's, as begin does.
+	limitLockWaits() []string
 	// settle commits or rolls back a prepared branch.
 	settle(ctx context.Context, commit bool) error
 	// outcome looks up what became of a prepared branch. It returns "prepared", "committed", "absent" (rolled back),

@@ -231,6 +231,10 @@ func (p postgresProtocol) protectedReads(ctx context.Context, level string) (str
 	return first(p.b.Conn.Query(ctx, "SELECT concordat.protected_reads("+level+")"))
 }
 
+func (p postgresProtocol) limitLockWaits() []string {
+	return []string{"SELECT concordat.shorten_timeout('lock_timeout', " + wire.Millis(p.b.scope.LockTimeout) + ")"}
+}
+
 func (p postgresProtocol) restoreVariables() []string { return nil }
 
 // beforeRead does nothing, because PostgreSQL can report directly whether anything has been written since a savepoint.

@@ -353,6 +353,10 @@ func (b *Branch) CompleteStatement() {
 
 		// In an aborted transaction, the only savepoint command that can succeed is ROLLBACK TO, which recovers it.
 		tx.aborted = tx.aborted && len(s.traits.Savepoints) == 0
+		if s.traits.DefaultWait {
+			b.ownWait = false
+			_ = b.LimitLockWaits() // an error is recorded in b.Lost
+		}
 		tx.keepSettings(s.traits.SessionSettings)
 	}
 

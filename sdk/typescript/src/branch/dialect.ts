@@ -110,6 +110,8 @@ export interface Protocol {
    * returns the batch to send instead.
    */
   beginAgain?(error: unknown, statements: string[]): string[] | undefined;
+  /** Queues the SQL that applies the run's lock timeout again, unless the session's is shorter. */
+  limitLockWaits?(): void;
   /** Called before each statement that does not look like a write. */
   beforeRead?(): Promise<void>;
   /** Called right before each statement, to make the application's session locks last until the global commit. */

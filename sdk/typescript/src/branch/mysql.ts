@@ -144,6 +144,15 @@ class MysqlProtocol implements Protocol {
     await this.branch.step(this.#call("end_call()"));
   }
 
+  limitLockWaits(): void {
+    const { branch } = this;
+    const seconds = Math.max(Math.floor(branch.scope.lockTimeout / 1000), mariadbPools.has(branch.pool) ? 0 : 1);
+    branch.defer(
+      `SET SESSION innodb_lock_wait_timeout = CAST(LEAST(@@innodb_lock_wait_timeout, ${seconds}) AS UNSIGNED),` +
+        ` lock_wait_timeout = CAST(LEAST(@@lock_wait_timeout, ${seconds}) AS UNSIGNED)`,
+    );
+  }
+
   async callHasWritten(): Promise<boolean> {
     const before = this.#callCounters.get(this.branch.scope);
     return before !== undefined && (await this.branch.hasWrittenSince(before));

@@ -163,6 +163,10 @@ class PostgresProtocol implements Protocol {
     this.#sessionLocks = nextChangesLocks ? "changed" : "kept";
   }
 
+  limitLockWaits(): void {
+    this.branch.defer(`SELECT concordat.shorten_timeout('lock_timeout', ${millis(this.branch.scope.lockTimeout)})`);
+  }
+
   callHasWritten(): Promise<boolean> {
     return this.savepoints.callHasWritten();
   }

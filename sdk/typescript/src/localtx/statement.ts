@@ -72,6 +72,10 @@ export class Statements {
     try {
       const result = await branch.send(query);
       branch.modifiedRows ||= statement.modifiesRows;
+      if (traits.has("default-wait")) {
+        branch.ownLockTimeout = false;
+        branch.protocol.limitLockWaits?.();
+      }
       branch.scope.failures.invalidSql = undefined;
       return result;
     } catch (cause) {

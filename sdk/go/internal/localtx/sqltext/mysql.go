@@ -47,9 +47,13 @@ func (mysql) command(a *analysis, ts tokens) {
 // clause looks for constructs at token i that can appear in the middle of a statement.
 func (mysql) clause(a *analysis, ts tokens, i int) {
 	switch before, t, after := ts.at(i-1), ts[i], ts.at(i+1); {
-	case t.is("wait") && before.is("update", "mode"), t.is("innodb_lock_wait_timeout", "lock_wait_timeout") && ts[0].is("set") && after.is("=", ":"):
-		// The application sets its own lock timeout, as in FOR UPDATE WAIT 5 or SET innodb_lock_wait_timeout = 5.
+	case t.is("wait") && before.is("update", "mode"): // as in FOR UPDATE WAIT 5
 		a.OwnWait = true
+	case t.is("innodb_lock_wait_timeout", "lock_wait_timeout") && ts[0].is("set") && after.is("=", ":"):
+		value := ts.from(i + 1)
+		value.cut(":")
+		isDefault := value.cut("=", "default") || value.cut("=", "@", "@", "global")
+		a.lockTimeout(isDefault && !ts.at(1).is("statement"))
 	case t.is(":") && after.is("="), t.is("into") && after.is("@"):
 		// A user variable is assigned, as in @total := 1 or SELECT 1 INTO @total, and outlives the statement.
 		a.Session = true

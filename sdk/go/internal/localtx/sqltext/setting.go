@@ -3,6 +3,7 @@ package sqltext
 import (
 	"fmt"
 	"reflect"
+	"regexp"
 	"strconv"
 	"strings"
 )
@@ -51,6 +52,23 @@ func (a *analysis) set(ts tokens) {
 		return
 	}
 	a.setting(name, local)
+
+	if name == "lock_timeout" {
+		value := "default" // as RESET means
+		if ts.at(1).is("=", "to") {
+			value = ts.from(2).text()
+		}
+		a.lockTimeout(noLimit.MatchString(value))
+	}
+}
+
+// noLimit matches the values with which an application gives up its own lock_timeout in PostgreSQL.
+var noLimit = regexp.MustCompile(`^\s*(default|[0.]+\s*[a-z]*)\s*$`)
+
+// lockTimeout records a change of the session's lock timeout, to its default or to a limit of the application.
+func (a *analysis) lockTimeout(isDefault bool) {
+	a.DefaultWait = isDefault
+	a.OwnWait = a.OwnWait || !isDefault
 }
 
 // isolation records the isolation level that a SET statement specifies, either with ISOLATION LEVEL or by assigning to
@@ -74,6 +92,9 @@ func (a *analysis) setConfig(arguments []tokens) {
 		name = a.constant(arguments[0])
 		isLocal = a.constant(arguments[2])
 	}
+	if name == "lock_timeout" {
+		a.lockTimeout(noLimit.MatchString(a.constant(arguments[1])))
+	}
 
 	switch isLocal {
 	case "true", "t", "on", "yes", "y", "1":
@@ -90,7 +111,6 @@ func (a *analysis) setConfig(arguments []tokens) {
 // empty if the SQL does not reveal it.
 func (a *analysis) setting(name string, local bool) {
 	a.Session = a.Session || !local
-	a.OwnWait = a.OwnWait || name == "lock_timeout" // the application sets its own lock timeout
 
 	switch {
 	case !validSetting(name):

@@ -30,6 +30,7 @@ type Traits struct {
 	ContainsDML bool // contains INSERT, UPDATE, DELETE or MERGE anywhere, as in a WITH clause
 	Session     bool // changes the state of the session
 	OwnWait     bool // sets its own lock timeout, as with NOWAIT
+	DefaultWait bool // its last change of the lock timeout removes the application's limit, as RESET does
 
 	AdvisoryLock, AdvisoryUnlock bool // takes or releases a PostgreSQL session-level advisory lock
 

@@ -22,7 +22,7 @@ func (t Traits) words() (words []string) {
 	}
 
 	for word, has := range map[string]bool{
-		"write": t.Write, "session": t.Session, "own-wait": t.OwnWait, "advisory-lock": t.AdvisoryLock, "advisory-unlock": t.AdvisoryUnlock,
+		"write": t.Write, "session": t.Session, "own-wait": t.OwnWait, "default-wait": t.DefaultWait, "advisory-lock": t.AdvisoryLock, "advisory-unlock": t.AdvisoryUnlock,
 		"reads-id": t.ReadsID, "reads-sequence": t.ReadsSequence, "generates-id": t.GeneratesID, "reads-diagnostics": t.ReadsDiagnostics,
 	} {
 		if has {

@@ -53,6 +53,17 @@ func (ts tokens) at(i int) token {
 
 func (ts tokens) from(i int) tokens { return ts[min(i, len(ts)):] }
 
+// text concatenates the tokens before the first semicolon.
+func (ts tokens) text() (text string) {
+	for _, t := range ts {
+		if t.is(";") {
+			break
+		}
+		text += t.text
+	}
+	return text
+}
+
 // cut removes the given keywords from the start of ts if they all match, and reports whether they did.
 func (ts *tokens) cut(keywords ...string) bool {
 	for i, keyword := range keywords {

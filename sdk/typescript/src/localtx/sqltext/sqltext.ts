@@ -20,6 +20,7 @@ import { argumentsAt, keyword, outline, splitCommands, type Token, tokenize } fr
  * - `write`: may write or lock rows.
  * - `session`: changes the session's state, as SET does.
  * - `own-wait`: sets its own limit on lock waits, as NOWAIT does.
+ * - `default-wait`: its last change of the lock timeout removes the application's limit, as RESET does.
  * - `reads-id`: reads LAST_INSERT_ID() in MariaDB and MySQL.
  * - `reads-sequence`: reads the session's last value of a sequence, as currval does.
  * - `generates-id`: calls a function that changes either, such as nextval. A write may change them too.
@@ -35,6 +36,7 @@ export type Trait =
   | "write"
   | "session"
   | "own-wait"
+  | "default-wait"
   | "reads-id"
   | "reads-sequence"
   | "generates-id"
@@ -54,6 +56,9 @@ const SAVEPOINT = /^(savepoint|release|rollback( \w+)? to) /;
 const READ = /^(\( )*(select|with|show|values|table|savepoint|release|rollback)\b/;
 const WRITING_CLAUSE = / (insert|update|delete|merge into|for share|for key share|in share mode|into(?! @))( |$)/;
 const SETTING = /^(set(?! (constraints|statement) )|reset|use) /;
+const SETS_MYSQL_WAIT = / (?:innodb_)?lock_wait_timeout :?=( default\b| @ @ global )?/g;
+/** The values with which an application gives up its own lock_timeout in PostgreSQL. */
+const NO_LIMIT = /^\s*(default|[0.]+\s*[a-z]*)\s*$/;
 const READS_ID = /\s(last_insert_id\b(?! \( [^)])|@ identity\b)/;
 const READS_SEQUENCE = /\s((currval|lastval) \(|previous value for )/;
 const GENERATES_ID = /\s((nextval|setval|last_insert_id) \( [^)]|next value for )/;
@@ -161,7 +166,10 @@ export class Statement {
     this.accesses.push(...findAccesses(tokens, words));
     if (/^lock tables? |\bget_lock \(/.test(words)) this.traits.add("session-lock");
     if (SETTING.test(words) || /@ \S+ :=| into @/.test(words)) this.traits.add("session");
-    if (/^set .*lock_wait_timeout\b/.test(words)) this.traits.add("own-wait");
+    if (!words.startsWith("set ")) return;
+    for (const [, toDefault] of words.matchAll(SETS_MYSQL_WAIT)) {
+      this.#changeLockTimeout(toDefault !== undefined && !words.startsWith("set statement "));
+    }
   }
 
   /** Scans one command, including the body of a DO block. */
@@ -198,6 +206,11 @@ export class Statement {
     const scope = /^set (local|session(?! authorization)) (?!\.)/.exec(start)?.[1];
     const name = settingName(tokens.slice(scope ? 2 : 1));
     for (const each of name === "characteristics" ? CHARACTERISTICS : [name]) this.#addSetting(each, scope === "local");
+
+    if (name === "lock_timeout") {
+      const value = tokens.slice(scope ? 4 : 3).map((token) => token.text);
+      this.#changeLockTimeout(start.startsWith("reset ") || NO_LIMIT.test(value.join("")));
+    }
   }
 
   /** Scans a call to the function `name`, whose opening parenthesis is at index `open`. */
@@ -210,7 +223,8 @@ export class Statement {
 
     // The call is set_config(name, value, is_local). If the value of is_local is unknown, treat the change as both
     // transaction-local and session-level.
-    const [setting = "", , isLocal = ""] = argumentsAt(tokens, open).map((argument) => this.#constant(argument));
+    const [setting = "", value = "", isLocal = ""] = argumentsAt(tokens, open).map((each) => this.#constant(each));
+    if (setting === "lock_timeout") this.#changeLockTimeout(NO_LIMIT.test(value));
     if (/^(t|true|on|y|yes|1)$/.test(isLocal)) {
       this.#addSetting(setting, true);
     } else if (/^(f|false|off|n|no|0)$/.test(isLocal)) {
@@ -235,7 +249,12 @@ export class Statement {
     (isLocal ? this.localSettings : this.sessionSettings).push(safeName);
 
     if (!isLocal) this.traits.add("session");
-    if (name === "lock_timeout") this.traits.add("own-wait");
+  }
+
+  /** Records a change of the session's lock timeout, to its default or to a limit of the application. */
+  #changeLockTimeout(isDefault: boolean): void {
+    this.traits.delete("default-wait");
+    this.traits.add(isDefault ? "default-wait" : "own-wait");
   }
 }
 

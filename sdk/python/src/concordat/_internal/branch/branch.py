@@ -459,6 +459,9 @@ class Branch(ABC):
             with self.state.mutex:
                 self._interrupt = None
         self._limits_own_waits |= "own-wait" in statement.traits and statement.changes_settings
+        if "default-wait" in statement.traits:
+            self._limits_own_waits = False
+            self._limit_lock_waits()
         self._changed_rows |= statement.is_dml
         if not statement.savepoint:  # an ORM rolls back to its savepoint after an error
             self.state.invalid_sql = None
@@ -605,6 +608,10 @@ class Branch(ABC):
         return True
 
     def _before_statement(self, statement: Statement) -> None:
+        return None
+
+    def _limit_lock_waits(self) -> None:
+        """Apply the run's lock timeout again, unless the session's is shorter."""
         return None
 
     def _end_call(self, wrote: bool) -> None:

@@ -123,6 +123,9 @@ class PostgresBranch(Branch):
     def _before_statement(self, statement: Statement) -> None:
         self._uses_session_locks |= statement.names_session_lock
 
+    def _limit_lock_waits(self) -> None:
+        self.defer(f"SELECT concordat.shorten_timeout('lock_timeout', {self.state.header.lock_timeout_ms})")
+
     def keep_locks(self, statement: Statement) -> None:
         """Call the keep_locks routine before and after each statement that acquires or releases a session lock."""
         try:

@@ -19,6 +19,7 @@ from typing import Final, Literal
 # - write: may write or lock rows.
 # - session: changes the session's state, as SET does.
 # - own-wait: sets its own limit on lock waits, as NOWAIT does.
+# - default-wait: its last change of the lock timeout removes the application's limit, as RESET does.
 # - reads-id: reads LAST_INSERT_ID() in MariaDB and MySQL.
 # - reads-sequence: reads the session's last value of a sequence, as currval does.
 # - generates-id: calls a function that changes either, such as nextval. A write may change them too.
@@ -33,6 +34,7 @@ Trait = Literal[
     "write",
     "session",
     "own-wait",
+    "default-wait",
     "reads-id",
     "reads-sequence",
     "generates-id",

@@ -35,6 +35,8 @@ _CERTAIN_WRITE = re.compile(
     r"|with .*[()] (insert into|update|delete from|merge into) |copy [^(].* from "
 )
 _OWN_WAIT = re.compile(r" (nowait|wait [0-9]+) ")
+_SETS_MYSQL_WAIT = re.compile(r" (?:innodb_)?lock_wait_timeout :?= (default |@ @ global )?")
+_NO_LIMIT = re.compile(r"\s*(default|[0.]+\s*[a-z]*)\s*")  # the values that give up the application's lock_timeout
 _READS_ID = re.compile(r" (last_insert_id(?! \( [^)])|@ identity) ")
 _READS_SEQUENCE = re.compile(r" ((currval|lastval) \(|previous value for) ")
 _GENERATES_ID = re.compile(r" ((nextval|setval|last_insert_id) \( [^)]|next value for )")
@@ -75,8 +77,9 @@ def analyze(sql: str, dialect: Dialect, parameters: object = None) -> Statement:
     postgres = dialect.has_postgres_syntax
     statement = _cached(sql, postgres) if len(sql) <= _LONGEST_CACHED_TEXT else _analyze(sql, postgres)
 
-    # In set_config(%s, %s, true), the setting's name is a parameter. Scan again with the values filled in.
-    if parameters and UNKNOWN in statement.local + statement.session:
+    # In set_config(%s, %s, true), the setting's name is a parameter, and the value of lock_timeout may be one too. Scan
+    # again with the values filled in.
+    if parameters and not {UNKNOWN, "lock_timeout"}.isdisjoint(statement.local + statement.session):
         return _analyze(sql, postgres, parameters)
     return statement
 
@@ -182,8 +185,9 @@ def _read_mysql(result: Statement, tokens: list[Token], outline: str) -> None:
         result.traits.add("control")
     if outline.startswith("lock ") or any(name == "get_lock" for name, _ in _calls(tokens)):
         result.traits.add("session-lock")
-    if outline.startswith("set ") and "lock_wait_timeout " in outline:
-        result.traits.add("own-wait")
+    if outline.startswith("set "):
+        for default in _SETS_MYSQL_WAIT.findall(outline):
+            _note_lock_timeout(result, bool(default) and not outline.startswith("set statement "))
 
     # MariaDB's SET STATEMENT ... FOR is not an ordinary SET, because it runs another statement, which may write. Any
     # statement can change the session by assigning a user variable with ":=" or "INTO @".
@@ -241,6 +245,9 @@ def _read_command(result: Statement, tokens: list[Token]) -> bool:
     _note_setting(
         result, _SETTING_PHRASES.get(" ".join(words[:2])) or _SETTING_PHRASES.get(name, name), scope == "local"
     )
+    if name == "lock_timeout":
+        value = "default" if verb == "reset" else "".join(words[2:]).partition(";")[0]
+        _note_lock_timeout(result, bool(_NO_LIMIT.fullmatch(value)))
     return True
 
 
@@ -263,6 +270,8 @@ def _read_calls(result: Statement, tokens: list[Token]) -> None:
 def _read_set_config(result: Statement, arguments: list[list[Token]]) -> None:
     """Record a call to set_config(name, value, is_local). If its scope is not a constant, assume both scopes."""
     name, is_local = _constant(arguments[0]), _constant(arguments[-1])
+    if name == "lock_timeout" and len(arguments) == 3:
+        _note_lock_timeout(result, bool(_NO_LIMIT.fullmatch(_constant(arguments[1]))))
     if is_local in ("true", "t", "on", "yes", "y", "1"):
         _note_setting(result, name, local=True)
     elif is_local in ("false", "f", "off", "no", "n", "0"):
@@ -281,8 +290,12 @@ def _note_setting(result: Statement, name: str, local: bool) -> None:
         names.append(name)
     if not local:
         result.traits.add("session")
-    if name == "lock_timeout":
-        result.traits.add("own-wait")
+
+
+def _note_lock_timeout(result: Statement, is_default: bool) -> None:
+    """Record a change of the session's lock timeout, to its default or to a limit of the application."""
+    result.traits.discard("default-wait")
+    result.traits.add("default-wait" if is_default else "own-wait")
 
 
 def _arguments(tokens: list[Token]) -> list[list[Token]]:
@@ -326,4 +339,4 @@ def _bind(token: Token, sql: str, parameters: Any) -> Token:
         value = parameters[key]
     except (LookupError, TypeError):  # leave it to the driver to report the missing parameter
         return token
-    return Token("literal", str(value), token.position) if type(value) in (str, bool) else token
+    return Token("literal", str(value), token.position) if type(value) in (str, bool, int) else token

@@ -320,6 +320,10 @@ public final class Branch {
                     : method.call();
             dialect.afterSuccess(text);
             ownLockTimeout |= text.has(SqlText.Trait.OWN_WAIT) && text.changesSettings();
+            if (text.has(SqlText.Trait.DEFAULT_WAIT)) {
+                ownLockTimeout = false;
+                ownRun(dialect::limitLockWaits);
+            }
             return result;
         } catch (SQLException e) {
             afterError(e);

@@ -354,6 +354,9 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
      */
     public void keepSettings(SqlText text) {}
 
+    /** Applies the run's lock timeout again, unless the session's is shorter. */
+    void limitLockWaits() throws SQLException {}
+
     /** Returns whether the branch may have written. */
     public abstract boolean hasWritten() throws SQLException;
 

@@ -87,6 +87,14 @@ final class Mysql extends Dialect {
         return true;
     }
 
+    @Override
+    void limitLockWaits() throws SQLException {
+        long seconds = Math.max(state.terms.lockTimeout() / 1000, isMariadb() ? 0 : 1);
+        run("SET SESSION innodb_lock_wait_timeout = CAST(LEAST(@@innodb_lock_wait_timeout, " + seconds
+                + ") AS UNSIGNED)," + " lock_wait_timeout = CAST(LEAST(@@lock_wait_timeout, " + seconds
+                + ") AS UNSIGNED)");
+    }
+
     /** Asks the server for the session's isolation level. A driver's own record of it can be out of date. */
     @Override
     Isolation sessionLevel() throws SQLException {

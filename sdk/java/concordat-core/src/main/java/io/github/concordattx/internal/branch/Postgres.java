@@ -440,6 +440,11 @@ final class Postgres extends Dialect {
     }
 
     @Override
+    void limitLockWaits() {
+        pending.add("SELECT concordat.shorten_timeout('lock_timeout', " + state.terms.lockTimeout() + ")");
+    }
+
+    @Override
     void afterSuccess(SqlText text) {
         changedRows |= text.has(SqlText.Form.ROW_CHANGE);
     }

@@ -42,6 +42,8 @@ public record SqlText(
         SESSION,
         /** Sets its own lock timeout, for example with NOWAIT. */
         OWN_WAIT,
+        /** Its last change of the lock timeout removes the application's limit, as RESET does. */
+        DEFAULT_WAIT,
         /** Reads LAST_INSERT_ID() in MariaDB and MySQL. */
         READS_ID,
         /** Reads the session's last value of a sequence, as currval does. */

@@ -35,6 +35,9 @@ public final class SqlTextScanner {
     private static final Pattern SESSION_UNLOCK = Pattern.compile("pg_advisory_(unlock|unlock_shared|unlock_all)");
     private static final Pattern TRANSACTION_LOCK = Pattern.compile("pg_(try_)?advisory_xact_lock(_shared)?");
 
+    /** The values with which an application gives up its own lock_timeout in PostgreSQL. */
+    private static final Pattern NO_LIMIT = Pattern.compile("\\s*(default|[0.]+\\s*[a-z]*)\\s*");
+
     private final Set<Trait> traits = EnumSet.noneOf(Trait.class);
     private final Set<Form> forms = EnumSet.noneOf(Form.class);
     /** The settings changed for the current transaction only, as with SET LOCAL. */
@@ -209,8 +212,12 @@ public final class SqlTextScanner {
                 case "share" -> addIf(Trait.WRITE, is(i - 1, "for", "key", "in"));
                 case "nowait" -> traits.add(Trait.OWN_WAIT);
                 case "wait" -> addIf(Trait.OWN_WAIT, mysql && is(i - 1, "update", "share", "mode"));
-                case "innodb_lock_wait_timeout", "lock_wait_timeout" ->
-                    addIf(Trait.OWN_WAIT, mysql && is(i + 1, "=", ":="));
+                case "innodb_lock_wait_timeout", "lock_wait_timeout" -> {
+                    if (mysql && is(i + 1, "=", ":=")) {
+                        boolean isDefault = is(i + 2, "default") || (is(i + 3, "@") && is(i + 4, "global"));
+                        changeLockTimeout(isDefault && !is(1, "statement"));
+                    }
+                }
                 case "from" -> forms.add(Form.READS_TABLES);
                 case "only" -> addIf(Form.NAMES_READ_ONLY, is(i - 1, "read"));
                 case ";" -> hasEarlierStatement = true;
@@ -271,6 +278,9 @@ public final class SqlTextScanner {
 
     /** Examines {@code set_config(name, value, is_local)}. If the scope is not a constant, both scopes are assumed. */
     private void examineSetConfig(List<String> arguments) {
+        if (arguments.size() == 3 && arguments.get(0).equals("lock_timeout")) {
+            changeLockTimeout(NO_LIMIT.matcher(arguments.get(1)).matches());
+        }
         switch (arguments.size() == 3 ? arguments.get(2) : SqlText.UNKNOWN) {
             case "true", "t", "on", "yes", "y", "1" -> addSetting(arguments.get(0), true);
             case "false", "f", "off", "no", "n", "0" -> addSetting(arguments.get(0), false);
@@ -320,7 +330,13 @@ public final class SqlTextScanner {
             }
         } else {
             boolean hasScope = is(start, "local", "session") && !is(start + 1, "authorization", ".");
-            addSetting(settingName(hasScope ? start + 1 : start), hasScope && is(start, "local"));
+            int nameIndex = hasScope ? start + 1 : start;
+            String name = settingName(nameIndex);
+            addSetting(name, hasScope && is(start, "local"));
+            if (name.equals("lock_timeout")) {
+                changeLockTimeout(is(start - 1, "reset")
+                        || NO_LIMIT.matcher(textFrom(nameIndex + 2)).matches());
+            }
         }
     }
 
@@ -364,7 +380,21 @@ public final class SqlTextScanner {
     private void addSetting(String name, boolean local) {
         (local ? localSettings : sessionSettings).add(SETTING.matcher(name).matches() ? name : SqlText.UNKNOWN);
         addIf(Trait.SESSION, !local);
-        addIf(Trait.OWN_WAIT, name.equals("lock_timeout"));
+    }
+
+    /** Records a change of the session's lock timeout, to its default or to a limit of the application. */
+    private void changeLockTimeout(boolean isDefault) {
+        traits.remove(Trait.DEFAULT_WAIT);
+        traits.add(isDefault ? Trait.DEFAULT_WAIT : Trait.OWN_WAIT);
+    }
+
+    /** Concatenates the tokens from an index to the end of the statement. */
+    private String textFrom(int index) {
+        StringBuilder text = new StringBuilder();
+        for (int i = index; i < tokens.size() && !is(i, ";"); i++) {
+            text.append(token(i).text());
+        }
+        return text.toString();
     }
 
     private void addIf(Trait trait, boolean condition) {
