@@ -88,6 +88,8 @@ export class Statement {
   readonly onlyModifiesRows: boolean;
   /** Whether this is a write other than UPDATE, DELETE or a locking read. */
   readonly mayInsert: boolean;
+  /** Whether the text starts with SELECT or WITH. */
+  readonly isQuery: boolean;
   /** Whether the text is a single SELECT that acquires locks, such as SELECT FOR UPDATE. */
   readonly isLockingRead: boolean;
   /**
@@ -114,6 +116,7 @@ export class Statement {
     this.control = commands.length === 1 ? parseControl(first) : undefined;
     // MariaDB and MySQL ignore the case of a savepoint's name even if it is quoted.
     if (syntax === "mysql" && this.control?.savepoint) this.control.savepoint = this.control.savepoint.toLowerCase();
+    this.isQuery = ["select", "with", "("].includes(keyword(first[0]));
     this.modifiesRows = modifiesRows(first);
     this.onlyModifiesRows = commands.every(modifiesRows);
 
