@@ -33,7 +33,8 @@ type Source struct {
 	ServerRoutines map[string]string
 }
 
-// MustLoad reads migrations/*.sql, in the order of their names, routines.sql and routines_SERVER.sql. It panics if that fails.
+// MustLoad reads migrations/*.sql, routines.sql or routines/*.sql, and routines_SERVER.sql. The files of a directory apply
+// in the order of their names. It panics if a file cannot be read.
 func MustLoad(files fs.FS) Source {
 	read := func(name string) string {
 		text, err := fs.ReadFile(files, name)
@@ -42,17 +43,23 @@ func MustLoad(files fs.FS) Source {
 		}
 		return string(text)
 	}
+	readAll := func(pattern string) (texts []string) {
+		names, _ := fs.Glob(files, pattern) // the patterns are valid
+		for _, name := range names {
+			texts = append(texts, read(name))
+		}
+		return texts
+	}
 
-	source := Source{Routines: read("routines.sql"), ServerRoutines: map[string]string{}}
-	names, _ := fs.Glob(files, "routines_*.sql") // the patterns are valid
+	source := Source{
+		Migrations:     readAll("migrations/*.sql"),
+		Routines:       strings.Join(append(readAll("routines.sql"), readAll("routines/*.sql")...), "\n"),
+		ServerRoutines: map[string]string{},
+	}
+	names, _ := fs.Glob(files, "routines_*.sql")
 	for _, name := range names {
 		server := strings.TrimSuffix(strings.TrimPrefix(name, "routines_"), ".sql")
 		source.ServerRoutines[server] = read(name)
-	}
-
-	names, _ = fs.Glob(files, "migrations/*.sql")
-	for _, name := range names {
-		source.Migrations = append(source.Migrations, read(name))
 	}
 	return source
 }

@@ -125,7 +125,7 @@ func TestChangesOfFrozenFilesAreFound(t *testing.T) {
 		{"participant/schema/testdata/v2/pgschema/routines.sql", "new", "not frozen yet", ""},
 		{"fsm/testdata/new.golden", "new", "not frozen yet", ""},
 		{"test/compat/testdata/1.2.3/ca/ca.pem", "new", "not frozen yet", ""},
-		{"participant/schema/pgschema/routines.sql", "living", "", ""},
+		{"participant/schema/pgschema/routines/01_begin.sql", "living", "", ""},
 		{"test/compat/testdata/rolling-upgrade.txt", "living", "", ""},
 		{"fsm/testdata/rapid/TestReplicasAgree/1.fail", "left by a failed test", "", ""},
 	} {

@@ -20,7 +20,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-//go:embed migrations routines.sql
+//go:embed migrations routines
 var files embed.FS
 
 // Current is the schema of this release.

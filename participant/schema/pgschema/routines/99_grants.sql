@@ -1,0 +1,5 @@
+-- Every role may call the routines, but check_branch and mark_branch admit only this database's applications.
+GRANT USAGE ON SCHEMA concordat TO PUBLIC;
+GRANT EXECUTE ON ALL ROUTINES IN SCHEMA concordat TO PUBLIC;
+GRANT SELECT (participant) ON concordat.owner TO PUBLIC; -- for the error message of begin_branch
+GRANT SELECT ON concordat.setting TO PUBLIC;
