@@ -75,9 +75,10 @@ concordat_DATABASE (MariaDB and MySQL). Your own tables are not touched.
 A database has one participant, named by the first agent that connects. An agent with
 another name is refused, unless you have added that name with --participant.
 
-Setup runs the checks of 'concordat database check', and prints their findings. In
-PostgreSQL, it also stores the names of the settings that your functions, views and
-policies use. Rerun it after any migration that adds such code.
+Setup runs the checks of 'concordat database check', and prints their findings. A first
+setup refuses those that can silently break atomicity, until you name them with --accept.
+In MariaDB and MySQL, the agents cannot see stored code, so rerun setup after any migration
+that changes it.
 
 Rerun the command to add another application, or to upgrade the schema before you upgrade
 agents and libraries. It never downgrades a schema, and never changes a password.`,
@@ -92,6 +93,7 @@ agents and libraries. It never downgrades a schema, and never changes a password
 	flags.StringVar(&s.passwordFile, "agent-password-file", "", "`file` with the password for a new agent's user; a missing file is created with a random password")
 	flags.StringArrayVar(&s.options.Participants, "participant", nil, "`name` of a participant to add to the database; repeatable (default: the name of the first agent that connects)")
 	flags.StringArrayVar(&s.settings, "setting", nil, "`NAME=SCOPE` of a PostgreSQL setting that functions or triggers change: transaction (as by SET LOCAL) or session (as by SET); repeatable")
+	flags.StringArrayVar(&s.options.Accept, "accept", nil, "`name` of a finding to accept for the objects that it has now, as 'concordat database check' shows it; stored in the database; repeatable")
 	flags.BoolVar(&s.printSQL, "print-sql", false, "check the database, and print the SQL for psql, mariadb or mysql instead of running it")
 	flags.BoolVar(&s.options.AllowPublished, "allow-published", false, "proceed even if a PostgreSQL publication will include Concordat's tables; first set up each subscribing database, and exclude the schema concordat in tools such as Debezium")
 	flags.StringArrayVar(&s.options.AllowUntestedMariaDB, "allow-untested-mariadb", nil, "release `series` of MariaDB, such as 12.3, to allow although it is untested and may lose writes; stored in the database; repeatable")
@@ -128,7 +130,10 @@ func (s *databaseSetup) run(ctx context.Context, admin schema.Admin) error {
 	}
 	if err := plan.Err(); err != nil {
 		if unnamed, ok := errors.AsType[*schema.UnnamedApplications](err); ok {
-			return fmt.Errorf("%w\n%s", err, s.adviceToAdmit(unnamed.Roles))
+			return fmt.Errorf("%w\n%s", err, s.adviceToRepeat("To admit all of them", "app-user", unnamed.Roles))
+		}
+		if unaccepted, ok := errors.AsType[*schema.UnacceptedFindings](err); ok {
+			return fmt.Errorf("%w\n%s", err, s.adviceToRepeat("To accept all of these findings", "accept", unaccepted.Names()))
 		}
 		return err
 	}
@@ -167,8 +172,8 @@ func (s *databaseSetup) run(ctx context.Context, admin schema.Admin) error {
 	return err
 }
 
-// adviceToAdmit returns the command that was run, with further applications.
-func (s *databaseSetup) adviceToAdmit(roles []string) string {
+// adviceToRepeat returns the command that was run, with further values of a flag.
+func (s *databaseSetup) adviceToRepeat(purpose, flag string, added []string) string {
 	words := []string{"concordat database setup"}
 	s.flags.Visit(func(f *pflag.Flag) { // only those of the command line, which has no password
 		values := []string{f.Value.String()}
@@ -179,13 +184,13 @@ func (s *databaseSetup) adviceToAdmit(roles []string) string {
 			words = append(words, "--"+f.Name+"="+shell.Quote(value))
 		}
 	})
-	for _, role := range roles {
-		words = append(words, "--app-user="+shell.Quote(role))
+	for _, value := range added {
+		words = append(words, "--"+flag+"="+shell.Quote(value))
 	}
 
-	intro := "To admit all of them, run:"
+	intro := purpose + ", run:"
 	if !slices.ContainsFunc(words, func(word string) bool { return strings.HasPrefix(word, "--admin-dsn=") }) {
-		intro = "To admit all of them, run this with the same CONCORDAT_ADMIN_DSN:"
+		intro = purpose + ", run this with the same CONCORDAT_ADMIN_DSN:"
 	}
 	return intro + "\n  " + strings.Join(words, " ")
 }

@@ -25,7 +25,7 @@ as dynamic SQL, and objects that the account may not read. Long lists of objects
 shortened, except in JSON.
 
 Exit status: 0 no findings; 5 only warnings; 6 setup would refuse the database; otherwise
-1 if a check could not run, for example for lack of a privilege.`,
+1 if a check could not run, for example for lack of a privilege. Accepted findings do not count.`,
 		Example: `  concordat database check --dsn postgres://bank_app@db.internal/bank
   concordat database check --dsn 'root@unix(/run/mysqld/mysqld.sock)/shop' -o json`,
 	}
@@ -73,6 +73,7 @@ var findingGroups = []struct {
 	{"Can silently give wrong data", []schema.Category{schema.WrongData}},
 	{"Will be refused at run time", []schema.Category{schema.Refused}},
 	{"Other warnings", []schema.Category{schema.Other}},
+	{"Accepted", []schema.Category{schema.Accepted}},
 	{"Not checked", []schema.Category{schema.NotRun, schema.NotReadable, schema.NotAnalyzed}},
 }
 
@@ -108,6 +109,10 @@ func databaseCheckOutput(report schema.Report) *output {
 
 	blockers := len(findings.In(schema.Blocker))
 	warnings := len(findings.In(schema.WrongData, schema.Refused, schema.Other))
+	if unaccepted := len(findings.Unaccepted()); unaccepted > 0 && !report.IsSetUp {
+		blockers += unaccepted
+		warnings -= unaccepted
+	}
 	isIncomplete := len(findings.In(schema.NotRun, schema.NotReadable)) > 0
 
 	out := &output{lines: mapped(result.Findings, jsonValue), text: t}
@@ -138,5 +143,7 @@ func addFinding(t *text, f schema.Finding) {
 
 	t.line("  %s%s", f.Subject, when(objects != "", ": "+objects))
 	t.line("    %s.", strings.TrimSuffix(f.Consequence, "."))
-	t.line("    Fix: %s", f.Advice())
+	if f.Category != schema.Accepted {
+		t.line("    Fix: %s", f.Advice())
+	}
 }

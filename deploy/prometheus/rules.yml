@@ -434,6 +434,15 @@ groups:
           description: Its version or configuration could lose committed writes, so new branches are refused. Prepared branches are still settled.
           action: Run 'concordat doctor', which says how to correct the server.
           runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#unsupported_server
+      - alert: concordat_unsafe_database
+        expr: max by (cluster, participant) (concordat_participant_alerts{kind="unsafe_database"}) > 0
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: Transactions can silently lose their atomicity in the database of {{ $labels.participant }} in cluster {{ $labels.cluster }}.
+          description: A migration or a changed setting has added a hazard that no administrator has accepted. Transactions continue.
+          action: Run 'concordat alerts list' for the objects, and 'concordat database check' for the remedies.
+          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#unsafe_database
       - alert: concordat_nodes
         expr: max by (cluster, participant) (concordat_participant_alerts{kind="nodes"}) > 0
         for: 30s

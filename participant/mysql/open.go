@@ -86,6 +86,8 @@ type manager struct {
 	incarnation string          // as Open read it
 	connection  schema.Findings // about the protection of the DSN, which is not retained
 
+	watch myschema.Watch // of FindHazards
+
 	expired       tickSearch  // of EndExpired
 	killDenied    atomic.Bool // EndExpired has lacked a privilege
 	longRunning   longRunning

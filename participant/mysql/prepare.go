@@ -159,16 +159,23 @@ func (m *manager) callWork(ctx context.Context, s *session, w participant.Work) 
 	if err := s.useWorkRoles(ctx); err != nil {
 		return nil, err
 	}
+	// An error handler in stored code could catch a lock timeout, and skip a write. So limitLockWaits ends the wait,
+	// and the branch then fails even if a handler has caught that error too.
+	if s.hasHandlers {
+		if err := execOn(ctx, s.conn, "SET innodb_lock_wait_timeout = 3600"); err != nil {
+			return nil, err
+		}
+	}
 	ctx, cancel := context.WithCancel(ctx) // closes rows that the Work left open
 	defer cancel()
-	stop := m.limitLockWaits(ctx, s.raw.session)
+	stop := m.limitLockWaits(ctx, s)
 	s.raw.guard.startWork(m.checkStatement)
 	result, err := m.options.Work(ctx, s.conn, w)
 	failed := s.raw.guard.endWork()
 	if _, aborted := errors.AsType[*resource.Refusal](err); !aborted && errorNumber(err) == 0 {
 		err = errors.Join(err, failed)
 	}
-	if conflict := stop(); conflict != nil && err != nil {
+	if conflict := stop(); conflict != nil && (err != nil || s.hasHandlers) {
 		return nil, conflict
 	}
 	_, aborted := errors.AsType[*resource.Refusal](err)
@@ -201,7 +208,7 @@ func (m *manager) lockEntry(ctx context.Context, s *session, w participant.Work)
 		return e, err
 	}
 	// The row is locked now, and the control connection still sees its previous version.
-	seen, unsupported, err := m.readForNewBranch(ctx, w.ID)
+	seen, unsupported, err := m.readForNewBranch(ctx, w.ID, &s.hasHandlers)
 	if err != nil {
 		return e, err
 	}

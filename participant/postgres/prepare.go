@@ -99,7 +99,20 @@ func (s *store) execute(ctx context.Context, w participant.Work) (resource.Vote,
 	}
 	x := &execution{s: s, w: w, owner: s.owner(), conn: conn, seed: strconv.FormatInt(rand.Int64(), 10)}
 	defer func() { s.release(conn, x.clean) }()
-	if sqlbranch.SameFunc(s.options.Work, Statements) && s.configured.Load().readCommitted {
+
+	stop := s.limitLockWaits(ctx, w.Ref)
+	vote, err := x.run(ctx)
+	if stop() {
+		x.clean = false // the cancellation may still be on its way
+		if err == nil && vote.Code == pb.Reason_TIMEOUT {
+			vote = resource.Aborted(pb.Reason_CONFLICT, "a lock wait timed out"+retryHint)
+		}
+	}
+	return vote, err
+}
+
+func (x *execution) run(ctx context.Context) (resource.Vote, error) {
+	if s := x.s; sqlbranch.SameFunc(s.options.Work, Statements) && s.configured.Load().readCommitted {
 		if vote, err := x.runPipelined(ctx); err != errStepwise {
 			return vote, err
 		}

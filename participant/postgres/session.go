@@ -147,9 +147,15 @@ func (s *store) timeouts(ctx context.Context) timeouts {
 	left := sqlbranch.Budget(ctx)
 	shorter := func(configured, own time.Duration) string { return milliseconds(min(cmp.Or(configured, own), own)) }
 	return timeouts{
-		entry: milliseconds(min(entryWait, left)), lock: shorter(c.lock, sqlbranch.LockWait(left)),
+		entry: milliseconds(min(entryWait, left)), lock: milliseconds(s.lockWait(left)),
 		statement: shorter(c.statement, left), idle: shorter(c.idle, left+sqlbranch.IdleGrace),
 	}
+}
+
+// lockWait returns how long a branch with this budget may wait for a lock.
+func (s *store) lockWait(budget time.Duration) time.Duration {
+	own := sqlbranch.LockWait(budget)
+	return min(cmp.Or(s.configured.Load().lock, own), own)
 }
 
 const (

@@ -18,6 +18,7 @@ import (
 	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
 	"github.com/concordat-tx/concordat/participant/internal/sqldb"
 	"github.com/concordat-tx/concordat/participant/resource"
+	"github.com/concordat-tx/concordat/participant/schema/pgschema"
 )
 
 // store is a PostgreSQL participant. It may be used concurrently.
@@ -40,6 +41,8 @@ type store struct {
 	limiter                 *sqlbranch.Limiter
 	prepared                sqlbranch.PreparedSet
 	applications            atomic.Int64 // prepared application branches of the database, as last listed
+
+	watch pgschema.Watch // of FindHazards
 
 	lacksClientCheck atomic.Bool // see applySettings
 

@@ -81,6 +81,10 @@ type Options struct {
 	// Settings declares the scope in which functions change each PostgreSQL setting: "transaction" or "session".
 	// Earlier declarations of other settings stay.
 	Settings map[string]string
+	// Accept has AcceptableNames. The database stores the objects that these findings have now.
+	Accept []string
+	// WarnsOfUnaccepted lets a first setup continue without acceptances, as a later one does. It is meant for development.
+	WarnsOfUnaccepted bool
 	// AllowPublished declares that the subscribers of PostgreSQL's publications can cope with Concordat's tables.
 	AllowPublished bool
 	// AllowUntestedMariaDB lists release series, such as "12.3", on which branches may run although Concordat has not been
@@ -142,7 +146,9 @@ func (p *Plan) Note(report Report) {
 		p.Require(false, "%s", finding)
 	}
 	for _, finding := range report.Findings.In(WrongData, Refused, Other, NotRun, NotReadable, NotAnalyzed) {
-		p.Warn("%s", finding)
+		if finding.Name == "" { // the others are left to Review
+			p.Warn("%s", finding)
+		}
 	}
 }
 

@@ -16,7 +16,7 @@ import (
 // TestFiltersOfTheBinaryLog compares the verdict on each filter with what happens to a replica. The primary has one database
 // for each combination. They are set up before the filter exists, because setup refuses some of them.
 func TestFiltersOfTheBinaryLog(t *testing.T) {
-	useOwnServer(t, "--log-bin=changes", "--relay-log=relay", "--binlog-format=ROW")
+	useOwnServer(t, "--log-bin=changes", "--relay-log=relay", "--binlog-format=ROW", "--sync-binlog=1")
 	template := myServer
 	var names []string
 	for range 4 {

@@ -29,12 +29,14 @@ const (
 	NotReadable Category = "not_readable" // the account may not read what the check needs
 	NotAnalyzed Category = "not_analyzed" // the catalog does not reveal what this code does
 
-	Passed Category = "passed"
+	Accepted Category = "accepted" // an administrator has accepted the finding for these objects
+	Passed   Category = "passed"
 )
 
 // Finding is one result of a check. The field comments appear in docs/reference/json.md.
 type Finding struct {
-	Category    Category `json:"category"`    // blocker, wrong_data, refused, other, not_run, not_readable or not_analyzed.
+	Category    Category `json:"category"`    // blocker, wrong_data, refused, other, accepted, not_run, not_readable or not_analyzed.
+	Name        string   `json:"name"`        // The name for --accept; empty if the finding needs no acceptance.
 	Subject     string   `json:"subject"`     // What was checked.
 	Objects     []string `json:"objects"`     // All objects concerned, sorted; empty if the finding is about the server.
 	Consequence string   `json:"consequence"` // What can happen.
@@ -68,10 +70,14 @@ func (f Finding) Message() string {
 
 // Advice returns the fix, with the link to the manual.
 func (f Finding) Advice() string {
-	if f.Page == "" {
-		return f.Fix
+	advice := f.Fix
+	if f.Page != "" {
+		advice += " (see " + f.Page + ")"
 	}
-	return f.Fix + " (see " + f.Page + ")"
+	if f.Name != "" && f.Category != Accepted {
+		advice += ". After a review, you can instead run " + SetupCommand + " with --accept " + f.Name
+	}
+	return advice
 }
 
 // String returns the whole finding as one line, for a log or an error.
@@ -85,7 +91,7 @@ func (f Finding) Proto() *pb.Finding {
 		level = pb.Finding_BROKEN
 	case NotReadable, NotAnalyzed:
 		level = pb.Finding_UNKNOWN
-	case Passed:
+	case Passed, Accepted:
 		level = pb.Finding_FINE
 	}
 	return &pb.Finding{Level: level, Subject: f.Subject, Message: strings.ToValidUTF8(f.Message(), "?"), Mend: strings.ToValidUTF8(f.Advice(), "?")}
@@ -153,6 +159,8 @@ type Check struct {
 	Required bool
 	// FindsEscapes means that its findings can have HidesEscapes.
 	FindsEscapes bool
+	// IsWatched means that an agent repeats the check whenever the catalog has changed.
+	IsWatched bool
 	// Run only reads.
 	Run func(context.Context, *Findings) error
 }
@@ -163,6 +171,10 @@ type Report struct {
 	Findings                  Findings
 	// LacksRequired means that a required check could not run.
 	LacksRequired bool
+	// IsSetUp means that the database has Concordat's schema, so that setup does not insist on acceptances.
+	IsSetUp bool
+
+	accepted map[acceptance]bool
 }
 
 // Run runs the checks in order. One that fails becomes a finding, and the others still run, so put the slow ones last.
@@ -193,11 +205,19 @@ func (r *Report) Run(ctx context.Context, checks []Check) {
 	}
 }
 
-// add merges all that the account may not read into one finding, because the fix is the same.
+// add applies the acceptances, and merges all that the account may not read into one finding, because the fix is the same.
 func (r *Report) add(finding Finding) {
+	if finding.Category == storedAcceptance {
+		if r.accepted == nil {
+			r.accepted = map[acceptance]bool{}
+		}
+		r.accepted[acceptance{finding.Name, finding.Objects[0]}] = true
+		return
+	}
+
 	i := slices.IndexFunc(r.Findings, func(other Finding) bool { return other.Category == NotReadable })
 	if finding.Category != NotReadable || i < 0 {
-		r.Findings = append(r.Findings, finding)
+		r.Findings = append(r.Findings, r.splitOffAccepted(finding)...)
 		return
 	}
 

@@ -428,7 +428,7 @@ func TestQuotesAndCommentsHideNoCodeOfMySQL(t *testing.T) {
 }
 
 func TestHazardsOfMySQL(t *testing.T) {
-	useOwnServer(t, "--log-bin", "--performance-schema=off")
+	useOwnServer(t, "--log-bin", "--sync-binlog=1", "--performance-schema=off")
 	d := newMySQL(t)
 	a := d.setUpAndServe()
 	findings := d.tryHazards("root", mysqlHazards())

@@ -4,6 +4,8 @@ import (
 	"fmt"
 	"strings"
 	"testing"
+
+	"github.com/concordat-tx/concordat/participant/schema"
 )
 
 const listedSettings = "SELECT concat_ws('=', name, scope) FROM concordat.setting ORDER BY 1"
@@ -29,6 +31,7 @@ func TestSetupFindsSettings(t *testing.T) {
 		"CREATE TABLE owned (owner text DEFAULT current_setting('app.owner'))",
 		"CREATE POLICY own ON owned USING (owner = current_setting('app.policy'))")
 
+	d.options.Accept = []string{schema.ComputedSettings}
 	warnings := d.plan().Warnings
 	d.mentions(warnings, "--setting role=transaction", "--setting timezone=transaction", "--setting search_path=session", "--setting app.login=transaction",
 		"setting app.mixed: ", "can have only one scope")

@@ -140,8 +140,14 @@ func (d *database) install(fixture string) {
 	if fixture == withoutList {
 		plan.Statements = slices.DeleteFunc(plan.Statements, func(s string) bool { return strings.HasPrefix(s, "CALL concordat.add_app_users") })
 	}
+	if d.source.Version() < 3 {
+		plan.Statements = slices.DeleteFunc(plan.Statements, aboutFindings.MatchString)
+	}
 	must(d, admin.Apply(d.Context(), plan))
 }
+
+// aboutFindings matches the statements of a setup that use what version 3 has added.
+var aboutFindings = regexp.MustCompile(`^(GRANT SELECT ON concordat.acceptance|CALL concordat.set_has_handlers|(INSERT INTO|DELETE FROM) \S+[._](acceptance|finding) )`)
 
 // routines returns the names and digests of the routines. The list of applications is data.
 func (d *database) routines() string {

@@ -69,8 +69,8 @@ func TestRoundTrips(t *testing.T) {
 		{"a+, a: SELECT, UPDATE, a-", "BEGIN; +tx | SELECT | ? | suspend | !tx; +tx | UPDATE", nil},
 		{"a+, a: SELECT, UPDATE, a: DELETE, a!", "BEGIN; +tx | SELECT | ? | suspend | !tx; +tx | UPDATE | !tx; restore; +tx; resume | DELETE | SHOW transaction_isolation | ROLLBACK", ErrRollbackOnly},
 		{"a+, a: UPDATE, DELETE, a!", "BEGIN; +tx | UPDATE | ROLLBACK", ErrRollbackOnly},
-		{"a+, a: UPDATE, SELECT, a!", "BEGIN; +tx | UPDATE | +read; suspend; read-only | SELECT | suspend; -read; !read", nil},
-		{"a+, a: UPDATE, SELECT, a-", "BEGIN; +tx | UPDATE | +read; suspend; read-only | SELECT | suspend; -read; !read | -tx | ROLLBACK", ErrRollbackOnly},
+		{"a+, a: UPDATE, SELECT, a!", "BEGIN; +tx | UPDATE | +read; suspend; no-writes | SELECT | suspend; check; -read; !read", nil},
+		{"a+, a: UPDATE, SELECT, a-", "BEGIN; +tx | UPDATE | +read; suspend; no-writes | SELECT | suspend; check; -read; !read | -tx | ROLLBACK", ErrRollbackOnly},
 		{"a+, a: SAVEPOINT s, UPDATE, a: ROLLBACK TO s, a!", `BEGIN; +tx | SAVEPOINT s | ? | suspend | !tx; +tx | UPDATE | !tx; restore; +tx; resume; SAVEPOINT "s" | ROLLBACK TO s`, nil},
 		{"a+, a: SET LOCAL ROLE r, SELECT, a: UPDATE, a!", "BEGIN; +tx | save | SET LOCAL ROLE r | ? | suspend | !tx; +tx | SELECT | !tx; restore; +tx; resume | UPDATE", nil},
 		{"a+, a: SAVEPOINT s, a: SET LOCAL ROLE r, SELECT, a: ROLLBACK TO s, a!", "BEGIN; +tx | SAVEPOINT s | save | SET LOCAL ROLE r | ? | suspend | !tx; +tx | SELECT | ROLLBACK", ErrRollbackOnly},
@@ -91,7 +91,7 @@ func TestRoundTrips(t *testing.T) {
 		{"TABLE fail, SELECT, SELECT", "BEGIN; +tx | TABLE fail | -tx | !tx; +tx | SELECT | ever? | SELECT", nil},
 		{"TABLE writes, TABLE fail", "BEGIN; +tx | TABLE writes | TABLE fail | -tx | ever? | ROLLBACK", ErrRollbackOnly},
 		{"TABLE writes, SHOW a, SELECT, TABLE fail", "BEGIN; +tx | TABLE writes | !tx; restore; +tx | SHOW a | !tx; restore; +tx | SELECT | ever? | !tx; restore; +tx | TABLE fail | -tx", nil},
-		{"a+, b+, a: UPDATE, b: SELECT, b!, a!", "BEGIN; +tx | UPDATE | +read; suspend; read-only | SELECT | suspend | -read; !read", nil},
+		{"a+, b+, a: UPDATE, b: SELECT, b!, a!", "BEGIN; +tx | UPDATE | +read; suspend; no-writes | SELECT | suspend | check; -read; !read", nil},
 		{"UPDATE notify", "BEGIN; +tx | UPDATE notify", nil},
 		{"a+, a: UPDATE; COMMIT, a!", "BEGIN; +tx | ROLLBACK", ErrRollbackOnly},
 	} {
@@ -110,10 +110,10 @@ func TestRoundTripsWithoutListedSettings(t *testing.T) {
 		"UPDATE, SELECT, SELECT, UPDATE":                 "BEGIN; +tx | UPDATE | !tx; +tx | SELECT | !tx; +tx | SELECT | !tx; +tx | UPDATE",
 		"SELECT, SELECT, UPDATE":                         "BEGIN; +tx | SELECT | SELECT | !tx; +tx | UPDATE",
 		"a+, a: SELECT, UPDATE, a-":                      "BEGIN; +tx | SELECT | ? | !tx; +tx | UPDATE",
-		"a+, a: UPDATE, SELECT, a!":                      "BEGIN; +tx | UPDATE | +read; read-only | SELECT | -read; !read",
+		"a+, a: UPDATE, SELECT, a!":                      "BEGIN; +tx | UPDATE | +read; no-writes | SELECT | check; -read; !read",
 		"SET ROLE r, UPDATE, UPDATE":                     "BEGIN; +tx | save | SET ROLE r | !tx; keep; restore; +tx | UPDATE | !tx; restore; +tx | UPDATE",
 		"a+, a: SET LOCAL ROLE r, a!, UPDATE, UPDATE":    "BEGIN; +tx | save | SET LOCAL ROLE r | !tx; restore; +tx | UPDATE | !tx; restore; +tx | UPDATE",
-		"a+, a: SET LOCAL ROLE r, a: UPDATE, SELECT, a!": "BEGIN; +tx | save | SET LOCAL ROLE r | UPDATE | +read; suspend; read-only | SELECT | suspend; -read; !read",
+		"a+, a: SET LOCAL ROLE r, a: UPDATE, SELECT, a!": "BEGIN; +tx | save | SET LOCAL ROLE r | UPDATE | +read; suspend; no-writes | SELECT | suspend; check; -read; !read",
 	} {
 		got, err := roundTrips(t, script, false)
 		must(t, err)
@@ -135,6 +135,7 @@ func roundTrips(t *testing.T, script string, listsSettings bool) (string, error)
 	got := regexp.MustCompile(`sql |; CALL concordat.(begin_branch|remember_settings)\(.*?\)| \| sql SELECT concordat.name_branch.*`).ReplaceAllString(w.matching("^sql .*"), "")
 	got = strings.NewReplacer("ROLLBACK TO SAVEPOINT concordat_", "-", "RELEASE SAVEPOINT concordat_", "!", "SAVEPOINT concordat_", "+",
 		"SELECT concordat.savepoint_has_written(1)::pg_catalog.text", "?", "SET LOCAL transaction_read_only = on", "read-only",
+		"CALL concordat.forbid_writes()", "no-writes", "CALL concordat.check_no_writes()", "check",
 		"SELECT concordat.savepoint_has_written(0)::pg_catalog.text", "ever?", "CALL concordat.end_shared_reads()", "end-shared").Replace(got)
 	return regexp.MustCompile(`\w+ concordat\.(\w+)_settings\(.*?\)`).ReplaceAllString(got, "$1"), err
 }

@@ -171,7 +171,7 @@ func (f *floorBed) transferThrough(url string) func(ctx context.Context, caller 
 // messages returns the environment variables with what a floor sends, as docs/design/libraries specifies it for
 // PostgreSQL's fast path. A floor replaces {id} and {run} with those of its transaction.
 func (f *floorBed) messages(ctx context.Context) []string {
-	const begin = "BEGIN; CALL concordat.begin_branch('{id}:{run}', 10000, 1253, false, NULL, 2); SAVEPOINT s"
+	const begin = "BEGIN; CALL concordat.begin_branch('{id}:{run}', 10000, 1253, false, NULL, 3); SAVEPOINT s"
 	env := []string{"FLOOR_BEGIN=" + begin}
 
 	var receipts [2]string

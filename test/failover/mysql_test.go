@@ -7,6 +7,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/concordat-tx/concordat/participant/schema"
 	"github.com/concordat-tx/concordat/test/support/dbserver"
 	"github.com/concordat-tx/concordat/test/support/eventually"
 	"github.com/concordat-tx/concordat/test/support/skip"
@@ -92,8 +93,17 @@ func (f flavor) start(t *testing.T, synchronous bool) group {
 	if synchronous {
 		awaitRow(t, g.admin(), "SHOW STATUS WHERE Variable_name = '"+f.semisyncReplicas+"' AND Value = 1")
 	}
-	g.database, err = g.current.NewDatabase(within(t))
+	g.database, err = g.current.NewEmptyDatabase(within(t))
 	must(t, err)
+
+	// The acceptance of the replica's user also covers the replicas that follow, on either server.
+	awaitRow(t, g.admin(), "SELECT id FROM information_schema.processlist WHERE command LIKE 'Binlog Dump%'")
+	setup := schema.Options{AgentUser: g.database, AppUsers: []string{g.database}}
+	if err := g.current.Setup(within(t), g.database, setup); !strings.Contains(fmt.Sprint(err), "readers of the binary log: user root") {
+		t.Fatalf("a first setup beside a replica: %v", err)
+	}
+	setup.Accept = []string{schema.BinlogReaders}
+	must(t, g.current.Setup(within(t), g.database, setup))
 	return g
 }
 

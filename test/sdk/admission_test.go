@@ -88,6 +88,9 @@ var admissionCases = []Case{
 	// This is here because it needs a database whose list of settings no other case uses.
 	{Name: "L6/the first listed setting takes effect under load, without an error or a retry", Layer: DatabaseRule, On: onPostgres, Run: listsFirstSetting},
 
+	// This is here because an error handler changes the branches of a whole database.
+	{Name: "L5/stored code cannot hide an error that the library has caused", Layer: DatabaseRule, Run: meetsHandlers},
+
 	// This is here because it stops the branches of a whole database.
 	{Name: "L5/a drain waits for a hold, and is a conflict for later branches", Layer: DatabaseRule, Run: meetsDrain},
 

@@ -113,6 +113,9 @@ func (s *Server) NewDatabase(t testing.TB, participants ...string) *Database {
 	if len(participants) > 1 {
 		must(t, s.Process.Setup(t.Context(), d.Name, schema.Options{AgentUser: d.Name, Participants: participants}))
 	}
+	if s.Engine == Postgres { // the agent would list the settings in the code of one case for all others, at any moment
+		d.Do(t, "CREATE OR REPLACE PROCEDURE concordat.note_code(settings text[], has_handlers boolean) LANGUAGE sql AS ''")
+	}
 	d.SetMaxIdleConns(32)
 	d.Define(t, accounts)
 	return d

@@ -28,6 +28,7 @@ const (
 	alertSettle      = "settle"             // decided, but failing to settle for longer than AlertAfter
 	alertBlocked     = "blocked"            // a statement that waits for an overdue branch locks a table of the agent
 	alertUnsupported = "unsupported_server" // the database refuses new branches because of its server's version or settings
+	alertUnsafe      = "unsafe_database"    // the database has a finding that can break atomicity, and that nobody has accepted
 	alertLost        = "lost_decision"      // prepared, and the cluster does not know the decision; see lostCauses
 	alertCertificate = "certificate"        // it expires soon, or its file cannot be reloaded
 	alertNodes       = "nodes"              // a leader calls, but the participant has reached no node since its start
@@ -39,6 +40,7 @@ var alertTexts = map[string]struct{ summary, action string }{
 	alertSettle:      {" cannot settle branches that are decided", "fix the cause; the decision is retried until it succeeds"},
 	alertBlocked:     {" is blocked by a statement that waits for a prepared branch", "cancel the statement as the database's administrator, and repeat it when the branch is settled; do not settle the branch by hand"},
 	alertUnsupported: {" refuses new branches, because its database server is unsupported", "correct the server as 'concordat doctor' advises; transactions then resume automatically, and prepared branches are still settled in the meantime"},
+	alertUnsafe:      {" has a database in which transactions can silently lose their atomicity", "run 'concordat database check' with an administrator's DSN, and correct or accept what it finds; transactions continue in the meantime"},
 	alertLost:        {" has prepared branches whose decision the cluster does not know", settleByHand},
 	alertNodes:       {" reaches none of its --nodes, and refuses all transactions", "restart it with the addresses from 'concordat cluster status' in --nodes, or let it reach them"},
 	alertCertificate: {" needs new credentials", auth.Remedy},

@@ -151,6 +151,9 @@ func (s *Server) startLoops() {
 	if db, ok := s.rm.(sqldb.SupportChecker); ok {
 		s.spawn(func(ctx context.Context) { s.supportLoop(ctx, db) })
 	}
+	if db, ok := s.rm.(sqldb.HazardFinder); ok {
+		s.spawn(func(ctx context.Context) { s.hazardLoop(ctx, db) })
+	}
 
 	notifier := &alerting.Notifier{
 		URL: s.cfg.AlertWebhook, Transport: s.cfg.AlertTransport, Repeat: s.cfg.AlertRepeat, Alerts: s.alerts.list,

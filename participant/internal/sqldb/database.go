@@ -112,6 +112,13 @@ type SupportChecker interface {
 	CheckSupport(ctx context.Context) (problem string, err error)
 }
 
+// HazardFinder is an optional interface for a Database in which a migration or a setting can silently break atomicity.
+type HazardFinder interface {
+	// FindHazards names the hazards that no administrator has accepted, and their objects. The result is empty if there are
+	// none. The Server calls it four times a minute, never concurrently, so it must be cheap while nothing changes.
+	FindHazards(ctx context.Context) (summary string, err error)
+}
+
 // BlockerFinder is an optional interface for a Database in which a statement that waits for a prepared branch can keep
 // the agent from settling that branch: see the exceptions of P17.
 type BlockerFinder interface {

@@ -68,6 +68,20 @@ func (c checker) readBinlogFilters(ctx context.Context) (only, ignored string, _
 	return only, ignored, err
 }
 
+// checkSyncBinlog reports the value as the object, so that an acceptance does not cover a change.
+func checkSyncBinlog(value string, f *schema.Findings) {
+	hazard := schema.Finding{
+		Category: schema.WrongData, Name: schema.SyncBinlog, Subject: "sync_binlog", Page: schema.Manual("operate/databases.md#server-requirements"),
+		Consequence: "after a machine crash, replicas and recovery may miss branches",
+		Fix:         "SET GLOBAL sync_binlog = 1",
+	}
+	if value == "1" {
+		f.Check(true, value, hazard)
+	} else {
+		f.Add(hazard, "sync_binlog = "+value)
+	}
+}
+
 // checkBinlogReaders names the sessions that stream the binary log. The server cannot tell a replica from another program.
 func (c checker) checkBinlogReaders(ctx context.Context, f *schema.Findings) error {
 	var hasBinaryLog bool
@@ -82,15 +96,19 @@ func (c checker) checkBinlogReaders(ctx context.Context, f *schema.Findings) err
 	if !held.global.any("PROCESS") { // the server would list only the account's own sessions
 		f.Add(schema.Unreadable, "the readers of the binary log")
 	}
+	return c.listBinlogReaders(ctx, f)
+}
 
+// listBinlogReaders reports the readers by their user, so that an acceptance covers the user's future replicas.
+func (c checker) listBinlogReaders(ctx context.Context, f *schema.Findings) error {
 	forReplicas := "A replica must not filter out " + c.Journal()
 	if c.MariaDB {
 		forReplicas += ", and must be checked after each crash of its primary"
 	}
 
-	readers, err := column(ctx, c.db, "SELECT CONCAT(user, '@', host) FROM "+c.SQLProcesslist()+" WHERE command LIKE 'Binlog Dump%'")
+	readers, err := column(ctx, c.db, "SELECT CONCAT('user ', user) FROM "+c.SQLProcesslist()+" WHERE command LIKE 'Binlog Dump%'")
 	f.Report(schema.Finding{
-		Category: schema.WrongData, Subject: "readers of the binary log", Page: schema.Manual("operate/databases.md#binlog-readers-and-change-data-capture"),
+		Category: schema.WrongData, Name: schema.BinlogReaders, Subject: "readers of the binary log", Page: schema.Manual("operate/databases.md#binlog-readers-and-change-data-capture"),
 		Consequence: "the log has a branch's rows from its prepare on, and tools such as gh-ost and Debezium apply or publish them even if it is rolled back",
 		Fix:         "keep such tools away from tables that distributed transactions write; Debezium can capture a two-table outbox instead. " + forReplicas,
 	}, readers)

@@ -1,7 +1,7 @@
 package myschema
 
 // A branch sees the application's statements, but not what routines, triggers and views do. So the checks search the
-// database's code. They match text, and can therefore be wrong in both directions: a match never refuses a database.
+// database's code. They match text, and can therefore be wrong in both directions: an administrator can accept any match.
 
 import (
 	"context"
@@ -35,6 +35,9 @@ const statement = `(?i)(?:^|;|\b(?:begin|atomic|then|else|do|loop|repeat|sqlexce
 // identifier captures a name whose backquotes have been removed.
 const identifier = `([\pL\pN_$]+(?:-[\pL\pN_$]+)*)`
 
+// condition matches one condition of a handler.
+const condition = `(?:sqlstate\s+(?:value\s+)?['"]\w+['"]|not\s+found|\w+)`
+
 var (
 	// commentOrString takes a string to end on its line, so that a lost escape affects only that line.
 	commentOrString = regexp.MustCompile(`(?m)'[^'\n]*'|"[^"\n]*"|\x60[^\x60\n]*\x60|(--[ \t\r]|--$|\B#).*$|(?s:/\*([^!M].*?)??\*/)`)
@@ -44,6 +47,12 @@ var (
 		`(create|alter|drop|rename)\s+(or\s+replace\s+|unique\s+)?(table|index|view|database|schema)\s)`)
 	errorHandler = regexp.MustCompile(`(?is)\bhandler\s+for\s+[^;]*?\bsqlexception\b\s*(begin\b.*?\bend\s*;|[^;]*;)`)
 	passesError  = regexp.MustCompile(`(?i)\b(rollback|resignal|signal)\b`)
+
+	// anyHandler matches a handler's conditions and the start of its statement. A condition may have been given any name.
+	anyHandler     = regexp.MustCompile(`(?is)\bhandler\s+for\s+((?:` + condition + `\s*,\s*)*` + condition + `)(?:\s*(?:\w+\s*:\s*)?begin\b)?`)
+	ownError       = regexp.MustCompile(`(?i)\b(sqlexception|1205|1792|hy000|25006)\b`)
+	namedCondition = regexp.MustCompile(`(?i)\bdeclare\s+(\w+)\s+condition\s+for\s+([^;]*)`)
+	signalOrBranch = regexp.MustCompile(`(?i)(?:^|;)\s*(?:(resignal|signal|rollback\s*;)|(?:if|case|begin|loop|while|repeat|leave|iterate|return|end)\b)`)
 
 	createsTemporary = regexp.MustCompile(`(?i)\bcreate\s+(or\s+replace\s+)?temporary\s+table\b`)
 	takesUserLock    = regexp.MustCompile(`(?i)\b(get_lock|release_all_locks)\s*\(`)
@@ -66,7 +75,7 @@ var (
 		Fix:         "call them outside distributed transactions, or let their caller commit",
 	}
 	swallowedErrors = schema.Finding{
-		Category: schema.WrongData, Subject: "handlers that swallow a refused transaction", Page: codePage,
+		Category: schema.WrongData, Name: schema.HiddenTransactions, Subject: "handlers that swallow a refused transaction", Page: codePage,
 		Consequence: "their error handler hides that their own transaction was refused, so the request can commit without their writes",
 		Fix:         "remove their transaction statements, or end the handler with RESIGNAL",
 	}
@@ -86,7 +95,7 @@ var (
 		Fix:         "lock a row with SELECT … FOR UPDATE instead",
 	}
 	releasedUserLocks = schema.Finding{
-		Category: schema.WrongData, Subject: "RELEASE_LOCK", Page: codePage,
+		Category: schema.WrongData, Name: schema.SessionLocks, Subject: "RELEASE_LOCK", Page: codePage,
 		Consequence: "this code releases its lock before the global commit, so the next holder does not see its writes",
 		Fix:         userLocks.Fix,
 	}
@@ -104,6 +113,10 @@ var (
 		Category: schema.Other, Subject: "OPTIMIZE TABLE", Page: schema.Manual("operate/databases.md#routine-maintenance"),
 		Consequence: "it can hang a replica, and in MariaDB it can also lose committed writes",
 		Fix:         "use ALTER TABLE … FORCE, with LOCK=SHARED in MariaDB, and ANALYZE TABLE",
+	}
+	nontransactionalElsewhere = schema.Finding{
+		Category: schema.WrongData, Name: schema.NontransactionalTables, Subject: nontransactionalTables.Subject + " of other databases",
+		Page: nontransactionalTables.Page, Consequence: nontransactionalTables.Consequence, Fix: nontransactionalTables.Fix, HidesEscapes: true,
 	}
 	otherDatabases = schema.Finding{
 		Category: schema.NotAnalyzed, Subject: "code of other databases", Page: schema.DynamicSQL.Page, HidesEscapes: true,
@@ -175,6 +188,7 @@ func (c checker) checkCode(ctx context.Context, f *schema.Findings) error {
 	inRequests := slices.DeleteFunc(slices.Clone(all), func(c code) bool { return c.kind == "event" })
 	report(innerCommits, inRequests, code.controlsTransaction)
 	report(swallowedErrors, inRequests, code.swallowsRefusal)
+	report(schema.ErrorHandlers, inRequests, code.hidesLockTimeout)
 	report(userLocks, inRequests, func(c code) bool { return takesUserLock.MatchString(c.source) && !c.releasesUserLock() })
 	report(releasedUserLocks, inRequests, code.releasesUserLock)
 	report(schema.DynamicSQL, inRequests, matches(executes))
@@ -205,6 +219,37 @@ func (c code) controlsTransaction() bool {
 func (c code) swallowsRefusal() bool {
 	isSilent := func(handler string) bool { return !passesError.MatchString(handler) }
 	return c.controlsTransaction() && slices.ContainsFunc(errorHandler.FindAllString(c.source, -1), isSilent)
+}
+
+// hidesLockTimeout reports whether a handler catches a lock timeout or a write in a read-only transaction, and does not
+// always raise an error itself. A ROLLBACK does so, because it fails in a branch.
+func (c code) hidesLockTimeout() bool {
+	const maxHandlerLength = 4096 // keeps the time linear in the length of the source
+
+	var ownNames []string
+	for _, match := range namedCondition.FindAllStringSubmatch(c.source, -1) {
+		if ownError.MatchString(match[2]) {
+			ownNames = append(ownNames, strings.ToLower(match[1]))
+		}
+	}
+	isOwn := func(condition string) bool {
+		return ownError.MatchString(condition) || slices.Contains(ownNames, strings.ToLower(strings.TrimSpace(condition)))
+	}
+
+	for _, at := range anyHandler.FindAllStringSubmatchIndex(c.source, -1) {
+		if !slices.ContainsFunc(strings.Split(c.source[at[2]:at[3]], ","), isOwn) {
+			continue
+		}
+
+		body := c.source[at[1]:min(len(c.source), at[1]+maxHandlerLength)]
+		if isOneStatement := at[1] == at[3]; isOneStatement {
+			body = body[:strings.IndexByte(body, ';')+1]
+		}
+		if next := signalOrBranch.FindStringSubmatch(body); next == nil || next[1] == "" {
+			return true
+		}
+	}
+	return false
 }
 
 func (c code) releasesUserLock() bool {
@@ -279,10 +324,6 @@ func (c checker) checkOtherDatabases(ctx context.Context, all []code, f *schema.
 		}
 	}
 	f.Report(otherDatabases, unanalyzed)
-
-	hazard := nontransactionalTables
-	hazard.Subject += " of other databases"
-	hazard.HidesEscapes = true
-	f.Report(hazard, tables)
+	f.Report(nontransactionalElsewhere, tables)
 	return nil
 }

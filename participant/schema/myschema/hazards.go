@@ -21,9 +21,12 @@ type checker struct {
 	setup *schema.Options
 }
 
+const codeSubject = "routines, triggers and views"
+
 // checks returns the list. The later checks take longer the more objects the database has.
 func (c checker) checks() []schema.Check {
 	return []schema.Check{
+		{Subject: "accepted findings", Run: c.readStoredFindings},
 		{Subject: "server settings", Required: true, Run: c.checkSettings},
 		{Subject: "supported version", Required: true, Run: c.checkSupport},
 		{Subject: binlogFilters.Subject, Required: true, Run: c.checkBinlogFilters},
@@ -33,7 +36,7 @@ func (c checker) checks() []schema.Check {
 		{Subject: "trusted users", Run: c.checkTrustedUsers},
 		{Subject: transactionHistories.Subject, Run: c.checkHistories},
 		{Subject: "tables", Run: c.checkTables},
-		{Subject: "routines, triggers and views", FindsEscapes: true, Run: c.checkCode},
+		{Subject: codeSubject, FindsEscapes: true, Run: c.checkCode},
 	}
 }
 
@@ -48,7 +51,10 @@ func (a *admin) Check(ctx context.Context) schema.Report {
 	}
 
 	// Setup and the agents fail with the errors of checkSchema, so it is not in their list.
-	checks := []schema.Check{{Subject: "schema", Run: a.checkSchema}}
+	checks := []schema.Check{{Subject: "schema", Run: func(ctx context.Context, f *schema.Findings) (err error) {
+		report.IsSetUp, err = a.checkSchema(ctx, f)
+		return err
+	}}}
 	checks = append(checks, checker{s, a.conn, &schema.Options{}}.checks()...)
 	for i, check := range checks {
 		checks[i].Run = func(ctx context.Context, f *schema.Findings) error {
@@ -79,10 +85,10 @@ func (a *admin) limitSession(ctx context.Context) error {
 var journalPage = schema.Manual("operate/databases.md#in-mariadb-and-mysql")
 
 // checkSchema finds out whether setup would accept the schema that the database has.
-func (a *admin) checkSchema(ctx context.Context, f *schema.Findings) error {
+func (a *admin) checkSchema(ctx context.Context, f *schema.Findings) (isSetUp bool, _ error) {
 	installed, err := a.server.readInstalled(ctx, a.conn)
 	if _, isForeign := errors.AsType[foreignObjects](err); err != nil && !isForeign {
-		return err
+		return false, err
 	}
 	if err == nil {
 		_, err = a.source.Pending(installed)
@@ -91,7 +97,7 @@ func (a *admin) checkSchema(ctx context.Context, f *schema.Findings) error {
 	if err != nil {
 		f.Add(schema.UnusableSchema("schema", err))
 	}
-	return nil
+	return installed.Version > 0, nil
 }
 
 // checkJournal looks for other tables in Concordat's database. The agent gets access to all of it, and removal drops it.
@@ -142,8 +148,7 @@ func (s Server) CheckSettings(v map[string]string) (f schema.Findings) {
 		"it is "+flush+", so a machine crash may lose prepared branches", "SET GLOBAL innodb_flush_log_at_trx_commit = 1")
 
 	if hasBinaryLog {
-		check(v["sync_binlog"] == "1", schema.WrongData, "sync_binlog",
-			"it is "+v["sync_binlog"]+", so after a machine crash, replicas and recovery may miss branches", "SET GLOBAL sync_binlog = 1")
+		checkSyncBinlog(v["sync_binlog"], &f)
 		check(v["binlog_format"] != "STATEMENT", schema.Blocker, "binlog_format",
 			"it is STATEMENT, so the agent cannot write under READ COMMITTED", "SET GLOBAL binlog_format = ROW")
 	}

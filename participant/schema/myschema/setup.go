@@ -155,6 +155,7 @@ type planner struct {
 	*admin
 	options      schema.Options
 	agents, apps []Account
+	allowed      []string // the rows of concordat_allowed; set by planAllowed
 }
 
 func (a *admin) Plan(ctx context.Context, options schema.Options) (*schema.Plan, error) {
@@ -168,7 +169,7 @@ func (a *admin) Plan(ctx context.Context, options schema.Options) (*schema.Plan,
 	p.Require(len(options.Settings) == 0, "--setting is only for PostgreSQL: here, no setting ends with its transaction")
 
 	p.Add(sqlSession)
-	for _, step := range []func(context.Context) error{a.lock, p.findAgents, p.findApplications, p.noteTrustedAccounts, p.planSchema, p.planRole, p.planGrants} {
+	for _, step := range []func(context.Context) error{a.lock, p.findAgents, p.findApplications, p.noteTrustedAccounts, p.planSchema, p.planFindings, p.planRole, p.planGrants} {
 		if err := step(ctx); err != nil {
 			return nil, err
 		}

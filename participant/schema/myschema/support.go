@@ -152,20 +152,19 @@ func isAllowable(series string) bool {
 
 // planAllowed stores the tested series and the administrator's consents.
 func (p *planner) planAllowed(ctx context.Context) (err error) {
+	if p.From > 0 {
+		p.allowed, err = p.server.readAllowed(ctx, p.conn)
+	}
 	if !p.server.MariaDB {
-		return nil
+		return err
 	}
 
 	for _, series := range p.options.AllowUntestedMariaDB {
 		p.Require(isAllowable(series), "--allow-untested-mariadb: %q is not a release series after %s, such as 12.3", series, schema.MariaDB.Tested[0])
 	}
 
-	var stored []string
-	if p.From > 0 {
-		stored, err = p.server.readAllowed(ctx, p.conn)
-	}
 	for _, name := range consents(p.options) {
-		if !slices.Contains(stored, name) {
+		if !slices.Contains(p.allowed, name) {
 			p.Add("INSERT IGNORE INTO concordat_allowed (name) VALUES ('%s')", name)
 		}
 	}

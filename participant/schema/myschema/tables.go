@@ -37,7 +37,7 @@ const (
 
 var (
 	nontransactionalTables = schema.Finding{
-		Category: schema.WrongData, Subject: "nontransactional tables", Page: schema.Manual("guides/mysql.md#nontransactional-tables"),
+		Category: schema.WrongData, Name: schema.NontransactionalTables, Subject: "nontransactional tables", Page: schema.Manual("guides/mysql.md#nontransactional-tables"),
 		Consequence: "a write to them survives the rollback of an interactive transaction. Submitted SQL that uses them is refused",
 		Fix:         "if distributed transactions write such a table, even through a trigger, run ALTER TABLE … ENGINE=InnoDB",
 	}
@@ -79,8 +79,7 @@ func (c checker) checkTables(ctx context.Context, f *schema.Findings) error {
 
 	var nontransactional []string
 	if err == nil {
-		var table, engine string
-		err = each(ctx, c.db, selectNontransactional, []any{&table, &engine}, func() { nontransactional = append(nontransactional, table+" ("+engine+")") }, c.Database)
+		nontransactional, err = c.listNontransactional(ctx)
 	}
 	f.Report(nontransactionalTables, nontransactional)
 
@@ -100,6 +99,12 @@ func (c checker) checkTables(ctx context.Context, f *schema.Findings) error {
 		err = fmt.Errorf("the server could not open %s", schema.ListNames(unopened, 20))
 	}
 	return err
+}
+
+func (c checker) listNontransactional(ctx context.Context) (tables []string, err error) {
+	var table, engine string
+	err = each(ctx, c.db, selectNontransactional, []any{&table, &engine}, func() { tables = append(tables, table+" ("+engine+")") }, c.Database)
+	return tables, err
 }
 
 // checkHistories looks for MariaDB's tables that are versioned by transaction id.

@@ -89,7 +89,7 @@ func readInstalled(ctx context.Context, conn *pgx.Conn) (installed schema.Instal
 // sqlSecuredTables selects those of Concordat's tables whose rows are hidden by row-level security, without an error.
 // The guide to SQL payloads adds policies to the tables that have rows for each participant.
 const sqlSecuredTables = `SELECT oid::regclass::text FROM pg_class WHERE relnamespace = to_regnamespace('concordat') AND relrowsecurity
-	AND (relname IN ('migration', 'setting') OR NOT EXISTS (SELECT FROM pg_policy WHERE polrelid = pg_class.oid))`
+	AND (relname IN ('migration', 'setting', 'acceptance') OR NOT EXISTS (SELECT FROM pg_policy WHERE polrelid = pg_class.oid))`
 
 func checkRowSecurity(ctx context.Context, conn *pgx.Conn) error {
 	var tables []string

@@ -1,7 +1,7 @@
 package pgschema
 
 // A branch sees the application's statements, but not what functions, triggers and views do. So the checks search the
-// database's code. They match text, and can therefore be wrong in both directions: a match never refuses a database.
+// database's code. They match text, and can therefore be wrong in both directions: an administrator can accept any match.
 
 import (
 	"context"
@@ -96,7 +96,7 @@ var codeHazards = []struct {
 
 var (
 	sessionLocks = schema.Finding{
-		Category: schema.WrongData, Subject: "session-level advisory locks", Page: schema.Manual("guides/postgres.md#advisory-locks"),
+		Category: schema.WrongData, Name: schema.SessionLocks, Subject: "session-level advisory locks", Page: schema.Manual("guides/postgres.md#advisory-locks"),
 		Consequence: "the lock ends before the global commit if this code releases it, and otherwise stays on the pooled connection",
 		Fix:         "send pg_advisory_lock and pg_advisory_unlock as statements of the application, or use pg_advisory_xact_lock",
 	}
@@ -168,6 +168,9 @@ var (
 func (c *code) analyze(source string) {
 	isTruncated := len(source) >= maxSourceLength
 	source = strings.ToLower(source)
+	if hidesLockTimeout(c.language, source) {
+		c.hazards = append(c.hazards, &schema.ErrorHandlers)
+	}
 
 	switch c.language {
 	case "sql", "plpgsql":
@@ -189,6 +192,9 @@ func (c *code) analyze(source string) {
 		if !isExempt && h.pattern.MatchString(source) {
 			c.hazards = append(c.hazards, h.finding)
 		}
+	}
+	if recognizesOwnTransaction(source) {
+		c.hazards = append(c.hazards, &ownTransaction)
 	}
 	for _, match := range call.FindAllStringSubmatch(source, -1) {
 		c.calls = append(c.calls, strings.Clone(match[1]))
@@ -311,7 +317,7 @@ func activeCode(all []*code) (active []*code) {
 	return active
 }
 
-// checkCode adds a finding for each kind of hazard in the active code, and sets c.dormant.
+// checkCode adds a finding for each kind of hazard in the active code, and sets c.dormant and c.hasHandlers.
 func (c *checker) checkCode(ctx context.Context, conn *pgx.Conn, f *schema.Findings) error {
 	all, err := readCode(ctx, conn)
 	if err != nil {
@@ -347,8 +353,9 @@ func (c *checker) checkCode(ctx context.Context, conn *pgx.Conn, f *schema.Findi
 	for _, h := range codeHazards {
 		f.Report(*h.finding, objects[h.finding])
 	}
-	for _, hazard := range []*schema.Finding{&remoteCalls, &schema.DynamicSQL, &otherLanguages} {
+	for _, hazard := range []*schema.Finding{&ownTransaction, &schema.ErrorHandlers, &remoteCalls, &schema.DynamicSQL, &otherLanguages} {
 		f.Report(*hazard, objects[hazard])
 	}
+	c.hasHandlers = len(objects[&schema.ErrorHandlers]) > 0
 	return nil
 }

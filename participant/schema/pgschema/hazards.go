@@ -24,16 +24,20 @@ type checker struct {
 	roles   []string       // those that need instanceFunctions
 	options schema.Options // of the setup, if this is one
 
-	isSetUp       bool // the schema exists, and the role can trust it
-	listsSettings bool // a setup will list the settings of the source code before any branch runs
-	changesTables bool // a setup will create or alter Concordat's tables
+	isSetUp        bool // the schema exists, and the role can trust it
+	hasOtherSchema bool // the schema exists, but the role cannot use it
+	listsSettings  bool // a setup will list the settings of the source code before any branch runs
+	changesTables  bool // a setup will create or alter Concordat's tables
 
-	dormant map[string]bool // the objects that are not activeCode; set by checkCode
+	dormant     map[string]bool // the objects that are not activeCode; set by checkCode
+	hasHandlers bool            // set by checkCode
+	unlisted    []string        // the settings of the source code that the table lacks, and has room for; set by checkSettings
 }
 
 // checks returns the list. The later checks take longer the more objects the database has.
 func (c *checker) checks() []schema.Check {
 	return []schema.Check{
+		{Subject: "accepted findings", IsWatched: true, Run: c.reading(c.readAcceptances)},
 		{Subject: "server", Required: true, Run: c.reading(c.checkServer)},
 		{Subject: "extensions", Required: true, Run: c.reading(checkExtensions)},
 		{Subject: "logical replication", Required: true, Run: c.reading(c.checkPublications)},
@@ -45,9 +49,9 @@ func (c *checker) checks() []schema.Check {
 		{Subject: unloggedTables.Subject, Run: c.listing(unloggedTables, sqlUnloggedTables)},
 		{Subject: ambiguousTriggers.Subject, Run: c.listing(ambiguousTriggers, sqlAmbiguousTriggers)},
 		{Subject: postgresForeignTables.Subject, FindsEscapes: true, Run: c.listing(postgresForeignTables, sqlForeignTables+" = 'postgres_fdw'")},
-		{Subject: otherForeignTables.Subject, FindsEscapes: true, Run: c.listing(otherForeignTables, sqlForeignTables+" NOT IN ('postgres_fdw', 'file_fdw')")},
-		{Subject: "functions, views and triggers", FindsEscapes: true, Run: c.reading(c.checkCode)},
-		{Subject: "settings", Run: c.reading(c.checkSettings)},
+		{Subject: otherForeignTables.Subject, FindsEscapes: true, IsWatched: true, Run: c.listing(otherForeignTables, sqlForeignTables+" NOT IN ('postgres_fdw', 'file_fdw')")},
+		{Subject: "functions, views and triggers", FindsEscapes: true, IsWatched: true, Run: c.reading(c.checkCode)},
+		{Subject: "settings", IsWatched: true, Run: c.reading(c.checkSettings)},
 	}
 }
 
@@ -72,6 +76,7 @@ func (a *admin) Check(ctx context.Context) schema.Report {
 	}
 	report.Run(ctx, []schema.Check{{Subject: "schema concordat", Run: c.reading(checkSchema)}})
 	report.Run(ctx, c.checks())
+	report.IsSetUp = c.isSetUp || c.hasOtherSchema
 	return report
 }
 
@@ -122,6 +127,7 @@ func (c *checker) checkSchema(ctx context.Context, conn *pgx.Conn, source schema
 
 	_, isUnusable := errors.AsType[unusableSchema](err)
 	_, isUntrusted := errors.AsType[otherAdministrator](err)
+	c.hasOtherSchema = isUnusable || isUntrusted
 	switch {
 	case isUnusable:
 		f.Add(schema.UnusableSchema("schema concordat", err))
@@ -225,7 +231,7 @@ writers (role) AS (
 	SELECT role FROM grants GROUP BY role
 	HAVING bool_or(privilege IN ('INSERT', 'UPDATE', 'DELETE', 'TRUNCATE')) AND NOT (role <> 0
 		AND bool_or(name = 'migration') AND bool_or(name = 'closed_instance')
-		AND bool_and(privilege = 'SELECT' OR privilege <> 'TRUNCATE' AND name NOT IN ('migration', 'closed_instance', 'setting', 'future tables')))
+		AND bool_and(privilege = 'SELECT' OR privilege <> 'TRUNCATE' AND name NOT IN ('migration', 'closed_instance', 'setting', 'acceptance', 'future tables')))
 	UNION SELECT oid FROM pg_roles WHERE rolcanlogin AND NOT rolcreaterole AND pg_has_role(oid, 'pg_write_all_data', 'MEMBER')
 )
 SELECT coalesce(rolname::text, 'PUBLIC') FROM writers LEFT JOIN pg_roles ON oid = role WHERE rolsuper IS NOT TRUE`
@@ -282,7 +288,7 @@ var (
 		Fix:         remoteCalls.Fix,
 	}
 	otherForeignTables = schema.Finding{
-		Category: schema.WrongData, Subject: "foreign tables of other wrappers", Page: remoteCalls.Page, HidesEscapes: true,
+		Category: schema.WrongData, Name: schema.ForeignWrappers, Subject: "foreign tables of other wrappers", Page: remoteCalls.Page, HidesEscapes: true,
 		Consequence: "a write to them commits or rolls back independently of the distributed transaction",
 		Fix:         remoteCalls.Fix,
 	}

@@ -131,6 +131,7 @@ func (a *admin) obstacles(ctx context.Context) ([]string, error) {
 const sqlDrop = `DO $$ BEGIN
 	EXECUTE (SELECT coalesce('DROP ROUTINE ' || string_agg(oid::regprocedure::text, ', '), '') FROM pg_proc WHERE pronamespace = 'concordat'::regnamespace);
 	DROP TABLE concordat.migration, concordat.participant, concordat.owner, concordat.entry, concordat.overlay, concordat.marker, concordat.setting;
+	DROP TABLE IF EXISTS concordat.acceptance;
 	DROP SEQUENCE concordat.closed_instance;
 	DROP SCHEMA concordat;
 END $$`

@@ -108,17 +108,19 @@ func checkServerSettings(ctx context.Context, conn *pgx.Conn, f *schema.Findings
 		return err
 	}
 
-	f.Check(isDurable, "both are on", schema.Finding{
-		Category: schema.WrongData, Subject: "fsync and full_page_writes", Page: requirementsPage,
-		Consequence: "at least one is off, so a machine crash may lose prepared branches",
-		Fix:         "turn both on, unless the storage does not need them: Amazon Aurora and Neon make commits durable by other means, and ZFS needs fsync but not full_page_writes",
-	})
+	f.Check(isDurable, "both are on", notDurable)
 	f.Check(!floodsStatistics, "branches do not displace its entries", schema.Finding{
 		Category: schema.Other, Subject: "pg_stat_statements", Page: schema.Manual("operate/databases.md#statement-statistics"),
 		Consequence: "before PostgreSQL 17, each branch adds entries, which soon displace those of your own queries",
 		Fix:         "set pg_stat_statements.track_utility = off",
 	})
 	return nil
+}
+
+var notDurable = schema.Finding{
+	Category: schema.WrongData, Subject: "fsync and full_page_writes", Page: requirementsPage,
+	Consequence: "at least one is off, so a machine crash may lose prepared branches",
+	Fix:         "turn both on, unless the storage does not need them: Amazon Aurora and Neon make commits durable by other means, and ZFS needs fsync but not full_page_writes",
 }
 
 // sqlSubtransactions lists the connected physical standbys. Any role may see a WAL sender's name and database, and only

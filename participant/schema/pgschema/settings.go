@@ -174,6 +174,7 @@ func (c *checker) checkSettings(ctx context.Context, conn *pgx.Conn, f *schema.F
 		return nil
 	}
 
+	c.unlisted = added
 	if c.listsSettings {
 		for _, name := range added {
 			scopes[name] = ""
@@ -230,9 +231,9 @@ func (u settingUse) check(f *schema.Findings, scope string, isListed bool, dorma
 }
 
 var computedSettings = schema.Finding{
-	Category: schema.WrongData, Subject: "computed settings", Page: settingsPage,
+	Category: schema.WrongData, Name: schema.ComputedSettings, Subject: "computed settings", Page: settingsPage,
 	Consequence: "this code changes a setting under a computed name. Unless that name is declared, the request's later transactions inherit the value",
-	Fix:         "run " + schema.SetupCommand + " with --setting NAME=transaction or NAME=session for each such name. This finding stays afterwards, because only you know the names",
+	Fix:         "run " + schema.SetupCommand + " with --setting NAME=transaction or NAME=session for each such name. Then accept this finding, because only you know the names",
 }
 
 // checkSettingsAnswer adds a finding if sqlAnswerIsOutdated holds.

@@ -329,13 +329,16 @@ func (p *planner) planSchema(ctx context.Context) error {
 	}
 
 	p.Add("SET LOCAL ROLE %s", p.owner)
+	if p.schemaExists() { // otherwise CREATE SCHEMA fails after another setup
+		p.Add("DO $$ BEGIN IF (SELECT max(version) FROM concordat.migration) <> %d THEN RAISE '%s'; END IF; END $$", p.From, schema.OutdatedScript)
+	}
 	p.Statements = append(p.Statements, pending...)
-	p.Add("DO $$ BEGIN IF (SELECT max(version) FROM concordat.migration) <> %d THEN RAISE '%s'; END IF; END $$", p.To, schema.OutdatedScript)
 	if !state.UpToDate {
 		p.Add("%s", p.source.Routines)
 	}
 	p.Add("GRANT USAGE ON SCHEMA concordat TO %s", p.agent)
 	p.Add("GRANT SELECT ON concordat.migration TO %s", p.agent)
+	p.Add("GRANT SELECT ON concordat.acceptance TO %s", p.agent)
 	p.Add("GRANT SELECT, INSERT, UPDATE, DELETE ON concordat.participant, concordat.owner, concordat.entry, concordat.overlay, concordat.marker TO %s", p.agent)
 	p.Add("GRANT SELECT ON SEQUENCE concordat.closed_instance TO %s", p.agent)
 	for _, name := range p.NewParticipants(p.options.Participants, state) {
@@ -395,13 +398,14 @@ func (p *planner) planAccess(ctx context.Context) error {
 
 // runChecks adds the results of the list of checks, and the advice about the DSN.
 func (p *planner) runChecks(ctx context.Context) {
-	c := checker{
+	c := &checker{
 		session: p.session, roles: []string{p.agent.name, p.owner.name}, options: p.options,
 		isSetUp: p.schemaExists(), listsSettings: true, changesTables: p.From != p.To,
 	}
 	var report schema.Report
 	report.Run(ctx, c.checks())
 	p.Note(report)
+	p.planFindings(c)
 
 	for _, finding := range CheckConnection(&p.conn.Config().Config).In(schema.Other) {
 		p.Warn("%s", finding)

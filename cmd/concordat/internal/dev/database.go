@@ -79,7 +79,7 @@ func (d *dev) prepareDatabase(ctx context.Context, spec agentspec.Spec) error {
 	defer admin.Close()
 
 	// A developer risks no production data, so a warning replaces the consent, and no user has to be named.
-	options := schema.Options{Participants: []string{spec.Name}, AllowExperimentalMariaDB: true, AdmitsAnyUser: true}
+	options := schema.Options{Participants: []string{spec.Name}, AllowExperimentalMariaDB: true, AdmitsAnyUser: true, WarnsOfUnaccepted: true}
 	plan, err := admin.Plan(ctx, options)
 	if err != nil {
 		return err

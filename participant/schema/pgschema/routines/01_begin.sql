@@ -21,7 +21,7 @@
 -- expressions are therefore few and small, and leave rare cases to other functions.
 -- 'make bench PARTS=branch' shows what a change costs.
 --
--- Privileges: applications can read the names of the participants and the table concordat.setting, and have no other
+-- Privileges: applications can read the names of the participants and the tables setting and acceptance, and have no other
 -- access to the tables of the schema concordat. The routines with SECURITY DEFINER use those tables for them. Each builds
 -- no dynamic SQL, and touches no table of an application.
 --
@@ -106,7 +106,7 @@ CREATE OR REPLACE PROCEDURE concordat.begin_branch(run text, timeout integer, lo
 	key bigint DEFAULT NULL, caller_path text DEFAULT pg_catalog.current_setting('search_path'))
 SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 DECLARE
-	schema_version CONSTANT integer := 2;
+	schema_version CONSTANT integer := 3;
 	unused integer; -- an assignment is much cheaper than PERFORM, which runs a query
 BEGIN
 	IF version IS DISTINCT FROM schema_version THEN
@@ -131,6 +131,10 @@ BEGIN
 	IF NOT (CASE WHEN independent THEN pg_try_advisory_xact_lock_shared(key) ELSE pg_try_advisory_xact_lock(key) END) THEN
 		RAISE 'concordat: second call to participant %: run % already has a branch in this database, whose work this call could not see. Use a hold, or declare that the calls are independent',
 			coalesce(participant, concordat.participant_name()), run USING ERRCODE = 'YC001';
+	END IF;
+
+	IF concordat.has_handlers() THEN
+		lock_timeout := concordat.safe_lock_timeout(lock_timeout, timeout, version);
 	END IF;
 
 	-- num_nulls only serves to make these calls one expression.

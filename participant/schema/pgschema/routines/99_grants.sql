@@ -3,3 +3,4 @@ GRANT USAGE ON SCHEMA concordat TO PUBLIC;
 GRANT EXECUTE ON ALL ROUTINES IN SCHEMA concordat TO PUBLIC;
 GRANT SELECT (participant) ON concordat.owner TO PUBLIC; -- for the error message of begin_branch
 GRANT SELECT ON concordat.setting TO PUBLIC;
+GRANT SELECT ON concordat.acceptance TO PUBLIC; -- for 'concordat database check'

@@ -129,7 +129,7 @@ func (b *Branch) connect(ctx context.Context, options Options) (err error) {
 
 // The versions of Concordat's schema that this library requires.
 const (
-	postgresSchemaVersion = 2
+	postgresSchemaVersion = 3
 	mysqlSchemaVersion    = 1
 )
 

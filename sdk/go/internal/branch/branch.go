@@ -25,6 +25,7 @@ package branch
 import (
 	"context"
 	"strings"
+	"sync/atomic"
 	"time"
 
 	"github.com/concordat-tx/concordat/sdk/go/internal/contexts"
@@ -85,8 +86,10 @@ type Branch struct {
 	committed     bool         // a one-phase commit succeeded
 
 	hasDerivedReceipt bool // the receipt was built from an earlier one, and so may be outdated
-	commitErr     error        // the error from a one-phase commit
-	rolledBack    bool         // the database confirmed the rollback of the unprepared branch
+
+	hasSlowStatement atomic.Bool // see NoteDuration
+	commitErr        error       // the error from a one-phase commit
+	rolledBack       bool        // the database confirmed the rollback of the unprepared branch
 }
 
 // callState is the part of a branch's state that is reset whenever a held branch passes to the next request.

@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"strings"
+	"time"
 
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
@@ -49,11 +50,15 @@ type Dialect struct {
 	SelectHasEverWritten  string // returns "false" if the branch has never written; rolled-back writes count too
 	SetReadOnly           string // makes the current savepoint read-only
 	ApplyReadOnlyDefault  string // like SetReadOnly, but only if the session is read-only by default
+	ForbidWrites          string // like SetReadOnly, for a query that the application has not declared read-only
+	CheckNoWrites         string // follows that query, if it has succeeded
 	SelectReadOnlyDefault string // returns "1" if the session is read-only by default; used if SetReadOnly is empty
 
 	Settings          SettingRoutines
 	Locks             LockRoutines
 	SessionLockAdvice string // the error text for a session lock that cannot last until the global commit
+
+	lockTimeoutUnit time.Duration // to which the server rounds the lock timeout down; 0 if it does not
 
 	batchesStatements       bool   // several statements can share one round trip
 	mayBeMock               bool   // the database may be a test mock that rejects the library's own queries
@@ -124,6 +129,8 @@ type protocol interface {
 	rollback(ctx context.Context) error
 	// limitLockWaits returns the SQL that lowers the session's lock timeout to the run's, as begin does.
 	limitLockWaits() []string
+	// checkSlowStatement returns the SQL that fails if the database has error handlers.
+	checkSlowStatement() []string
 	// settle commits or rolls back a prepared branch.
 	settle(ctx context.Context, commit bool) error
 	// outcome looks up what became of a prepared branch. It returns "prepared", "committed", "absent" (rolled back),

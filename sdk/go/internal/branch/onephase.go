@@ -21,7 +21,7 @@ func (o OnePhaseOutcome) MayHaveCommitted() bool { return o.Committed || o.Unkno
 //
 // closing contains cleanup statements to execute before the commit.
 func (b *Branch) CommitOnePhase(ctx context.Context, closing []string) error {
-	needed, err := b.protocol.needsPrepare(ctx)
+	needed, err := b.needsPrepare(ctx)
 	if err != nil {
 		return b.explain(err, "commit")
 	}

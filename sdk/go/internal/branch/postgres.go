@@ -30,6 +30,8 @@ var postgresDialect = Dialect{
 
 	SelectHasEverWritten: "SELECT concordat.savepoint_has_written(0)::pg_catalog.text",
 	SetReadOnly:          "SET LOCAL transaction_read_only = on",
+	ForbidWrites:         "CALL concordat.forbid_writes()",
+	CheckNoWrites:        "CALL concordat.check_no_writes()",
 	ApplyReadOnlyDefault: "SELECT pg_catalog.set_config('transaction_read_only', 'on', true)" +
 		" WHERE pg_catalog.current_setting('default_transaction_read_only')::pg_catalog.bool",
 
@@ -232,7 +234,11 @@ func (p postgresProtocol) protectedReads(ctx context.Context, level string) (str
 }
 
 func (p postgresProtocol) limitLockWaits() []string {
-	return []string{"SELECT concordat.shorten_timeout('lock_timeout', " + wire.Millis(p.b.scope.LockTimeout) + ")"}
+	return []string{"SELECT concordat.shorten_timeout('lock_timeout', concordat.safe_lock_timeout(" + wire.Millis(p.b.scope.LockTimeout) + "))"}
+}
+
+func (p postgresProtocol) checkSlowStatement() []string {
+	return []string{"CALL concordat.check_slow_statement()"}
 }
 
 func (p postgresProtocol) restoreVariables() []string { return nil }

@@ -12,7 +12,7 @@ import (
 // Prepare prepares the branch, or simply ends it if it has nothing to commit. The statements in the closing argument
 // run first, to clean up after the application's local transactions.
 func (b *Branch) Prepare(ctx context.Context, closing []string) error {
-	needed, err := b.protocol.needsPrepare(ctx)
+	needed, err := b.needsPrepare(ctx)
 	if err != nil {
 		return b.explain(err, "prepare")
 	}

@@ -198,7 +198,7 @@ func (s *Statement) beginBeside(writer *Tx) ([]string, error) {
 		if b.TracksSettings { // the reader must not inherit the writer's tenant or role
 			statements = append(statements, b.Dialect.Settings.Suspend())
 		}
-		return slices.Concat(statements, tx.resumeSettings(true), tx.resumeSavepoints()), nil
+		return slices.Concat(statements, tx.resumeSettings(tx.ReadOnly), []string{b.Dialect.ForbidWrites}, tx.resumeSavepoints()), nil
 	}
 
 	// In MariaDB and MySQL, a read needs no setup. However, the statement may be a command such as RELEASE SAVEPOINT,
@@ -244,7 +244,10 @@ func (s *Statement) endBeside() {
 		statements = []string{b.Dialect.Settings.Suspend()}
 	}
 
-	if b.readsBesideInSavepoint() { // the savepoint was read-only, so this undoes nothing but settings
+	if check := b.Dialect.CheckNoWrites; check != "" && !tx.aborted {
+		statements = append(statements, check)
+	}
+	if b.readsBesideInSavepoint() { // the savepoint has not written, so this undoes nothing but settings
 		_ = b.Send(append(statements, "ROLLBACK TO SAVEPOINT "+besideSavepoint, "RELEASE SAVEPOINT "+besideSavepoint)...)
 	}
 }

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"sync/atomic"
+	"time"
 
 	"github.com/concordat-tx/concordat/sdk/go/internal/branch"
 	"github.com/concordat-tx/concordat/sdk/go/internal/localtx/sqltext"
@@ -51,6 +52,9 @@ type Statement struct {
 	changesSettings bool // its SQL text changes a setting, and the database has routines to track settings
 	changedNoRows   bool // see ReportRows
 
+	sent        time.Time
+	lockTimeout time.Duration // the run's
+
 	cancel func()
 	err    error
 	unseen atomic.Bool // the application has not received err
@@ -90,6 +94,7 @@ func (scope *Scope) Do(ctx context.Context, from Source, batch []sqltext.SQL, se
 		// Record a failure in advance, in case send panics. End replaces it with the real result.
 		s.err = errors.New("it panicked")
 		s.unseen.Store(true)
+		s.sent, s.lockTimeout = time.Now(), scope.LockTimeout
 		err := send(s)
 		if s.Rows == nil {
 			s.End(err, true)
@@ -288,6 +293,7 @@ func (s *Statement) End(err error, seen bool) {
 	s.unseen.Store(err != nil && !seen)
 
 	b := s.branch
+	b.NoteDuration(time.Since(s.sent), s.lockTimeout)
 	if branch.IsInvalidSQL(err) {
 		b.scope.Failures.SetInvalidSQL(b.Pool)
 	}

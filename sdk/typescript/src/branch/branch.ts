@@ -110,6 +110,8 @@ export class Branch implements BranchState {
    * and they do not fail the run.
    */
   ownLockTimeout = false;
+  /** See `noteDuration`. */
+  hasSlowStatement = false;
   /** The session may have leftover state, such as a role, that the connection's next user must not inherit. */
   dirtySession = false;
   /** The library has sent SQL since the application's last statement, which overwrites values such as ROW_COUNT(). */
@@ -148,6 +150,13 @@ export class Branch implements BranchState {
     this.ownLockTimeout = false;
     this.#isolationIsLocal = this.knownIsolation !== undefined && !scope.isolation;
     this.hasEarlierCalls = true;
+  }
+
+  /** Remembers a statement that has taken a whole lock timeout, which an error handler may have hidden. */
+  noteDuration(milliseconds: number): void {
+    const { lockTimeout } = this.scope;
+    const limit = this.dialect.syntax === "postgres" ? lockTimeout : lockTimeout - (lockTimeout % 1000);
+    this.hasSlowStatement ||= milliseconds >= Math.max(limit, 1000);
   }
 
   get callSavepoint(): string {

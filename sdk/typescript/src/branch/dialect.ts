@@ -112,6 +112,10 @@ export interface Protocol {
   beginAgain?(error: unknown, statements: string[]): string[] | undefined;
   /** Queues the SQL that applies the run's lock timeout again, unless the session's is shorter. */
   limitLockWaits?(): void;
+  /** The SQL around a query that must not write. An error handler could hide the error of a read-only savepoint. */
+  readonly writeGuard?: { before: string; after: string };
+  /** Makes the end of the branch fail if the database has error handlers that could hide a lock timeout. */
+  checkSlowStatement?(): Promise<void>;
   /** Called before each statement that does not look like a write. */
   beforeRead?(): Promise<void>;
   /** Called right before each statement, to make the application's session locks last until the global commit. */

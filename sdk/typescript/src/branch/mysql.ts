@@ -146,11 +146,15 @@ class MysqlProtocol implements Protocol {
 
   limitLockWaits(): void {
     const { branch } = this;
-    const seconds = Math.max(Math.floor(branch.scope.lockTimeout / 1000), mariadbPools.has(branch.pool) ? 0 : 1);
+    const seconds = Math.max(Math.floor(branch.scope.lockTimeout / 1000), 1); // see Branch.noteDuration
     branch.defer(
       `SET SESSION innodb_lock_wait_timeout = CAST(LEAST(@@innodb_lock_wait_timeout, ${seconds}) AS UNSIGNED),` +
         ` lock_wait_timeout = CAST(LEAST(@@lock_wait_timeout, ${seconds}) AS UNSIGNED)`,
     );
+  }
+
+  async checkSlowStatement(): Promise<void> {
+    await this.branch.sql(this.#call("check_slow_statement()"));
   }
 
   async callHasWritten(): Promise<boolean> {

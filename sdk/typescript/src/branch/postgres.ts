@@ -17,7 +17,7 @@ import { timeLeft } from "./scope.js";
 import { isListingSettings, isOutdatedReceipt } from "./sql-error.js";
 
 /** The version of Concordat's schema that this library requires. */
-const SCHEMA_VERSION = 2;
+const SCHEMA_VERSION = 3;
 
 const BEGIN_BRANCH = "CALL concordat.begin_branch";
 const REMEMBER_SETTINGS = "CALL concordat.remember_settings()";
@@ -106,6 +106,8 @@ class PostgresProtocol implements Protocol {
   #keptLocks = "";
   #hasDerivedReceipt = false;
 
+  readonly writeGuard = { before: "CALL concordat.forbid_writes()", after: "CALL concordat.check_no_writes()" };
+
   constructor(private readonly branch: BranchState) {
     this.savepoints = new PostgresSavepoints(branch);
     this.#cache = cacheOf(branch.pool);
@@ -164,7 +166,12 @@ class PostgresProtocol implements Protocol {
   }
 
   limitLockWaits(): void {
-    this.branch.defer(`SELECT concordat.shorten_timeout('lock_timeout', ${millis(this.branch.scope.lockTimeout)})`);
+    const limit = `concordat.safe_lock_timeout(${millis(this.branch.scope.lockTimeout)})`;
+    this.branch.defer(`SELECT concordat.shorten_timeout('lock_timeout', ${limit})`);
+  }
+
+  async checkSlowStatement(): Promise<void> {
+    this.branch.defer("CALL concordat.check_slow_statement()");
   }
 
   callHasWritten(): Promise<boolean> {

@@ -49,6 +49,7 @@ export async function endIfOnlyRead(branch: Branch, mustPrepare: boolean, hasCha
   }
 
   try {
+    if (branch.hasSlowStatement) await branch.protocol.checkSlowStatement?.();
     if (!(await branch.protocol.endIfOnlyRead(mustPrepare))) return false;
   } catch (error) {
     throw branch.explain(error, "prepare");

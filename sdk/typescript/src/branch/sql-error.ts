@@ -179,7 +179,8 @@ export function explain(cause: unknown, step: Step, scope: BranchScope, hasEarli
   }
   if (state === "YC005")
     return failures.fail("rollback-only", "the database rejected a change of a setting", { cause });
-  if (isRefusedLock(cause)) return failures.fail("rollback-only", messageOf(cause), { cause });
+  const isHiddenWrite = state === "YC007";
+  if (isRefusedLock(cause) || isHiddenWrite) return failures.fail("rollback-only", messageOf(cause), { cause });
 
   // A serializable branch needs a writable session. On a standby, beginning the branch fails with 0A000 ("feature not
   // supported"). In a read-only session, preparing it fails. Leave the database's error out of the message, because

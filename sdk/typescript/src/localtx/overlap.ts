@@ -298,13 +298,15 @@ export class Scheduler {
     const reader = scope.transaction;
 
     // Replace the writer's local settings with the reader's. The rollback below brings the writer's settings back.
-    branch.defer("SAVEPOINT concordat_read", setReadOnly);
+    const guard = reader.mode.readOnly ? undefined : branch.protocol.writeGuard;
+    branch.defer("SAVEPOINT concordat_read", guard?.before ?? setReadOnly);
     routines?.hideSettings();
     if (reader.suspendedSettings) routines?.resumeSettings(reader.suspendedSettings);
     await settings.save(reader, statement);
 
     try {
       const result = await statements.execute(statement, query);
+      if (guard) branch.defer(guard.after);
 
       // The query may have called a stored function that changed a setting without the library's knowledge.
       // `hideSettings` and `suspendSettings` both detect this, so one of them must run before the rollback reverts the

@@ -69,6 +69,7 @@ export class Statements {
     branch.dirtySession ||= traits.has("session");
     branch.ownLockTimeout ||= traits.has("own-wait") && (traits.has("session") || localSettings.length > 0);
 
+    const sent = performance.now();
     try {
       const result = await branch.send(query);
       branch.modifiedRows ||= statement.modifiesRows;
@@ -99,6 +100,8 @@ export class Statements {
         branch.lost = branch.scope.failures.fail("rollback-only", message, { cause });
       }
       throw cause;
+    } finally {
+      branch.noteDuration(performance.now() - sent);
     }
   }
 }

@@ -88,6 +88,9 @@ class Branch(ABC):
     # The number of subtransactions (savepoints that contain writes) that the database caches per transaction. If a
     # branch exceeds this number, other sessions slow down.
     cached_subtransactions: int | None = None
+    # The SQL before and after a query that must not write. An error handler could hide the error of a read-only mode.
+    forbid_writes: str | None = None
+    check_no_writes: str | None = None
 
     def __init__(self, state: RunState, database: Database, step: int | None) -> None:
         """``step`` is the index of the current call within its hold, or None if the branch will not be held."""
@@ -121,6 +124,7 @@ class Branch(ABC):
         self.runs_read_committed = False
         # True if the application has set its own lock timeout, and therefore expects lock timeout errors.
         self._limits_own_waits = False
+        self._has_slow_statement = False  # see ``_note_duration``
         self._looked_like_write = False  # a statement in this request looked like a write
         self._changed_rows = False  # an INSERT, UPDATE or DELETE has succeeded
         self._made_query = False  # some call sent a statement other than INSERT, UPDATE, DELETE or REPLACE
@@ -437,6 +441,7 @@ class Branch(ABC):
 
         self.flush()
         self._interrupt = self.database.interrupter(self.lease.connection)
+        sent = time.monotonic()
         try:
             yield
         except Exception as error:
@@ -456,6 +461,7 @@ class Branch(ABC):
             self._broken = error
             raise
         finally:
+            self._note_duration(time.monotonic() - sent)
             with self.state.mutex:
                 self._interrupt = None
         self._limits_own_waits |= "own-wait" in statement.traits and statement.changes_settings
@@ -465,6 +471,16 @@ class Branch(ABC):
         self._changed_rows |= statement.is_dml
         if not statement.savepoint:  # an ORM rolls back to its savepoint after an error
             self.state.invalid_sql = None
+
+    def _note_duration(self, seconds: float) -> None:
+        """Remember a statement that has taken a whole lock timeout, which an error handler may have hidden."""
+        if seconds >= 1:
+            limit = self.state.header.lock_timeout_ms / 1000
+            self._has_slow_statement |= seconds >= (limit if self.dialect.has_postgres_syntax else int(limit))
+
+    def check_slow_statement(self) -> None:
+        """Make the end of the branch fail if a statement was that slow, and the database has such handlers."""
+        return None
 
     def notice(self, error: Exception) -> None:
         """Fail the run if a database error requires it. The application might otherwise catch and hide the error."""

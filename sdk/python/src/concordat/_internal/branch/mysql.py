@@ -101,11 +101,15 @@ class MySQLBranch(Branch):
         self._counters = None
 
     def _limit_lock_waits(self) -> None:
-        seconds = max(self.state.header.lock_timeout_ms // 1000, 0 if self.database.is_mariadb else 1)
+        seconds = max(self.state.header.lock_timeout_ms // 1000, 1)  # see ``_note_duration``
         self.defer(
             f"SET SESSION innodb_lock_wait_timeout = CAST(LEAST(@@innodb_lock_wait_timeout, {seconds}) AS UNSIGNED),"
             f" lock_wait_timeout = CAST(LEAST(@@lock_wait_timeout, {seconds}) AS UNSIGNED)"
         )
+
+    def check_slow_statement(self) -> None:
+        if self._has_slow_statement:
+            self._send(self._call("check_slow_statement()"))
 
     def release_savepoint(self, name: str) -> None:
         """Do nothing. RELEASE would cost a round trip, and the next savepoint with this name replaces the old one."""

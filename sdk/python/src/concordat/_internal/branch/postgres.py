@@ -29,7 +29,7 @@ from .isolation import Isolation, parse_level
 from .sqlerror import LISTS_SETTINGS, NOT_SUPPORTED, error_code, is_outdated_receipt
 from .statement import UNKNOWN, Statement
 
-_SCHEMA_VERSION = 2  # the version of Concordat's schema that this library requires
+_SCHEMA_VERSION = 3  # the version of Concordat's schema that this library requires
 
 _SUSPEND_SETTINGS = "SELECT concordat.suspend_settings()"
 _WRITE_WITHOUT_LOCK = (
@@ -91,6 +91,8 @@ class PostgresBranch(Branch):
 
     saves_settings = shares_reads = reports_writes = True
     cached_subtransactions = 64
+    forbid_writes = "CALL concordat.forbid_writes()"
+    check_no_writes = "CALL concordat.check_no_writes()"
 
     # The driver's autocommit mode before the branch took the connection.
     _had_autocommit = True
@@ -124,7 +126,12 @@ class PostgresBranch(Branch):
         self._uses_session_locks |= statement.names_session_lock
 
     def _limit_lock_waits(self) -> None:
-        self.defer(f"SELECT concordat.shorten_timeout('lock_timeout', {self.state.header.lock_timeout_ms})")
+        limit = f"concordat.safe_lock_timeout({self.state.header.lock_timeout_ms})"
+        self.defer(f"SELECT concordat.shorten_timeout('lock_timeout', {limit})")
+
+    def check_slow_statement(self) -> None:
+        if self._has_slow_statement:
+            self.defer("CALL concordat.check_slow_statement()")
 
     def keep_locks(self, statement: Statement) -> None:
         """Call the keep_locks routine before and after each statement that acquires or releases a session lock."""

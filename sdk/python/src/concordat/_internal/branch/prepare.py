@@ -29,6 +29,7 @@ def prepare(branch: Branch, ending_transactions: AbstractContextManager[None]) -
         if branch.watched:
             branch.watched_until = int(1000 * (time.time() + branch.state.remaining() + MARKER_LIFE))
         if branch.is_open:
+            branch.check_slow_statement()
             branch.send_prepare()
 
             # A branch that only read has now ended, so another transaction could change the rows that it read. A later
@@ -48,6 +49,7 @@ def commit_in_one_phase(
     with _recording_failure(branch, "committed"), ending_transactions:
         check()
         if branch.is_open:
+            branch.check_slow_statement()
             branch.send_one_phase_commit()
 
 

@@ -301,7 +301,8 @@ class Scheduler:
         # replace the writer's.
         counters = branch.write_counters()
         if self._dialect.read_only:
-            branch.defer("SAVEPOINT concordat_read", self._dialect.read_only)
+            forbid_writes = None if reader.read_only else branch.forbid_writes
+            branch.defer("SAVEPOINT concordat_read", forbid_writes or self._dialect.read_only)
             branch.hide_settings()
             self._settings.resume(reader)
             branch.keep_locks(statement)
@@ -310,6 +311,8 @@ class Scheduler:
         try:
             with branch.executing(statement):
                 yield
+            if branch.check_no_writes:
+                branch.defer(branch.check_no_writes)
             self._settings.suspend(reader)
         except Exception as error:
             reader.aborted = self._dialect.error_aborts_transaction

@@ -314,6 +314,7 @@ public final class Branch {
      */
     public <T> T watch(SqlText text, Statement statement, Work<T, SQLException> method) throws SQLException {
         setRunning(statement);
+        long sent = System.nanoTime();
         try {
             T result = method instanceof BeginCarrier<T> carrier
                     ? dialect.execute(carrier, this::setRunning)
@@ -358,6 +359,7 @@ public final class Branch {
             }
             throw e;
         } finally {
+            dialect.noteDuration((System.nanoTime() - sent) / 1_000_000);
             setRunning(null);
         }
     }

@@ -82,6 +82,8 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
     private boolean readOnlyMayDiffer;
 
     private boolean sentOwnSql;
+    /** See {@link #noteDuration}. */
+    boolean hasSlowStatement;
 
     Dialect(Product product, Connection connection, Pool pool, RunState state) {
         this.product = product;
@@ -354,6 +356,16 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
      */
     public void keepSettings(SqlText text) {}
 
+    /**
+     * Remembers a statement that has taken a whole lock timeout, which an error handler may have hidden. If the database
+     * has such handlers, {@link #needsPrepare} then fails.
+     */
+    final void noteDuration(long milliseconds) {
+        long timeout = state.terms.lockTimeout();
+        long limit = this instanceof Postgres ? timeout : timeout - timeout % 1000;
+        hasSlowStatement |= milliseconds >= Math.max(limit, 1000);
+    }
+
     /** Applies the run's lock timeout again, unless the session's is shorter. */
     void limitLockWaits() throws SQLException {}
 
@@ -433,6 +445,14 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
     public boolean forbidWrites() {
         return false;
     }
+
+    /** Like {@link #forbidWrites}, for a query that the application has not declared read-only. */
+    public boolean forbidHiddenWrites() {
+        return false;
+    }
+
+    /** Follows that query, if it has succeeded. An error handler can keep the query itself from failing. */
+    public void checkNoWrites() {}
 
     /** Forbids writes if the session defaults to read-only, on databases that support {@link #forbidWrites}. */
     public void applyReadOnlyDefault() {}

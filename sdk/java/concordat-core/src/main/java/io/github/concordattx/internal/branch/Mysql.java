@@ -89,7 +89,7 @@ final class Mysql extends Dialect {
 
     @Override
     void limitLockWaits() throws SQLException {
-        long seconds = Math.max(state.terms.lockTimeout() / 1000, isMariadb() ? 0 : 1);
+        long seconds = Math.max(state.terms.lockTimeout() / 1000, 1); // See noteDuration.
         run("SET SESSION innodb_lock_wait_timeout = CAST(LEAST(@@innodb_lock_wait_timeout, " + seconds
                 + ") AS UNSIGNED)," + " lock_wait_timeout = CAST(LEAST(@@lock_wait_timeout, " + seconds
                 + ") AS UNSIGNED)");
@@ -190,6 +190,9 @@ final class Mysql extends Dialect {
 
     @Override
     boolean needsPrepare(boolean watched) throws SQLException {
+        if (hasSlowStatement) {
+            run(call("check_slow_statement", ""));
+        }
         return isPreparedEvenIfOnlyRead(watched) || hasWritten();
     }
 

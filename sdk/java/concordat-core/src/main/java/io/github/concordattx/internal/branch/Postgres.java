@@ -38,7 +38,7 @@ import java.util.stream.Collectors;
  */
 final class Postgres extends Dialect {
     /** The version of Concordat's schema that this library needs. */
-    private static final int SCHEMA_VERSION = 2;
+    private static final int SCHEMA_VERSION = 3;
 
     private static final String SUSPEND_SETTINGS = "SELECT concordat.suspend_settings()";
     private static final String RESTORE_SETTINGS = "SELECT concordat.restore_settings()";
@@ -128,6 +128,9 @@ final class Postgres extends Dialect {
 
     @Override
     boolean needsPrepare(boolean watched) throws SQLException {
+        if (hasSlowStatement) {
+            pending.add("CALL concordat.check_slow_statement()");
+        }
         queueRestore(); // Prepare under the connection's own role, not one left by SET LOCAL.
 
         // If the branch will certainly be prepared, save a round trip by deriving its receipt from the last one issued
@@ -441,7 +444,19 @@ final class Postgres extends Dialect {
 
     @Override
     void limitLockWaits() {
-        pending.add("SELECT concordat.shorten_timeout('lock_timeout', " + state.terms.lockTimeout() + ")");
+        String limit = "concordat.safe_lock_timeout(" + state.terms.lockTimeout() + ")";
+        pending.add("SELECT concordat.shorten_timeout('lock_timeout', " + limit + ")");
+    }
+
+    @Override
+    public boolean forbidHiddenWrites() {
+        pending.add("CALL concordat.forbid_writes()");
+        return true;
+    }
+
+    @Override
+    public void checkNoWrites() {
+        pending.add("CALL concordat.check_no_writes()");
     }
 
     @Override

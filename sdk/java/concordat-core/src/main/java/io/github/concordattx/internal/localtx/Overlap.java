@@ -318,7 +318,8 @@ final class Overlap {
         // PostgreSQL can make the savepoint read-only. In other databases, check for writes afterwards.
         Dialect dialect = branch.dialect();
         branch.ownRun(() -> dialect.setSavepoint(BESIDE));
-        Work<Boolean, SQLException> wrote = dialect.forbidWrites() ? () -> false : branch.own(dialect::watchWrites);
+        boolean isForbidden = reader.readOnly ? dialect.forbidWrites() : dialect.forbidHiddenWrites();
+        Work<Boolean, SQLException> wrote = isForbidden ? () -> false : branch.own(dialect::watchWrites);
 
         // Replace the writer's SET LOCAL values with the reader's.
         dialect.hideLocalSettings(); // The rollback below restores the writer's values.
@@ -341,6 +342,7 @@ final class Overlap {
         if (branch.own(wrote)) {
             throw forbid(twoWriters);
         }
+        dialect.checkNoWrites();
         branch.ownRun(reader::suspendSettings);
         endReadBeside();
         return result;

@@ -18,3 +18,24 @@ BEGIN
 	RAISE 'concordat: %', reason USING ERRCODE = code;
 END
 $$;
+
+-- Records what the agent has found in the database's code after a migration: settings that are not listed yet, and
+-- whether there are handlers. It only adds protections, because its scan may be older than that of a setup.
+CREATE OR REPLACE PROCEDURE concordat.note_code(settings text[], has_handlers boolean)
+SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET lock_timeout = '1s' LANGUAGE plpgsql AS $$
+BEGIN
+	IF NOT has_table_privilege(session_user, 'concordat.participant', 'UPDATE') THEN
+		RAISE 'concordat: only an agent may call note_code' USING ERRCODE = 'insufficient_privilege';
+	END IF;
+
+	LOCK TABLE concordat.setting IN SHARE ROW EXCLUSIVE MODE;
+	IF has_handlers THEN
+		CALL concordat.set_has_handlers(true);
+	END IF;
+
+	INSERT INTO concordat.setting (name) SELECT unnest(settings) COLLATE "C" EXCEPT SELECT name FROM concordat.setting;
+	IF FOUND THEN
+		CREATE OR REPLACE FUNCTION concordat.lists_settings() RETURNS boolean IMMUTABLE LANGUAGE sql RETURN true;
+	END IF;
+END
+$$;

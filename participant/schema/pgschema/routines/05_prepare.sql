@@ -87,10 +87,11 @@ $$;
 -- The INSERT may wait while another session extends the table. That is not a conflict between transactions, so the
 -- branch's own lock timeout, which may be very short, does not apply.
 CREATE OR REPLACE PROCEDURE concordat.mark_branch(receipt text, watched_until bigint, caller_path text DEFAULT pg_catalog.current_setting('search_path'))
-SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET lock_timeout = '5s' LANGUAGE plpgsql AS $$
+SECURITY DEFINER SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 DECLARE
 	guard refcursor := 'concordat_commit_guard';
-	unused text;
+	later_timeout CONSTANT text := concordat.lock_timeout_of_triggers();
+	unused text := set_config('lock_timeout', '5s', true);
 BEGIN
 	-- To save a round trip, a library may skip name_branch and build the receipt from an earlier one. This routine therefore
 	-- checks again whatever can have changed since. check_role_and_path and check_branch run only to explain a refusal.
@@ -113,7 +114,7 @@ BEGIN
 	END IF;
 
 	-- Other databases will commit because this one has prepared.
-	unused := concordat.require_synchronous_commit();
+	unused := concat(concordat.require_synchronous_commit(), set_config('lock_timeout', later_timeout, true));
 	CLOSE guard;
 END
 $$;
@@ -198,7 +199,7 @@ BEGIN
 	END IF;
 	unused := (concordat.check_branch()).participant;
 
-	unused := concordat.require_synchronous_commit();
+	unused := concat(concordat.require_synchronous_commit(), set_config('lock_timeout', concordat.lock_timeout_of_triggers(), true));
 	CLOSE guard;
 END
 $$;

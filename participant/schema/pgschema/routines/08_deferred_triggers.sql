@@ -70,14 +70,16 @@ END
 $$;
 
 -- Runs the pending events of these triggers, in the order in which they were queued, and leaves the triggers IMMEDIATE.
--- The triggers get the caller's search path. Nothing here resolves a name after the path has changed.
+-- The triggers get the caller's search path. Nothing here resolves an unqualified name after the path has changed.
 CREATE OR REPLACE PROCEDURE concordat.make_immediate(names text[], caller_path text)
 SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 DECLARE
 	command CONSTANT text := format('SET CONSTRAINTS %s IMMEDIATE', array_to_string(names, ', '));
+	own_timeout CONSTANT text := current_setting('lock_timeout');
 BEGIN
-	PERFORM set_config('search_path', caller_path, true);
+	PERFORM set_config('lock_timeout', concordat.lock_timeout_of_triggers(), true), set_config('search_path', caller_path, true);
 	EXECUTE command;
+	PERFORM pg_catalog.set_config('lock_timeout', own_timeout, true) WHERE concordat.has_handlers();
 END
 $$;
 

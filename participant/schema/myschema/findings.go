@@ -1,0 +1,154 @@
+package myschema
+
+// What a database stores about its findings: the acceptances, and the results of setup's last scan of the stored code,
+// which the agent may not read itself.
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/concordat-tx/concordat/participant/schema"
+)
+
+// handlersRow is in concordat_allowed while the database has schema.ErrorHandlers. Applications may read that table.
+const handlersRow = "handlers"
+
+// SQLHasHandlers is true if the database has schema.ErrorHandlers. The session must use Concordat's database.
+const SQLHasHandlers = "EXISTS (SELECT 1 FROM concordat_allowed WHERE name = '" + handlersRow + "')"
+
+// codeFindings are the findings of checkCode that have a name.
+var codeFindings = []*schema.Finding{&swallowedErrors, &releasedUserLocks, &nontransactionalElsewhere}
+
+// readStoredFindings passes the stored acceptances to the later checks. For an agent, it also adds the findings about code
+// that the last setup has stored.
+func (c checker) readStoredFindings(ctx context.Context, f *schema.Findings) error {
+	var name, object string
+	var isAccepted bool
+	unaccepted := map[string][]string{}
+	err := each(ctx, c.db, "SELECT name, object, is_accepted FROM "+c.Table("concordat_finding"), []any{&name, &object, &isAccepted}, func() {
+		if isAccepted {
+			f.AddAcceptance(name, object)
+		} else {
+			unaccepted[name] = append(unaccepted[name], object)
+		}
+	})
+
+	for _, finding := range codeFindings {
+		if isAgent := c.setup == nil; isAgent && len(unaccepted[finding.Name]) > 0 {
+			f.Add(*finding, unaccepted[finding.Name]...)
+		}
+	}
+
+	// The server gives the same errors for a database that is not set up as for one that the account may not read.
+	if n := errorNumber(err); n == errNoSuchDatabase || n == errNoSuchTable || isDenied(err) {
+		return nil
+	}
+	return err
+}
+
+// planFindings stores the results of the checks. It follows planSchema.
+func (p *planner) planFindings(context.Context) error {
+	table := p.server.Table("concordat_finding")
+	store := func(finding schema.Finding, isAccepted bool) {
+		for _, object := range finding.Objects {
+			p.Add("INSERT INTO %s VALUES ('%s', X'%x', %t) ON DUPLICATE KEY UPDATE is_accepted = is_accepted OR %[4]t", table, finding.Name, object, isAccepted)
+		}
+	}
+	for _, finding := range p.Review(p.options) {
+		store(finding, true)
+	}
+
+	hasSubject := func(subject string) func(schema.Finding) bool {
+		return func(f schema.Finding) bool { return f.Subject == subject }
+	}
+	if slices.ContainsFunc(p.Findings.In(schema.NotRun), hasSubject(codeSubject)) { // the results of an earlier scan stay
+		return nil
+	}
+
+	p.Add("DELETE FROM %s WHERE NOT is_accepted", table)
+	for _, finding := range p.Findings.Unaccepted() {
+		if slices.ContainsFunc(codeFindings, func(f *schema.Finding) bool { return f.Subject == finding.Subject }) {
+			store(finding, false)
+		}
+	}
+	p.planHandlers(slices.ContainsFunc(p.Findings.In(schema.Refused), hasSubject(schema.ErrorHandlers.Subject)))
+	return nil
+}
+
+// planHandlers writes the handlersRow only if it must change, because a branch may have locked it.
+func (p *planner) planHandlers(hasHandlers bool) {
+	switch table, isStored := p.server.Table("concordat_allowed"), slices.Contains(p.allowed, handlersRow); {
+	case hasHandlers && !isStored:
+		p.Add("INSERT IGNORE INTO %s (name) VALUES ('%s')", table, handlersRow)
+	case !hasHandlers && isStored:
+		p.Add("DELETE FROM %s WHERE name = '%s'", table, handlersRow)
+	}
+}
+
+// Watch is an agent's knowledge of the findings that need an alert. The zero value has not looked yet.
+type Watch struct {
+	counters         string    // of the statements that create or change tables, before the last scan
+	counted          time.Time // when they were first seen
+	running          int       // the statements that were older than that, before the last scan
+	nontransactional []string
+}
+
+// Look returns the findings that need an alert. It lists the tables again only if one may have changed.
+func (w *Watch) Look(ctx context.Context, s Server, db Querier) (schema.Findings, error) {
+	c := checker{Server: s, db: db}
+	var lowered schema.Findings
+	var report schema.Report
+	report.Run(ctx, []schema.Check{
+		{Subject: "accepted findings", Run: c.readStoredFindings},
+		{Subject: "server settings", Run: func(ctx context.Context, f *schema.Findings) error {
+			var flush, sync string
+			var hasBinaryLog bool
+			if err := db.QueryRowContext(ctx, "SELECT @@innodb_flush_log_at_trx_commit, @@sync_binlog, @@log_bin").Scan(&flush, &sync, &hasBinaryLog); err != nil {
+				return err
+			}
+			if flush != "1" { // no acceptance covers this: an agent would not even start
+				lowered.Add(schema.Finding{Subject: "durability"}, "innodb_flush_log_at_trx_commit = "+flush)
+			}
+			if !hasBinaryLog {
+				return nil
+			}
+			checkSyncBinlog(sync, f)
+			return c.listBinlogReaders(ctx, f)
+		}},
+		{Subject: "tables", Run: func(ctx context.Context, f *schema.Findings) error {
+			err := w.updateTables(ctx, c)
+			f.Report(nontransactionalTables, w.nontransactional)
+			return err
+		}},
+	})
+	return append(lowered, report.Findings.Unaccepted()...), report.Err()
+}
+
+// updateTables sets w.nontransactional. The server counts a statement when it starts, so the tables are also listed again
+// whenever one of the statements that were running then has ended.
+func (w *Watch) updateTables(ctx context.Context, c checker) error {
+	status, err := pairs(ctx, c.db, "SHOW GLOBAL STATUS WHERE Variable_name IN ('Com_create_table', 'Com_alter_table', 'Com_rename_table', 'Com_drop_table')")
+	if err != nil {
+		return err
+	}
+
+	next := *w
+	if next.counters = fmt.Sprint(status); next.counters != w.counters {
+		next.counted = time.Now()
+	} else if w.running == 0 {
+		return nil
+	}
+
+	err = c.db.QueryRowContext(ctx, "SELECT COUNT(*) FROM "+c.SQLProcesslist()+" WHERE command IN ('Query', 'Execute') AND id <> CONNECTION_ID() AND time >= ?",
+		int(time.Since(next.counted).Seconds())-1).Scan(&next.running)
+	if err != nil || next.counters == w.counters && next.running == w.running {
+		return err
+	}
+
+	if next.nontransactional, err = c.listNontransactional(ctx); err == nil {
+		*w = next
+	}
+	return err
+}
