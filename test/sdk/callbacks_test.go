@@ -52,7 +52,8 @@ var callbackCases = []Case{
 	{Name: "L7/a service's callback runs on a managed instance of AWS Lambda", Once: true, Thorough: true, Run: func(c *C) {
 		app, x := c.StartApp(c.Pools, onLambda, "AWS_LAMBDA_INITIALIZATION_TYPE=lambda-managed-instances"), c.Row("a")
 		c.Transaction(Call(app.URL+"/run", x.Add(1), AfterCommit(x.Add(2)))).OK()
-		x.Becomes(103)
+		c.Eventually("the callback has run", func() bool { return x.Balance() == 103 })
+		x.Is(103)
 	}},
 	{Name: "L7/a background job that follows the advice finds the row of its request", Layer: ProtocolRule, On: []Engine{Postgres}, BothRoles: true, Run: func(c *C) {
 		c.UseStrict()

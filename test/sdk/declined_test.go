@@ -2,15 +2,16 @@ package sdk
 
 import "fmt"
 
-// declining returns a call that runs steps and then answers 402, on the route that does not discard declined writes.
+// declining returns a call that runs steps and then answers 404, which gRPC can also express. Its route does not
+// discard declined writes.
 func declining(c *C, steps ...Step) Step {
-	return Try(Call(c.App.URL+"/default", append(steps, Fail(402))...))
+	return Try(Call(c.App.URL+"/default", append(steps, Fail(404))...))
 }
 
 // omits asserts that the caller saw the declined call's error, and that its transaction then failed without a retry.
 func (r Result) omits() {
 	r.c.Helper()
-	r.Fails("rollback-only", "declined the call", "default", "discard").Yields("other").Ran(1)
+	r.Fails("rollback-only", "declined the call", "discard").Yields("other").Ran(1)
 }
 
 var declinedCases = []Case{
@@ -55,7 +56,9 @@ var declinedCases = []Case{
 		function := Unique("credit")
 		c.B.Define(c, "CREATE FUNCTION "+function+"(account bigint) RETURNS int LANGUAGE sql AS 'UPDATE accounts SET balance = balance + 1 WHERE id = account; SELECT 1'")
 		calling := func(r *Row) Step { return Query("b", fmt.Sprintf("SELECT %s(%d)", function, r.ID)) }
-		returning := func(r *Row) Step { return Query("b", r.Update(1)+" RETURNING balance") }
+		returning := func(r *Row) Step {
+			return Query("b", "WITH changed AS ("+r.Update(1)+" RETURNING balance) SELECT balance FROM changed")
+		}
 
 		for _, write := range []func(*Row) Step{calling, returning} {
 			c.Transaction(declining(c, Begin("b", write(y)))).omits()
@@ -70,7 +73,7 @@ var declinedCases = []Case{
 	}},
 	{Name: "L19/a route may declare that its declined writes are discarded", Layer: AdapterRule, Run: func(c *C) {
 		x, y := c.Rows()
-		c.Transaction(x.Add(1), Try(c.Call(y.Add(1), Fail(402)))).OK("other")
+		c.Transaction(x.Add(1), Try(c.Call(y.Add(1), Fail(404)))).OK("other")
 		x.Is(101)
 	}},
 	{Name: "L19/a 5xx status is not a decline", Layer: ProtocolRule, Run: func(c *C) {
@@ -87,9 +90,12 @@ var declinedCases = []Case{
 	{Name: "L19/a service passes on a declined write, whatever it answers and declares", Layer: ProtocolRule, Run: func(c *C) {
 		declined := declining(c, c.Row("b").Add(1))
 		c.Transaction(c.Call(c.Call(declined))).omits()
-		c.Transaction(Try(c.Call(declined, Fail(402)))).omits()
+		c.Transaction(Try(c.Call(declined, Fail(404)))).omits()
 		c.Transaction(Try(c.Call(declined, Fail(500)))).omits()
 		c.Transaction(c.Call(declined), Fail(409)).Fails("other", "failed on purpose")
+	}},
+	{Name: "L19/the error names the declined call", Layer: ProtocolRule, Run: func(c *C) {
+		c.Transaction(c.Call(declining(c, c.Row("b").Add(1)))).Fails("rollback-only", "/default", "404")
 	}},
 	{Name: "L19/the parameters are the same in every library", Layer: ProtocolRule, Run: func(c *C) {
 		r := c.NewRun().Post("/default", c.Row("b").Add(1), Fail(404)).Answers(404, "none")

@@ -15,6 +15,7 @@ func rpcVariants() []Variant {
 		maps.Copy(more, Skip{
 			"headers/an error about a call leaves out the query string*": noURL,
 			"headers/the caller's error has the reason*":                 noURL,
+			"L19/the error names*":                                       noURL,
 			"L4/a call that lost its header*":                            noURL,
 			"headers/*redirect*":                                         noRedirect,
 			"headers/a permanent move*":                                  noRedirect,
