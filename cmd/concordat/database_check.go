@@ -103,6 +103,7 @@ func databaseCheckOutput(report schema.Report) *output {
 		for _, f := range members {
 			addFinding(t, f)
 			f.Objects = append([]string{}, f.Objects...) // nil would be null in JSON
+			f.Tables = append([]string{}, f.Tables...)
 			result.Findings = append(result.Findings, f)
 		}
 	}
@@ -139,7 +140,7 @@ func databaseCheckOutput(report schema.Report) *output {
 
 func addFinding(t *text, f schema.Finding) {
 	const namedObjects = 3
-	objects := schema.ListNames(f.Objects, namedObjects)
+	objects := f.ListObjects(namedObjects)
 
 	t.line("  %s%s", f.Subject, when(objects != "", ": "+objects))
 	t.line("    %s.", strings.TrimSuffix(f.Consequence, "."))

@@ -50,6 +50,9 @@ func (r *Report) splitOffAccepted(finding Finding) (parts []Finding) {
 		part.Objects = slices.DeleteFunc(slices.Clone(finding.Objects), func(object string) bool {
 			return r.accepted[acceptance{finding.Name, object}] != (category == Accepted)
 		})
+		if len(part.Objects) < len(finding.Objects) { // it is unknown which of the two parts they reach
+			part.Tables = nil
+		}
 		if len(part.Objects) > 0 {
 			parts = append(parts, part)
 		}

@@ -39,6 +39,7 @@ type Finding struct {
 	Name        string   `json:"name"`        // The name for --accept; empty if the finding needs no acceptance.
 	Subject     string   `json:"subject"`     // What was checked.
 	Objects     []string `json:"objects"`     // All objects concerned, sorted; empty if the finding is about the server.
+	Tables      []string `json:"tables"`      // In PostgreSQL, the tables whose triggers seem to run these objects, sorted.
 	Consequence string   `json:"consequence"` // What can happen.
 	Fix         string   `json:"fix"`         // How to prevent that.
 	Page        string   `json:"page"`        // The URL of the explanation in the manual.
@@ -65,7 +66,15 @@ func (f Finding) Message() string {
 	if len(f.Objects) == 0 {
 		return f.Consequence
 	}
-	return ListNames(f.Objects, 20) + ": " + f.Consequence
+	return f.ListObjects(20) + ": " + f.Consequence
+}
+
+// ListObjects names at most limit objects, and as many of the tables whose triggers run them.
+func (f Finding) ListObjects(limit int) string {
+	if len(f.Tables) == 0 {
+		return ListNames(f.Objects, limit)
+	}
+	return ListNames(f.Objects, limit) + ", run by writes to " + ListNames(f.Tables, limit)
 }
 
 // Advice returns the fix, with the link to the manual.

@@ -183,6 +183,10 @@ var postgresHazards = []hazard{
 		"function public.built(), function public.with_scratch()",
 	},
 	{
+		"REFRESH MATERIALIZED VIEW CONCURRENTLY", schema.Refused,
+		[]string{function("rebuild", "REFRESH MATERIALIZED VIEW totals")}, []string{function("refresh", "REFRESH MATERIALIZED VIEW CONCURRENTLY totals")}, "function public.refresh()",
+	},
+	{
 		"cursors WITH HOLD", schema.Refused,
 		[]string{"CREATE FUNCTION open_cursor() RETURNS void LANGUAGE sql AS 'DECLARE c CURSOR WITHOUT HOLD FOR SELECT'"},
 		[]string{"CREATE FUNCTION hold_cursor() RETURNS void LANGUAGE sql AS 'DECLARE c CURSOR WITH HOLD FOR SELECT'"}, "function public.hold_cursor()",
@@ -402,6 +406,22 @@ func TestRareFormsOfPostgreSQL(t *testing.T) {
 	d.wantFinding(findings, "setting app.quoted", schema.Refused, "function public.quoted()")
 	d.wantFinding(findings, "setting app.checked", schema.Refused, "constraint remember on table public.checked")
 	d.wantFinding(findings, "computed settings", schema.WrongData, "function public.forget()")
+}
+
+func TestFindingNamesTheTablesThatReachIt(t *testing.T) {
+	d := newPostgres(t)
+	d.do(d.root, "CREATE TABLE job (n int)", "CREATE TABLE other (n int)",
+		function("wake", "NOTIFY jobs"), function("add_job", "PERFORM wake(); PERFORM add_job()"),
+		triggerFunction("enqueue", "PERFORM public.add_job()"), onInsert("enqueue"),
+		triggerFunction("announce", "NOTIFY jobs"), "CREATE TRIGGER announce AFTER INSERT ON job EXECUTE FUNCTION announce()",
+		triggerFunction("stamp", "NULL"), "CREATE TRIGGER stamp AFTER INSERT ON other EXECUTE FUNCTION stamp()")
+
+	f := d.wantFinding(d.checkAs(d.name), "NOTIFY and LISTEN", schema.Refused, "function public.announce(), function public.wake()")
+	d.mentions(f, "wake(), run by writes to public.item, public.job: ")
+
+	d.do(d.root, "ALTER TABLE job DISABLE TRIGGER announce")
+	f = d.wantFinding(d.checkAs(d.name), "NOTIFY and LISTEN", schema.Refused, "function public.wake()")
+	d.mentions(f, "run by writes to public.item: ")
 }
 
 func TestRareFormsOfMySQL(t *testing.T) {

@@ -28,11 +28,14 @@ const maxSourceLength = 1 << 20
 const sqlCode = `WITH members AS MATERIALIZED (
 	SELECT classid, objid, extname::text FROM pg_depend JOIN pg_extension e ON e.oid = refobjid WHERE refclassid = 'pg_extension'::regclass AND deptype = 'e'
 ),
+triggered AS MATERIALIZED (
+	SELECT tgfoid, array_agg(DISTINCT tgrelid::regclass::text) FILTER (WHERE tgparentid = 0) AS tables FROM pg_trigger WHERE tgenabled <> 'D' AND NOT tgisinternal GROUP BY 1
+),
 functions AS MATERIALIZED (
 	SELECT p.tableoid, p.oid, proname::text, lanname::text, extname, prosrc, concat(prosqlbody, proargdefaults) AS tree,
 		CASE WHEN prorettype = 'event_trigger'::regtype THEN 'never'
 			WHEN prorettype <> 'trigger'::regtype THEN 'anywhere'
-			WHEN p.oid IN (SELECT tgfoid FROM pg_trigger) THEN 'in writes' ELSE 'never' END AS runs
+			WHEN p.oid IN (SELECT tgfoid FROM triggered) THEN 'in writes' ELSE 'never' END AS runs
 	FROM pg_proc p JOIN pg_language l ON l.oid = prolang JOIN pg_namespace n ON n.oid = pronamespace
 		LEFT JOIN members ON classid = p.tableoid AND objid = p.oid
 	WHERE p.oid >= 16384 AND prokind <> 'a' AND nspname <> 'concordat' AND NOT starts_with(nspname, 'pg_temp_')
@@ -44,11 +47,11 @@ watched (id, name) AS MATERIALIZED (
 trees (catalog, id, relation, runs, tree) AS (
 	SELECT tableoid, oid, 0::oid, runs, tree FROM functions
 	UNION ALL SELECT tableoid, oid, ev_class, CASE ev_type WHEN '1' THEN 'anywhere' ELSE 'in writes' END, -- a rule's NOTIFY counts as a call of pg_notify
-		replace(concat(ev_qual, ev_action), '{NOTIFY', ':funcid ' || 'pg_notify'::regproc::oid || ' ') FROM pg_rewrite WHERE oid >= 16384
+		replace(concat(ev_qual, ev_action), '{NOTIFY', ':funcid ' || 'pg_notify'::regproc::oid || ' ') FROM pg_rewrite WHERE oid >= 16384 AND ev_enabled <> 'D'
 	UNION ALL SELECT tableoid, oid, polrelid, 'anywhere', concat(polqual, polwithcheck) FROM pg_policy
 	UNION ALL SELECT tableoid, oid, adrelid, 'in writes', adbin::text FROM pg_attrdef
 	UNION ALL SELECT tableoid, oid, conrelid, 'in writes', conbin::text FROM pg_constraint WHERE conbin IS NOT NULL AND oid >= 16384
-	UNION ALL SELECT tableoid, oid, tgrelid, 'in writes', concat(tgqual, ':funcid ', tgfoid, ' ') FROM pg_trigger WHERE NOT tgisinternal AND tgparentid = 0
+	UNION ALL SELECT tableoid, oid, tgrelid, 'in writes', concat(tgqual, ':funcid ', tgfoid, ' ') FROM pg_trigger WHERE NOT tgisinternal AND tgparentid = 0 AND tgenabled <> 'D'
 ),
 calls AS MATERIALIZED (
 	SELECT catalog, trees.id, relation, runs, string_agg(DISTINCT name || '()', '; ') AS source
@@ -60,7 +63,8 @@ code (catalog, id, function, language, extension, runs, source) AS (
 	UNION ALL SELECT catalog, id, '', 'sql', extname, runs, source
 	FROM calls LEFT JOIN members ON classid = 'pg_class'::regclass AND objid = relation WHERE catalog <> 'pg_proc'::regclass
 )
-SELECT ` + sqlObjectName + `, function, language, coalesce(extension, ''), runs, convert_to(left(source, $1), getdatabaseencoding()) FROM code`
+SELECT ` + sqlObjectName + `, function, language, coalesce(extension, ''), runs, convert_to(left(source, $1), getdatabaseencoding()), tables
+FROM code LEFT JOIN triggered ON catalog = 'pg_proc'::regclass AND tgfoid = id`
 
 // code is a function, or another object that calls functions.
 type code struct {
@@ -69,6 +73,8 @@ type code struct {
 	language  string
 	extension string // empty for the application's own code
 	runs      string // when a distributed transaction can run it: "anywhere", "in writes" or "never"
+
+	tables []string // those whose enabled triggers execute this function
 
 	hazards []*schema.Finding // those that its source matches
 	calls   []string          // the unqualified names of the functions that it seems to call
@@ -89,6 +95,7 @@ var codeHazards = []struct {
 	{&tableLocks, regexp.MustCompile(statement + `lock\s+(table\s|only\s|"|[\pL\w".%]+\s*([;,']|\s(in|nowait)\b))`), true},
 	{&notifications, regexp.MustCompile(`\b(pg_notify|triggered_change_notification)"?\s*\(|` + statement + `(notify|listen|unlisten)\s+([\pL\w%*]+\s*[;,'$]|['"])`), false},
 	{&temporaryTables, regexp.MustCompile(`\bcreate\s+(or\s+replace\s+)?(global\s+|local\s+)?temp(orary)?\s|\binto\s+temp(orary)?\s+(table\s|\w+\s*(;|\sfrom\s))|\bpg_temp"?\.`), false},
+	{&concurrentRefreshes, regexp.MustCompile(`\brefresh\s+materialized\s+view\s+concurrently\b`), false},
 	{&heldCursors, regexp.MustCompile(`\bcursor\s+with\s+hold\b`), false},
 	{&nontransactionalOutput, regexp.MustCompile(statement + `copy\b[^;]*\sto\s+(program\s|['%])|\bpg_logical_emit_message"?\s*\(\s*false\b`), false},
 	{&innerCommits, regexp.MustCompile(`(?:^|;|\b(?:begin|then|else|loop)\b)\s*(commit|rollback)\s*(;|\sand\s)`), false},
@@ -119,6 +126,11 @@ var (
 		Category: schema.Refused, Subject: "temporary tables", Page: codePage,
 		Consequence: "a request that runs this code fails, because PostgreSQL cannot prepare a transaction that has used a temporary object",
 		Fix:         "use a common table expression, an array or an ordinary table",
+	}
+	concurrentRefreshes = schema.Finding{
+		Category: schema.Refused, Subject: "REFRESH MATERIALIZED VIEW CONCURRENTLY", Page: codePage,
+		Consequence: "a request that runs this code fails, because the statement uses a temporary table, and PostgreSQL cannot prepare such a transaction",
+		Fix:         "refresh the view in an after-commit callback or in a job",
 	}
 	heldCursors = schema.Finding{
 		Category: schema.Refused, Subject: "cursors WITH HOLD", Page: codePage,
@@ -276,7 +288,7 @@ func readCode(ctx context.Context, conn *pgx.Conn) (all []*code, err error) {
 	}
 	analyzed := map[input]code{}
 
-	_, err = pgx.ForEachRow(rows, []any{&c.object, &c.function, &c.language, &c.extension, &c.runs, &source}, func() error {
+	_, err = pgx.ForEachRow(rows, []any{&c.object, &c.function, &c.language, &c.extension, &c.runs, &source, &c.tables}, func() error {
 		next := c
 		key := input{sha256.Sum256(source), c.language, c.extension, c.runs}
 		if earlier, isCopy := analyzed[key]; isCopy {
@@ -336,7 +348,8 @@ func (c *checker) checkCode(ctx context.Context, conn *pgx.Conn, f *schema.Findi
 		}
 	}
 
-	for _, code := range activeCode(all) {
+	active := activeCode(all)
+	for _, code := range active {
 		delete(c.dormant, code.object)
 		if slices.Contains(remoteExtensions, code.extension) {
 			continue
@@ -350,11 +363,17 @@ func (c *checker) checkCode(ctx context.Context, conn *pgx.Conn, f *schema.Findi
 		}
 	}
 
+	callers := callersOf(active)
+	report := func(hazard *schema.Finding) {
+		finding := *hazard
+		finding.Tables = callers.tablesThatReach(active, objects[hazard])
+		f.Report(finding, objects[hazard])
+	}
 	for _, h := range codeHazards {
-		f.Report(*h.finding, objects[h.finding])
+		report(h.finding)
 	}
 	for _, hazard := range []*schema.Finding{&ownTransaction, &schema.ErrorHandlers, &remoteCalls, &schema.DynamicSQL, &otherLanguages} {
-		f.Report(*hazard, objects[hazard])
+		report(hazard)
 	}
 	c.hasHandlers = len(objects[&schema.ErrorHandlers]) > 0
 	return nil
