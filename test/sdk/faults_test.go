@@ -204,7 +204,7 @@ var cycles = []cycleFault{
 	{fault{name: "a branch does not begin at the declared level", edits: before(inRequest+"branches.go", "b, err = localtx.BeginBranch(", `options.Declared = ""`)}, onlyKind(readPlain, false)},
 	{fault{name: "a branch that only read is not prepared", edits: slices.Concat(
 		before(inBranch+"prepare.go", "return b.Watched || b.scope.Serializable", "return b.Watched"),
-		before(postgresFile, "physical := b.Conn.Physical()", "b.Pool.receipts.clear()"))}, onlyKind(readPlain, false)},
+		before(postgresFile, "if last, ok := b.Pool.receipts.get(", "b.Pool.receipts.clear()"))}, onlyKind(readPlain, false)},
 	{fault{name: "a branch is not validated", edits: replace(postgresFile, "if b.scope.Serializable {", "if !FAULT && b.scope.Serializable {")}, onlyKind(readPlain, false)},
 	{fault{name: "a run goes on after the reads of a failed call have ended", edits: also(confirmationFile, "keepsWork || !hadWork")}, onlyKind(readNotFound, false)},
 	{fault{name: "a local rollback ends the read locks of InnoDB", edits: replace(mysqlFile, "b.IsHeld() || b.scope.Serializable {", "b.IsHeld() || !FAULT && b.scope.Serializable {")},
