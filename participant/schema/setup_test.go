@@ -335,8 +335,8 @@ func TestReadersOfTheBinaryLogAreNamed(t *testing.T) {
 	_, err = socket.Read(make([]byte, 1))
 	must(d, err)
 
-	d.mentions(d.finding(a, "readers of the binary log"), "ADVICE $DB@", "gh-ost and Debezium apply or publish", "two-table outbox")
-	d.mentions(d.plan().Warnings, "readers of the binary log: $DB@")
+	d.mentions(d.finding(a, "readers of the binary log"), "ADVICE user $DB:", "gh-ost and Debezium apply or publish", "two-table outbox")
+	d.mentions(d.plan().Warnings, "readers of the binary log: user $DB:")
 }
 
 func TestSetupNoticesAWrongPassword(t *testing.T) {
