@@ -45,7 +45,7 @@ from ...context import OUTSIDE, Bound, context
 from ...request import testmode
 from ...request.callback import orm_hooks
 from ...request.context import check_strict, current
-from ...request.handover import check_handover
+from ...request.handover import active_handover, check_handover
 from ...request.request import Request, callback_decorators, has_wrapped
 from ...runtime import Callback, thread_cleanups
 from .. import drivers, versions
@@ -445,7 +445,7 @@ def _guard(execute: Callable[..., Any], sql: str, params: Any, many: bool, detai
     """
     wrapper, request = details["connection"], current()
     if not request:
-        if not hasattr(details["cursor"], "concordat_joined"):
+        if active_handover() and not hasattr(details["cursor"], "concordat_joined"):
             check_handover()
         if wrapper.settings_dict.get("CONCORDAT", {}).get("STRICT"):
             check_strict()
