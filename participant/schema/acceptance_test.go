@@ -100,7 +100,7 @@ func TestDevelopmentSetupOnlyWarns(t *testing.T) {
 	})
 }
 
-// Whoever can write an acceptance, or say that there are no handlers, can turn a protection off.
+// An application must not be able to accept a finding or to change the handler flag, because either disables a protection.
 func TestApplicationsCannotChangeFindings(t *testing.T) {
 	onBoth(t, func(d *database) {
 		must(d, d.setup())

@@ -28,7 +28,7 @@ const (
 	alertSettle      = "settle"             // decided, but failing to settle for longer than AlertAfter
 	alertBlocked     = "blocked"            // a statement that waits for an overdue branch locks a table of the agent
 	alertUnsupported = "unsupported_server" // the database refuses new branches because of its server's version or settings
-	alertUnsafe      = "unsafe_database"    // the database has a finding that can break atomicity, and that nobody has accepted
+	alertUnsafe      = "unsafe_database"    // a finding of the database check can break atomicity, and setup was not run with --accept for it
 	alertLost        = "lost_decision"      // prepared, and the cluster does not know the decision; see lostCauses
 	alertCertificate = "certificate"        // it expires soon, or its file cannot be reloaded
 	alertNodes       = "nodes"              // a leader calls, but the participant has reached no node since its start

@@ -18,7 +18,7 @@ const (
 	hazardTimeout = 5 * time.Minute
 )
 
-// hazardLoop keeps alertUnsafe active while the database has hazards that nobody has accepted, until ctx ends.
+// hazardLoop checks the database periodically, until ctx ends. It keeps alertUnsafe active while FindHazards reports a hazard.
 func (s *Server) hazardLoop(ctx context.Context, db sqldb.HazardFinder) {
 	outage := OutageLog{Logger: s.log, Failure: "cannot check the database for new hazards; retrying", Recovered: "the database can be checked again"}
 	reported := ""

@@ -105,7 +105,7 @@ func (w *Watch) scan(ctx context.Context, session Session) error {
 	}
 	w.inCatalog = report.Findings.Unaccepted()
 
-	// The routine has no effect unless something is new, but its lock would make the call a write.
+	// note_code locks a table, so call it only if the scan has found something new.
 	return session(ctx, func(conn *pgx.Conn) error {
 		var hadHandlers bool
 		err := conn.QueryRow(ctx, "SELECT concordat.has_handlers()").Scan(&hadHandlers)

@@ -31,7 +31,7 @@ type Server struct {
 	afterStart func(ctx context.Context)                             // may be nil
 	password   string
 	databases  atomic.Int64 // number of databases created
-	inService  bool         // it has accepted queries, and nobody has stopped it since
+	inService  bool         // set by Restart and cleared by AwaitExit, so that Close can tell a crash from a stop
 
 	user        *syscall.Credential // nil for the user of this process
 	dir         string
