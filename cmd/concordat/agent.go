@@ -206,10 +206,11 @@ func (f *agentFlags) checkDatabase() error {
 	case f.spec.DSN() == "":
 		return errors.New("--dsn (or CONCORDAT_DSN) is required: specify the database")
 	case f.spec.PasswordFile != "":
-		_, err := f.spec.PasswordSource()(context.Background())
-		return prefixed("--password-file (or CONCORDAT_PASSWORD_FILE)", err)
+		if _, err := f.spec.PasswordSource()(context.Background()); err != nil {
+			return prefixed("--password-file (or CONCORDAT_PASSWORD_FILE)", err)
+		}
 	}
-	return nil
+	return prefixed("--dsn (or CONCORDAT_DSN)", f.spec.CheckTLSChoice())
 }
 
 func newAgentPostgresCommand(a *app) *cobra.Command {

@@ -26,7 +26,7 @@ shortened, except in JSON.
 
 Exit status: 0 no findings; 5 only warnings; 6 setup would refuse the database; otherwise
 1 if a check could not run, for example for lack of a privilege. Accepted findings do not count.`,
-		Example: `  concordat database check --dsn postgres://bank_app@db.internal/bank
+		Example: `  concordat database check --dsn 'postgres://bank_app@db.internal/bank?sslmode=require'
   concordat database check --dsn 'root@unix(/run/mysqld/mysqld.sock)/shop' -o json`,
 	}
 	flags := cmd.Flags()

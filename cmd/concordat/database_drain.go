@@ -64,7 +64,7 @@ program terminates COMMAND and fails. If this program is killed, the database st
 closed until you run it again with --migration and without a command.`,
 		Example: `  concordat database drain --admin-dsn 'root@unix(/run/mysqld/mysqld.sock)/shop'
   concordat database drain --admin-dsn 'root@unix(/run/mysqld/mysqld.sock)/shop' --migration -- ./migrate
-  concordat database drain --admin-dsn postgres://blue/bank --keep-closed -- ./switch-to-green`,
+  concordat database drain --admin-dsn 'postgres://blue/bank?sslmode=verify-full' --keep-closed -- ./switch-to-green`,
 	}
 	d := &databaseDrain{app: a}
 	cmd.Flags().DurationVar(&d.timeout, "timeout", 30*time.Second, "total time limit for draining and, without --migration, the command; at most 1h")

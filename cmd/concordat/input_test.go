@@ -81,7 +81,7 @@ func TestFilesThatWindowsHasSaved(t *testing.T) {
 				save(file, text)
 			}
 		}
-		save("databases.yaml", []byte("shop:\n  mysql: mysql://agent@db/shop\n"))
+		save("databases.yaml", []byte("shop:\n  mysql: mysql://agent@localhost/shop\n"))
 		run(t, "config", "check", "server", "--config", "ca/node-n1.yaml", "--data-dir", "n1", "--databases-file", "databases.yaml").want(t, exitDone)
 		run(t, "cert", "issue", "client", "shop", "--credentials", "ca").want(t, exitDone)
 

@@ -263,10 +263,10 @@ const databasesFileUsage = "YAML `file` that lists the databases whose agents ru
 const databasesFileHelp = `The node runs an agent for each database in --databases-file. Give all nodes the same
 file. SIGHUP reloads it. A database that is down does not keep the node from starting.
   seats:
-    postgres: postgres://concordat_agent@db1/seats
+    postgres: postgres://concordat_agent@db1/seats?sslmode=verify-full
     password-file: seats.password
   payments:
-    mysql: concordat_agent@tcp(db2)/payments
+    mysql: concordat_agent@tcp(db2)/payments?tls=true
     password-env: PAYMENTS_PASSWORD
 An entry may also have allow-sql, max-branches, max-connections and
 accept-lost-commits, which mean the same as the flags of

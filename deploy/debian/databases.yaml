@@ -3,8 +3,8 @@
 # 'concordat server --help' has all settings.
 #
 # seats:
-#   postgres: postgres://concordat_agent@10.0.0.4:5432/seats
+#   postgres: postgres://concordat_agent@10.0.0.4:5432/seats?sslmode=verify-full
 #   password-file: seats.password
 # payments:
-#   mysql: concordat_agent@tcp(10.0.0.5:3306)/payments
+#   mysql: concordat_agent@tcp(10.0.0.5:3306)/payments?tls=true
 #   password-file: payments.password

@@ -92,7 +92,7 @@ services:
     depends_on: {postgres: {condition: service_healthy}}
     command: ["database", "setup", "--app-user", "app", "--agent-password-file", "/run/secrets/agent.password"]
     environment:
-      CONCORDAT_ADMIN_DSN: postgres://postgres:${ADMIN_PASSWORD:?}@postgres:5432/seats
+      CONCORDAT_ADMIN_DSN: postgres://postgres:${ADMIN_PASSWORD:?}@postgres:5432/seats?sslmode=disable
     secrets: [{source: agent, target: agent.password}]
 
   mysql:
@@ -113,7 +113,7 @@ services:
     depends_on: {mysql: {condition: service_healthy}}
     command: ["database", "setup", "--app-user", "app", "--agent-password-file", "/run/secrets/agent.password"]
     environment:
-      CONCORDAT_ADMIN_DSN: root:${ADMIN_PASSWORD:?}@tcp(mysql:3306)/payments
+      CONCORDAT_ADMIN_DSN: root:${ADMIN_PASSWORD:?}@tcp(mysql:3306)/payments?tls=false
     secrets: [{source: agent, target: agent.password}]
 
   prometheus:

@@ -29,10 +29,10 @@ secret: concordat
 # passwords out of the DSNs: password-file names a key of `secret`. A change restarts the nodes one at a time.
 databases: {}
 #  seats:
-#    postgres: postgres://concordat_agent@postgres:5432/seats
+#    postgres: postgres://concordat_agent@postgres:5432/seats?sslmode=verify-full
 #    password-file: seats.password
 #  payments:
-#    mysql: concordat_agent@tcp(mysql:3306)/payments
+#    mysql: concordat_agent@tcp(mysql:3306)/payments?tls=true
 #    password-file: payments.password
 
 # An existing Secret with operator-admin.pem. If it is set, 'helm install' creates the cluster. An upgrade only finishes

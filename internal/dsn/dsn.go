@@ -1,4 +1,5 @@
-// Package dsn converts the connection strings of other tools to the forms that the Go drivers take.
+// Package dsn converts the connection strings of other tools to the forms that the Go drivers take, and says which
+// of them must make a choice about TLS.
 package dsn
 
 import (

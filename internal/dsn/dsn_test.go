@@ -40,7 +40,7 @@ func TestForms(t *testing.T) {
 
 func TestTLSIsNeverWeakened(t *testing.T) {
 	for want, queries := range map[string][]string{
-		"":                 {"ssl-mode=DISABLED", "ssl=false", "ssl_disabled=True", "tls=false"},
+		"?tls=false":       {"ssl-mode=DISABLED", "ssl=false", "ssl_disabled=True", "tls=false"},
 		"?tls=preferred":   {"ssl-mode=PREFERRED", "tls=preferred"},
 		"?tls=skip-verify": {"ssl-mode=REQUIRED", "sslmode=require", "tls=skip-verify", "ssl_check_hostname=false", "ssl_mode=required&tls=false"},
 		"?tls=true": {

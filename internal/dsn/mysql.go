@@ -14,21 +14,22 @@ import (
 var (
 	errURL = errors.New("cannot parse the DSN (not shown because it may contain a password): " +
 		"write mysql://USER:PASSWORD@HOST:PORT/DATABASE, with special characters percent-encoded")
-	errTLS = errors.New("the DSN has an option for TLS with an unsupported name or value: use ssl-mode=DISABLED, PREFERRED, " +
-		"REQUIRED or VERIFY_IDENTITY, and ssl-ca=FILE for a private CA. Client certificates are not supported")
+	errTLS = errors.New("the DSN has an option for TLS with an unsupported name or value: use ssl-mode=VERIFY_IDENTITY, " +
+		"REQUIRED or DISABLED, and ssl-ca=FILE for a private CA. Client certificates are not supported")
 )
 
 // protection orders the values of the driver's option tls.
 type protection int
 
 const (
-	plaintext protection = iota
+	unspecified protection = iota
+	plaintext
 	preferred
 	encrypted
 	verified
 )
 
-var tlsValues = map[protection]string{preferred: "preferred", encrypted: "skip-verify", verified: "true"}
+var tlsValues = map[protection]string{plaintext: "false", preferred: "preferred", encrypted: "skip-verify", verified: "true"}
 
 var (
 	// The driver cannot verify the CA without the host name, so VERIFY_CA verifies both.
@@ -98,7 +99,7 @@ func fromMySQLURL(text string) (string, error) {
 // driverOptions translates a URL's query. Of several options for TLS, the strictest applies.
 func driverOptions(query url.Values) (string, error) {
 	options := url.Values{}
-	level := plaintext
+	level := unspecified
 	for _, name := range slices.Sorted(maps.Keys(query)) {
 		for _, value := range query[name] {
 			asked, isKnown := tlsOptions[fold(name)][fold(value)]
@@ -118,7 +119,7 @@ func driverOptions(query url.Values) (string, error) {
 		}
 	}
 
-	if level != plaintext {
+	if level != unspecified {
 		options.Set("tls", tlsValues[level])
 	}
 	return strings.ReplaceAll(options.Encode(), "%2C", ","), nil // the driver does not decode the list in charset

@@ -6,7 +6,7 @@
 // Write the [Work] of one branch as ordinary queries on a *sql.Conn, without BEGIN or COMMIT. [Open] the database with
 // it, and pass the [Store] to participant.Serve, as the example shows:
 //
-//	store, err := mysql.Open(ctx, mysql.Options{Name: "payments", DSN: "payments@tcp(db.example:3306)/bank", Work: charge})
+//	store, err := mysql.Open(ctx, mysql.Options{Name: "payments", DSN: "payments@tcp(db.example:3306)/bank?tls=true", Work: charge})
 //
 // The Store runs the work in an XA transaction, and commits it when the cluster has decided. Several processes may
 // serve the same participant.

@@ -40,7 +40,7 @@ func charge(ctx context.Context, conn *sql.Conn, w participant.Work) ([]byte, er
 // CONCORDAT_CREDENTIALS to the file that 'concordat cert issue participant payments' writes.
 func Example() {
 	ctx := context.Background()
-	store, err := mysql.Open(ctx, mysql.Options{Name: "payments", DSN: "payments@tcp(db.example:3306)/bank", Work: charge})
+	store, err := mysql.Open(ctx, mysql.Options{Name: "payments", DSN: "payments@tcp(db.example:3306)/bank?tls=true", Work: charge})
 	if err != nil {
 		log.Fatal(err)
 	}

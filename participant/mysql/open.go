@@ -19,7 +19,6 @@ import (
 	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
 	"github.com/concordat-tx/concordat/participant/internal/sqldb"
 	"github.com/concordat-tx/concordat/participant/resource"
-	"github.com/concordat-tx/concordat/participant/schema"
 	"github.com/concordat-tx/concordat/participant/schema/myschema"
 )
 
@@ -53,6 +52,7 @@ type Options struct {
 	// DSN is the address: user:password@tcp(host:port)/database. The journal is in the database concordat_<database>,
 	// and the user must have the role of that name. 'concordat database setup' creates both. The DSN may have the
 	// options of github.com/go-sql-driver/mysql, and ssl-ca=FILE, which requires TLS with a certificate of a CA in that file.
+	// A DSN for another machine must require or disable TLS.
 	DSN string
 	// ClusterID, if set, makes Open refuse a database that another cluster uses, before it writes anything.
 	ClusterID string
@@ -83,8 +83,7 @@ type manager struct {
 	server    server
 	owner     atomic.Pointer[sqlbranch.Owner]
 
-	incarnation string          // as Open read it
-	connection  schema.Findings // about the protection of the DSN, which is not retained
+	incarnation string // as Open read it
 
 	watch myschema.Watch // of FindHazards
 
@@ -162,7 +161,6 @@ func Open(ctx context.Context, options Options) (Store, error) {
 	options.DSN = "" // do not retain the password
 	m := &manager{options: options, sizes: sizes, limiter: sqlbranch.NewLimiter(options.MaxBranches, sizes.control, sqlbranch.PreparedLimit{})}
 	m.shared.turn = make(chan struct{}, 1)
-	m.connection = myschema.CheckConnection(cfg)
 	if err := m.open(ctx, cfg); err != nil {
 		return nil, errors.Join(wrap("open", err), m.Close())
 	}

@@ -6,7 +6,6 @@ import (
 	"database/sql/driver"
 	"errors"
 	"fmt"
-	"slices"
 
 	"github.com/concordat-tx/concordat/internal/shell"
 	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
@@ -102,7 +101,7 @@ func (m *manager) Diagnose(ctx context.Context) ([]*pb.Finding, error) {
 		return nil, wrap("diagnose", d.Err)
 	}
 
-	report := schema.Report{Findings: slices.Clone(m.connection)}
+	var report schema.Report
 	report.Run(ctx, m.server.AgentChecks(m.control))
 	return append(d.Findings, report.Findings.Proto()...), nil
 }

@@ -123,7 +123,6 @@ func (s *store) checkServerSettings(ctx context.Context, conn *pgx.Conn, f *sqlb
 		return fmt.Errorf("read the server's settings: %w", err)
 	}
 
-	*f = append(*f, pgschema.CheckConnection(&conn.Config().Config).Proto()...)
 	f.Check(durability != "off", pb.Finding_ADVICE, "synchronous_commit", durability, "off; this participant turns it on for its branches and its journal",
 		"ALTER SYSTEM SET synchronous_commit = on; SELECT pg_catalog.pg_reload_conf()")
 	f.Check(signals, pb.Finding_ADVICE, "pg_signal_backend", "not needed, or granted", "the role differs from the login user and may not terminate the sessions of earlier login users",

@@ -6,7 +6,7 @@
 // Write the [Work] of one branch as ordinary queries on a pgx.Tx, without a commit. [Open] the database with it, and
 // pass the [Store] to participant.Serve, as the example shows:
 //
-//	store, err := postgres.Open(ctx, postgres.Options{Name: "seats", DSN: "postgres://seats@db.example/seats", Work: book})
+//	store, err := postgres.Open(ctx, postgres.Options{Name: "seats", DSN: "postgres://seats@db.example/seats?sslmode=verify-full", Work: book})
 //
 // The Store prepares the transaction with PREPARE TRANSACTION, and commits it when the cluster has decided. Several
 // processes may serve the same participant.

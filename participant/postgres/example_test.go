@@ -32,7 +32,7 @@ func book(ctx context.Context, tx pgx.Tx, w participant.Work) ([]byte, error) {
 // This is a complete participant service. Its database needs max_prepared_transactions above 0.
 func Example() {
 	ctx := context.Background()
-	store, err := postgres.Open(ctx, postgres.Options{Name: "seats", DSN: "postgres://seats@db.example/seats", Work: book})
+	store, err := postgres.Open(ctx, postgres.Options{Name: "seats", DSN: "postgres://seats@db.example/seats?sslmode=verify-full", Work: book})
 	if err != nil {
 		log.Fatal(err)
 	}

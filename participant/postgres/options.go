@@ -31,6 +31,7 @@ type Options struct {
 	// refuses other names, unless 'concordat database setup --participant' has added them.
 	Name string
 	// DSN is the database's address, as postgres://… or key=value. It never appears in errors or logs.
+	// For another machine, sslmode must require or disable TLS.
 	DSN string
 	// ClusterID, if set, makes Open refuse a database that another cluster uses, before it writes anything.
 	ClusterID string

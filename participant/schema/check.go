@@ -7,7 +7,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"net"
 	"slices"
 	"strings"
 	"time"
@@ -275,20 +274,4 @@ var (
 // UnusableSchema is the finding of 'concordat database check' for an error with which setup and the agents would fail.
 func UnusableSchema(subject string, err error) Finding {
 	return Finding{Category: Blocker, Subject: subject, Consequence: err.Error(), Fix: "correct that, and repeat this command", Page: Manual("operate/databases.md#privileges")}
-}
-
-// UnverifiedServer is the advice of setup and doctor about a DSN that is neither local nor verified. It concerns a
-// connection rather than a database, so it is in no list. options is what the DSN lacks.
-func UnverifiedServer(options string) Finding {
-	return Finding{
-		Category: Other, Subject: "TLS to the database",
-		Consequence: "the DSN does not verify the server, so anyone who can intercept the connection can obtain the password and falsify results",
-		Fix:         "give the server a certificate, and add " + options + " to the DSNs of the administrator and the agents",
-		Page:        Manual("operate/security.md#verify-the-connections-to-the-databases"),
-	}
-}
-
-// IsLocalHost reports whether a host in a DSN is on this machine: a loopback address, or the path of a socket.
-func IsLocalHost(host string) bool {
-	return host == "localhost" || strings.HasPrefix(host, "/") || net.ParseIP(host).IsLoopback()
 }

@@ -30,6 +30,12 @@ func startDatabases(t *testing.T) databases {
 	skip.IfMissing(t, err)
 	t.Cleanup(func() { must(t, postgres.Close()) })
 
+	// Like Debian's package and MySQL, the server has a certificate that nobody can verify.
+	must(t, postgres.Run(t.Context(), "sh", "-ec", "umask 077; cd "+postgres.Dir()+"; openssl req -x509 -days 1 -nodes -newkey ec "+
+		"-pkeyopt ec_paramgen_curve:P-256 -subj /CN=server -keyout server.key -out server.crt; echo 'ssl = on' >>concordat.conf"))
+	must(t, postgres.Kill())
+	must(t, postgres.Restart(t.Context()))
+
 	// The deployment files must work with MySQL's default for this setting, which other tests change.
 	mySQL, err := dbserver.StartMySQL(cluster.Within(t, cluster.Patience), "--log-bin-trust-function-creators=OFF")
 	skip.IfMissing(t, err)

@@ -104,27 +104,6 @@ func TestSettings(t *testing.T) {
 	}
 }
 
-func TestUnverifiedServersGetAdvice(t *testing.T) {
-	for dsn, want := range map[string]schema.Category{
-		"a@tcp(db.internal)/bank":                                        schema.Other,
-		"a@tcp(db.internal)/bank?tls=skip-verify":                        schema.Other,
-		"a@tcp(db.internal)/bank?tls=preferred":                          schema.Other,
-		"a@tcp(db.internal)/bank?tls=true&allowFallbackToPlaintext=true": schema.Other,
-		"a@tcp(db.internal)/bank?tls=true":                               schema.Passed,
-		"a@tcp(db.internal)/bank?ssl-ca=/etc/ca.pem":                     schema.Passed,
-		"a@tcp(127.0.0.1)/bank":                                          schema.Passed,
-		"a@unix(mysqld.sock)/bank":                                       schema.Passed,
-	} {
-		config, err := ParseDSN(dsn, nil)
-		if err != nil {
-			t.Fatal(err)
-		}
-		if got := CheckConnection(config); got[0].Category != want {
-			t.Errorf("%s: want %v, got %v", dsn, want, got)
-		}
-	}
-}
-
 // A check passes only if the account can see all objects, so a grant on another database must not count.
 func TestGrantsOnADatabase(t *testing.T) {
 	for grants, want := range map[string]bool{

@@ -36,7 +36,7 @@ var caPath = regexp.MustCompile(`[?&]` + caOption + `=[^&]*`)
 
 // ParseDSN parses a URL, or a DSN of the driver. Either may have the option ssl-ca=FILE, which requires TLS with a
 // certificate that a CA in that file has signed. Each new connection reads the file, and calls password unless that is
-// nil. The errors never quote the DSN.
+// nil. A DSN for another machine must require or disable TLS. The errors never quote the DSN.
 func ParseDSN(dsn string, password func(context.Context) (string, error)) (*mysql.Config, error) {
 	cfg, err := parseWithCA(dsn)
 	if err != nil {
@@ -52,6 +52,9 @@ func ParseDSN(dsn string, password func(context.Context) (string, error)) (*mysq
 	if hasCA && cfg.TLS == nil {
 		cfg.TLS = &tls.Config{} // the driver adds the server's name
 	}
+	if err := checkTLSChoice(cfg); err != nil {
+		return nil, err
+	}
 
 	return cfg, cfg.Apply(mysql.BeforeConnect(func(ctx context.Context, c *mysql.Config) (err error) {
 		if hasCA {
@@ -64,17 +67,21 @@ func ParseDSN(dsn string, password func(context.Context) (string, error)) (*mysq
 	}))
 }
 
-// CheckConnection returns the finding about the protection of a DSN that ParseDSN has parsed.
-func CheckConnection(cfg *mysql.Config) (f schema.Findings) {
-	host, _, _ := net.SplitHostPort(cfg.Addr)
-	isLocal := cfg.Net == "unix" || schema.IsLocalHost(host)
+var tlsOptions = dsn.TLSOptions{
+	Verified: "tls=true or, for a private CA, " + caOption + "=FILE", Encrypted: "tls=skip-verify", Disabled: "tls=false",
+	Undecided: "tls=preferred, ssl-mode=PREFERRED or allowFallbackToPlaintext",
+}
 
-	// An application may register a configuration that does its own verification.
-	verifies := cfg.TLS != nil && (!cfg.TLS.InsecureSkipVerify || cfg.TLS.VerifyPeerCertificate != nil || cfg.TLS.VerifyConnection != nil)
-	isVerified := verifies && !cfg.AllowFallbackToPlaintext
-
-	f.Check(isLocal || isVerified, "the server is local or verified", schema.UnverifiedServer(caOption+"=CA_FILE"))
-	return f
+func checkTLSChoice(cfg *mysql.Config) error {
+	isRequired := cfg.TLS != nil && !cfg.AllowFallbackToPlaintext
+	if isRequired || cfg.TLSConfig == "false" || cfg.Net == "unix" {
+		return nil
+	}
+	host, _, err := net.SplitHostPort(cfg.Addr)
+	if err != nil { // the driver adds a port only for the network tcp
+		host = cfg.Addr
+	}
+	return tlsOptions.CheckPlaintext(host)
 }
 
 // parseWithCA is the driver's ParseDSN, but accepts URLs, and slashes in the value of caOption. The driver treats the

@@ -178,15 +178,11 @@ func (a *admin) Plan(ctx context.Context, options schema.Options) (*schema.Plan,
 	return p.Plan, nil
 }
 
-// runChecks adds the results of the list of checks, and the advice about the DSN.
+// runChecks adds the results of the list of checks.
 func (p *planner) runChecks(ctx context.Context) {
 	var report schema.Report
 	report.Run(ctx, checker{p.server, p.conn, &p.options}.checks())
 	p.Note(report)
-
-	for _, finding := range CheckConnection(p.config).In(schema.Other) {
-		p.Warn("%s", finding)
-	}
 }
 
 // find returns the account NAME@HOST, or all accounts of a NAME.

@@ -20,24 +20,3 @@ func TestVersionsOfPostgreSQL(t *testing.T) {
 		}
 	}
 }
-
-func TestUnverifiedServersGetAdvice(t *testing.T) {
-	for dsn, want := range map[string]schema.Category{
-		"postgres://db.internal/bank":                              schema.Other,
-		"postgres://db.internal/bank?sslmode=require":              schema.Other,
-		"postgres://db.internal/bank?sslmode=disable":              schema.Other,
-		"postgres://127.0.0.1,db.internal/bank":                    schema.Other,
-		"postgres://db.internal/bank?sslmode=verify-full":          schema.Passed,
-		"postgres://db.internal,10.0.0.4/bank?sslmode=verify-ca":   schema.Passed,
-		"postgres://127.0.0.1,localhost,[::1]/bank?sslmode=prefer": schema.Passed,
-		"postgres:///bank?host=/run/postgresql":                    schema.Passed,
-	} {
-		config, err := ParseDSN(dsn)
-		if err != nil {
-			t.Fatal(err)
-		}
-		if got := CheckConnection(&config.ConnConfig.Config); got[0].Category != want {
-			t.Errorf("%s: want %v, got %v", dsn, want, got)
-		}
-	}
-}

@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"net"
+	"os"
 	"regexp"
 	"slices"
 	"strings"
@@ -31,7 +32,8 @@ var (
 
 var tlsOption = regexp.MustCompile(`(?i)^(ssl|tls)[\w-]*$`)
 
-// ParseDSN returns a configuration for Dial, or for connections that are passed to ClaimSession.
+// ParseDSN returns a configuration for Dial, or for connections that are passed to ClaimSession. It refuses a DSN for
+// another machine that neither requires nor disables TLS.
 func ParseDSN(text string) (*pgxpool.Config, error) {
 	if text != "" && !dsn.IsPostgres(text) { // the driver would send all that precedes an = as the name of a setting
 		return nil, errDSN
@@ -41,6 +43,9 @@ func ParseDSN(text string) (*pgxpool.Config, error) {
 		return nil, err
 	}
 	config, err := pgxpool.ParseConfig(text)
+	if e, isAboutFile := errors.AsType[*os.PathError](err); isAboutFile {
+		return nil, fmt.Errorf("cannot read the file that sslrootcert, sslcert or sslkey names, or the service file: %v", e.Err)
+	}
 	if err != nil {
 		return nil, errDSN
 	}
@@ -51,6 +56,9 @@ func ParseDSN(text string) (*pgxpool.Config, error) {
 			return nil, errTLS
 		}
 	}
+	if err := checkTLSChoice(&config.ConnConfig.Config); err != nil {
+		return nil, err
+	}
 
 	// Most checks of target_session_attrs call a function by its unqualified name. The usual one only runs SHOW.
 	check := config.ConnConfig.ValidateConnect
@@ -60,18 +68,26 @@ func ParseDSN(text string) (*pgxpool.Config, error) {
 	return config, nil
 }
 
-// CheckConnection returns the finding about a DSN's protection. The driver tries the main host and then each fallback,
-// which is also how it implements sslmode=prefer, so all of them must be local or verified.
-func CheckConnection(config *pgconn.Config) (f schema.Findings) {
-	isExposed := func(target *pgconn.FallbackConfig) bool {
-		// For verify-ca, the driver replaces the usual verification with its own.
-		isVerified := target.TLSConfig != nil && (!target.TLSConfig.InsecureSkipVerify || target.TLSConfig.VerifyPeerCertificate != nil)
-		return !isVerified && !schema.IsLocalHost(target.Host)
-	}
+var tlsOptions = dsn.TLSOptions{
+	Verified: "sslmode=verify-full and, for a private CA, sslrootcert=FILE", Encrypted: "sslmode=require", Disabled: "sslmode=disable",
+	Undecided: "sslmode=prefer or allow",
+}
 
-	targets := append([]*pgconn.FallbackConfig{{Host: config.Host, TLSConfig: config.TLSConfig}}, config.Fallbacks...)
-	f.Check(!slices.ContainsFunc(targets, isExposed), "the server is local or verified", schema.UnverifiedServer("sslmode=verify-full&sslrootcert=CA_FILE"))
-	return f
+// checkTLSChoice examines the attempts that the driver has derived from the DSN, the variables and the service file. With
+// sslmode=disable, none of them uses TLS. With prefer and allow, each host has one with TLS and one without.
+func checkTLSChoice(config *pgconn.Config) error {
+	attempts := append([]*pgconn.FallbackConfig{{Host: config.Host, TLSConfig: config.TLSConfig}}, config.Fallbacks...)
+	if !slices.ContainsFunc(attempts, func(a *pgconn.FallbackConfig) bool { return a.TLSConfig != nil }) {
+		return nil
+	}
+	for _, a := range attempts {
+		if network, _ := pgconn.NetworkAddress(a.Host, a.Port); a.TLSConfig == nil && network != "unix" {
+			if err := tlsOptions.CheckPlaintext(a.Host); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
 }
 
 // withSafePath runs check in a transaction, because the session may still turn out to belong to a pooler.

@@ -396,7 +396,7 @@ func (p *planner) planAccess(ctx context.Context) error {
 	return err
 }
 
-// runChecks adds the results of the list of checks, and the advice about the DSN.
+// runChecks adds the results of the list of checks.
 func (p *planner) runChecks(ctx context.Context) {
 	c := &checker{
 		session: p.session, roles: []string{p.agent.name, p.owner.name}, options: p.options,
@@ -406,10 +406,6 @@ func (p *planner) runChecks(ctx context.Context) {
 	report.Run(ctx, c.checks())
 	p.Note(report)
 	p.planFindings(c)
-
-	for _, finding := range CheckConnection(&p.conn.Config().Config).In(schema.Other) {
-		p.Warn("%s", finding)
-	}
 }
 
 func (a *admin) Apply(ctx context.Context, plan *schema.Plan) error {

@@ -14,6 +14,7 @@ import (
 	"github.com/hashicorp/go-hclog"
 
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/daemon"
+	"github.com/concordat-tx/concordat/internal/dsn"
 	"github.com/concordat-tx/concordat/internal/explain"
 	"github.com/concordat-tx/concordat/internal/retry"
 	"github.com/concordat-tx/concordat/internal/textfile"
@@ -22,6 +23,8 @@ import (
 	"github.com/concordat-tx/concordat/participant/kv"
 	"github.com/concordat-tx/concordat/participant/mysql"
 	"github.com/concordat-tx/concordat/participant/postgres"
+	"github.com/concordat-tx/concordat/participant/schema/myschema"
+	"github.com/concordat-tx/concordat/participant/schema/pgschema"
 )
 
 // DefaultMaxBranches is how many branches the agent of a SQL database executes at once.
@@ -48,6 +51,22 @@ type Spec struct {
 
 // DSN returns whichever DSN is set, or "" for a key-value store.
 func (s Spec) DSN() string { return cmp.Or(s.Postgres, s.MySQL) }
+
+// CheckTLSChoice finds a DSN that lacks a choice about TLS, so that a process can refuse to start with it. Open reports
+// the other mistakes in a DSN, which affect only their own agent.
+func (s Spec) CheckTLSChoice() error {
+	var err error
+	switch {
+	case s.Postgres != "":
+		_, err = pgschema.ParseDSN(s.Postgres)
+	case s.MySQL != "":
+		_, err = myschema.ParseDSN(s.MySQL, nil)
+	}
+	if errors.Is(err, dsn.ErrNoTLSChoice) {
+		return err
+	}
+	return nil
+}
 
 // Open opens the store. If clusterID is set, it refuses a database of another cluster.
 func (s Spec) Open(ctx context.Context, clusterID string) (agent.Store, error) {

@@ -17,12 +17,12 @@ import (
 func TestDefaultPassword(t *testing.T) {
 	const password = "p@ss:/word"
 	for dsn, want := range map[string]string{
-		"root@tcp(db:3306)/bank":           password,
-		"ann@example@unix(/sock)/bank":     password,
-		"mysql://root@db/bank":             password,
-		"mysql+pymysql://root:own@db/bank": "own",
-		"root:own@tcp(db:3306)/bank":       "own",
-		"root:@tcp(db:3306)/bank":          "",
+		"root@tcp(localhost)/bank":                password,
+		"ann@example@unix(/sock)/bank":            password,
+		"mysql://root@localhost/bank":             password,
+		"mysql+pymysql://root:own@localhost/bank": "own",
+		"root:own@tcp(localhost)/bank":            "own",
+		"root:@tcp(localhost)/bank":               "",
 	} {
 		cfg, err := myschema.ParseDSN(withDefaultPassword(dsn, password), nil)
 		if err != nil || cfg.Passwd != want {

@@ -48,6 +48,21 @@ func TestConnectionArgsKeepTLS(t *testing.T) {
 	}
 }
 
+func TestPgDumpConnectsAsTheDriverDoes(t *testing.T) {
+	for dsn, want := range map[string]string{
+		"host=a password=b sslrootcert=system": "PGPASSWORD=b PGHOSTADDR= PGSSLMODE=verify-full",
+		"host=a password=b sslmode=require":    "PGPASSWORD=b PGHOSTADDR=",
+	} {
+		pool, err := pgschema.ParseDSN(dsn)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if got := strings.Join(environment(pool.ConnConfig), " "); got != want {
+			t.Errorf("%s: got %s, want %s", dsn, got, want)
+		}
+	}
+}
+
 func TestSelectLimitOfTheServerIsRefused(t *testing.T) {
 	server, err := dbserver.StartMariaDB(t.Context())
 	skip.IfMissing(t, err)

@@ -36,9 +36,8 @@ func connectPostgres(ctx context.Context, db Database, j *job) error {
 	config.Password = cmp.Or(db.Password, config.Password)
 	config.DefaultQueryExecMode = pgx.QueryExecModeExec
 
-	// Every user of the machine can read a command line, so the password is in the environment.
 	p := &postgres{dsn: withoutPassword(db.Postgres)}
-	if p.pgDump, j.Program, err = newProgram(ctx, "pg_dump", j.output, []string{"PGPASSWORD=" + config.Password}); err != nil {
+	if p.pgDump, j.Program, err = newProgram(ctx, "pg_dump", j.output, environment(config)); err != nil {
 		return err
 	}
 	if p.conn, err = pgschema.Dial(ctx, config); err != nil {
@@ -49,6 +48,17 @@ func connectPostgres(ctx context.Context, db Database, j *job) error {
 	}
 	j.source = p
 	return nil
+}
+
+// environment has the password, because every user of the machine can read a command line. It also keeps pg_dump from
+// connecting with less protection than the driver, which ignores PGHOSTADDR, and takes sslrootcert=system for
+// sslmode=verify-full as libpq does only since version 16.
+func environment(config *pgx.ConnConfig) []string {
+	variables := []string{"PGPASSWORD=" + config.Password, "PGHOSTADDR="}
+	if config.TLSConfig != nil && !config.TLSConfig.InsecureSkipVerify {
+		variables = append(variables, "PGSSLMODE=verify-full")
+	}
+	return variables
 }
 
 func (p *postgres) openSnapshot(wait context.Context) error {
