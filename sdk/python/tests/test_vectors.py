@@ -134,7 +134,9 @@ def test_a_short_key_is_an_error() -> None:
 @pytest.mark.parametrize("case", STATEMENTS, ids=lambda case: case["sql"])
 def test_statement(case: dict[str, Any]) -> None:
     for database in case["on"]:
-        statement = analyze(case["sql"], POSTGRES if database == "postgres" else MYSQL)
+        dialect = POSTGRES if database == "postgres" else MYSQL
+        assert analyze(case["sql"], dialect).needs_mode == ("mode" in case)
+        statement = analyze(case["sql"], dialect, mode=case.get("mode"))
         refused = statement.traits & {"control", "notify", "session-lock"}
         assert (refused or statement.traits) == set(case["traits"])
         if not refused:

@@ -6,9 +6,11 @@ import { Statement, type Trait } from "../dist/localtx/sqltext/sqltext.js";
 test("statements have the traits that all libraries share", () => {
   const refused: Trait[] = ["control", "notify", "session-lock"];
 
-  for (const { on, sql, traits, local = [], session = [] } of require("../../testdata/statements.json").cases) {
+  for (const { on, sql, mode, traits, local = [], session = [] } of require("../../testdata/statements.json").cases) {
     for (const dialect of on) {
-      const found = new Statement(sql, dialect);
+      const likeliest = new Statement(sql, dialect);
+      assert.equal(likeliest.needsMode, mode !== undefined, `${dialect}: ${sql}`);
+      const found = likeliest.inMode(mode);
       const refusal = refused.find((trait) => found.traits.has(trait));
       const actual = refusal
         ? [new Set([refusal]), [], []]

@@ -125,7 +125,7 @@ func (scope *Scope) start(s *Statement, from Source, batch []sqltext.SQL) error 
 	}
 	s.branch = b
 	s.Conn = b.Conn
-	s.traits = sqltext.Analyze(b.Dialect.Syntax, batch...)
+	s.traits = b.analyze(batch)
 	s.changesSettings = s.traits.ChangesSettings() && b.Dialect.Settings != nil
 
 	// The library cannot see what the application does with a raw connection, so assume that it changes settings.
@@ -195,6 +195,19 @@ func (scope *Scope) start(s *Statement, from Source, batch []sqltext.SQL) error 
 
 	// This check comes last, because any of the steps above may send SQL.
 	return s.checkLastValues(from.Handle)
+}
+
+// analyze scans statements, and asks the server how it reads them if their text does not tell.
+func (b *Branch) analyze(batch []sqltext.SQL) sqltext.Traits {
+	syntax := b.Dialect.Syntax
+	traits := sqltext.Analyze(syntax, batch...)
+	if traits.NeedsMode {
+		// After an error, as in an aborted transaction, let the statement itself report the problem.
+		if mode, err := b.Ask(sqltext.SelectMode(syntax)); err == nil {
+			return sqltext.AnalyzeInMode(syntax, mode, batch...)
+		}
+	}
+	return traits
 }
 
 // checkText rejects statements that cannot work inside a branch.

@@ -14,6 +14,7 @@ import type { LastValue, LastValues } from "./last-values.js";
 import type { Job, Scheduler } from "./overlap.js";
 import type { Savepoints } from "./savepoint.js";
 import type { Control, Mode } from "./sqltext/control.js";
+import { SELECT_MODE } from "./sqltext/quoting.js";
 import { Statement } from "./sqltext/sqltext.js";
 import { LocalTransaction, overlapMessage, Scope } from "./transaction.js";
 import type { Turns } from "./turns.js";
@@ -119,7 +120,10 @@ export class Session {
       }
       return control
         ? query.reply(await this.#control(control, query.text))
-        : this.#run(statement, query, { inside, ancestors });
+        : this.#run(statement.needsMode ? statement.inMode(await this.#askMode()) : statement, query, {
+            inside,
+            ancestors,
+          });
     });
 
     // When the application issues its next statement, the scheduler will again need to know which transactions enclose
@@ -130,6 +134,16 @@ export class Session {
       return turns.ownership.resume(open.map((scope) => scope.transaction));
     };
     return turns.track(result.finally(resume));
+  }
+
+  /** Returns the session's mode for strings. If it cannot answer, the next statement will report the problem. */
+  #askMode(): Promise<string | undefined> {
+    const { branch, turns } = this.shared;
+    const ask = async () => {
+      await branch.step();
+      return branch.sql(SELECT_MODE[this.#dialect.syntax]).catch(() => undefined); // as in an aborted transaction
+    };
+    return turns.inTurn(() => branch.interruptible(ask));
   }
 
   /** Sends a statement to the database. In autocommit mode, the statement gets a local transaction of its own. */

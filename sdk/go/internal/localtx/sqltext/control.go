@@ -32,7 +32,7 @@ func ParseControl(text string) (c Control, ok bool) {
 	c.Begin = verb.is("begin", "start")
 	c.Commit = verb.is("commit", "end")
 
-	rest := tokenize(s.rest, postgres{})
+	rest := tokenize(s.rest, postgres{}, inNoQuotes).tokens
 	if rest.at(0).is("work", "transaction") {
 		rest = rest[1:]
 	}

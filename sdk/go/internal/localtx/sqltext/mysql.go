@@ -19,11 +19,15 @@ func (mysql) next(s *scanner) token {
 	case s.skip("/*"):
 		_, s.rest, _ = strings.Cut(s.rest, "*/")
 	case s.skip("'"):
-		return token{literal, s.quoted('\'', true)}
+		return s.quotedByMode(literal, "'")
 	case s.skip(`"`):
-		return token{literal, s.quoted('"', true)}
+		t := s.quotedByMode(literal, `"`)
+		if t.kind == literal && strings.HasPrefix(strings.TrimSpace(s.rest), "(") { // a function's name, with ANSI_QUOTES
+			t.kind = quotedName
+		}
+		return t
 	case s.skip("`"):
-		return token{quotedName, s.quoted('`', false)}
+		return s.quoted(quotedName, '`', false)
 	default:
 		return s.unquoted()
 	}

@@ -11,11 +11,11 @@ func (postgres) next(s *scanner) token {
 	case s.skip("/*"):
 		s.skipNestedComment()
 	case s.skip("'"):
-		return token{literal, s.quoted('\'', false)}
-	case s.skip("E'"), s.skip("e'"): // only these strings treat a backslash as an escape
-		return token{literal, s.quoted('\'', true)}
+		return s.quotedByMode(literal, "'")
+	case s.skip("E'"), s.skip("e'"): // these strings treat a backslash as an escape in every mode
+		return s.quoted(literal, '\'', true)
 	case s.skip(`"`):
-		return token{quotedName, s.quoted('"', false)}
+		return s.quoted(quotedName, '"', false)
 	case s.skip("$"):
 		return s.afterDollar()
 	default:
@@ -39,7 +39,7 @@ func (g postgres) command(a *analysis, ts tokens) {
 		a.Write = true
 		for _, t := range ts {
 			if t.kind == literal {
-				g.block(a, tokenize(t.text, g))
+				g.block(a, a.read(t.text))
 			}
 		}
 	default:

@@ -46,6 +46,8 @@ type Traits struct {
 	UnknownSetting                 bool // may change a local setting whose name or scope is not a constant
 	UnknownSessionSetting          bool // changes a session setting whose name is not a constant
 
+	NeedsMode bool // has several readings, of which these traits describe the likeliest; see AnalyzeInMode
+
 	Isolation  string // the isolation level chosen by a SET statement, for the transaction or the session
 	Savepoints []Savepoint
 	Accesses   []Access // in order; only in MariaDB and MySQL
@@ -70,11 +72,20 @@ const (
 
 // Analyze returns the combined traits of all statements.
 func Analyze(syntax branch.Syntax, batch ...SQL) Traits {
-	a := analysis{grammar: grammars[syntax]}
+	return analyze(grammars[syntax], escapings[syntax], batch)
+}
+
+// AnalyzeInMode is like Analyze, for a session that has answered SelectMode with mode.
+func AnalyzeInMode(syntax branch.Syntax, mode string, batch ...SQL) Traits {
+	return analyze(grammars[syntax], []escaping{escapingIn(mode)}, batch)
+}
+
+func analyze(g grammar, possible []escaping, batch []SQL) Traits {
+	a := analysis{grammar: g, escapings: possible}
 	onlyPlainReads := true
 	for _, sql := range batch {
 		a.args = sql.Args
-		for i, statement := range tokenize(sql.Text, a.grammar).statements() {
+		for i, statement := range a.read(sql.Text).statements() {
 			a.isFirst = i == 0
 			if len(statement) > 0 {
 				a.Statements++
@@ -124,16 +135,15 @@ var grammars = [...]grammar{branch.PostgresSyntax: postgres{}, branch.MySQLSynta
 // analysis accumulates the traits of a batch while its statements are scanned.
 type analysis struct {
 	Traits
-	grammar grammar
-	args    []any // the arguments of the SQL being scanned
-	isFirst bool  // the statement being scanned is the first of its SQL string
+	grammar   grammar
+	escapings []escaping // those that the session may have
+	args      []any      // the arguments of the SQL being scanned
+	isFirst   bool       // the statement being scanned is the first of its SQL string
 }
 
 // command classifies a statement by its first words.
 func (a *analysis) command(ts tokens) {
-	for ts.at(0).is("(") {
-		ts = ts[1:]
-	}
+	ts = ts.fromVerb()
 	verb, second := ts.at(0), ts.at(1)
 	if verb.is("set") {
 		a.isolation(ts)
@@ -145,7 +155,7 @@ func (a *analysis) command(ts tokens) {
 
 	switch {
 	case len(ts) == 0:
-	case verb.is("select", "with", "values", "table", "show"):
+	case ts.isQuery():
 		a.Read = true
 	case dml:
 		a.Write = true
@@ -170,6 +180,30 @@ func (a *analysis) savepoint(action Action, ts tokens) {
 	a.Savepoints = append(a.Savepoints, Savepoint{action, name})
 }
 
+// fromVerb returns a statement without its leading parentheses.
+func (ts tokens) fromVerb() tokens {
+	for ts.at(0).is("(") {
+		ts = ts[1:]
+	}
+	return ts
+}
+
+func (ts tokens) isQuery() bool {
+	return ts.fromVerb().at(0).is("select", "with", "values", "table", "show")
+}
+
+// startsDML reports whether the INSERT, UPDATE, DELETE or MERGE at i is a verb, rather than the name of a function, a
+// column or a variable.
+func (ts tokens) startsDML(i int) bool {
+	before, t, after := ts.at(i-1), ts[i], ts.at(i+1)
+	if before.is(".", "@") || after.is(")", ",") || after.is("(") && !t.is("update") || t.is("merge") && !after.is("into") {
+		return false
+	}
+
+	// In a query, DML begins only in or after a WITH clause, which may end with SEARCH … SET a or CYCLE … USING a.
+	return !ts.isQuery() || before.is("(", ")") || ts.at(i-2).is("set", "using")
+}
+
 // clauses looks for keywords and function calls that can appear anywhere in a statement.
 func (a *analysis) clauses(ts tokens) {
 	for i, t := range ts {
@@ -181,7 +215,7 @@ func (a *analysis) clauses(ts tokens) {
 		switch {
 		case t.is("update", "share") && before.is("for", "key", "in"): // a locking read, such as FOR UPDATE
 			a.Write = true
-		case t.is("insert", "update", "delete"), t.is("merge") && after.is("into"):
+		case t.is("insert", "update", "delete", "merge") && ts.startsDML(i):
 			a.Write = true
 			a.ContainsDML = true
 		case t.is("nowait"):

@@ -52,6 +52,7 @@ func TestSharedCases(t *testing.T) {
 		Cases []struct {
 			SQL                        string
 			On, Traits, Local, Session []string
+			Mode                       *string
 		}
 	}
 	text, err := os.ReadFile("../../../../testdata/statements.json")
@@ -66,6 +67,11 @@ func TestSharedCases(t *testing.T) {
 		slices.Sort(c.Traits)
 		for _, database := range c.On {
 			got := Analyze(syntaxOf(database), SQL{Text: c.SQL})
+			if got.NeedsMode != (c.Mode != nil) {
+				t.Errorf("%s, %q: NeedsMode is %t", database, c.SQL, got.NeedsMode)
+			} else if got.NeedsMode {
+				got = AnalyzeInMode(syntaxOf(database), *c.Mode, SQL{Text: c.SQL})
+			}
 			if !slices.Equal(got.words(), c.Traits) || got.settings() != fmt.Sprint(c.Local, c.Session) {
 				t.Errorf("%s, %q: got %v %s, want %v %v %v", database, c.SQL, got.words(), got.settings(), c.Traits, c.Local, c.Session)
 			}

@@ -14,6 +14,7 @@ const (
 	literal                // a string literal, without the quotes
 	parameter              // a parameter such as $1, without the dollar sign
 	symbol                 // one character
+	unclosed               // the rest of the text, after a quote without a partner
 )
 
 type token struct {
@@ -76,21 +77,23 @@ func (ts *tokens) cut(keywords ...string) bool {
 }
 
 // tokenize splits text according to the lexical rules in g, and drops spaces and comments.
-func tokenize(text string, g grammar) tokens {
-	s := scanner{rest: text}
+func tokenize(text string, g grammar, e escaping) reading {
+	s := scanner{rest: text, escaping: e}
 	result := make(tokens, 0, 32)
 	for s.rest != "" {
 		if t := g.next(&s); t.kind != none {
 			result = append(result, t)
 		}
 	}
-	return result
+	return reading{result, s.disputed}
 }
 
 // scanner consumes SQL text from the front. rest is the part that has not been read yet.
 type scanner struct {
 	rest         string
 	inExecutable bool // inside /*! */, whose content MariaDB and MySQL execute
+	escaping     escaping
+	disputed     string // see reading
 }
 
 // unquoted reads a word or a single symbol. It returns the zero token for whitespace.
@@ -105,16 +108,16 @@ func (s *scanner) unquoted() token {
 }
 
 // quoted reads up to the closing quote. It leaves escapes as they are.
-func (s *scanner) quoted(quote byte, backslashEscapes bool) string {
+func (s *scanner) quoted(k kind, quote byte, backslashEscapes bool) token {
 	for i := 0; i < len(s.rest); i++ {
 		switch c := s.rest[i]; {
 		case c == '\\' && backslashEscapes, c == quote && i+1 < len(s.rest) && s.rest[i+1] == quote:
 			i++ // skip an escaped character, or the second half of a doubled quote
 		case c == quote:
-			return s.take(i + 1)[:i]
+			return token{k, s.take(i + 1)[:i]}
 		}
 	}
-	return s.take(len(s.rest))
+	return token{unclosed, s.take(len(s.rest))}
 }
 
 // afterDollar reads the rest of a parameter or of a dollar-quoted literal.

@@ -6,8 +6,8 @@
 // this, so wrapping a pool patches the driver's classes, as tracing libraries do.
 
 import type { Syntax } from "../../branch/dialect.js";
+import { Reader } from "../../localtx/sqltext/quoting.js";
 import { Statement } from "../../localtx/sqltext/sqltext.js";
-import { tokenize } from "../../localtx/sqltext/token.js";
 import { current } from "../../request/context.js";
 import { bind, withoutContext } from "../../support/storage.js";
 import { pooledConnections } from "../wrapped.js";
@@ -66,9 +66,11 @@ export function refuseEscapes(
  */
 function mayWrite(text: string, syntax: Syntax): boolean {
   // Look for the token sequence SCHEMA . NAME (
-  const callsStoredFunction = tokenize(text, syntax).some(
-    (token, i, tokens) => token.text === "(" && tokens[i - 2]?.text === "." && tokens[i - 3]?.text !== "pg_catalog",
-  );
+  const callsStoredFunction = new Reader(syntax)
+    .read(text)
+    .some(
+      (token, i, tokens) => token.text === "(" && tokens[i - 2]?.text === "." && tokens[i - 3]?.text !== "pg_catalog",
+    );
   return callsStoredFunction || new Statement(text, syntax).traits.has("write");
 }
 

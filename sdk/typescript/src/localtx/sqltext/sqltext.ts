@@ -7,7 +7,8 @@ import { type IsolationLevel, isolationIn } from "../../branch/isolation.js";
 import { type Access, findAccesses } from "./access.js";
 import { type Control, parseControl } from "./control.js";
 import { isPlainQuery } from "./plain-read.js";
-import { argumentsAt, keyword, outline, splitCommands, type Token, tokenize } from "./token.js";
+import { Reader } from "./quoting.js";
+import { argumentsAt, keyword, outline, splitCommands, type Token } from "./token.js";
 
 /**
  * A property of a statement, as defined by the cases in sdk/testdata/statements.json:
@@ -54,7 +55,12 @@ const CONTROL: Record<Syntax, RegExp> = {
 };
 const SAVEPOINT = /^(savepoint|release|rollback( \w+)? to) /;
 const READ = /^(\( )*(select|with|show|values|table|savepoint|release|rollback)\b/;
-const WRITING_CLAUSE = / (insert|update|delete|merge into|for share|for key share|in share mode|into(?! @))( |$)/;
+const WRITING_CLAUSE = / ((for|key) (update|share)|in share mode|into(?! @))( |$)/;
+/**
+ * In a query, DML begins only in or after a WITH clause, which may end with SEARCH … SET a or CYCLE … USING a.
+ * Elsewhere, or before these symbols, its verb is the name of a function, a column or a variable.
+ */
+const NESTED_DML = /([()]| (set|using) \S+) ((insert|delete) (?![(),])|update (?![),]))/;
 const SETTING = /^(set(?! (constraints|statement) )|reset|use) /;
 const SETS_MYSQL_WAIT = / (?:innodb_)?lock_wait_timeout :?=( default\b| @ @ global )?/g;
 /** The values with which an application gives up its own lock_timeout in PostgreSQL. */
@@ -105,13 +111,16 @@ export class Statement {
   readonly sessionSettings: string[] = [];
   /** The isolation level that the statement sets for later transactions. */
   readonly isolation?: IsolationLevel;
+  readonly #reader: Reader;
 
   constructor(
     readonly text: string,
-    syntax: Syntax,
+    private readonly syntax: Syntax,
     private readonly parameters: unknown[] = [],
+    mode?: string,
   ) {
-    const commands = splitCommands(tokenize(text, syntax));
+    this.#reader = new Reader(syntax, mode);
+    const commands = splitCommands(this.#reader.read(text));
     const [first = []] = commands;
     this.control = commands.length === 1 ? parseControl(first) : undefined;
     // MariaDB and MySQL ignore the case of a savepoint's name even if it is quoted.
@@ -133,12 +142,14 @@ export class Statement {
       if (syntax === "mysql" && command === first && READS_DIAGNOSTICS.test(words))
         this.traits.add("reads-diagnostics");
 
-      const looksLikeRead = READ.test(words) && !WRITING_CLAUSE.test(words);
+      const looksLikeRead = READ.test(words) && !WRITING_CLAUSE.test(words) && !NESTED_DML.test(words);
       if (!looksLikeRead && !SETTING.test(words)) this.traits.add("write");
 
       if (syntax === "postgres") this.#readPostgres(command);
       else this.#readMysql(command, words);
     }
+
+    if (this.#reader.mayHideWrite) this.traits.add("write");
 
     // To keep an advisory lock until the global commit, the library acquires it a second time before the application
     // unlocks it. That is impossible if a single SQL string both locks and unlocks.
@@ -150,6 +161,16 @@ export class Statement {
     this.isPlainRead =
       syntax === "postgres" && this.traits.size === 0 && commands.length > 0 && commands.every(isPlainQuery);
     if (this.traits.has("session") && /isolation/i.test(text)) this.isolation = isolationIn(text);
+  }
+
+  /** Whether the text has several readings, of which this describes the likeliest. */
+  get needsMode(): boolean {
+    return this.#reader.needsMode;
+  }
+
+  /** Returns the statement as a session reads it that has answered `SELECT_MODE` with `mode`. */
+  inMode(mode: string | undefined): Statement {
+    return new Statement(this.text, this.syntax, this.parameters, mode);
   }
 
   /** Whether the statement accesses rows, and in autocommit mode behaves at READ COMMITTED as at REPEATABLE READ. */
@@ -167,7 +188,8 @@ export class Statement {
    */
   #readMysql(tokens: Token[], words: string): void {
     this.accesses.push(...findAccesses(tokens, words));
-    if (/^lock tables? |\bget_lock \(/.test(words)) this.traits.add("session-lock");
+    const isGetLock = (token: Token, i: number) => keyword(tokens[i + 1]) === "(" && /^get_lock$/i.test(token.text);
+    if (/^lock tables? /.test(words) || tokens.some(isGetLock)) this.traits.add("session-lock");
     if (SETTING.test(words) || /@ \S+ :=| into @/.test(words)) this.traits.add("session");
     if (!words.startsWith("set ")) return;
     for (const [, toDefault] of words.matchAll(SETS_MYSQL_WAIT)) {
@@ -180,7 +202,7 @@ export class Statement {
     const isBlock = keyword(tokens[0]) === "do";
 
     for (const [i, token] of tokens.entries()) {
-      if (isBlock && token.kind === "string") this.#readBlock(tokenize(token.text, "postgres"));
+      if (isBlock && token.kind === "string") this.#readBlock(this.#reader.read(token.text));
 
       const isName = token.kind === "word" || token.kind === "name";
       if (isName && keyword(tokens[i + 1]) === "(") this.#readCall(token.text.toLowerCase(), tokens, i + 1);

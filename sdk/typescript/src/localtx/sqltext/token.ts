@@ -3,42 +3,70 @@
 import type { Syntax } from "../../branch/dialect.js";
 
 export interface Token {
-  /** A `word` is a keyword, a number or an unquoted identifier. A `name` is a quoted identifier. */
-  kind: "word" | "name" | "string" | "parameter" | "symbol";
+  /**
+   * A `word` is a keyword, a number or an unquoted identifier. A `name` is a quoted identifier. An `unclosed` token is
+   * the rest of the text, from a quote without a partner.
+   */
+  kind: "word" | "name" | "string" | "parameter" | "symbol" | "unclosed";
   /** A word in lower case, a name or string without its quotes, a parameter's number, or the symbol itself. */
   text: string;
+  /** The token's quote, if that follows a backslash whose meaning depends on the session's mode. */
+  disputedQuote?: string;
 }
+
+/** The quotes within which a backslash is an escape character. */
+export type Escaping = "" | "'" | `'"`;
 
 type Rule = [kind: Token["kind"] | "skip", pattern: RegExp];
 
 const WORD: Rule = ["word", /[\w\u0080-\uffff][\w$\u0080-\uffff]*/y];
 const SYMBOL: Rule = ["symbol", /::|:=|./sy];
 
-/** The first matching rule applies. The token's text is the last capture group, or else the whole match. */
-const RULES: Record<Syntax, Rule[]> = {
-  postgres: [
+function quoted(quote: string, escaping: Escaping, suffix = ""): RegExp {
+  const plain = escaping.includes(quote) ? `[^${quote}\\\\]*` : `[^${quote}]*`;
+  const escaped = escaping.includes(quote) ? `\\\\.|${quote}${quote}` : quote + quote;
+  return new RegExp(`${quote}(${plain}(?:(?:${escaped})${plain})*)${quote}${suffix}`, "sy");
+}
+
+function postgresRules(escaping: Escaping): Rule[] {
+  return [
     ["skip", /[ \t-\r]+|--[^\n\r]*/y],
-    ["string", /e'([^'\\]*(?:(?:\\.|'')[^'\\]*)*)'?/isy],
+    ["string", /e'([^'\\]*(?:(?:\\.|'')[^'\\]*)*)'/isy],
     WORD,
-    ["string", /'([^']*(?:''[^']*)*)'?/y],
-    ["name", /"([^"]*(?:""[^"]*)*)"?/y],
+    ["string", quoted("'", escaping)],
+    ["name", quoted('"', "")],
+    ["unclosed", /['"].*/sy],
     ["parameter", /\$(\d+)/y],
     ["string", /(\$[\w\u0080-\uffff]*\$)(.*?)(?:\1|$)/sy],
     SYMBOL,
-  ],
-  mysql: [
+  ];
+}
+
+function mysqlRules(escaping: Escaping): Rule[] {
+  return [
     ["skip", /[ \t-\r]+|(?:#|--(?=\s|$))[^\n]*/y],
     WORD,
     // The server executes the content of /*! … */, so only its delimiters are skipped.
     ["skip", /\/\*M?!\d*|\*\/(?!\*)|\/\*.*?(?:\*\/|$)/sy],
-    ["string", /'([^'\\]*(?:(?:\\.|'')[^'\\]*)*)'?/sy],
-    ["string", /"([^"\\]*(?:(?:\\.|"")[^"\\]*)*)"?/sy],
-    ["name", /`([^`]*(?:``[^`]*)*)`?/y],
+    ["string", quoted("'", escaping)],
+    ["name", quoted('"', escaping, "(?=\\s*\\()")], // a function's name, with ANSI_QUOTES
+    ["string", quoted('"', escaping)],
+    ["name", quoted("`", "")],
+    ["unclosed", /['"`].*/sy],
     SYMBOL,
-  ],
-};
+  ];
+}
 
-export function tokenize(sql: string, syntax: Syntax): Token[] {
+function forEachEscaping(rules: (escaping: Escaping) => Rule[]): Record<Escaping, Rule[]> {
+  return { "": rules(""), "'": rules("'"), "'\"": rules(`'"`) };
+}
+
+/** The first matching rule applies. The token's text is the last capture group, or else the whole match. */
+const RULES = { postgres: forEachEscaping(postgresRules), mysql: forEachEscaping(mysqlRules) };
+
+export function tokenize(sql: string, syntax: Syntax, escaping: Escaping): Token[] {
+  const rules = RULES[syntax][escaping];
+  const hasBackslash = sql.includes("\\");
   const tokens: Token[] = [];
   let position = 0;
 
@@ -48,17 +76,28 @@ export function tokenize(sql: string, syntax: Syntax): Token[] {
       continue;
     }
 
-    for (const [kind, pattern] of RULES[syntax]) {
+    for (const [kind, pattern] of rules) {
       pattern.lastIndex = position;
       const text = pattern.exec(sql)?.at(-1);
       if (text === undefined) continue;
 
-      if (kind !== "skip") tokens.push({ kind, text: kind === "word" ? text.toLowerCase() : text });
+      if (kind !== "skip") {
+        const disputedQuote = hasBackslash
+          ? disputedQuoteOf(sql.slice(position, pattern.lastIndex), syntax)
+          : undefined;
+        tokens.push({ kind, text: kind === "word" ? text.toLowerCase() : text, disputedQuote });
+      }
       position = pattern.lastIndex;
       break;
     }
   }
   return tokens;
+}
+
+function disputedQuoteOf(source: string, syntax: Syntax): string | undefined {
+  const quote = source[0];
+  const followsMode = quote === "'" || (quote === '"' && syntax === "mysql");
+  return followsMode && source.replaceAll("\\\\", "").includes(`\\${quote}`) ? quote : undefined;
 }
 
 function endOfNestedComment(sql: string, start: number): number {

@@ -21,6 +21,7 @@ from ..branch.statement import Statement, Trait
 from ..context import context
 from ..localtx.overlap import Scheduler
 from ..localtx.scope import Scope
+from ..localtx.sqltext.quoting import select_mode
 from ..localtx.sqltext.sqltext import analyze
 from ..localtx.transaction import Checkout, LocalTransaction
 from ..request.request import Request
@@ -312,6 +313,17 @@ class Connection:
             transaction.scope.enter()
         return self._scheduler.statement(transaction, statement, rows)
 
+    def ask_mode(self) -> str | None:
+        """Return the session's mode for strings. If it cannot answer, the next statement will report the problem."""
+        with self.branch.lock:
+            self.request.state.check()
+            self.branch.check()
+            self.branch.flush()
+            try:
+                return str(self.branch.query(select_mode(self.branch.dialect.has_postgres_syntax))[0][0])
+            except Exception:  # as in an aborted transaction
+                return None
+
     def control(self, statement: Statement) -> bool:
         """Emulate a transaction control statement. Return False if it must be sent to the database instead."""
         if modes := _SET_TRANSACTION.fullmatch(statement.outline):
@@ -445,7 +457,9 @@ class Cursor:
                 raise branch.state.forbid(f"a statement failed after its first result: {error}", error) from error
 
     def _analyze(self, query: Any, parameters: object = None) -> Statement:
-        return analyze(sql_text(query, self._cursor), self._connection.branch.dialect, parameters)
+        sql, dialect = sql_text(query, self._cursor), self._connection.branch.dialect
+        statement = analyze(sql, dialect, parameters)
+        return analyze(sql, dialect, parameters, self._connection.ask_mode()) if statement.needs_mode else statement
 
     def _run(self, statement: Statement, method: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
         vars(self)["_last"] = statement

@@ -67,6 +67,7 @@ class Statement:
     names_transaction_lock: bool = False  # the text acquires a transaction-level advisory lock in PostgreSQL
     # A PostgreSQL query that is very unlikely to have side effects, as defined by sdk/testdata/plain-reads.json.
     is_plain_read: bool = False
+    needs_mode: bool = False  # the text has several readings, of which this describes the likeliest
 
     # These are set only if the text is a single statement. The outline consists of its lowercased words and symbols,
     # each followed by a space, with "?" in place of literals, parameters and quoted names.

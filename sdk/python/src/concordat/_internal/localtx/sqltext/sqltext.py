@@ -20,7 +20,8 @@ from typing import Any, Final
 from ...branch.dialect import Dialect
 from ...branch.statement import UNKNOWN, Statement
 from .access import find_accesses
-from .token import Token, split, tokenize
+from .quoting import Reader
+from .token import Token, split
 
 # These patterns match the *outline* of one statement: its lowercased words and symbols, each followed by a space, with
 # "?" for anything quoted. For example, the outline of SELECT 'a' FROM t is "select ? from t ".
@@ -29,7 +30,12 @@ _CONTROL = re.compile(r"(begin(?! not atomic)|start transaction|commit|rollback)
 _POSTGRES_CONTROL = re.compile(r"(end|abort|prepare transaction|(close|reset|discard) all) ")
 _READ = re.compile(r"(\( )*(select|show|with|values|table) ")
 _QUERY = re.compile(r"(\( )*(select|with|values|table) ")
-_WRITING_CLAUSE = re.compile(r" (insert|update|delete|merge into|for (key )?share|in share mode) ")
+# In a query, DML begins only in or after a WITH clause, which may end with SEARCH ... SET a or CYCLE ... USING a.
+# Elsewhere, or before these symbols, its verb is the name of a function, a column or a variable.
+_WRITING_CLAUSE = re.compile(
+    r" ((for|key) (update|share)|in share mode) "
+    r"|([()]| (set|using) \S+) ((insert|delete) (?![(),])|update (?![),])|merge into )"
+)
 _CERTAIN_WRITE = re.compile(
     r"(insert|update|delete|replace|merge|truncate|call|do|load data|create|alter|drop|rename|grant|revoke|refresh) "
     r"|with .*[()] (insert into|update|delete from|merge into) |copy [^(].* from "
@@ -72,29 +78,33 @@ _PLAIN_WORDS = """
 PLAIN_WORDS: Final = frozenset(_PLAIN_WORDS.split())
 
 
-def analyze(sql: str, dialect: Dialect, parameters: object = None) -> Statement:
-    """Classify a SQL string. Results are cached by text, so the returned object must not be modified."""
+def analyze(sql: str, dialect: Dialect, parameters: object = None, mode: str | None = None) -> Statement:
+    """Classify a SQL string. Results are cached by text, so the returned object must not be modified.
+
+    ``mode`` is the session's answer to ``quoting.select_mode``, for a statement that has ``needs_mode``.
+    """
     postgres = dialect.has_postgres_syntax
-    statement = _cached(sql, postgres) if len(sql) <= _LONGEST_CACHED_TEXT else _analyze(sql, postgres)
+    statement = _cached(sql, postgres, mode) if len(sql) <= _LONGEST_CACHED_TEXT else _analyze(sql, postgres, mode)
 
     # In set_config(%s, %s, true), the setting's name is a parameter, and the value of lock_timeout may be one too. Scan
     # again with the values filled in.
     if parameters and not {UNKNOWN, "lock_timeout"}.isdisjoint(statement.local + statement.session):
-        return _analyze(sql, postgres, parameters)
+        return _analyze(sql, postgres, mode, parameters)
     return statement
 
 
 def certainly_writes(sql: str, postgres: bool) -> bool:
     """Return whether a SQL string has a command that writes. The trait "write" also covers locks and unknown SQL."""
-    return any(_CERTAIN_WRITE.match(_outline(tokens)) for tokens in split(sql, postgres))
+    return any(_CERTAIN_WRITE.match(_outline(tokens)) for tokens in split(Reader(postgres).read(sql)))
 
 
 def _outline(tokens: list[Token]) -> str:
     return "".join(f"{token.keyword or '?'} " for token in tokens)
 
 
-def _analyze(sql: str, postgres: bool, parameters: object = None) -> Statement:
-    statements = split(sql, postgres)
+def _analyze(sql: str, postgres: bool, mode: str | None, parameters: object = None) -> Statement:
+    reader = Reader(postgres, mode)
+    statements = split(reader.read(sql))
     lowered = sql.lower()
     result = Statement(
         mentions_isolation="isolation" in lowered,
@@ -133,9 +143,13 @@ def _analyze(sql: str, postgres: bool, parameters: object = None) -> Statement:
             result.traits.add("reads-diagnostics")
 
         if postgres:
-            _read_postgres(result, [_bind(token, sql, parameters) for token in tokens], outline)
+            _read_postgres(result, [_bind(token, sql, parameters) for token in tokens], outline, reader)
         else:
             _read_mysql(result, tokens, outline)
+
+    result.needs_mode = reader.needs_mode
+    if reader.may_hide_write:
+        result.traits.add("write")
 
     # To keep an advisory lock until the global commit, the library acquires it a second time before the application
     # unlocks it. That is impossible if a single SQL string both locks and unlocks, so the string gets the
@@ -198,7 +212,7 @@ def _read_mysql(result: Statement, tokens: list[Token], outline: str) -> None:
         result.traits.add("write")
 
 
-def _read_postgres(result: Statement, tokens: list[Token], outline: str) -> None:
+def _read_postgres(result: Statement, tokens: list[Token], outline: str, reader: Reader) -> None:
     """Add the traits and the changed settings of one PostgreSQL statement to ``result``."""
     if _POSTGRES_CONTROL.match(outline):
         result.traits.add("control")
@@ -209,7 +223,7 @@ def _read_postgres(result: Statement, tokens: list[Token], outline: str) -> None
     # The body of a DO block is a string literal. Scan it too, at every position where a command can start.
     if outline.startswith("do "):
         for literal in (token for token in tokens if token.kind == "literal"):
-            body = list(tokenize(literal.text, postgres=True))
+            body = reader.read(literal.text)
             _read_calls(result, body)
             for i, token in enumerate(body[:-1]):
                 if token.keyword in (";", "begin", "then", "else", "loop"):

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import functools
 import re
 from collections.abc import Iterator
 from typing import NamedTuple
 
 
 class Token(NamedTuple):
-    kind: str  # word, name (a quoted identifier), literal, parameter or symbol
+    kind: str  # word, name (a quoted identifier), literal, parameter, symbol or unclosed (a quote and all the rest)
     text: str  # without quotes; words are lowercased
     position: int
+    disputed_quote: str = ""  # its quote, if that follows a backslash whose meaning depends on the session's mode
 
     @property
     def keyword(self) -> str:
@@ -24,30 +26,39 @@ _COMMON = rf"""
     | (?P<word> (?:{_LETTER}|[0-9])(?:{_LETTER}|[0-9$])* )
     | (?P<symbol> :: | := | %% | . )
 """
-_POSTGRES = re.compile(
-    rf"""
-      (?P<space> [ \t\n\r\f\v]+ | --[^\n\r]* )
-    | (?P<comment> /\* )
-    | (?P<dollar> \$(?:{_LETTER}(?:{_LETTER}|[0-9])*)?\$ )
-    | (?P<literal> [Ee]'[^'\\]*(?:(?:\\.|'')[^'\\]*)*' | '[^']*(?:''[^']*)*' )
-    | (?P<name> "[^"]*(?:""[^"]*)*" )
-    {_COMMON}""",
-    re.VERBOSE | re.DOTALL,
-)
-# MariaDB and MySQL execute the contents of /*! */ and /*M! */ comments, so only their delimiters count as whitespace.
-_MYSQL = re.compile(
-    rf"""
-      (?P<space> [ \t\n\r\f\v]+ | (?:\#|--(?=\s|$))[^\n]* | /\*M?![0-9]* | /\*.*?\*/ | \*/(?!\*) )
-    | (?P<literal> '[^'\\]*(?:(?:\\.|'')[^'\\]*)*' | "[^"\\]*(?:(?:\\.|"")[^"\\]*)*" )
-    | (?P<name> `[^`]*(?:``[^`]*)*` )
-    {_COMMON}""",
-    re.VERBOSE | re.DOTALL,
-)
 _COMMENT_MARK = re.compile(r"/\*|\*/")
 
 
-def tokenize(sql: str, postgres: bool) -> Iterator[Token]:
-    pattern = _POSTGRES if postgres else _MYSQL
+def _quoted(quote: str, escaping: str = "") -> str:
+    if quote in escaping:
+        return rf"{quote}[^{quote}\\]*(?:(?:\\.|{quote}{quote})[^{quote}\\]*)*{quote}"
+    return f"{quote}[^{quote}]*(?:{quote}{quote}[^{quote}]*)*{quote}"
+
+
+@functools.cache
+def _pattern(postgres: bool, escaping: str) -> re.Pattern[str]:
+    single, double = _quoted("'", escaping), _quoted('"', escaping)
+    postgres_rules = rf"""
+          (?P<space> [ \t\n\r\f\v]+ | --[^\n\r]* )
+        | (?P<comment> /\* )
+        | (?P<dollar> \$(?:{_LETTER}(?:{_LETTER}|[0-9])*)?\$ )
+        | (?P<literal> [Ee]{_quoted("'", "'")} | {single} )
+        | (?P<name> {double} )
+        | (?P<unclosed> ['"].* )"""
+
+    # MariaDB and MySQL execute the contents of /*! */ and /*M! */ comments, so only their delimiters count as
+    # whitespace. With ANSI_QUOTES, double quotes enclose a name, which matters only in a call.
+    mysql_rules = rf"""
+          (?P<space> [ \t\n\r\f\v]+ | (?:\#|--(?=\s|$))[^\n]* | /\*M?![0-9]* | /\*.*?\*/ | \*/(?!\*) )
+        | (?P<name> {_quoted("`")} | {double}(?=\s*\() )
+        | (?P<literal> {single} | {double} )
+        | (?P<unclosed> ['"`].* )"""
+    return re.compile((postgres_rules if postgres else mysql_rules) + _COMMON, re.VERBOSE | re.DOTALL)
+
+
+def tokenize(sql: str, postgres: bool, escaping: str) -> Iterator[Token]:
+    """``escaping`` lists the quotes within which a backslash is an escape character."""
+    pattern = _pattern(postgres, escaping)
     position = 0
     while match := pattern.match(sql, position):
         kind, text = str(match.lastgroup), match[0]
@@ -60,9 +71,12 @@ def tokenize(sql: str, postgres: bool) -> Iterator[Token]:
             body = sql[position:].partition(text)[0]
             position += len(body) + len(text)
             yield Token("literal", body, start)
-        elif kind in ("literal", "name"):
-            quote = text[-1]
-            yield Token(kind, text.lstrip("Ee")[1:-1].replace(quote * 2, quote), start)
+        elif kind in ("literal", "name", "unclosed"):
+            quoted = text.lstrip("Ee")
+            quote = quoted[0]
+            follows_mode = text[0] in ("'" if postgres else "'\"")
+            is_disputed = follows_mode and "\\" in text and "\\" + quote in text.replace("\\\\", "")
+            yield Token(kind, quoted[1:-1].replace(quote * 2, quote), start, quote if is_disputed else "")
         elif kind != "space":
             yield Token(kind, text.lower() if kind == "word" else text, start)
 
@@ -77,11 +91,11 @@ def _end_of_comment(sql: str, start: int) -> int:
     return len(sql)
 
 
-def split(sql: str, postgres: bool) -> list[list[Token]]:
+def split(tokens: list[Token]) -> list[list[Token]]:
     """Return the tokens of each non-empty statement."""
     statements: list[list[Token]] = [[]]
     depth = 0  # inside a function's BEGIN ATOMIC ... END, a semicolon does not end the statement
-    for token in tokenize(sql, postgres):
+    for token in tokens:
         statement, word = statements[-1], token.keyword
         if word == ";" and not depth:
             statements.append([])

@@ -494,6 +494,23 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
         return name.equals(SqlText.CATALOG) ? database() : null;
     }
 
+    /** Returns the setting that determines where a string ends, or null if the driver cannot tell. */
+    public final String modeForStrings() throws SQLException {
+        if (syntax() == Syntax.MYSQL) {
+            return run("SELECT @@SESSION.sql_mode LIMIT 1").get(0);
+        }
+
+        // The server reports each change to the driver. A query could begin a transaction before the branch does.
+        Connection physical = connection.unwrap(Connection.class);
+        try {
+            return (String) physical.getClass()
+                    .getMethod("getParameterStatus", String.class)
+                    .invoke(physical, "standard_conforming_strings");
+        } catch (ReflectiveOperationException otherDriver) {
+            return null;
+        }
+    }
+
     /** Returns the default database as the driver knows it, or null if there is none. */
     final String database() throws SQLException {
         return callsDatabaseSchema() ? connection.getSchema() : connection.getCatalog();

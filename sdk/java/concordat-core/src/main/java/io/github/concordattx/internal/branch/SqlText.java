@@ -94,7 +94,9 @@ public record SqlText(
         /** Is any statement that is not {@link #PLAIN}. */
         NOT_PLAIN,
         /** Follows another statement in the same string or batch. */
-        NOT_FIRST
+        NOT_FIRST,
+        /** Has several readings, depending on the session's mode for strings. The result is for the likeliest. */
+        NEEDS_MODE
     }
 
     /** Returns an instance with the given traits, for a JDBC method that uses the database but takes no SQL. */

@@ -105,8 +105,13 @@ public final class Session {
     }
 
     /** Scans SQL to find out what it may do, such as write or change a setting. */
-    public SqlText parse(String sql, Map<Integer, String> parameters) {
-        return SqlTextScanner.scan(sql, dialect.syntax(), parameters);
+    public SqlText parse(String sql, Map<Integer, String> parameters) throws SQLException {
+        SqlText text = SqlTextScanner.scan(sql, dialect.syntax(), parameters);
+        if (!text.has(SqlText.Form.NEEDS_MODE)) {
+            return text;
+        }
+        return SqlTextScanner.scan(
+                sql, dialect.syntax(), parameters, use(() -> branch.dialect().modeForStrings()));
     }
 
     /** Calls a driver method that executes no statement. */

@@ -48,13 +48,15 @@ public final class SqlTextScanner {
     private final List<SqlText.Access> accesses = new ArrayList<>();
 
     private final boolean mysql;
+    private final SqlReader reader;
     /** The statement that is being examined. */
     private List<Token> tokens;
     /** Whether the scanner has passed the end of a statement. */
     private boolean hasEarlierStatement;
 
-    private SqlTextScanner(Syntax syntax) {
+    private SqlTextScanner(Syntax syntax, String mode) {
         mysql = syntax == Syntax.MYSQL;
+        reader = new SqlReader(mysql, mode);
     }
 
     /**
@@ -62,7 +64,12 @@ public final class SqlTextScanner {
      * name or scope is passed as a parameter.
      */
     static SqlText scan(String sql, Syntax syntax, Map<Integer, String> parameters) {
-        return new SqlTextScanner(syntax).examine(sql, parameters);
+        return scan(sql, syntax, parameters, null);
+    }
+
+    /** Scans SQL that has {@link Form#NEEDS_MODE}, given the session's mode for strings, or null. */
+    static SqlText scan(String sql, Syntax syntax, Map<Integer, String> parameters, String mode) {
+        return new SqlTextScanner(syntax, mode).examine(sql, parameters);
     }
 
     /** Returns whether the SQL calls set_config with session scope. */
@@ -78,7 +85,7 @@ public final class SqlTextScanner {
     }
 
     private SqlText examine(String sql, Map<Integer, String> parameters) {
-        for (List<Token> statement : split(SqlTokens.of(sql, mysql, parameters))) {
+        for (List<Token> statement : split(reader.read(sql, parameters))) {
             tokens = statement;
             if (mysql) {
                 accesses.addAll(Accesses.of(statement));
@@ -89,6 +96,9 @@ public final class SqlTextScanner {
             addIf(Form.NOT_FIRST, hasEarlierStatement && !statement.isEmpty());
             hasEarlierStatement |= !statement.isEmpty();
         }
+
+        addIf(Form.NEEDS_MODE, reader.needsMode());
+        addIf(Trait.WRITE, reader.mayHideWrite());
 
         // To undo SET LOCAL when a local transaction ends, the library must save the setting's previous value. That is
         // impossible for a string such as "SET x = 1; SET LOCAL x = 2". The value to restore is 1, but the library has
@@ -144,11 +154,7 @@ public final class SqlTextScanner {
 
     /** Classifies the statement by its first keyword. An unknown command is assumed to write. */
     private void examineCommand() {
-        int first = 0;
-        while (first < tokens.size() && token(first).kind() == Kind.SYMBOL) { // Skip parentheses and JDBC escapes.
-            first++;
-        }
-
+        int first = verbIndex();
         int second = first + 1;
         String command = token(first).syntax();
         addIf(Form.OTHER_COMMAND, !is(first, "", "insert", "update", "delete", "replace"));
@@ -182,6 +188,26 @@ public final class SqlTextScanner {
         }
     }
 
+    private int verbIndex() {
+        int first = 0;
+        while (first < tokens.size() && token(first).kind() == Kind.SYMBOL) { // Skip parentheses and JDBC escapes.
+            first++;
+        }
+        return first;
+    }
+
+    /** Returns whether an INSERT, UPDATE, DELETE or MERGE is a verb, not the name of a function, column or variable. */
+    private boolean startsDml(int i) {
+        boolean isName = is(i - 1, ".", "@")
+                || is(i + 1, ")", ",")
+                || (is(i + 1, "(") && !is(i, "update"))
+                || (is(i, "merge") && !is(i + 1, "into"));
+
+        // In a query, DML begins only in or after a WITH clause, which may end with SEARCH SET a or CYCLE USING a.
+        boolean isQuery = is(verbIndex(), "select", "with", "values", "table", "show");
+        return !isName && (!isQuery || is(i - 1, "(", ")") || is(i - 2, "set", "using"));
+    }
+
     /**
      * Marks the statement as transaction control if {@code control} is true, and otherwise as a possible write. Some
      * keywords can begin either kind: PREPARE TRANSACTION ends the transaction, but any other PREPARE does not.
@@ -204,10 +230,10 @@ public final class SqlTextScanner {
         for (int i = 0; i < tokens.size(); i++) {
             switch (token(i).syntax()) {
                 case "insert", "update", "delete", "merge" -> {
-                    traits.add(Trait.WRITE);
-
                     // FOR UPDATE and FOR NO KEY UPDATE lock rows without changing them.
-                    addIf(Form.CONTAINS_DML, !is(i - 1, "for", "key"));
+                    boolean locks = is(i, "update") && is(i - 1, "for", "key");
+                    addIf(Trait.WRITE, locks || startsDml(i));
+                    addIf(Form.CONTAINS_DML, !locks && startsDml(i));
                 }
                 case "share" -> addIf(Trait.WRITE, is(i - 1, "for", "key", "in"));
                 case "nowait" -> traits.add(Trait.OWN_WAIT);
@@ -365,7 +391,7 @@ public final class SqlTextScanner {
                 .filter(token -> !mysql && token.kind() == Kind.LITERAL)
                 .toList();
         for (Token body : bodies) {
-            tokens = SqlTokens.of(body.text(), false, Map.of());
+            tokens = reader.read(body.text(), Map.of());
             examineWords();
             for (int i = 1; i < tokens.size(); i++) {
                 boolean startsStatement = is(i - 1, ";", "begin", "then", "else", "loop");

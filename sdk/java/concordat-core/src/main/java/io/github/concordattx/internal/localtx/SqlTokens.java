@@ -17,12 +17,19 @@ final class SqlTokens {
     /** The start of a MySQL or MariaDB executable comment. The server runs its contents, so they are scanned as SQL. */
     private static final Pattern EXECUTABLE_COMMENT = Pattern.compile("/\\*M?![0-9]*");
 
+    private static final Pattern ARGUMENTS = Pattern.compile("\\s*\\(");
+
     public enum Kind {
         WORD,
         QUOTED_NAME,
         LITERAL,
-        SYMBOL
+        SYMBOL,
+        /** The rest of the text, after a quote without a partner. */
+        UNCLOSED
     }
+
+    /** The tokens of a text, and the quotes that follow a backslash whose meaning depends on the session's mode. */
+    record Reading(List<Token> tokens, String disputedQuotes) {}
 
     /** A token. Its text excludes any quotes, and unquoted words are converted to lower case. */
     public record Token(Kind kind, String text) {
@@ -41,24 +48,30 @@ final class SqlTokens {
 
     private final String sql;
     private final boolean mysql;
+    private final String escaping;
     private final Map<Integer, String> parameters;
     private final List<Token> tokens = new ArrayList<>();
+    private String disputedQuotes = "";
     private int position;
     private int placeholders;
 
-    private SqlTokens(String sql, boolean mysql, Map<Integer, String> parameters) {
+    private SqlTokens(String sql, boolean mysql, String escaping, Map<Integer, String> parameters) {
         this.sql = sql;
         this.mysql = mysql;
+        this.escaping = escaping;
         this.parameters = parameters;
     }
 
-    /** Tokenizes the SQL. A placeholder becomes a literal if {@code parameters} has a value for its 1-based index. */
-    static List<Token> of(String sql, boolean mysql, Map<Integer, String> parameters) {
-        SqlTokens scanner = new SqlTokens(sql, mysql, parameters);
+    /**
+     * Tokenizes the SQL. {@code escaping} lists the quotes within which a backslash is an escape character. A
+     * placeholder becomes a literal if {@code parameters} has a value for its 1-based index.
+     */
+    static Reading of(String sql, boolean mysql, String escaping, Map<Integer, String> parameters) {
+        SqlTokens scanner = new SqlTokens(sql, mysql, escaping, parameters);
         while (scanner.position < sql.length()) {
             scanner.scan();
         }
-        return scanner.tokens;
+        return new Reading(scanner.tokens, scanner.disputedQuotes);
     }
 
     /** Consumes one token, comment or whitespace character. */
@@ -73,7 +86,7 @@ final class SqlTokens {
         } else if (at("/*")) {
             blockComment();
         } else if (c == '\'' || (mysql && c == '"')) {
-            quoted(Kind.LITERAL, mysql);
+            quotedByMode(c);
         } else if (c == (mysql ? '`' : '"')) {
             quoted(Kind.QUOTED_NAME, false);
         } else if (!mysql && (at("E'") || at("e'"))) {
@@ -112,6 +125,24 @@ final class SqlTokens {
         }
     }
 
+    private void quotedByMode(char quote) {
+        int start = position;
+        quoted(Kind.LITERAL, escaping.indexOf(quote) >= 0);
+
+        String source = sql.substring(start, Math.min(position, sql.length()));
+        if (source.indexOf('\\') >= 0
+                && disputedQuotes.indexOf(quote) < 0
+                && source.replace("\\\\", "").contains("\\" + quote)) {
+            disputedQuotes += quote;
+        }
+
+        // With ANSI_QUOTES, double quotes enclose a name, which matters only in a call.
+        if (quote == '"' && position < sql.length() && !match(ARGUMENTS).isEmpty()) {
+            int last = tokens.size() - 1;
+            tokens.set(last, new Token(Kind.QUOTED_NAME, tokens.get(last).text()));
+        }
+    }
+
     private void quoted(Kind kind, boolean backslashEscapes) {
         char quote = sql.charAt(position++);
         StringBuilder text = new StringBuilder();
@@ -124,8 +155,8 @@ final class SqlTokens {
             }
             text.append(peek(0));
         }
+        tokens.add(new Token(position < sql.length() ? kind : Kind.UNCLOSED, text.toString()));
         position++;
-        tokens.add(new Token(kind, text.toString()));
     }
 
     private void dollarQuoted() {

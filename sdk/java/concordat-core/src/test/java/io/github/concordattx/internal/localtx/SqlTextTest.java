@@ -33,7 +33,13 @@ class SqlTextTest {
 
     private static void check(Json c, boolean mysql) {
         String sql = c.at("/sql").text();
-        SqlText text = SqlTextScanner.scan(sql, mysql ? Syntax.MYSQL : Syntax.POSTGRES, Map.of());
+        Syntax syntax = mysql ? Syntax.MYSQL : Syntax.POSTGRES;
+        String mode = c.at("/mode").value() instanceof String value ? value : null;
+        assertThat(SqlTextScanner.scan(sql, syntax, Map.of()).has(SqlText.Form.NEEDS_MODE))
+                .as(sql)
+                .isEqualTo(mode != null);
+
+        SqlText text = SqlTextScanner.scan(sql, syntax, Map.of(), mode);
         List<String> traits = text.traits().stream()
                 .map(trait -> trait.name().toLowerCase(Locale.ROOT).replace('_', '-'))
                 .toList();
