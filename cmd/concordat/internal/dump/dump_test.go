@@ -76,7 +76,7 @@ func TestSelectLimitOfTheServerIsRefused(t *testing.T) {
 		if _, err := server.Admin().Exec(statement); err != nil {
 			t.Fatal(err)
 		}
-		_, _, err := identifyMySQL(t.Context(), cfg)
+		_, err := identifyMySQL(t.Context(), cfg)
 		return err
 	}
 
