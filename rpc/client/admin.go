@@ -108,13 +108,21 @@ func (c *Client) relayedStatistics(ctx context.Context, addr string, relays []st
 	return nil, ""
 }
 
-// isStranger reports whether a node waits with an empty data directory, or another node belongs to another cluster. Its
-// address may be that of a former member.
+// isStranger reports whether a node waits with an empty data directory, or another node belongs to another cluster or
+// is its rival. Its address may be that of a former member.
 func isStranger(n NodeStatus, all []NodeStatus) bool {
 	id := n.Status.GetClusterId()
 	return n.Status.GetWaiting() != "" || id != "" && slices.ContainsFunc(all, func(other NodeStatus) bool {
-		return other.Status.GetClusterId() != "" && other.Status.GetClusterId() != id
+		return other.Status.GetClusterId() != "" && other.Status.GetClusterId() != id || n.IsRivalOf(other)
 	})
+}
+
+// IsRivalOf reports whether two nodes have separately started the same generation of a cluster, each by its own
+// recovery or restore. Neither then fences off the other.
+func (n NodeStatus) IsRivalOf(other NodeStatus) bool {
+	a, b := n.Status, other.Status
+	return a.GetTimeline() != "" && b.GetTimeline() != "" && a.GetTimeline() != b.GetTimeline() &&
+		a.GetClusterId() == b.GetClusterId() && a.GetGeneration() == b.GetGeneration()
 }
 
 // withoutAliases keeps one entry for each node that responded. The address that a node announces may differ from

@@ -180,3 +180,35 @@ func TestRecoverFromQuorumLoss(t *testing.T) {
 		d.wantWorking()
 	})
 }
+
+// The operator runs the recovery on every node, as some other products require.
+func TestSeparateRecoveries(t *testing.T) {
+	d := deploy(t, sdk.Postgres)
+	d.stop("n1", "n2", "n3")
+	for id := range d.hosts {
+		d.run("CONCORDAT_CREDENTIALS= concordat cluster recover --config ca/node-%s.yaml --data-dir %[1]s", id)
+	}
+	d.start("n1", "n2", "n3")
+	d.system().WantDiagnosis(t, "n1 at .* n2 at .* n3 at .* recovered or restored separately")
+	d.await("concordat cluster status", "recovered or restored separately")
+
+	// One address does not reveal the others, but its leader sees them.
+	alone := " --nodes " + d.hosts["n1"] + ":7001"
+	d.await("concordat alerts list"+alone, "its agents in n2, n3 do not serve this cluster")
+	for _, command := range []string{"doctor", "doctor" + alone, "alerts list" + alone} {
+		if out, _ := d.try("concordat %s", command); strings.Contains(out, "participants accept") {
+			t.Errorf("%s advises accepting a server:\n%s", command, out)
+		}
+	}
+
+	d.run("concordat tx list --order newest%s", alone)
+	d.stop("n1", "n2", "n3")
+	d.await("concordat cluster recover --dry-run --data-dir n1/previous-*", "Its log ends in generation 1")
+	d.run("mv n2 n2.old && mv n3 n3.old")
+	d.start("n1")
+	d.await("concordat cluster status", "Leader, ready")
+	d.start("n2", "n3")
+	d.awaitVoter("n2")
+	d.awaitVoter("n3")
+	d.wantWorking()
+}

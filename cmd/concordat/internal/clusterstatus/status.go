@@ -67,8 +67,23 @@ func New(nodes []client.NodeStatus) (*Status, error) {
 	return s, nil
 }
 
+// Rivalry describes the nodes that were recovered separately, or returns "" if there are none.
+func (s *Status) Rivalry() string {
+	var rivals []string
+	for _, n := range s.Nodes {
+		if slices.ContainsFunc(s.Nodes, n.IsRivalOf) {
+			rivals = append(rivals, n.Status.GetNode()+" at "+n.Address)
+		}
+	}
+	return explain.IfSet("the nodes %s do not form one cluster, because they were recovered or restored separately", strings.Join(rivals, ", "))
+}
+
 // Problem returns an error unless the nodes are one cluster with a leader.
 func (s *Status) Problem() error {
+	if rivalry := s.Rivalry(); rivalry != "" {
+		return rpc.Errorf(rpc.ReasonWrongCluster, "%s; %s", rivalry, explain.KeepOneRecovery)
+	}
+
 	nodesOf := map[string][]string{}
 	for _, n := range s.Nodes {
 		if id := n.Status.GetClusterId(); id != "" {

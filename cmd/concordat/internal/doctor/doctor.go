@@ -33,6 +33,11 @@ var (
 
 // Examine runs all checks, and changes nothing. creds are the credentials of c, or nil without TLS.
 func Examine(ctx context.Context, c *client.Client, s *clusterstatus.Status, creds *auth.Credentials) []Finding {
+	// The other checks would each ask any one of these clusters, and blame its databases.
+	if rivalry := s.Rivalry(); rivalry != "" {
+		return []Finding{{"cluster", Broken, "recovery", rivalry, explain.KeepOneRecovery}}
+	}
+
 	answers, late := collectStatistics(ctx, c, s)
 	participants := examineParticipants(ctx, c)
 	alerts, err := c.ListAlerts(ctx)

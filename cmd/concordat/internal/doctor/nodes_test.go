@@ -35,3 +35,31 @@ func TestCriticalAlertIsBroken(t *testing.T) {
 		}
 	}
 }
+
+func TestSeparateRecoveriesAreTheOnlyFinding(t *testing.T) {
+	statusWith := func(other *pb.StatusResponse) *clusterstatus.Status {
+		first := &pb.StatusResponse{Node: "n1", ClusterId: "c", Generation: 2, Timeline: "a", Ready: true}
+		status, err := clusterstatus.New([]client.NodeStatus{{Status: first}, {Status: other}})
+		if err != nil {
+			t.Fatal(err)
+		}
+		return status
+	}
+
+	status := statusWith(&pb.StatusResponse{Node: "n2", ClusterId: "c", Generation: 2, Timeline: "b", Ready: true})
+	if findings := Examine(t.Context(), nil, status, nil); len(findings) != 1 || findings[0].Level != Broken || status.Problem() == nil {
+		t.Errorf("got %v and %v", findings, status.Problem())
+	}
+
+	for name, other := range map[string]*pb.StatusResponse{
+		"has joined":                 {ClusterId: "c", Generation: 2, Timeline: "a"},
+		"was left out of a recovery": {ClusterId: "c", Generation: 1},
+		"has a later restored copy":  {ClusterId: "c", Generation: 3, Timeline: "b"},
+		"belongs to another cluster": {ClusterId: "d", Generation: 2, Timeline: "b"},
+		"has not responded":          nil,
+	} {
+		if rivalry := statusWith(other).Rivalry(); rivalry != "" {
+			t.Errorf("a node that %s: %s", name, rivalry)
+		}
+	}
+}

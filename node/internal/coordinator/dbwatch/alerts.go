@@ -2,6 +2,7 @@ package dbwatch
 
 import (
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 
@@ -9,6 +10,7 @@ import (
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/internal/alerting"
+	"github.com/concordat-tx/concordat/internal/explain"
 	"github.com/concordat-tx/concordat/internal/shell"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/alert"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/participants"
@@ -86,6 +88,15 @@ func copyAlert(participant string, d *fsm.Disagreement, s survey) *pb.Alert {
 		fmt.Sprintf("bring back the server that was in use and an agent that reaches it (these did: %s), or correct the addresses of the other agents; "+
 			"only if the listed server has replaced it as the primary, run '%s'",
 			fsm.Truncate(strings.Join(d.Witnesses, ", "), maxListBytes), shell.Command("concordat participants accept", participant, "--instance INSTANCE")))
+}
+
+// outsidersAlert replaces the other alerts about a minority if former members are running. If they have been recovered too,
+// accepting a server would let several clusters use the database.
+func outsidersAlert(participant string, s survey) *pb.Alert {
+	return alert.New(alert.AmbiguousPrimary, participant,
+		fmt.Sprintf("participant %s: its agents in %s do not serve this cluster, because those nodes are running but are no longer its members; it takes no new branches",
+			participant, fsm.Truncate(strings.Join(slices.Sorted(slices.Values(s.outsiders)), ", "), maxListBytes)),
+		"if they were recovered separately, "+explain.KeepOneRecovery+"; otherwise stop them")
 }
 
 // stampAlert returns the alert of a participant whose server may be at a restore point.

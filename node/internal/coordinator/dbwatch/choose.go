@@ -140,12 +140,15 @@ func (w *watcher) choose(ctx context.Context, d *fsm.Database, s survey) *sighti
 	}
 
 	// Tell the operator what keeps the cluster from choosing.
-	w.ambiguity.Store(nil)
-	if problem != "" {
-		w.ambiguity.Store(ambiguityAlert(w.name, problem, s, chosen))
-	}
-	if mayBeCopy {
+	switch {
+	case problem == "" && !mayBeCopy:
+		w.ambiguity.Store(nil)
+	case inMinority && len(s.outsiders) > 0:
+		w.ambiguity.Store(outsidersAlert(w.name, s))
+	case mayBeCopy:
 		w.ambiguity.Store(copyAlert(w.name, d.Disagreement, s))
+	default:
+		w.ambiguity.Store(ambiguityAlert(w.name, problem, s, chosen))
 	}
 
 	if chosen != nil {

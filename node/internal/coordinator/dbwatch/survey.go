@@ -76,6 +76,7 @@ func (w *watcher) listInstances(ctx context.Context, address string, req *pb.Lis
 type survey struct {
 	sightings map[string]*sighting // by the name of the instance
 	voters    int                  // an instance needs a majority of this many agents
+	outsiders []string             // the former members that are still running, and whose agents have not answered
 }
 
 // survey asks all agents. See ListInstancesRequest for testWrite.
@@ -106,6 +107,10 @@ func (w *watcher) survey(ctx context.Context, testWrite string) survey {
 		// must not become the majority as a result.
 		if e.Usable() || e.InNode() || awaitsAgents {
 			s.voters++
+		}
+		node, _ := rpc.SplitEndpoint(e.Address)
+		if e.InNode() && e.Usable() && responses[i] == nil && !slices.Contains(w.State.Replica.MemberNodes(), node) {
+			s.outsiders = append(s.outsiders, node)
 		}
 		for _, instance := range responses[i].GetInstances() {
 			seen := s.sightings[instance.GetName()]
