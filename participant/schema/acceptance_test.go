@@ -120,7 +120,7 @@ func TestAgentNoticesAMigrationOfPostgreSQL(t *testing.T) {
 	d.want(d.root, "SELECT concordat.lists_settings() OR concordat.has_handlers()", "false")
 
 	create, object := d.locking("later")
-	d.do(d.root, "BEGIN", create, function("log_in", "PERFORM set_config('app.tenant', 'a', true)"), function("tolerant", "NULL; EXCEPTION WHEN OTHERS THEN NULL"), "COMMIT")
+	d.do(d.root, "BEGIN", create, function("log_in", "PERFORM set_config('app.tenant', 'a', true)"), function("tolerant", "DELETE FROM item; EXCEPTION WHEN OTHERS THEN NULL"), "COMMIT")
 	d.awaitHazards(a, "session-level advisory locks ("+object+")")
 	d.want(d.root, "SELECT concat_ws(' ', concordat.lists_settings(), concordat.has_handlers(), name, scope) FROM concordat.setting", "t t app.tenant")
 

@@ -18,12 +18,14 @@ import (
 func TestHandlersThatHideALockTimeout(t *testing.T) {
 	onBoth(t, func(d *database) {
 		harmless := either(d, []string{
-			"NULL; EXCEPTION WHEN unique_violation THEN NULL",
-			"NULL; EXCEPTION WHEN OTHERS THEN RAISE",
-			"NULL; EXCEPTION WHEN OTHERS THEN RAISE WARNING 'failed; if %', SQLERRM; RAISE",
-			"NULL; EXCEPTION WHEN unique_violation THEN NULL; WHEN OTHERS THEN RAISE EXCEPTION 'failed: %', SQLERRM",
-			"NULL; EXCEPTION WHEN OTHERS THEN RAISE 'failed'",
-			"NULL; -- EXCEPTION WHEN OTHERS THEN NULL;\n NULL",
+			"DELETE FROM item; EXCEPTION WHEN unique_violation THEN NULL",
+			"DELETE FROM item; EXCEPTION WHEN OTHERS THEN RAISE",
+			"DELETE FROM item; EXCEPTION WHEN OTHERS THEN RAISE WARNING 'failed; if %', SQLERRM; RAISE",
+			"DELETE FROM item; EXCEPTION WHEN unique_violation THEN NULL; WHEN OTHERS THEN RAISE EXCEPTION 'failed: %', SQLERRM",
+			"DELETE FROM item; EXCEPTION WHEN OTHERS THEN RAISE 'failed'",
+			"DELETE FROM item; -- EXCEPTION WHEN OTHERS THEN NULL;\n NULL",
+			"PERFORM 'from'::integer, CAST('1' AS numeric(4, 2)); EXCEPTION WHEN division_by_zero THEN RETURN; WHEN OTHERS THEN NULL",
+			"DELETE FROM item; DECLARE t text; BEGIN SELECT current_setting('a.b') INTO t; IF NOT (t = '') THEN t := to_timestamp(t, 'YYYY'); END IF; EXCEPTION WHEN OTHERS THEN NULL; END",
 		}, []string{
 			"DECLARE CONTINUE HANDLER FOR NOT FOUND, 1062, SQLWARNING DO 1; DO 1",
 			"DECLARE EXIT HANDLER FOR SQLEXCEPTION RESIGNAL; DO 1",
@@ -31,14 +33,21 @@ func TestHandlersThatHideALockTimeout(t *testing.T) {
 			"DECLARE duplicate CONDITION FOR 1062; DECLARE CONTINUE HANDLER FOR duplicate DO 1; DO 1",
 		})
 		hiding := either(d, []string{
-			"NULL; EXCEPTION WHEN OTHERS THEN NULL",
-			"NULL; exception when others then raise warning 'failed: %', SQLERRM",
-			"NULL; EXCEPTION WHEN unique_violation OR lock_not_available THEN RETURN",
-			"NULL; EXCEPTION WHEN SQLSTATE '55P03' THEN NULL; WHEN OTHERS THEN RAISE",
-			"NULL; EXCEPTION WHEN unique_violation THEN WHEN OTHERS THEN NULL",
-			"NULL; EXCEPTION WHEN OTHERS THEN IF SQLSTATE = '23505' THEN NULL; RAISE; END IF",
-			"BEGIN NULL; EXCEPTION WHEN OTHERS THEN NULL; END; RAISE 'failed'",
-			"NULL; EXCEPTION WHEN read_only_sql_transaction THEN NULL",
+			"DELETE FROM item; EXCEPTION WHEN OTHERS THEN NULL",
+			"DELETE FROM item; exception when others then raise warning 'failed: %', SQLERRM",
+			"DELETE FROM item; EXCEPTION WHEN unique_violation OR lock_not_available THEN RETURN",
+			"DELETE FROM item; EXCEPTION WHEN SQLSTATE '55P03' THEN NULL; WHEN OTHERS THEN RAISE",
+			"DELETE FROM item; EXCEPTION WHEN unique_violation THEN WHEN OTHERS THEN NULL",
+			"DELETE FROM item; EXCEPTION WHEN OTHERS THEN IF SQLSTATE = '23505' THEN NULL; RAISE; END IF",
+			"BEGIN DELETE FROM item; EXCEPTION WHEN OTHERS THEN NULL; END; RAISE 'failed'",
+			"DELETE FROM item; EXCEPTION WHEN read_only_sql_transaction THEN NULL",
+			"PERFORM n FROM item; EXCEPTION WHEN OTHERS THEN NULL",
+			"PERFORM (TABLE item); EXCEPTION WHEN OTHERS THEN NULL",
+			"PERFORM coalesce(other.lower('a')); EXCEPTION WHEN OTHERS THEN NULL",
+			`PERFORM "lower"('a'); EXCEPTION WHEN OTHERS THEN NULL`,
+			"IF true THEN UPDATE item SET n = 1; END IF; EXCEPTION WHEN OTHERS THEN NULL",
+			"UPDATE item SET n = 1; BEGIN NULL; END; EXCEPTION WHEN OTHERS THEN NULL",
+			"UPDATE item SET n = 1; RAISE NOTICE '; begin null'; EXCEPTION WHEN OTHERS THEN NULL",
 		}, []string{
 			"DECLARE CONTINUE HANDLER FOR SQLEXCEPTION BEGIN END; SIGNAL SQLSTATE '45000'",
 			"DECLARE CONTINUE HANDLER FOR NOT FOUND, SQLEXCEPTION SET @failed = 1; SIGNAL SQLSTATE '45000'",
@@ -60,6 +69,7 @@ func TestHandlersThatHideALockTimeout(t *testing.T) {
 			d.do(d.root, create(fmt.Sprint("hiding", i), body))
 			objects = append(objects, fmt.Sprintf(either(d, "function public.hiding%d()", "procedure hiding%d"), i))
 		}
+		slices.Sort(objects)
 		wantPages(d.T, schema.Findings{d.wantFinding(d.checkAs(d.adminUser), schema.ErrorHandlers.Subject, schema.Refused, strings.Join(objects, ", "))})
 		must(d, d.setup())
 		d.mentions(d.try(d.app, "CALL $.check_slow_statement()"), either(d, "55P03", "1205"), "error handler")

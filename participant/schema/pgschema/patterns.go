@@ -4,6 +4,8 @@ package pgschema
 
 import (
 	"regexp"
+	"slices"
+	"strings"
 
 	"github.com/concordat-tx/concordat/participant/schema"
 )
@@ -20,7 +22,7 @@ var (
 	otherHandler = regexp.MustCompile(`\b(except|eval|catch)\b`)
 )
 
-// hidesLockTimeout reports whether a handler catches one of Concordat's errors, and does not always raise an error itself.
+// hidesLockTimeout reports whether a handler can catch one of Concordat's errors, and does not always raise an error itself.
 func hidesLockTimeout(language, source string) bool {
 	switch language {
 	case "c", "internal":
@@ -30,7 +32,8 @@ func hidesLockTimeout(language, source string) bool {
 		return otherHandler.MatchString(source)
 	}
 
-	source, _ = strip(source)
+	whole, _ := strip(source)
+	source = whole
 	for {
 		head := handlerHead.FindStringSubmatchIndex(source)
 		if head == nil {
@@ -38,8 +41,9 @@ func hidesLockTimeout(language, source string) bool {
 		}
 
 		conditions := source[head[2]:head[3]]
+		start := len(whole) - len(source) + head[2]
 		source = source[head[1]-len("then"):] // an empty handler is followed by the next one's head
-		if ownError.MatchString(conditions) {
+		if ownError.MatchString(conditions) && !onlyComputes(whole[max(0, start-maxHandlerLength):start]) {
 			_, body := strip(source[len("then"):min(len(source), maxHandlerLength)])
 			if next := raiseOrBranch.FindStringSubmatch(body); next == nil || next[1] == "" {
 				return true
@@ -48,8 +52,40 @@ func hidesLockTimeout(language, source string) bool {
 	}
 }
 
-// maxHandlerLength is how far hidesLockTimeout looks for a RAISE, so that its time is linear in the length of the source.
+// maxHandlerLength is how far hidesLockTimeout looks from a handler, so that its time is linear in the length of the source.
 const maxHandlerLength = 4096
+
+var (
+	lastBlock    = regexp.MustCompile(`(?s).*(?:^|;|>>|\b(?:begin|then|else|loop)\b)\s*begin\b(.*)`)
+	statementEnd = regexp.MustCompile(`;|\b(?:then|else)\b`)
+	// computation matches the start of a statement that only evaluates expressions. It does not match the END of a block.
+	computation = regexp.MustCompile(`^\s*(?:$|(?:select|perform|return|if|elsif|end\s+if|null|raise|exception\s+when|when)\b|[\w.]+\s*:?=)`)
+	// beyondValues matches what could reach a table, and the quotes that suggest that the block began in a string.
+	beyondValues = regexp.MustCompile(`\b(?:from|table|query)\b|['"]|\$\D`)
+	anyCall      = regexp.MustCompile(`([^\s(),:;=<>|+*/-]+)\s*\(`)
+
+	// harmlessCalls are the words before a parenthesis that usually appear in a cast or a lookup of a setting.
+	harmlessCalls = strings.Fields(`and cast coalesce current_setting elsif if in lower not nullif numeric or return select
+		to_date to_number to_timestamp trim upper varchar`)
+)
+
+// onlyComputes reports whether the block whose handler follows the text can neither wait for a lock nor write. Such blocks
+// are common, because a handler is the usual way to try a cast.
+func onlyComputes(text string) bool {
+	match := lastBlock.FindStringSubmatch(text)
+	if match == nil {
+		return false
+	}
+	_, block := strip(match[1])
+	block = strings.ReplaceAll(block, "''", " 0 ")
+
+	isUnknownCall := func(call []string) bool {
+		return !slices.Contains(harmlessCalls, strings.TrimPrefix(call[1], "pg_catalog."))
+	}
+	isOtherStatement := func(statement string) bool { return !computation.MatchString(statement) }
+	return !beyondValues.MatchString(block) && !slices.ContainsFunc(anyCall.FindAllStringSubmatch(block, -1), isUnknownCall) &&
+		!slices.ContainsFunc(statementEnd.Split(block, -1), isOtherStatement)
+}
 
 const (
 	callOfTransactionID = `(?:pg_catalog\s*\.\s*)?(?:txid_current|pg_current_xact_id)(?:_if_assigned)?\s*\(\s*\)`
