@@ -63,6 +63,7 @@ can read a command line, so put passwords in $PGPASSWORD or ~/.pgpass, and in $M
 	flags.Uint16Var(&d.Port, "port", 7400, "port of the HTTP API; gRPC and the console use the next two. 0 picks free ports: new ones with a command, where 0 is the default, and otherwise the previous ones if possible")
 	flags.BoolVar(&d.AllowSQL, "allow-sql", false, "let the agents execute the SQL statements of submitted transactions; interactive transactions do not need this")
 	flags.BoolVar(&d.TakeOver, "take-over", false, "take over databases whose cluster is gone, such as that of a deleted data directory; this rolls back its prepared branches")
+	flags.BoolVar(&d.Debug, "debug", false, "add 14 minutes to the timeouts of interactive transactions, so that you can stop at a breakpoint in a caller or a service; start both with the variables that dev prints")
 	otlpFlag(flags, &d.OTLP)
 	config.Setting(flags, "otlp-endpoint")
 	level := flags.String("log-level", "warn", "minimum level to log: trace, debug, info, warn or error")
@@ -109,8 +110,11 @@ can read a command line, so put passwords in $PGPASSWORD or ~/.pgpass, and in $M
 func (a *app) printReady(ready dev.Ready) error {
 	t := line("export %s=%s", config.HTTPNodesVariable, ready.Env[config.HTTPNodesVariable]).
 		line("export %s=%s", auth.Variable, shell.Quote(ready.Env[auth.Variable])).
-		line("export %s=%s", config.SigningKeysVariable, shell.Quote(ready.Env[config.SigningKeysVariable])).
-		line("export %s=%s", config.NodesVariable, ready.Nodes).
+		line("export %s=%s", config.SigningKeysVariable, shell.Quote(ready.Env[config.SigningKeysVariable]))
+	if value, ok := ready.Env[config.DebugTimeoutsVariable]; ok {
+		t = t.line("export %s=%s", config.DebugTimeoutsVariable, value)
+	}
+	t = t.line("export %s=%s", config.NodesVariable, ready.Nodes).
 		line("export %s=%s", config.OperatorVariable, shell.Quote(ready.OperatorCredentials)).
 		line("# Console: %s", ready.Console).
 		line("# HTTP: curl -K %s %s/v1/cluster", shell.Quote(ready.CurlFile), ready.Env[config.HTTPNodesVariable])

@@ -17,8 +17,12 @@ import (
 	"github.com/concordat-tx/concordat/rpc"
 )
 
-// MaxTimeout is the longest time that a branch waits for its Submit.
-const MaxTimeout = time.Minute
+const (
+	// MaxTimeout is the longest time that a branch waits for its Submit.
+	MaxTimeout = time.Minute
+	// DebugTimeout takes its place in a database of 'concordat dev --debug'. The database's routines enforce the difference.
+	DebugTimeout = 15 * time.Minute
+)
 
 // Owner is the part of a branch's name that its agent chooses. Its text has at most 45 bytes while the epoch is
 // below 36⁵.
@@ -58,7 +62,7 @@ type Branch struct {
 	Name    string // ID:RUN:OWNER:TIMEOUT:NONCE; at most 129 bytes, all of them safe in a SQL literal
 	ID, Run string
 	Owner
-	Timeout time.Duration // 1 ms to MaxTimeout; the name has it in milliseconds
+	Timeout time.Duration // 1 ms to DebugTimeout; the name has it in milliseconds
 }
 
 // String returns the name.
@@ -72,7 +76,7 @@ func (b Branch) XID() (gtrid, bqual string) {
 
 var (
 	runForm       = regexp.MustCompile(`^[A-Za-z0-9]{8,15}$`)
-	qualifierForm = regexp.MustCompile(`^concordat\.([\w-]{10})\.([\w-]{10})\.([0-9a-z]{1,7})\.([0-9a-z]{1,5}):([0-9]{1,5}):[0-9a-f]{12}$`)
+	qualifierForm = regexp.MustCompile(`^concordat\.([\w-]{10})\.([\w-]{10})\.([0-9a-z]{1,7})\.([0-9a-z]{1,5}):([0-9]{1,6}):[0-9a-f]{12}$`)
 )
 
 // CheckRun returns INVALID_ARGUMENT unless run is 8 to 15 letters and digits.
@@ -97,7 +101,7 @@ func ParseBranch(name string) (_ Branch, ok bool) {
 	epoch, _ := strconv.ParseUint(m[4], 36, 32) // five digits fit
 	ms, _ := strconv.Atoi(m[5])
 	return Branch{
-		Name: name, ID: parts[0], Run: parts[1], Timeout: min(time.Duration(max(ms, 1))*time.Millisecond, MaxTimeout),
+		Name: name, ID: parts[0], Run: parts[1], Timeout: min(time.Duration(max(ms, 1))*time.Millisecond, DebugTimeout),
 		Owner: Owner{Cluster: m[1], Participant: m[2], Generation: uint32(generation), Epoch: uint32(epoch)},
 	}, err == nil
 }

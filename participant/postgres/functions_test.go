@@ -121,7 +121,7 @@ func TestMarkBranch(t *testing.T) {
 		a.do("BEGIN", sqlBegin(run, false), sqlAdd("k"))
 		a.fails(sqlName, "22023", "ID:RUN")
 	}
-	for _, timeout := range []string{"0", "60001", "NULL"} {
+	for _, timeout := range []string{"0", "900001", "NULL"} {
 		a.fails("CALL concordat.begin_branch('t:12345678', "+timeout+", 1000, false, NULL, 1)", "22023", "1 to 60000 ms")
 	}
 }

@@ -38,6 +38,19 @@ func asTenant(tenant string, statements ...string) string {
 		tenant, strings.Join(statements, "; "), sqlRestore)
 }
 
+// withTimeout is like asTenant, for a transaction that changes only a timeout.
+func withTimeout(statements ...string) string {
+	return "CALL concordat.end_earlier_transactions('lock_timeout'); SAVEPOINT tx; CALL concordat.save_settings('lock_timeout', ''); SET LOCAL lock_timeout = '1s'; " +
+		strings.Join(statements, "; ") + "; RELEASE tx; " + sqlRestore
+}
+
+// tracked is like asTenant, for a transaction whose statements name no setting.
+func tracked(statements ...string) string {
+	return "SAVEPOINT tx; " + strings.Join(statements, "; ") + "; RELEASE tx; " + sqlRestore
+}
+
+const sqlEndEarlier = "CALL concordat.end_earlier_transactions('app.tenant')"
+
 // wantLog checks the rows that log has written since the last check.
 func (a app) wantLog(want string) {
 	a.t.Helper()
@@ -98,11 +111,13 @@ func TestDeferredTriggersWithOneName(t *testing.T) {
 		a.wantLog("")
 		a.fails("CALL concordat.save_settings('', 'app.tenant')", "YC005", "public."+name)
 
-		a.begin("k").do(insert, "CALL concordat.check_earlier_triggers()")
+		a.begin("k").do(insert, "CALL concordat.check_earlier_transactions('app.tenant')")
 		a.fails("CALL concordat.save_settings('', 'app.tenant')", "YC005", "public."+name)
 
 		a.begin("k").do("CALL concordat.save_settings('', 'app.tenant')", "SET app.tenant = 'x'", insert)
 		a.fails("CALL concordat.end_call()", "YC005", "public."+name)
+
+		a.begin("k").do(insert, sqlRestore, withTimeout(insert), "ROLLBACK")
 	}
 }
 
@@ -121,16 +136,16 @@ func TestDeferredTriggersInSchemasThatARoleMayNotUse(t *testing.T) {
 func TestDeferredTriggersOfEarlierTransactions(t *testing.T) {
 	t.Parallel()
 	a, _ := withTriggers(t, logged("late", "late", "DEFERRED"))
-	const insert, check = "INSERT INTO late VALUES (1)", "CALL concordat.check_earlier_triggers()"
+	const insert, check = "INSERT INTO late VALUES (1)", "CALL concordat.check_earlier_transactions('app.tenant')"
 
-	a.begin("k").do(insert)
+	a.begin("k").do(insert, "CALL concordat.check_earlier_transactions('lock_timeout')")
 	a.fails(check, "YC005", "public.late may still have to run")
 
-	a.begin("k").do(insert, "CALL concordat.run_earlier_triggers()")
+	a.begin("k").do(insert, sqlEndEarlier)
 	a.wantLog("late:1:public")
 
 	// The trigger of an open transaction waits for that one's commit.
-	a.do(insert, check, "CALL concordat.run_earlier_triggers()", sqlSuspend)
+	a.do(insert, check, sqlSuspend)
 	a.wantLog("")
 }
 
@@ -143,4 +158,88 @@ func TestDeferredTriggersWithoutTrackCounts(t *testing.T) {
 
 	a.begin("k").do(asTenant("x", "INSERT INTO late VALUES (1)"), asTenant("y", "INSERT INTO late VALUES (2)"))
 	a.wantLog("late:1:x:public late:2:y:public")
+}
+
+// withListedTriggers is withTriggers in a database where functions may change the tenant and the search path for the
+// transaction, and app.region for the session.
+func withListedTriggers(t *testing.T, definitions ...string) app {
+	a, _ := withTriggers(t, definitions...)
+	name := a.text("SELECT current_database()")
+	(&fixture{t: t, name: name}).list("('app.tenant', 'transaction'), ('search_path', 'transaction'), ('app.region', 'session')")
+	a.do("SET app.tenant = ''")
+	return a
+}
+
+func TestDeferredTriggersWaitWhileNoSettingAffectsThem(t *testing.T) {
+	t.Parallel()
+	a := withListedTriggers(t, logged("late", "late", "DEFERRED"))
+	insert := func(n int) string { return fmt.Sprintf("INSERT INTO late VALUES (%d)", n) }
+
+	a.beginListed("k").do(tracked(insert(1)), withTimeout(insert(2)),
+		tracked(hidden("app.tenant", "reader", true), "TABLE late"),
+		"SAVEPOINT tx", hidden("app.tenant", "undone", true), insert(0), "ROLLBACK TO tx", "RELEASE tx",
+		tracked(hidden("app.tenant", "", true), insert(3)),
+		"CALL concordat.end_call()")
+	a.wantLog("")
+
+	a.do("CALL concordat.allow_one_phase_commit()", "COMMIT")
+	a.wantLog("late:1::public late:2::public late:3::public")
+	a.want("SELECT count(*)::text FROM concordat.boundary", "0")
+
+	// A library before version 4 does not announce every change.
+	a.do("BEGIN", "CALL concordat.remember_settings()", strings.Replace(sqlBegin(newRun(), false), "4)", "3)", 1), tracked(insert(4)))
+	a.wantLog("late:4::public")
+}
+
+func TestWaitingTriggersDoNotSeeAnUnannouncedChange(t *testing.T) {
+	t.Parallel()
+	a := withListedTriggers(t, logged("late", "late", "DEFERRED"), logged("other", "other", "DEFERRED"),
+		"CREATE FUNCTION forward() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN INSERT INTO other VALUES (NEW.n); RETURN NULL; END $$",
+		strings.Replace(logged("source", "source", "DEFERRED"), "log()", "forward()", 1))
+	insert := func(table string, n int) string { return fmt.Sprintf("INSERT INTO %s VALUES (%d)", table, n) }
+	tenant := hidden("app.tenant", "x", true)
+
+	a.beginListed("k").do(tracked(insert("late", 1)), tracked(insert("late", 2)), tracked(insert("late", 3), tenant, hidden("search_path", "a, public", true)))
+	a.wantLog("late:1::public late:2::public late:3:x:a, public")
+	a.want("SHOW search_path", "public")
+
+	// Triggers that the waiting ones queue belong to the earlier transaction too.
+	a.do(tracked(insert("source", 4)), tracked(tenant, insert("source", 5)))
+	a.wantLog("other:4::public other:5:x:public")
+
+	// A rollback makes them wait again.
+	a.do(tracked(insert("late", 6)), "SAVEPOINT call", tracked(tenant, insert("late", 0)), "ROLLBACK TO call", tracked(tenant, insert("late", 7)))
+	a.wantLog("late:6::public late:7:x:public")
+
+	// A change for the session affects them even if its own transaction only reads.
+	a.do(tracked(insert("late", 8)), tracked(hidden("app.region", "east", false)))
+	a.wantLog("late:8::public")
+	a.do(tracked(insert("late", 9)), "CALL concordat.end_call()")
+	a.wantLog("late:9::public")
+
+	a.do(tracked(insert("late", 10)))
+	a.prepare()
+}
+
+func TestWaitingTriggersRefuseWhatNoBoundaryCanSeparate(t *testing.T) {
+	t.Parallel()
+	a := withListedTriggers(t, logged("late", "late", "DEFERRED"))
+	const insert, computed = "INSERT INTO late VALUES (1)", "CALL concordat.save_settings('?', '')"
+
+	a.beginListed("k").do(tracked(insert), hidden("app.tenant", "x", true))
+	a.fails("SET CONSTRAINTS ALL IMMEDIATE", "YC005", "app.tenant")
+	a.beginListed("k").do(tracked(insert), insert, "SET CONSTRAINTS ALL IMMEDIATE")
+	a.wantLog("late:1::public late:1::public")
+	a.do(tracked(hidden("app.tenant", "x", true), insert), "ROLLBACK")
+
+	a.beginListed("k").do(tracked(insert), hidden("app.tenant", "x", true), insert, "CALL concordat.save_settings('concordat.all_constraints', '')", "SET CONSTRAINTS ALL IMMEDIATE", sqlRestore)
+	a.wantLog("late:1::public late:1:x:public")
+	a.do("ROLLBACK")
+	a.beginListed("k").do(tracked(insert))
+	a.fails("CALL concordat.save_settings('app.tenant concordat.named_constraints', '')", "YC005", "app.tenant")
+
+	a.beginListed("k").do(tracked(insert))
+	a.fails(computed, "YC005", "computed name")
+	a.beginListed("k").do(tracked(insert), "CALL concordat.end_earlier_transactions('?')", computed)
+	a.wantLog("late:1::public")
 }

@@ -91,13 +91,16 @@ func (p *Plan) Review(options Options) (accepted Findings) {
 		p.Require(slices.Contains(AcceptableNames, name), "--accept: %q is not one of %s", name, strings.Join(AcceptableNames, ", "))
 	}
 
+	insists := p.From == 0 && !options.WarnsOfUnaccepted
+	p.Require(!insists || !p.lacksNamed, "a first setup must check the database's code and tables, and a check could not run: see the warnings")
+
 	var refused Findings
 	for _, finding := range p.Findings.Unaccepted() {
 		switch {
 		case slices.Contains(options.Accept, finding.Name):
 			accepted = append(accepted, finding)
 			p.Warn("accepting %s: %s", finding.Subject, finding.Message())
-		case p.From == 0 && !options.WarnsOfUnaccepted:
+		case insists:
 			refused = append(refused, finding)
 		default: // the database is in use, and may need this setup to migrate or to reopen
 			p.Warn("%s. Until then, the agents raise the alert unsafe_database", finding)

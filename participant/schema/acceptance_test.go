@@ -45,6 +45,21 @@ func (d *database) awaitHazards(a agent, want string) {
 	})
 }
 
+// A later setup must still be able to reopen the database.
+func TestFirstSetupNeedsItsScanOfTheCode(t *testing.T) {
+	d := newPostgres(t)
+	const lock = "BEGIN; LOCK pg_foreign_server"
+
+	d.do(d.root, lock)
+	d.mentions(d.plan().Err(), "a first setup must check")
+	d.do(d.root, "ROLLBACK")
+	must(d, d.setup())
+
+	d.do(d.root, lock)
+	must(d, d.plan().Err())
+	d.do(d.root, "ROLLBACK")
+}
+
 func TestFirstSetupNeedsAnAcceptance(t *testing.T) {
 	onBoth(t, func(d *database) {
 		create, first := d.locking("first")

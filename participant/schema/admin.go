@@ -37,6 +37,9 @@ type Admin interface {
 	// and a restart makes another instance.
 	CloseInstance(ctx context.Context) error
 
+	// EndRunningBranches ends the sessions whose branches are not prepared, which rolls those back.
+	EndRunningBranches(ctx context.Context) error
+
 	// CheckRemoval returns an error unless the session can remove the schema. It keeps setups out until Close.
 	CheckRemoval(ctx context.Context) error
 	// Abandon rolls back Concordat's prepared branches, whatever their decision was, and deletes the markers.
@@ -85,6 +88,8 @@ type Options struct {
 	Accept []string
 	// WarnsOfUnaccepted lets a first setup continue without acceptances, as a later one does. It is meant for development.
 	WarnsOfUnaccepted bool
+	// AllowsDebugTimeouts makes the database accept the timeouts of 'concordat dev --debug', until a setup without this option.
+	AllowsDebugTimeouts bool
 	// AllowPublished declares that the subscribers of PostgreSQL's publications can cope with Concordat's tables.
 	AllowPublished bool
 	// AllowUntestedMariaDB lists release series, such as "12.3", on which branches may run although Concordat has not been
@@ -106,6 +111,8 @@ type Plan struct {
 	Findings     Findings          // the results of the list of checks, which Problems and Warnings include
 	Statements   []string
 	Script       string // Statements, for the database's command-line client
+
+	lacksNamed bool // as in Report
 }
 
 // OutdatedScript is the error of a Script that is run after another setup, whose routines it would replace by its own.
@@ -141,6 +148,7 @@ func (p *Plan) Warn(format string, args ...any) {
 func (p *Plan) Note(report Report) {
 	p.Findings = report.Findings
 	p.Require(!report.LacksRequired, "a check that setup requires could not run: see the warnings")
+	p.lacksNamed = report.LacksNamed
 
 	for _, finding := range report.Findings.In(Blocker) {
 		p.Require(false, "%s", finding)

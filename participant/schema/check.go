@@ -165,6 +165,8 @@ type Check struct {
 	Subject string
 	// Required means that the check can find a Blocker, so that setup does not continue without it.
 	Required bool
+	// FindsNamed means that its findings can need an acceptance, so that a first setup does not continue without it.
+	FindsNamed bool
 	// FindsEscapes means that its findings can have HidesEscapes.
 	FindsEscapes bool
 	// IsWatched means that an agent repeats the check whenever the catalog has changed.
@@ -179,6 +181,8 @@ type Report struct {
 	Findings                  Findings
 	// LacksRequired means that a required check could not run.
 	LacksRequired bool
+	// LacksNamed means that a check with FindsNamed has failed.
+	LacksNamed bool
 	// IsSetUp means that the database has Concordat's schema, so that setup does not insist on acceptances.
 	IsSetUp bool
 
@@ -195,6 +199,7 @@ func (r *Report) Run(ctx context.Context, checks []Check) {
 		}
 		if err != nil {
 			found.Add(notRun(ctx, check.Subject, err))
+			r.LacksNamed = r.LacksNamed || check.FindsNamed
 		}
 		if hasGaps := len(found.In(NotRun, NotReadable)) > 0; hasGaps && check.Required {
 			r.LacksRequired = true

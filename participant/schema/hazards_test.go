@@ -245,6 +245,29 @@ var postgresHazards = []hazard{
 	},
 }
 
+func TestHazardsOfDeferredTriggers(t *testing.T) {
+	d := newPostgres(t)
+	deferred := func(table, function string) string {
+		return "CREATE TABLE " + table + " (n int); CREATE CONSTRAINT TRIGGER late AFTER INSERT ON " + table + " INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION " + function + "()"
+	}
+	d.options.AppUsers = []string{d.name}
+	d.tryHazards(d.name, []hazard{
+		{
+			"deferred triggers in closed schemas", schema.Refused,
+			[]string{triggerFunction("balance", "PERFORM 1"), "CREATE SCHEMA private", deferred("private.posting", "balance")},
+			[]string{function("post", "INSERT INTO private.posting VALUES (1)") + " SECURITY DEFINER"}, "late on private.posting",
+		},
+		{
+			"deferred triggers that fire others", schema.Refused,
+			[]string{triggerFunction("note", "INSERT INTO item SELECT n FROM posting"), deferred("refund", "note")},
+			[]string{triggerFunction("fee", `insert into "private".posting VALUES (1)`), deferred("sale", "fee")}, "late on public.sale",
+		},
+	})
+
+	d.do(d.root, "GRANT USAGE ON SCHEMA private TO $DB")
+	d.wantFinding(d.checkAs(d.name), "deferred triggers in closed schemas", schema.Passed, "")
+}
+
 // An ordinary role can find every hazard, even one without any privilege on the objects.
 func TestHazardsOfPostgreSQL(t *testing.T) {
 	d := newPostgres(t)

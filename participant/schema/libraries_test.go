@@ -47,9 +47,6 @@ func TestLibrariesRequireTheSchemaThatTheyUse(t *testing.T) {
 			fixture = withoutList // the earlier form
 		}
 		required := routineNames(load(library.dialect, fixture))
-		if library.dialect == "myschema" { // the version is in concordat_begin_branch, which MySQL cannot replace under load
-			required = append(required, "check_slow_statement")
-		}
 		current := map[string]schema.Source{"pgschema": pgschema.Current, "myschema": myschema.Current}[library.dialect]
 		for _, name := range slices.DeleteFunc(routineNames(current), func(name string) bool { return slices.Contains(required, name) }) {
 			if callers, _ := exec.Command("grep", "-rlIE", `[._"']`+name+`\(`, "../../sdk/"+library.sources).Output(); len(callers) > 0 {

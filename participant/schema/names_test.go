@@ -18,14 +18,15 @@ import (
 // is added later. TestAgentIgnoresTheSearchPath in package postgres does the same for the agent.
 
 // A routine must fix its search path, or be plain SQL in which no name depends on the path. The server resolves all
-// names of such a body when the routine is created, so it is enough to create it again among shadows.
+// names of such a body when the routine is created, so it is enough to create it again among shadows. A trigger cannot be
+// plain SQL, so TestRoutinesSaveAndRestoreTheSearchPath runs cross_boundary among them.
 func TestRoutinesIgnoreTheSearchPath(t *testing.T) {
 	d := newPostgres(t)
 	must(d, d.setup())
 	must(d, pgServer.ShadowCatalog(d.Context(), d.name))
 
 	const unfixed = ` FROM pg_proc WHERE pronamespace = 'concordat'::regnamespace AND ('search_path=pg_catalog, pg_temp' = ANY (proconfig)) IS NOT TRUE`
-	d.want(d.root, "SELECT proname"+unfixed+" AND (prosecdef OR prolang <> (SELECT oid FROM pg_language WHERE lanname = 'sql'))", "")
+	d.want(d.root, "SELECT proname"+unfixed+" AND (prosecdef OR prolang <> (SELECT oid FROM pg_language WHERE lanname = 'sql'))", "cross_boundary")
 
 	shadowed := d.connect(d.adminUser)
 	d.do(shadowed, "SET search_path = "+dbserver.ShadowPath)
@@ -64,6 +65,14 @@ func TestRoutinesSaveAndRestoreTheSearchPath(t *testing.T) {
 
 	d.do(d.app, "CALL $.end_call()")
 	d.want(d.app, "SHOW search_path", first)
+	d.do(d.app, "ROLLBACK")
+
+	const insert = "INSERT INTO public.item VALUES (1)"
+	d.do(d.app, "RESET search_path", "CREATE TABLE seen (path text)", triggerFunction("record", "INSERT INTO public.seen VALUES (pg_catalog.current_setting('search_path'))"),
+		"CREATE CONSTRAINT TRIGGER record AFTER INSERT ON item INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION record()")
+	d.do(d.app, "SET search_path = "+first, "BEGIN", beginBranch(4), insert, "SELECT $.restore_settings()",
+		insert, "CALL $.save_settings('search_path', '')", "SET LOCAL search_path = "+local, "SELECT $.restore_settings()")
+	d.want(d.app, "SELECT path FROM public.seen", first+"\n"+local)
 	d.do(d.app, "ROLLBACK")
 }
 

@@ -1,6 +1,7 @@
 package schema_test
 
 import (
+	"crypto/rand"
 	"fmt"
 	"strings"
 	"testing"
@@ -30,6 +31,28 @@ func TestBeginChecksEachArgument(t *testing.T) {
 			d.mentions(d.try(session, "CALL $.begin_branch('t:12345678', "+arguments+")"), state)
 			d.do(session, either(d, "SELECT", "CALL $.end_branch(false)"))
 		}
+	})
+}
+
+func TestOnlyADebugSetupAcceptsLongTimeouts(t *testing.T) {
+	onBoth(t, func(d *database) {
+		a := d.setUpAndServe()
+		begin := func(timeout int) error {
+			session := d.connect(d.name)
+			d.do(session, either(d, "BEGIN", "DO 0"))
+			return d.try(session, fmt.Sprintf("CALL $.begin_branch('t:%s', %d, 1000, false, NULL, 4)", rand.Text()[:15], timeout))
+		}
+		d.mentions(begin(900000), "CONCORDAT_DEBUG_TIMEOUTS")
+
+		d.options.AllowsDebugTimeouts = true
+		must(d, d.setup())
+		must(d, begin(900000))
+		d.mentions(begin(900001), "22023")
+		d.commit(a, d.prepare())
+
+		d.options.AllowsDebugTimeouts = false
+		must(d, d.setup())
+		d.mentions(begin(60001), "CONCORDAT_DEBUG_TIMEOUTS")
 	})
 }
 

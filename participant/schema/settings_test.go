@@ -204,6 +204,7 @@ func TestScriptReadsTheListWhenItRuns(t *testing.T) {
 
 func TestDeclarationBesideALockedTable(t *testing.T) {
 	d := newPostgres(t)
+	must(d, d.setup())
 	d.do(d.app, "CREATE VIEW visible AS SELECT FROM item WHERE current_setting('app.admin') = 'yes'", "BEGIN", "LOCK TABLE visible")
 	d.options.Settings = map[string]string{"app.tenant": "session"}
 	d.mentions(d.plan().Warnings, "a table is locked", "repeat this command")

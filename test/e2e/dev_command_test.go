@@ -27,6 +27,7 @@ type shop struct {
 	driver, flag string
 	name         string // of the database and of its owner
 	dsn          string // the owner's
+	adminDSN     string
 	admin        *sql.DB
 }
 
@@ -55,7 +56,7 @@ func eachShop(t *testing.T, test func(*testing.T, shop)) {
 		t.Cleanup(func() { must(t, server.Close()) })
 		name, err := server.NewDatabase(t.Context())
 		must(t, err)
-		run(t, shop{"mysql", "--mysql", name, server.DSN(name, server.Password(), name), openDatabase(t, "mysql", server.AdminDSN(name))})
+		run(t, shop{"mysql", "--mysql", name, server.DSN(name, server.Password(), name), server.AdminDSN(name), openDatabase(t, "mysql", server.AdminDSN(name))})
 	})
 	if *useMySQL {
 		return
@@ -68,7 +69,7 @@ func eachShop(t *testing.T, test func(*testing.T, shop)) {
 		t.Cleanup(func() { must(t, server.Close()) })
 		name, err := server.NewDatabase(t.Context())
 		must(t, err)
-		run(t, shop{"pgx", "--postgres", name, server.DSN(name, name), openDatabase(t, "pgx", server.AdminDSN(name))})
+		run(t, shop{"pgx", "--postgres", name, server.DSN(name, name), server.AdminDSN(name), openDatabase(t, "pgx", server.AdminDSN(name))})
 	})
 }
 

@@ -52,7 +52,7 @@ func testAdmission(t *testing.T, s *System, language string, p *pass, changing, 
 	if p.engine == Pgbouncer {
 		pools = pools.Pooled(t)
 	}
-	target := &Target{System: s, App: s.StartApp(t, language, p.variant.Name, pools), Engine: p.engine, A: changing, B: stable}
+	target := &Target{System: s, App: s.StartApp(t, language, p.variant.Name, pools), Language: language, Variant: p.variant.Name, Engine: p.engine, Pools: pools, A: changing, B: stable}
 
 	target.Run(t, warmUp, false)
 	for _, k := range p.cases {
@@ -90,6 +90,10 @@ var admissionCases = []Case{
 
 	// This is here because an error handler changes the branches of a whole database.
 	{Name: "L5/stored code cannot hide an error that the library has caused", Layer: DatabaseRule, Run: meetsHandlers},
+
+	// These are here because they repeat the setup.
+	{Name: "L6/a row lock of stored code lasts until the global commit", Layer: DatabaseRule, Run: locksInStoredCode},
+	{Name: "L9/the variable of dev --debug extends each timeout, where it is accepted", Layer: DatabaseRule, Run: stopsAtABreakpoint},
 
 	// This is here because it stops the branches of a whole database.
 	{Name: "L5/a drain waits for a hold, and is a conflict for later branches", Layer: DatabaseRule, Run: meetsDrain},

@@ -134,6 +134,39 @@ var deferredTriggerCases = []Case{
 			}
 		}
 	}},
+	{Name: "L6/a deferred trigger waits for the end of a request that changes no setting, or only a timeout", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {
+		for _, l := range ledgers(c) {
+			// A trigger that ran after either local commit would reject its half of the entry.
+			timeout := l.exec("SET LOCAL lock_timeout = '5s'")
+			c.Transaction(l.begin(l.post(5)), l.begin(l.post(-5))).OK()
+			c.Transaction(l.begin(timeout, l.post(5)), l.begin(timeout, l.post(-5))).OK()
+			c.Transaction(l.begin(l.post(5)), l.begin(l.post(-5), timeout)).OK()
+			l.saw("", "", "")
+
+			c.Transaction(l.entry(), l.entry(timeout, setLocalTenant(l.pool, "alice"))).OK()
+			l.saw("", "alice")
+
+			computed := Query(l.pool, "SELECT set_config('lock_timeout', '5s', true) || set_config(concat('app.', 'tenant'), 'carol', true)")
+			c.Transaction(l.entry(timeout), l.entry(computed)).OK()
+			l.saw("", "carol")
+		}
+	}},
+	{Name: "L6/SET CONSTRAINTS does not run an earlier transaction's deferred trigger with a later setting", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {
+		l := newLedger(c, *listing)
+		late := func(tenant Step, constraints string) Step {
+			return l.begin(Query(l.pool, "SELECT 1"), tenant, l.post(5), l.post(-5), l.exec("SET CONSTRAINTS "+constraints+" IMMEDIATE"))
+		}
+		alice := setLocalTenant(l.pool, "alice")
+
+		c.Transaction(l.entry(), late(alice, "ALL")).OK()
+		l.saw("", "alice")
+		c.Transaction(l.entry(), Try(late(alice, l.name+"_log"))).Fails("rollback-only", "app.tenant", "first statement")
+
+		c.Transaction(late(alice, l.name+"_log")).OK()
+		l.saw("alice")
+		c.Transaction(l.entry(), late(l.exec("SET LOCAL lock_timeout = '5s'"), l.name+"_log")).OK()
+		l.saw("", "")
+	}},
 	{Name: "L6/a deferred trigger does not run for a read beside its transaction", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {
 		for _, l := range ledgers(c) {
 			reader := separate(l.begin(setLocalTenant(l.pool, "bob"), visibleDocuments(l.pool)))

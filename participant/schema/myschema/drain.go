@@ -185,3 +185,14 @@ func (l *drainLock) Release(ctx context.Context) error {
 		}
 	}
 }
+
+func (a *admin) EndRunningBranches(ctx context.Context) error {
+	sessions, err := column(ctx, a.conn, "SELECT id FROM "+a.server.SQLRunningSessions())
+	for _, session := range sessions {
+		// If the session has ended its branch since, the id is NULL.
+		if failure := a.exec(ctx, "KILL CONNECTION IS_USED_LOCK("+a.server.SQLSessionLock(session)+")"); errorNumber(failure) != errNoSuchThread {
+			err = errors.Join(err, failure)
+		}
+	}
+	return err
+}

@@ -15,6 +15,9 @@ import (
 // handlersRow is in concordat_allowed while the database has schema.ErrorHandlers. Applications may read that table.
 const handlersRow = "handlers"
 
+// debugRow is in concordat_allowed after a setup with AllowsDebugTimeouts.
+const debugRow = "debug"
+
 // SQLHasHandlers is true if the database has schema.ErrorHandlers. The session must use Concordat's database.
 const SQLHasHandlers = "EXISTS (SELECT 1 FROM concordat_allowed WHERE name = '" + handlersRow + "')"
 
@@ -49,7 +52,9 @@ func (c checker) readStoredFindings(ctx context.Context, f *schema.Findings) err
 }
 
 // planFindings stores the results of the checks. It follows planSchema.
-func (p *planner) planFindings(context.Context) error {
+func (p *planner) planFindings(ctx context.Context) error {
+	p.planRow(debugRow, p.options.AllowsDebugTimeouts)
+
 	table := p.server.Table("concordat_finding")
 	store := func(finding schema.Finding, isAccepted bool) {
 		for _, object := range finding.Objects {
@@ -73,17 +78,17 @@ func (p *planner) planFindings(context.Context) error {
 			store(finding, false)
 		}
 	}
-	p.planHandlers(slices.ContainsFunc(p.Findings.In(schema.Refused), hasSubject(schema.ErrorHandlers.Subject)))
-	return nil
+	p.planRow(handlersRow, slices.ContainsFunc(p.Findings.In(schema.Refused), hasSubject(schema.ErrorHandlers.Subject)))
+	return p.planLockingCode(ctx)
 }
 
-// planHandlers writes the handlersRow only if it must change, because a branch may have locked it.
-func (p *planner) planHandlers(hasHandlers bool) {
-	switch table, isStored := p.server.Table("concordat_allowed"), slices.Contains(p.allowed, handlersRow); {
-	case hasHandlers && !isStored:
-		p.Add("INSERT IGNORE INTO %s (name) VALUES ('%s')", table, handlersRow)
-	case !hasHandlers && isStored:
-		p.Add("DELETE FROM %s WHERE name = '%s'", table, handlersRow)
+// planRow adds a row to concordat_allowed, or removes it. It writes only if it must, because a branch may have locked the row.
+func (p *planner) planRow(name string, isWanted bool) {
+	switch table, isStored := p.server.Table("concordat_allowed"), slices.Contains(p.allowed, name); {
+	case isWanted && !isStored:
+		p.Add("INSERT IGNORE INTO %s (name) VALUES (X'%x')", table, name)
+	case !isWanted && isStored:
+		p.Add("DELETE FROM %s WHERE name = X'%x'", table, name)
 	}
 }
 

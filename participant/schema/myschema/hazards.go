@@ -30,13 +30,13 @@ func (c checker) checks() []schema.Check {
 		{Subject: "server settings", Required: true, Run: c.checkSettings},
 		{Subject: "supported version", Required: true, Run: c.checkSupport},
 		{Subject: binlogFilters.Subject, Required: true, Run: c.checkBinlogFilters},
-		{Subject: "readers of the binary log", Run: c.checkBinlogReaders},
+		{Subject: "readers of the binary log", FindsNamed: true, Run: c.checkBinlogReaders},
 		{Subject: "Concordat's database", Required: true, Run: c.checkJournal},
 		{Subject: "privileges on Concordat's database", Required: true, Run: c.checkJournalGrants},
 		{Subject: "trusted users", Run: c.checkTrustedUsers},
 		{Subject: transactionHistories.Subject, Run: c.checkHistories},
-		{Subject: "tables", Run: c.checkTables},
-		{Subject: codeSubject, FindsEscapes: true, Run: c.checkCode},
+		{Subject: "tables", FindsNamed: true, Run: c.checkTables},
+		{Subject: codeSubject, FindsNamed: true, FindsEscapes: true, Run: c.checkCode},
 	}
 }
 

@@ -136,6 +136,7 @@ const (
 	errSyntax           = 1064
 	errTableDenied      = 1142
 	errColumnDenied     = 1143
+	errNoSuchThread     = 1094
 	errNoSuchTable      = 1146
 	errLockTimeout      = 1205
 	errPrivilegeNeeded  = 1227

@@ -225,3 +225,8 @@ func (l *drainLock) Release(ctx context.Context) error {
 		}
 	}
 }
+
+func (a *admin) EndRunningBranches(ctx context.Context) error {
+	return exec(ctx, a.conn, `SELECT pg_terminate_backend(pid, 5000) FROM pg_locks WHERE locktype = 'advisory' AND classid = concordat.timeout_lock() AND objsubid = 2
+AND pid IS NOT NULL AND database = (SELECT oid FROM pg_database WHERE datname = current_database())`)
+}

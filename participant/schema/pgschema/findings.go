@@ -16,6 +16,9 @@ import (
 // does not need them, so only a later change raises an alert.
 const durability = "durability"
 
+// debug is the name that concordat.acceptance has after a setup with AllowsDebugTimeouts.
+const debug = "debug"
+
 // sqlNotDurable selects the durability settings that are off, as values of the column object.
 const sqlNotDurable = `SELECT textsend(name || ' = off') FROM unnest('{fsync, full_page_writes}'::text[]) AS name WHERE NOT current_setting(name)::boolean`
 
@@ -49,7 +52,10 @@ func (p *planner) planFindings(c *checker) {
 		}
 	}
 
-	p.Add("DELETE FROM concordat.acceptance WHERE name = '%s'", durability)
+	p.Add("DELETE FROM concordat.acceptance WHERE name IN ('%s', '%s')", durability, debug)
+	if p.options.AllowsDebugTimeouts {
+		p.Add("INSERT INTO concordat.acceptance VALUES ('%s', '')", debug)
+	}
 	p.Add("INSERT INTO concordat.acceptance SELECT '%s', * FROM (%s) AS settings", durability, sqlNotDurable)
 	if c.dormant != nil { // the code was checked
 		p.Add("CALL concordat.set_has_handlers(%t)", c.hasHandlers)

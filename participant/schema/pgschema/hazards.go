@@ -23,6 +23,7 @@ type checker struct {
 	session Session
 	roles   []string       // those that need instanceFunctions
 	options schema.Options // of the setup, if this is one
+	user    string         // who runs 'concordat database check', if this is one
 
 	isSetUp        bool // the schema exists, and the role can trust it
 	hasOtherSchema bool // the schema exists, but the role cannot use it
@@ -48,10 +49,12 @@ func (c *checker) checks() []schema.Check {
 		{Subject: twoPhaseSlots.Subject, Run: c.listing(twoPhaseSlots, sqlTwoPhaseSlots)},
 		{Subject: unloggedTables.Subject, Run: c.listing(unloggedTables, sqlUnloggedTables)},
 		{Subject: ambiguousTriggers.Subject, Run: c.listing(ambiguousTriggers, sqlAmbiguousTriggers)},
+		{Subject: closedTriggers.Subject, Run: c.reading(c.checkClosedTriggers)},
+		{Subject: chainedTriggers.Subject, Run: c.listing(chainedTriggers, sqlChainedTriggers)},
 		{Subject: postgresForeignTables.Subject, FindsEscapes: true, Run: c.listing(postgresForeignTables, sqlForeignTables+" = 'postgres_fdw'")},
-		{Subject: otherForeignTables.Subject, FindsEscapes: true, IsWatched: true, Run: c.listing(otherForeignTables, sqlForeignTables+" NOT IN ('postgres_fdw', 'file_fdw')")},
-		{Subject: "functions, views and triggers", FindsEscapes: true, IsWatched: true, Run: c.reading(c.checkCode)},
-		{Subject: "settings", IsWatched: true, Run: c.reading(c.checkSettings)},
+		{Subject: otherForeignTables.Subject, FindsNamed: true, FindsEscapes: true, IsWatched: true, Run: c.listing(otherForeignTables, sqlForeignTables+" NOT IN ('postgres_fdw', 'file_fdw')")},
+		{Subject: "functions, views and triggers", FindsNamed: true, FindsEscapes: true, IsWatched: true, Run: c.reading(c.checkCode)},
+		{Subject: "settings", FindsNamed: true, IsWatched: true, Run: c.reading(c.checkSettings)},
 	}
 }
 
@@ -70,7 +73,7 @@ func (a *admin) Check(ctx context.Context) schema.Report {
 	}
 
 	// Setup and the agents fail with the errors of checkSchema, so it is not in their list.
-	c := &checker{session: a.session, roles: []string{schema.DefaultAgentUser, ownerRole}, listsSettings: true}
+	c := &checker{session: a.session, roles: []string{schema.DefaultAgentUser, ownerRole}, user: config.User, listsSettings: true}
 	checkSchema := func(ctx context.Context, conn *pgx.Conn, f *schema.Findings) error {
 		return c.checkSchema(ctx, conn, a.source, f)
 	}
@@ -219,7 +222,7 @@ func sqlInExtension(row string) string {
 //
 // Not every role may read which roles are agents. But only setup grants the right to read the table migration without the
 // right to change it, and also the right to read the sequence. Members of the owner are the subject of sqlWeakerOwners.
-const sqlExcessGrants = `WITH tables AS (SELECT * FROM pg_class WHERE relnamespace = to_regnamespace('concordat')),
+const sqlExcessGrants = `WITH tables AS (SELECT * FROM pg_class WHERE relnamespace = to_regnamespace('concordat') AND relname <> 'boundary'),
 grants (name, role, privilege) AS (
 	SELECT relname, grantee, privilege_type FROM tables, aclexplode(relacl) WHERE grantee <> relowner
 	UNION SELECT relname, grantee, privilege_type FROM tables JOIN pg_attribute ON attrelid = tables.oid, aclexplode(attacl) WHERE grantee <> relowner
@@ -245,35 +248,14 @@ var twoPhaseSlots = schema.Finding{
 }
 
 // sqlUnloggedTables leaves out those of extensions, whose authors have chosen to lose them.
-var sqlUnloggedTables = `SELECT oid::regclass::text FROM pg_class c WHERE relpersistence = 'u' AND relkind = 'r' AND NOT ` + sqlInExtension("c")
+var sqlUnloggedTables = `SELECT oid::regclass::text FROM pg_class c WHERE relpersistence = 'u' AND relkind = 'r'
+AND relnamespace IS DISTINCT FROM to_regnamespace('concordat') AND NOT ` + sqlInExtension("c")
 
 var unloggedTables = schema.Finding{
 	Category: schema.WrongData, Subject: "unlogged tables", Page: schema.Manual("design/server-bugs.md#unlogged-tables"),
 	Consequence: "a crash or failover empties them, while the other databases keep their part of each transaction",
 	Fix:         "if distributed transactions write such a table, run ALTER TABLE … SET LOGGED",
 }
-
-// sqlDeferredTriggers leaves out the triggers of foreign keys and unique constraints, and the copies on partitions.
-const sqlDeferredTriggers = `SELECT format('%I on %s', tgname, tgrelid::regclass) FROM pg_trigger
-WHERE tgdeferrable AND NOT tgisinternal AND tgparentid = 0 AND tgenabled <> 'D'`
-
-// sqlAmbiguousTriggers selects those that SET CONSTRAINTS cannot name without changing the mode of another constraint.
-const sqlAmbiguousTriggers = sqlDeferredTriggers + ` AND EXISTS (SELECT FROM pg_constraint own JOIN pg_constraint other USING (conname, connamespace)
-	WHERE own.oid = tgconstraint AND own.condeferred <> other.condeferred)`
-
-var (
-	// deferredTriggers applies only if the code changes a setting that branches do not compare: see checkSettings.
-	deferredTriggers = schema.Finding{
-		Category: schema.WrongData, Subject: "deferred triggers", Page: schema.Manual("guides/postgres.md#deferred-triggers"),
-		Consequence: "if they depend on a setting that is not declared, such as the tenant, they can run with a later transaction's value, and check the wrong rows",
-		Fix:         "declare the settings that the other findings name",
-	}
-	ambiguousTriggers = schema.Finding{
-		Category: schema.Refused, Subject: "names of deferred triggers", Page: deferredTriggers.Page,
-		Consequence: "a constraint with the same name has another initial mode, so a request fails if it fires such a trigger and changes a setting",
-		Fix:         "rename one of the two",
-	}
-)
 
 // sqlForeignTables ends with the name of the wrapper's extension, which a condition must follow. A wrapper without a
 // handler cannot be used, and file_fdw cannot write.

@@ -129,6 +129,7 @@ func (a *admin) obstacles(ctx context.Context) ([]string, error) {
 
 // sqlDrop drops the schema without CASCADE, which would take an application's view on our tables with it.
 const sqlDrop = `DO $$ BEGIN
+	DROP TABLE IF EXISTS concordat.boundary;
 	EXECUTE (SELECT coalesce('DROP ROUTINE ' || string_agg(oid::regprocedure::text, ', '), '') FROM pg_proc WHERE pronamespace = 'concordat'::regnamespace);
 	DROP TABLE concordat.migration, concordat.participant, concordat.owner, concordat.entry, concordat.overlay, concordat.marker, concordat.setting;
 	DROP TABLE IF EXISTS concordat.acceptance;

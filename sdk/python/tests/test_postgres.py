@@ -156,8 +156,8 @@ def test_a_branch_tracks_settings_once_a_statement_changes_one(service: Service)
     server = Server()
     Call(service, server).send(WRITE, "SET ROLE clerk", READ).end()
     assert server.routines()[1:7] == [
-        "run_earlier_triggers",
-        "check_earlier_triggers",
+        "end_earlier_transactions",
+        "check_earlier_transactions",
         "save_settings",
         "keep_settings",
         "restore_settings",

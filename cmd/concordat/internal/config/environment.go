@@ -26,6 +26,8 @@ const (
 	HTTPNodesVariable = "CONCORDAT_HTTP_NODES"
 	// SigningKeysVariable has the keys with which the libraries sign their headers. 'concordat dev' only passes it on.
 	SigningKeysVariable = "CONCORDAT_SIGNING_KEYS"
+	// DebugTimeoutsVariable makes the libraries extend their timeouts, for 'concordat dev --debug'.
+	DebugTimeoutsVariable = "CONCORDAT_DEBUG_TIMEOUTS"
 	// ReopensVariable lists, for the command of a drain, the participants whose present server will be reopened afterwards.
 	ReopensVariable = "CONCORDAT_DRAIN_REOPENS"
 )
@@ -48,7 +50,7 @@ func variablesOf(cmd *cobra.Command, f *pflag.Flag) []string {
 
 // UnknownVariables returns a warning for each CONCORDAT_ variable that neither a command nor a library reads.
 func UnknownVariables(root *cobra.Command) (warnings []string) {
-	known := []string{HTTPNodesVariable, SigningKeysVariable, "CONCORDAT_TOKEN", "CONCORDAT_CA"} // of the libraries
+	known := []string{HTTPNodesVariable, SigningKeysVariable, DebugTimeoutsVariable, "CONCORDAT_TOKEN", "CONCORDAT_CA"} // of the libraries
 	known = append(known, OperatorVariable, ReopensVariable)
 	for _, name := range slices.Sorted(maps.Keys(AllSettings(root))) {
 		known = append(known, VariableOf(name))

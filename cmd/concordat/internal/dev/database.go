@@ -69,6 +69,11 @@ func (d *dev) openResource(ctx context.Context, spec agentspec.Spec) (agent.Stor
 	return store, nil
 }
 
+// setupOptions replaces each consent by a warning, because a developer risks no production data. No user has to be named.
+func setupOptions(spec agentspec.Spec) schema.Options {
+	return schema.Options{Participants: []string{spec.Name}, AllowExperimentalMariaDB: true, AdmitsAnyUser: true, WarnsOfUnaccepted: true}
+}
+
 // prepareDatabase sets a database up, and deletes the participants that it had in earlier starts: with several, an
 // application would have to name its own. It writes nothing to a database that it refuses.
 func (d *dev) prepareDatabase(ctx context.Context, spec agentspec.Spec) error {
@@ -78,8 +83,8 @@ func (d *dev) prepareDatabase(ctx context.Context, spec agentspec.Spec) error {
 	}
 	defer admin.Close()
 
-	// A developer risks no production data, so a warning replaces the consent, and no user has to be named.
-	options := schema.Options{Participants: []string{spec.Name}, AllowExperimentalMariaDB: true, AdmitsAnyUser: true, WarnsOfUnaccepted: true}
+	options := setupOptions(spec)
+	options.AllowsDebugTimeouts = d.Debug
 	plan, err := admin.Plan(ctx, options)
 	if err != nil {
 		return err
@@ -107,6 +112,8 @@ func (d *dev) prepareDatabase(ctx context.Context, spec agentspec.Spec) error {
 		if err := admin.Apply(ctx, plan); err != nil {
 			return err
 		}
+	case d.Debug:
+		return fmt.Errorf("--debug must set the database up, and cannot: %w", problems)
 	case !state.UpToDate:
 		return fmt.Errorf("%w\nAn administrator can also set it up for your user: concordat database setup --agent-user USER --app-user USER", problems)
 	}

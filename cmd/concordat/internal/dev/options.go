@@ -21,6 +21,7 @@ type Options struct {
 	OTLP          string // URL of a trace collector, or empty
 	AllowSQL      bool
 	TakeOver      bool
+	Debug         bool
 	MySQLPassword string // for DSNs without one
 
 	// NodeLog must not share its level with Log, because Run changes it during startup.
@@ -38,7 +39,7 @@ type Options struct {
 
 // Ready is what dev prints when it is ready.
 type Ready struct {
-	Env                 map[string]string `json:"env"`                  // The variables of an application: CONCORDAT_HTTP_NODES, CONCORDAT_CREDENTIALS and CONCORDAT_SIGNING_KEYS.
+	Env                 map[string]string `json:"env"`                  // The variables of an application: CONCORDAT_HTTP_NODES, CONCORDAT_CREDENTIALS, CONCORDAT_SIGNING_KEYS and, with --debug, CONCORDAT_DEBUG_TIMEOUTS.
 	Console             string            `json:"console"`              // A link that signs a browser in as operator/admin, any number of times, until this process ends.
 	Nodes               string            `json:"nodes"`                // The gRPC address, for --nodes or CONCORDAT_NODES.
 	OperatorCredentials string            `json:"operator_credentials"` // The file of operator/admin, for --credentials or CONCORDAT_OPERATOR_CREDENTIALS.

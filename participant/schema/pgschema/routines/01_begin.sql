@@ -21,13 +21,13 @@
 -- expressions are therefore few and small, and leave rare cases to other functions.
 -- 'make bench PARTS=branch' shows what a change costs.
 --
--- Privileges: applications can read the names of the participants and the tables setting and acceptance, and have no other
--- access to the tables of the schema concordat. The routines with SECURITY DEFINER use those tables for them. Each builds
--- no dynamic SQL, and touches no table of an application.
+-- Privileges: applications can read the names of the participants and the tables setting and acceptance, and use the empty
+-- table boundary. They have no other access to the tables of the schema concordat. The routines with SECURITY DEFINER use
+-- those tables for them. Each builds no dynamic SQL, and touches no table of an application.
 --
 -- Names: a role that may create objects on the caller's search path could replace a function, an operator or a type by
 -- its own, and so run code as the caller. Therefore a routine fixes its search path. A few cannot, because they must see
--- or change the caller's path, or because PostgreSQL should inline them. Those are in LANGUAGE sql and qualify every name.
+-- or change the caller's path, or because PostgreSQL should inline them. Those qualify every name, and all but one are in LANGUAGE sql.
 -- TestRoutinesIgnoreTheSearchPath checks both rules. Libraries leave out each argument caller_path, whose default is
 -- computed before the routine fixes its own path. The fixed path also keeps a routine's cached plans valid in an
 -- application that changes its path for each tenant.
@@ -95,6 +95,21 @@ BEGIN
 			version, schema_version USING ERRCODE = 'YC002';
 	ELSIF version IS NULL OR version < oldest_library THEN
 		RAISE 'concordat: the library was made for schema version %, which the database no longer supports. Upgrade the library', version USING ERRCODE = 'YC002';
+	ELSIF version < 4 THEN -- such a library does not announce every change of a setting, so its triggers cannot wait
+		PERFORM set_config('concordat.runs_triggers_early', 'on', true);
+	END IF;
+END
+$$;
+
+-- Fails for a timeout outside 1 to 60000 ms, unless 'concordat dev --debug' has set the database up for a longer one.
+CREATE OR REPLACE PROCEDURE concordat.check_long_timeout(timeout integer)
+SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
+BEGIN
+	IF (timeout BETWEEN 1 AND 900000) IS NOT TRUE THEN
+		RAISE 'concordat: begin_branch needs a timeout of 1 to 60000 ms; got %', timeout USING ERRCODE = 'invalid_parameter_value';
+	ELSIF NOT EXISTS (SELECT FROM concordat.acceptance WHERE name = 'debug') THEN
+		RAISE 'concordat: the timeout exceeds 60000 ms, which only a database of ''concordat dev --debug'' accepts. Unset CONCORDAT_DEBUG_TIMEOUTS in the caller and the services'
+			USING ERRCODE = 'invalid_parameter_value';
 	END IF;
 END
 $$;
@@ -106,14 +121,14 @@ CREATE OR REPLACE PROCEDURE concordat.begin_branch(run text, timeout integer, lo
 	key bigint DEFAULT NULL, caller_path text DEFAULT pg_catalog.current_setting('search_path'))
 SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 DECLARE
-	schema_version CONSTANT integer := 3;
+	schema_version CONSTANT integer := 4;
 	unused integer; -- an assignment is much cheaper than PERFORM, which runs a query
 BEGIN
 	IF version IS DISTINCT FROM schema_version THEN
 		CALL concordat.check_library_version(version, schema_version);
 	END IF;
 	IF (timeout BETWEEN 1 AND 60000) IS NOT TRUE THEN
-		RAISE 'concordat: begin_branch needs a timeout of 1 to 60000 ms; got %', timeout USING ERRCODE = 'invalid_parameter_value';
+		CALL concordat.check_long_timeout(timeout);
 	END IF;
 
 	-- Every branch shares this lock until it commits or rolls back. 'concordat database drain' requests it exclusively, and

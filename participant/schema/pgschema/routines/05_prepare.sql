@@ -47,12 +47,13 @@ BEGIN
 
 	-- The agent would not recognize a malformed name, and so would never finish the branch.
 	IF state !~ '^[.]*[A-Za-z0-9_-][A-Za-z0-9._-]*:[A-Za-z0-9]+ [0-9]+ '
-		OR timeout::integer > 60000
 		OR length(split_part(run, ':', 1)) > 48
 		OR length(split_part(run, ':', 2)) NOT BETWEEN 8 AND 15
 	THEN
 		RAISE 'concordat: begin_branch needs ID:RUN, with 1 to 48 of [A-Za-z0-9._-] and 8 to 15 of [A-Za-z0-9], and a timeout of 1 to 60000 ms; got %',
 			quote_literal(left(state, 90)) USING ERRCODE = 'invalid_parameter_value';
+	ELSIF timeout::integer > 60000 THEN
+		CALL concordat.check_long_timeout(timeout::integer);
 	END IF;
 
 	-- The agent counts the timeout from the prepare, so the name carries only what is left of it.

@@ -1,7 +1,7 @@
 -- PostgreSQL runs deferred triggers when the branch ends. By then, the tenant or role of the application's transaction may
--- be gone, and a trigger under row-level security would see other rows. So in a branch that tracks settings, the routines
--- below run the triggers when that transaction commits. They name each constraint trigger in SET CONSTRAINTS. Foreign
--- keys and unique constraints depend on no setting, and stay deferred.
+-- be gone, and a trigger under row-level security would see other rows. The routines below run the triggers earlier, and
+-- those of the next file decide when. They name each constraint trigger in SET CONSTRAINTS. Foreign keys and unique
+-- constraints depend on no setting, and stay deferred.
 --
 -- They keep their state in two settings of the branch. A rollback restores it, and also makes the triggers pending again.
 --
@@ -40,10 +40,11 @@ SET jit = off SET plan_cache_mode = force_generic_plan LANGUAGE plpgsql AS $$
 BEGIN
 	IF EXISTS (
 		SELECT FROM pg_depend
-		WHERE refclassid = 'pg_trigger'::regclass AND classid = 'pg_constraint'::regclass AND (SELECT tgdeferrable FROM pg_trigger WHERE oid = refobjid)
+		WHERE refclassid = 'pg_trigger'::regclass AND classid = 'pg_constraint'::regclass
+			AND (SELECT tgdeferrable AND tgrelid <> 'concordat.boundary'::regclass FROM pg_trigger WHERE oid = refobjid)
 	) THEN
 		WITH written AS MATERIALIZED (
-			SELECT DISTINCT relation FROM pg_locks WHERE pid = pg_backend_pid() AND mode = 'RowExclusiveLock'
+			SELECT DISTINCT relation FROM pg_locks WHERE pid = pg_backend_pid() AND mode = 'RowExclusiveLock' AND relation <> 'concordat.boundary'::regclass
 		), triggers AS MATERIALIZED (
 			SELECT relation, concordat.table_changes(t) AS changes, format('%s.%I', connamespace::regnamespace, conname) AS name, condeferred,
 				CASE WHEN NOT has_schema_privilege(connamespace, 'USAGE')
@@ -113,11 +114,11 @@ BEGIN
 	IF deferred IS NOT NULL THEN
 		EXECUTE format('SET CONSTRAINTS %s DEFERRED', array_to_string(deferred, ', '));
 	END IF;
-	unused := set_config('concordat.trigger_tables', tables::text, true);
+	unused := concat(set_config('concordat.trigger_tables', tables::text, true), set_config('concordat.boundary', '', true));
 END
 $$;
 
--- Precedes every change of a setting, and fails if a trigger had to stay pending.
+-- Precedes every change of a setting other than a timeout, and fails if a trigger had to stay pending.
 CREATE OR REPLACE PROCEDURE concordat.check_blocked_trigger()
 SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 BEGIN
@@ -128,8 +129,7 @@ BEGIN
 END
 $$;
 
--- Runs the triggers of the transactions that committed before the branch tracked settings. It precedes the savepoint of
--- a transaction whose first statement changes a setting.
+-- Takes the place of end_earlier_transactions for a library before version 4.
 CREATE OR REPLACE PROCEDURE concordat.run_earlier_triggers(caller_path text DEFAULT pg_catalog.current_setting('search_path'))
 SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 BEGIN
@@ -139,8 +139,8 @@ BEGIN
 END
 $$;
 
--- Precedes a statement that changes a setting, and fails if such triggers may still be pending. It is too late to run
--- them, because those of the open transaction would run with them.
+-- Fails if triggers from before the branch tracked settings may still be pending. It is too late to run them, because no
+-- boundary separates them from those of the open transaction.
 CREATE OR REPLACE PROCEDURE concordat.check_earlier_triggers()
 SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 DECLARE

@@ -129,8 +129,8 @@ func (b *Branch) connect(ctx context.Context, options Options) (err error) {
 
 // The versions of Concordat's schema that this library requires.
 const (
-	postgresSchemaVersion = 3
-	mysqlSchemaVersion    = 1
+	postgresSchemaVersion = 4
+	mysqlSchemaVersion    = 4
 )
 
 // beginArguments returns the arguments of the begin_branch routine that are common to all databases.

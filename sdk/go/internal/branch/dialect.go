@@ -76,14 +76,14 @@ type SettingRoutines interface {
 	// Save records the current values of the given transaction-level and session-level settings. It is used before a
 	// statement changes them.
 	Save(local, session []string) string
-	// RunEarlierTriggers runs the deferred triggers of the local transactions that committed before the branch tracked
-	// settings. It is used between local transactions.
-	RunEarlierTriggers() string
-	// CheckEarlierTriggers fails if such a trigger may still be pending. It is used before Save.
-	CheckEarlierTriggers() string
+	// EndEarlierTransactions runs the deferred triggers of the committed local transactions, if a change of these
+	// settings could affect them. It is used between local transactions.
+	EndEarlierTransactions(names []string) string
+	// CheckEarlierTransactions fails if it is too late for that. It is used before Save.
+	CheckEarlierTransactions(names []string) string
 	// Keep records that a statement changed these settings at session level, so that Restore does not revert them.
 	Keep(session []string) string
-	// Restore runs a local transaction's deferred triggers, and reverts its settings. If one of the application's
+	// Restore reverts a local transaction's settings, after the triggers that need them. If one of the application's
 	// stored functions changed a setting, the library cannot tell whether the change was meant for the transaction or
 	// for the whole session. That scope must be declared in advance; otherwise the returned SQL fails.
 	Restore() string

@@ -3,6 +3,7 @@ package branch
 import (
 	"context"
 	"fmt"
+	"regexp"
 	"sync"
 	"sync/atomic"
 
@@ -41,6 +42,8 @@ type Pool struct {
 	version  atomic.Pointer[string]
 	database atomic.Pointer[string]
 	name     atomic.Pointer[string] // the participant name
+
+	lockingCode atomic.Pointer[regexp.Regexp] // see lockingcode.go
 
 	// listsSettings is set once the database has reported entries in the concordat.setting table, where an
 	// administrator lists the settings that stored functions may change. Branches must then save and restore them.

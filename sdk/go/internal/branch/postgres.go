@@ -61,9 +61,12 @@ func (postgresSettings) Resume(values string) string {
 	return "CALL concordat.resume_settings('" + values + "')"
 }
 
-func (postgresSettings) RunEarlierTriggers() string { return "CALL concordat.run_earlier_triggers()" }
-func (postgresSettings) CheckEarlierTriggers() string {
-	return "CALL concordat.check_earlier_triggers()"
+func (postgresSettings) EndEarlierTransactions(names []string) string {
+	return fmt.Sprintf("CALL concordat.end_earlier_transactions('%s')", strings.Join(names, " "))
+}
+
+func (postgresSettings) CheckEarlierTransactions(names []string) string {
+	return fmt.Sprintf("CALL concordat.check_earlier_transactions('%s')", strings.Join(names, " "))
 }
 
 func (postgresSettings) Restore() string        { return "SELECT concordat.restore_settings()" }

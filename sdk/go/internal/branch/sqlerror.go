@@ -176,7 +176,8 @@ func (b *Branch) explain(err error, step string) error {
 	case step == "prepare" && state == stateNotSupported:
 		// Only the server's message names the cause, so it precedes the advice.
 		return b.Fail(wire.RollbackOnly("PostgreSQL cannot prepare the branch", fmt.Errorf("%w. Use ordinary tables and cursors instead of "+
-			"temporary tables, foreign tables and cursors WITH HOLD. Release session locks before the request ends", err)))
+			"temporary tables, foreign tables and cursors WITH HOLD. REFRESH MATERIALIZED VIEW CONCURRENTLY uses a temporary table too. "+
+			"Release session locks before the request ends", err)))
 	case step != "begin" && (state == "" || state == stateInFailedTransaction):
 		return b.Fail(wire.RollbackOnly("the branch was lost before its "+step, err))
 	case step == "begin" && (state == stateUndefinedSchema || state == stateUndefinedFunction),

@@ -45,7 +45,7 @@ func (t *transaction) run(ctx context.Context, f func(context.Context) error) (_
 	}
 
 	timeout := t.runTimeout(ctx)
-	lockTimeout, suspicious := t.lockTimeout(timeout)
+	lockTimeout, suspicious := t.lockTimeout(min(timeout, cmp.Or(t.Timeout, defaultTimeout)))
 	run := wire.Run{ID: t.ID, Run: wire.Random(15), Timeout: timeout, LockTimeout: lockTimeout, Expires: time.Now().Add(timeout), Hold: t.Hold}
 	run.Serializable = t.isSerializable()
 
@@ -92,7 +92,7 @@ func (t *transaction) run(ctx context.Context, f func(context.Context) error) (_
 // runTimeout returns the timeout of a run that begins now.
 func (t *transaction) runTimeout(ctx context.Context) time.Duration {
 	deadline, _ := ctx.Deadline()
-	return min(cmp.Or(t.Timeout, defaultTimeout), time.Until(deadline))
+	return min(cmp.Or(t.Timeout, defaultTimeout)+wire.DebugAllowance, time.Until(deadline))
 }
 
 func (t *transaction) awaitLeader(ctx context.Context) (*cluster.Status, error) {

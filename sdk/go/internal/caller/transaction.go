@@ -88,7 +88,7 @@ func (t *transaction) execute(ctx context.Context, f func(context.Context) error
 	if t.test != nil {
 		limit = testTimeout
 	}
-	ctx, cancel := contexts.WithDefaultTimeout(ctx, limit)
+	ctx, cancel := contexts.WithDefaultTimeout(ctx, limit+wire.DebugAllowance)
 	defer cancel()
 	t.begun = time.Now()
 

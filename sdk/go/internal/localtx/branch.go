@@ -70,9 +70,10 @@ type Branch struct {
 	writers   int            // the number of local transactions that have sent a write
 	snapshot  snapshot       // who may have taken the branch's snapshot; see snapshot.go
 
-	// untrackedCommit means that a local transaction committed before the branch tracked settings, and so has not run
-	// its deferred triggers. It is never cleared, because rolling back a call can make them pending again.
-	untrackedCommit bool
+	// hasCommit means that a local transaction has committed, and so may have left deferred triggers. untrackedCommit
+	// means that one did so before the branch tracked settings. Neither is cleared, because rolling back a call can make
+	// the triggers pending again.
+	hasCommit, untrackedCommit bool
 
 	// LostLocks reports whether an earlier call in the hold locked rows and then rolled back its local transaction,
 	// which releases the locks in PostgreSQL. The caller believes that the rows are still locked, so a later write

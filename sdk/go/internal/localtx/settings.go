@@ -1,6 +1,9 @@
 package localtx
 
-import "encoding/hex"
+import (
+	"encoding/hex"
+	"slices"
+)
 
 // localSettings tracks one local transaction's SET LOCAL values. Inside a branch, committing a local transaction only
 // releases a savepoint, which does not revert SET LOCAL. The next local transaction would inherit the values, such as a
@@ -21,11 +24,11 @@ type localSettings struct {
 // settings of their own local transaction, so any that are still pending have to run before a setting changes.
 func (s *Statement) runEarlierTriggers() {
 	b := s.branch
-	if !s.changesSettings || !b.untrackedCommit {
+	if !s.changesSettings || !b.hasCommit {
 		return
 	}
 
-	b.deferred = append(b.deferred, b.Dialect.Settings.RunEarlierTriggers())
+	b.deferred = append(b.deferred, b.Dialect.Settings.EndEarlierTransactions(slices.Concat(s.changedSettings())))
 	if b.savepoint == unused { // the triggers must run outside the savepoint that was set in advance
 		b.savepoint = used
 	}
@@ -40,9 +43,18 @@ func (s *Statement) saveSettings() (statements []string) {
 
 	b.TracksSettings = true
 	if b.untrackedCommit {
-		statements = append(statements, b.Dialect.Settings.CheckEarlierTriggers())
+		statements = append(statements, b.Dialect.Settings.CheckEarlierTransactions(slices.Concat(s.changedSettings())))
 	}
-	return append(statements, b.Dialect.Settings.Save(s.traits.LocalSettings, s.traits.SessionSettings))
+	return append(statements, b.Dialect.Settings.Save(s.changedSettings()))
+}
+
+// changedSettings returns the settings that the statement changes. For the routines, "?" stands for a computed name.
+func (s *Statement) changedSettings() (local, session []string) {
+	local = s.traits.LocalSettings
+	if s.traits.UnknownSetting || s.traits.UnknownSessionSetting {
+		local = append(slices.Clip(local), "?")
+	}
+	return local, s.traits.SessionSettings
 }
 
 // keepSettings tells Concordat's routines that the application changed these session settings explicitly. Otherwise,
@@ -98,12 +110,14 @@ func (tx *Tx) suspendSettings() error {
 	return b.LoseAfter(err)
 }
 
-// endSettings runs the deferred triggers of a committing transaction, and reverts its SET LOCAL values. To save a round
+// endSettings reverts a committing transaction's SET LOCAL values, after the triggers that need them. To save a round
 // trip, the SQL is sent with the next savepoint or the prepare. Consecutive queries that share one savepoint (see
 // sharedreads.go) skip this step. Instead, when the library releases their savepoint, it verifies that no setting has
 // changed.
 func (tx *Tx) endSettings() {
-	switch b := tx.branch; {
+	b := tx.branch
+	b.hasCommit = true
+	switch {
 	case !b.TracksSettings:
 		b.untrackedCommit = true
 	case b.shared.count == 0:

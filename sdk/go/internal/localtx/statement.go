@@ -127,6 +127,11 @@ func (scope *Scope) start(s *Statement, from Source, batch []sqltext.SQL) error 
 	s.Conn = b.Conn
 	s.traits = b.analyze(batch)
 	s.changesSettings = s.traits.ChangesSettings() && b.Dialect.Settings != nil
+	if !s.traits.Write {
+		for _, statement := range batch {
+			b.NoteRead(statement.Text)
+		}
+	}
 
 	// The library cannot see what the application does with a raw connection, so assume that it changes settings.
 	if len(batch) == 1 && batch[0].Text == Raw[0].Text {

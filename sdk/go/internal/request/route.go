@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/sdk/go/internal/branch"
+	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
 // A service lists the routes that may join transactions, each with options such as its isolation level. The middleware
@@ -56,8 +57,8 @@ func (route Route) apply(r *Request) error {
 	}
 
 	return r.scope.Turns.IfActive(func() error {
-		if route.MaxTimeout > 0 && r.deadline.limit(time.Now().Add(route.MaxTimeout)) {
-			timer := time.AfterFunc(route.MaxTimeout, r.cancel)
+		if limit := route.MaxTimeout + wire.DebugAllowance; route.MaxTimeout > 0 && r.deadline.limit(time.Now().Add(limit)) {
+			timer := time.AfterFunc(limit, r.cancel)
 			context.AfterFunc(r.Context(), func() { timer.Stop() })
 		}
 		return nil

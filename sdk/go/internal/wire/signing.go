@@ -50,6 +50,15 @@ const (
 	responsePrefix = "concordat-response\n"
 )
 
+// DebugAllowance is added to every run's timeout and to each limit on it, so that a developer can stop at a breakpoint.
+// It is zero except in the environment of 'concordat dev --debug'.
+var DebugAllowance = func() time.Duration {
+	if strings.TrimSpace(os.Getenv("CONCORDAT_DEBUG_TIMEOUTS")) == "1" {
+		return 14 * time.Minute
+	}
+	return 0
+}()
+
 // Keys are signing keys. Requests are signed with the first key, and verified against all of them.
 type Keys []Secret
 
@@ -154,12 +163,12 @@ func (keys Keys) Verify(method string, values []string, now time.Time) (Run, Sig
 
 	run, ok := parse(text)
 	if !ok {
-		return Run{}, Signed{}, errors.New("the Concordat-Transaction header is malformed; it must be ID:RUN;timeout=MS;lock-timeout=MS;expires=TIME;call=NONCE[;hold=TICKETS[;end=prepare|drop]];sig=SIGNATURE")
+		return Run{}, Signed{}, errors.New("the Concordat-Transaction header is malformed; it must be ID:RUN;timeout=MS;lock-timeout=MS;expires=TIME;call=NONCE[;hold=TICKETS[;end=prepare|drop]];sig=SIGNATURE. If the caller has CONCORDAT_DEBUG_TIMEOUTS, the service needs it too")
 	}
 
 	// Anyone who has seen a header can replay it, so accept it only during the run's maximum lifetime, with an
 	// allowance for clock skew.
-	validFrom := run.Expires.Add(-MaxTimeout - clockSkew)
+	validFrom := run.Expires.Add(-MaxTimeout - DebugAllowance - clockSkew)
 	validUntil := run.Expires.Add(clockSkew)
 	if now.Before(validFrom) || !now.Before(validUntil) {
 		return Run{}, Signed{}, fmt.Errorf("the Concordat-Transaction header has expired or is not valid yet; check that the clocks of the caller and the service differ by less than %v", clockSkew)
@@ -206,7 +215,7 @@ func parse(text string) (run Run, ok bool) {
 		ok = ok && err == nil && 1 <= n && int64(n) <= most
 		return int64(n)
 	}
-	run.Timeout = time.Duration(number("timeout", MaxTimeout.Milliseconds())) * time.Millisecond
+	run.Timeout = time.Duration(number("timeout", (MaxTimeout+DebugAllowance).Milliseconds())) * time.Millisecond
 	run.LockTimeout = time.Duration(number("lock-timeout", MaxTimeout.Milliseconds())) * time.Millisecond
 	run.Expires = time.UnixMilli(number("expires", 1<<53))
 
@@ -243,7 +252,7 @@ func (s Signed) VerifyResponse(values []string) string {
 // Millis formats a timeout in milliseconds for a header or stored routine, clamped to between 1 ms and MaxTimeout. It
 // rounds up, so that a service or database never gives up before the caller does.
 func Millis(d time.Duration) string {
-	return strconv.FormatInt(min(max(d+time.Millisecond-1, time.Millisecond), MaxTimeout).Milliseconds(), 10)
+	return strconv.FormatInt(min(max(d+time.Millisecond-1, time.Millisecond), MaxTimeout+DebugAllowance).Milliseconds(), 10)
 }
 
 // WithoutRun returns a copy of an outgoing request's headers, minus the Concordat headers. Those can be present if a

@@ -117,7 +117,7 @@ export interface Protocol {
   /** Makes the end of the branch fail if the database has error handlers that could hide a lock timeout. */
   checkSlowStatement?(): Promise<void>;
   /** Called before each statement that does not look like a write. */
-  beforeRead?(): Promise<void>;
+  beforeRead?(text: string): Promise<void>;
   /** Called right before each statement, to make the application's session locks last until the global commit. */
   keepLocks?(changesSessionLocks: boolean): Promise<void>;
   /**
@@ -169,11 +169,11 @@ export interface SavepointRoutines {
   /** Reports whether anything has written or locked a row in the current local transaction. */
   hasWritten(): Promise<boolean>;
   /**
-   * Runs the deferred triggers of the local transactions that committed before the branch tracked settings. Call it
-   * between local transactions, if the next statement will change a setting. Absent in test mode.
+   * Runs the deferred triggers of the committed local transactions, if a change of these settings could affect them.
+   * Call it between local transactions. Absent in test mode.
    */
-  runEarlierTriggers?(): void;
-  /** Saves the current values of the settings that the next statement will change. */
+  runEarlierTriggers?(names: string[]): void;
+  /** Saves the current values of the settings that the next statement will change. A name may be unknown. */
   saveSettings(local: string[], session: string[]): Promise<void>;
   /** Called after a statement changes session-level settings, so that their new values are kept. */
   keepSettings(session: string[]): void;

@@ -11,7 +11,7 @@ import type { IsolationLevel } from "./isolation.js";
 import type { BranchScope } from "./scope.js";
 
 /** The version of Concordat's schema that this library requires. */
-const SCHEMA_VERSION = 1;
+const SCHEMA_VERSION = 4;
 
 /** The name of each pool's database. */
 const databases = new WeakMap<object, string>();
@@ -70,6 +70,10 @@ class MysqlProtocol implements Protocol {
   #counters?: string;
   /** The write counters before the first statement of each call on a held branch. */
   readonly #callCounters = new WeakMap<BranchScope, string>();
+  /** Matches the names of the functions and views that lock rows. The server does not tell a session what it holds. */
+  #lockingCode?: RegExp;
+  /** Whether a statement has matched it. Such locks last until the global commit only after a prepare. */
+  #mayHoldLocks = false;
 
   constructor(private readonly branch: BranchState) {}
 
@@ -93,7 +97,10 @@ class MysqlProtocol implements Protocol {
     }
 
     try {
-      branch.setReceipt(await branch.step(this.#call(`begin_branch(${branch.beginArguments(SCHEMA_VERSION)})`)));
+      const result = await branch.step(this.#call(`begin_branch(${branch.beginArguments(SCHEMA_VERSION)})`));
+      const [receipt = "", ...pattern] = result.split(" ");
+      branch.setReceipt(receipt);
+      if (pattern.length > 0) this.#lockingCode = new RegExp(pattern.join(" "), "i");
     } catch (error) {
       const { failures } = branch.scope;
       if (failures.conflict) failures.participant ??= participants.get(branch.pool);
@@ -127,8 +134,9 @@ class MysqlProtocol implements Protocol {
    * Takes a baseline of the write counters before a request's first read, unless the request already counts as having
    * written.
    */
-  async beforeRead(): Promise<void> {
+  async beforeRead(text: string): Promise<void> {
     const { branch } = this;
+    this.#mayHoldLocks ||= this.#lockingCode?.test(text) ?? false;
     if (branch.seemsWritten || this.#callCounters.has(branch.scope)) return;
 
     const counters = await branch.writeCounters();
@@ -164,7 +172,8 @@ class MysqlProtocol implements Protocol {
 
   async endIfOnlyRead(mustPrepare: boolean): Promise<boolean> {
     const { branch } = this;
-    if (mustPrepare || branch.writeStatements > 0 || (await branch.hasWrittenSince(this.#counters))) return false;
+    if (mustPrepare || branch.writeStatements > 0 || this.#mayHoldLocks) return false;
+    if (await branch.hasWrittenSince(this.#counters)) return false;
 
     await this.rollBack();
     return true;

@@ -24,9 +24,12 @@ export class PostgresSavepoints implements SavepointRoutines, SharedSavepoints {
   tracksSettings = false;
 
   /**
-   * Whether a local transaction committed before the branch tracked settings, and so has not run its deferred triggers.
-   * It is never cleared, because rolling back a call can make them pending again.
+   * Whether a local transaction has committed, and so may have left deferred triggers. It is never cleared, because
+   * rolling back a call can make them pending again.
    */
+  #hasCommit = false;
+
+  /** Whether one did so before the branch tracked settings. */
   #hasUntrackedCommit = false;
 
   constructor(private readonly branch: BranchState) {}
@@ -54,13 +57,15 @@ export class PostgresSavepoints implements SavepointRoutines, SharedSavepoints {
 
   // Saving and restoring settings.
 
-  runEarlierTriggers(): void {
-    if (this.#hasUntrackedCommit) this.branch.defer("CALL concordat.run_earlier_triggers()");
+  runEarlierTriggers(names: string[]): void {
+    if (this.#hasCommit) this.branch.defer(`CALL concordat.end_earlier_transactions('${names.join(" ")}')`);
   }
 
   async saveSettings(local: string[], session: string[]): Promise<void> {
     this.tracksSettings = true;
-    if (this.#hasUntrackedCommit) this.branch.defer("CALL concordat.check_earlier_triggers()");
+    if (this.#hasUntrackedCommit) {
+      this.branch.defer(`CALL concordat.check_earlier_transactions('${[...local, ...session].join(" ")}')`);
+    }
     this.branch.defer(`CALL concordat.save_settings('${local.join(" ")}', '${session.join(" ")}')`);
   }
 
@@ -69,11 +74,13 @@ export class PostgresSavepoints implements SavepointRoutines, SharedSavepoints {
   }
 
   restoreSettings(): void {
+    this.#hasCommit = true;
     this.#hasUntrackedCommit ||= !this.tracksSettings;
     if (this.tracksSettings) this.branch.defer(RESTORE_SETTINGS);
   }
 
   endOfReads(isShared: boolean): string[] {
+    this.#hasCommit = true;
     this.#hasUntrackedCommit ||= !this.tracksSettings;
     if (!this.tracksSettings) return [];
 

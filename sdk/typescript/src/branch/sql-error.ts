@@ -200,7 +200,8 @@ export function explain(cause: unknown, step: Step, scope: BranchScope, hasEarli
   if (step === "prepare" && state === "0A000") {
     const message =
       `PostgreSQL cannot prepare the branch: ${messageOf(cause)}. Use ordinary tables and cursors instead of ` +
-      "temporary tables, foreign tables and cursors WITH HOLD. Release session locks before the request ends";
+      "temporary tables, foreign tables and cursors WITH HOLD. REFRESH MATERIALIZED VIEW CONCURRENTLY uses a " +
+      "temporary table too. Release session locks before the request ends";
     return failures.fail("rollback-only", message, { cause });
   }
 

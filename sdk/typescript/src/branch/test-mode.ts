@@ -105,7 +105,7 @@ class PlainSavepoints implements SavepointRoutines {
 
   async saveSettings(local: string[]): Promise<void> {
     for (const name of local) {
-      if (!this.#originals.has(name)) this.#originals.set(name, await this.#snapshot(name));
+      if (name !== "?" && !this.#originals.has(name)) this.#originals.set(name, await this.#snapshot(name));
     }
   }
 

@@ -5,7 +5,7 @@
 
 import { duration, sleep, within } from "../support/time.js";
 import { ConcordatError } from "../wire/errors.js";
-import { checkId, DEFAULT_TIMEOUT, MAX_TIMEOUT } from "../wire/names.js";
+import { checkId, DEBUG_ALLOWANCE, DEFAULT_TIMEOUT, MAX_TIMEOUT } from "../wire/names.js";
 import { startSpan } from "../wire/trace.js";
 import { type Permit, SUBMITTED } from "./limiter.js";
 import { type Failure, formatDuration, type Report, shortName, withCalls } from "./report.js";
@@ -44,8 +44,9 @@ export class Transaction<T> {
     if (id !== undefined) checkId(id);
     if (!(maxRetries >= 0)) throw new RangeError(`maxRetries must be at least 0, got ${maxRetries}`);
 
-    this.#timeout = duration("timeout", timeout, MAX_TIMEOUT);
-    this.#deadline = duration("deadline", deadline, MAX_DEADLINE);
+    const allowance = options.onlyPayloads ? 0 : DEBUG_ALLOWANCE;
+    this.#timeout = duration("timeout", timeout, MAX_TIMEOUT) + allowance;
+    this.#deadline = Math.min(duration("deadline", deadline, MAX_DEADLINE) + allowance, MAX_DEADLINE);
     this.#maxRetries = maxRetries;
   }
 

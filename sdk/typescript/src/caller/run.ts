@@ -12,7 +12,7 @@ import { enter } from "../support/storage.js";
 import { race } from "../support/time.js";
 import type { LoggedCall } from "../wire/call-log.js";
 import { ConcordatError } from "../wire/errors.js";
-import { participantOf, randomName } from "../wire/names.js";
+import { DEFAULT_TIMEOUT, participantOf, randomName } from "../wire/names.js";
 import type { Unreported } from "./counts.js";
 import type { Limiter, Permit } from "./limiter.js";
 import type { LockTimeouts } from "./lock-timeout.js";
@@ -92,7 +92,7 @@ export class Run<T> {
 
     const lockTimeout = lockTimeouts.choose({
       name: options.name || work.name || String(work),
-      timeout,
+      timeout: Math.min(timeout, options.timeout ?? DEFAULT_TIMEOUT),
       age,
       mayRetry,
     });

@@ -209,7 +209,7 @@ export class Scheduler {
     try {
       await applyReadOnlyDefault(statements, transaction);
       await statements.snapshot.check(statement, transaction);
-      if (!statement.traits.has("write")) await branch.protocol.beforeRead?.();
+      if (!statement.traits.has("write")) await branch.protocol.beforeRead?.(statement.text);
       checkReadOnly(branch.dialect, transaction, statement);
 
       const result = await (runsBeside ? this.#runBeside(job) : savepoints.run(scope, statement, query));

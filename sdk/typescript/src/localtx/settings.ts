@@ -33,7 +33,8 @@ export class Settings {
 
   /** Runs the deferred triggers of earlier transactions, if the statement will change the settings that they need. */
   beforeSavepoint({ localSettings, sessionSettings }: Statement): void {
-    if (localSettings.length > 0 || sessionSettings.length > 0) this.#routines?.runEarlierTriggers?.();
+    const names = [...localSettings, ...sessionSettings];
+    if (names.length > 0) this.#routines?.runEarlierTriggers?.(names);
   }
 
   /**
@@ -50,7 +51,7 @@ export class Settings {
     if (transaction.savedSettings && cannotRestore) this.#withUnknownSetting = transaction;
 
     const mustSave = localSettings.length > 0 || sessionSettings.length > 0;
-    if (mustSave) await this.#routines?.saveSettings(localSettings.filter(isKnown), sessionSettings.filter(isKnown));
+    if (mustSave) await this.#routines?.saveSettings(localSettings, sessionSettings);
   }
 
   /** Tells the database that a statement changed session-level settings on purpose, so that they are not restored. */

@@ -10,7 +10,7 @@ import { isStricter } from "../branch/isolation.js";
 import { Hold } from "../hold/hold.js";
 import { Holder } from "../hold/holder.js";
 import { duration } from "../support/time.js";
-import { MAX_TIMEOUT } from "../wire/names.js";
+import { DEBUG_ALLOWANCE, MAX_TIMEOUT } from "../wire/names.js";
 import { type Reply, refusal, reply, transactionHeaders } from "../wire/reply.js";
 import { formatReason, formatReceipts } from "../wire/response.js";
 import type { HoldMode } from "../wire/second-call.js";
@@ -96,7 +96,7 @@ export class Service {
       );
     }
 
-    this.#maxTimeout = duration("maxTimeout", options.maxTimeout ?? MAX_TIMEOUT, MAX_TIMEOUT);
+    this.#maxTimeout = duration("maxTimeout", options.maxTimeout ?? MAX_TIMEOUT, MAX_TIMEOUT) + DEBUG_ALLOWANCE;
     this.#mayHold = maxHolds !== 0;
     if (serviceName) this.#holder = new Holder(serviceName, maxHolds, runRollbackCallbacks);
   }

@@ -4,6 +4,11 @@ import { randomInt } from "node:crypto";
 
 export const DEFAULT_TIMEOUT = 10_000;
 export const MAX_TIMEOUT = 60_000;
+/**
+ * Added to every run's timeout and to each limit on it, so that a developer can stop at a breakpoint. It is zero except
+ * in the environment of `concordat dev --debug`.
+ */
+export const DEBUG_ALLOWANCE = process.env.CONCORDAT_DEBUG_TIMEOUTS?.trim() === "1" ? 840_000 : 0;
 export const MAX_RECEIPTS = 64;
 
 export const isId = (id: string) => /^(?!\.+$)[\w.-]{1,48}$/.test(id);
@@ -20,7 +25,7 @@ export function qualifierOf(receipt: string, run: string): string | undefined {
 }
 
 /** Clamps a timeout to whole milliseconds in the allowed range. It rounds up, so that the caller times out first. */
-export const millis = (ms: number) => Math.min(Math.max(Math.ceil(ms), 1), MAX_TIMEOUT);
+export const millis = (ms: number) => Math.min(Math.max(Math.ceil(ms), 1), MAX_TIMEOUT + DEBUG_ALLOWANCE);
 
 export function checkId(id: string): void {
   if (!isId(id))

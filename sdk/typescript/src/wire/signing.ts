@@ -6,7 +6,7 @@
 // request's signature, so a response cannot be replayed for another call.
 
 import { createHmac, createSecretKey, type KeyObject, timingSafeEqual } from "node:crypto";
-import { isId, MAX_TIMEOUT, millis, randomName } from "./names.js";
+import { DEBUG_ALLOWANCE, isId, MAX_TIMEOUT, millis, randomName } from "./names.js";
 import { formatTickets, parseTickets, type Tickets } from "./ticket.js";
 
 export const TRANSACTION_HEADER = "concordat-transaction";
@@ -124,12 +124,17 @@ export function verifyRequest(
   }
 
   const parameters = parseRequest(value);
-  if (!parameters)
-    return { refusal: "the Concordat-Transaction header is malformed; send it with one of Concordat's libraries" };
+  if (!parameters) {
+    return {
+      refusal:
+        "the Concordat-Transaction header is malformed; send it with one of Concordat's libraries. " +
+        "If the caller has CONCORDAT_DEBUG_TIMEOUTS, the service needs it too",
+    };
+  }
 
   // Reject a header that has expired, or that expires later than the maximum timeout and clock skew allow.
   const validFor = parameters.expires + CLOCK_SKEW - now;
-  if (validFor <= 0 || validFor > MAX_TIMEOUT + 2 * CLOCK_SKEW) {
+  if (validFor <= 0 || validFor > MAX_TIMEOUT + DEBUG_ALLOWANCE + 2 * CLOCK_SKEW) {
     return {
       refusal:
         "the Concordat-Transaction header has expired or is not valid yet; check that the clocks of the caller and " +

@@ -33,7 +33,10 @@ func (g postgres) command(a *analysis, ts tokens) {
 		a.Control = true
 	case verb.is("notify", "listen", "unlisten"):
 		a.Notify = true
-	case verb.is("set", "reset") && !second.is("constraints"):
+	case verb.is("set") && second.is("constraints"):
+		a.Write = true
+		a.setConstraints(ts.from(2))
+	case verb.is("set", "reset"):
 		a.set(ts.from(1))
 	case verb.is("do"): // the body of a DO block is a string literal that contains more code
 		a.Write = true

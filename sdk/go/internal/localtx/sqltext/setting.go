@@ -161,3 +161,15 @@ func (a *analysis) argument(position int) any {
 	}
 	return args[position-1]
 }
+
+// setConstraints reports SET CONSTRAINTS … IMMEDIATE as a setting, so that the routines can first deal with the deferred
+// triggers of earlier local transactions. ts starts after the first two words.
+func (a *analysis) setConstraints(ts tokens) {
+	switch {
+	case !strings.HasSuffix(ts.text(), "immediate"):
+	case ts.at(0).is("all"):
+		a.setting("concordat.all_constraints", true)
+	default:
+		a.setting("concordat.named_constraints", true)
+	}
+}

@@ -224,6 +224,12 @@ export class Statement {
   #readUtility(tokens: Token[]): void {
     const start = outline(tokens.slice(0, 4));
     if (/^(notify|listen|unlisten) /.test(start)) this.traits.add("notify");
+
+    // Reporting this as a setting lets the routines first deal with the deferred triggers of earlier transactions.
+    if (start.startsWith("set constraints ") && keyword(tokens.at(-1)) === "immediate") {
+      const name = keyword(tokens[2]) === "all" ? "concordat.all_constraints" : "concordat.named_constraints";
+      this.#addSetting(name, true);
+    }
     if (!SETTING.test(start) || /^set (local )?transaction /.test(start)) return;
 
     // LOCAL or SESSION after SET normally gives the scope. The exceptions are SET SESSION AUTHORIZATION and dotted

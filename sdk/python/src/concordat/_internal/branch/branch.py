@@ -538,10 +538,10 @@ class Branch(ABC):
         """Make the application's session locks last until the global commit. Called before each statement."""
         return None
 
-    def run_earlier_triggers(self) -> None:
-        """Run the deferred triggers of the local transactions that committed before the branch tracked settings.
+    def run_earlier_triggers(self, statement: Statement) -> None:
+        """Run the deferred triggers of the committed local transactions, if the statement could affect them.
 
-        Call this between local transactions, if the next statement will change a setting.
+        Call this between local transactions, if the statement will change a setting.
         """
         return None
 

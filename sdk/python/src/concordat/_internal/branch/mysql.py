@@ -13,6 +13,7 @@ MySQL runs /*!80000 ... */.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
@@ -27,7 +28,7 @@ from .sqlerror import NEEDS_AUTOCOMMIT, error_code
 from .state import RunState
 from .statement import Statement
 
-_SCHEMA_VERSION = 1  # the version of Concordat's schema that this library requires
+_SCHEMA_VERSION = 4  # the version of Concordat's schema that this library requires
 
 # Returns the sum of the session's write counters, or no row if any counter is missing.
 _COUNTERS = (
@@ -75,6 +76,10 @@ class MySQLBranch(Branch):
     keeps_first_snapshot = True
 
     _participant = ""
+    # A pattern for the names of the functions and views that lock rows, and whether a statement has matched it. The
+    # server does not tell a session whether it holds locks, and they last until the global commit only after a prepare.
+    _locking_code = ""
+    _may_hold_locks = False
     # In a hold, whether one of the previous calls wrote.
     _earlier_call_wrote = False
     _first_counters: object = None  # the write counters before the request's first statement
@@ -97,6 +102,8 @@ class MySQLBranch(Branch):
         may_only_read = not self._looked_like_write and "write" not in statement.traits
         if may_only_read and self._first_counters is None:
             self._first_counters = self.write_counters()
+        if may_only_read and self._locking_code and re.search(self._locking_code, statement.text, re.I | re.ASCII):
+            self._may_hold_locks = True
 
         self._counters = None
 
@@ -153,13 +160,15 @@ class MySQLBranch(Branch):
             self.database.name = name or ""
 
         receipt = self.query(self._call(f"begin_branch({self._begin_arguments(_SCHEMA_VERSION)})"))[0][0]
+        receipt, _, self._locking_code = receipt.partition(" ")
         self._participant, self.name = receipt.split("=")
         self.database.reported_participant = self._participant
         self._start(isolation)
         self.defer(*then)
 
     def _only_read(self) -> bool:
-        return not (self._earlier_call_wrote or self._looked_like_write or self.call_has_written())
+        known_to_need_prepare = self._earlier_call_wrote or self._looked_like_write or self._may_hold_locks
+        return not (known_to_need_prepare or self.call_has_written())
 
     def call_has_written(self) -> bool:
         return self._first_counters is not None and self.has_written(self._first_counters)

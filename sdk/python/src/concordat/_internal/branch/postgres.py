@@ -29,7 +29,7 @@ from .isolation import Isolation, parse_level
 from .sqlerror import LISTS_SETTINGS, NOT_SUPPORTED, error_code, is_outdated_receipt
 from .statement import UNKNOWN, Statement
 
-_SCHEMA_VERSION = 3  # the version of Concordat's schema that this library requires
+_SCHEMA_VERSION = 4  # the version of Concordat's schema that this library requires
 
 _SUSPEND_SETTINGS = "SELECT concordat.suspend_settings()"
 _WRITE_WITHOUT_LOCK = (
@@ -76,7 +76,7 @@ POSTGRES: Final[Dialect] = _Postgres()
 
 def _names(settings: list[str]) -> str:
     """Format setting names as the space-separated SQL literal that the stored routines expect."""
-    return "'" + " ".join(name for name in settings if name != UNKNOWN) + "'"
+    return "'" + " ".join(settings) + "'"
 
 
 def _has_left_transaction(driver: Any) -> bool:
@@ -99,8 +99,9 @@ class PostgresBranch(Branch):
 
     _lost_locks = False  # in a hold, an earlier call's local rollback released its row locks (see _end_call)
 
-    # A local transaction committed before the branch tracked settings, and so has not run its deferred triggers. This
-    # is never cleared, because rolling back a call can make them pending again.
+    # A local transaction has committed, and so may have left deferred triggers; and one did so before the branch
+    # tracked settings. Neither is cleared, because rolling back a call can make the triggers pending again.
+    _has_commit = False
     _has_untracked_commit = False
 
     _uses_session_locks = False  # a statement has explicitly acquired or released a session lock
@@ -159,21 +160,22 @@ class PostgresBranch(Branch):
     def _lock_arguments(self) -> str:
         return f"'{self._kept_locks}', '{self._find_exempt_locks()}'"
 
-    def run_earlier_triggers(self) -> None:
-        if self._has_untracked_commit:
-            self.defer("CALL concordat.run_earlier_triggers()")
+    def run_earlier_triggers(self, statement: Statement) -> None:
+        if self._has_commit:
+            self.defer(f"CALL concordat.end_earlier_transactions({_names(statement.local + statement.session)})")
 
     def save_settings(self, statement: Statement) -> None:
         self.tracks_settings = True
         if self._has_untracked_commit:
-            self.defer("CALL concordat.check_earlier_triggers()")
+            self.defer(f"CALL concordat.check_earlier_transactions({_names(statement.local + statement.session)})")
         self.defer(f"CALL concordat.save_settings({_names(statement.local)}, {_names(statement.session)})")
 
     def keep_settings(self, statement: Statement) -> None:
-        if statement.session:
-            self.defer(f"CALL concordat.keep_settings({_names(statement.session)})")
+        if known := [name for name in statement.session if name != UNKNOWN]:
+            self.defer(f"CALL concordat.keep_settings({_names(known)})")
 
     def restore_settings(self) -> None:
+        self._has_commit = True
         self._has_untracked_commit |= not self.tracks_settings
         self._defer_if_tracking("SELECT concordat.restore_settings()")
 
@@ -192,6 +194,7 @@ class PostgresBranch(Branch):
             self.defer(f"CALL concordat.resume_settings('{suspended}')")
 
     def end_shared_reads(self) -> None:
+        self._has_commit = True
         self._has_untracked_commit |= not self.tracks_settings
         self._defer_if_tracking("CALL concordat.end_shared_reads()")
 
@@ -394,7 +397,8 @@ class PostgresBranch(Branch):
         elif error_code(error) == NOT_SUPPORTED:
             self.state.forbid(
                 f"PostgreSQL cannot prepare the branch: {error}. Use ordinary tables and cursors instead of "
-                "temporary tables, foreign tables and cursors WITH HOLD. Release session locks before the request ends",
+                "temporary tables, foreign tables and cursors WITH HOLD. REFRESH MATERIALIZED VIEW CONCURRENTLY uses "
+                "a temporary table too. Release session locks before the request ends",
                 error,
             )
 

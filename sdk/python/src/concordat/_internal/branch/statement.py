@@ -58,6 +58,7 @@ class Statement:
     """Describes one SQL string, which may contain several statements. Instances are cached: do not modify them."""
 
     traits: set[Trait] = field(default_factory=set)
+    text: str = ""
     local: list[str] = field(default_factory=list)  # the PostgreSQL settings changed for the transaction
     session: list[str] = field(default_factory=list)  # the PostgreSQL settings changed for the session
     accesses: list[Access] = field(default_factory=list)  # in order; only in MariaDB and MySQL

@@ -22,7 +22,7 @@ from ..request.request import Request
 from ..runtime import Runtime
 from ..wire.errors import Error
 from ..wire.failure import EXHAUSTED
-from ..wire.names import milliseconds, random_name
+from ..wire.names import DEBUG_ALLOWANCE, milliseconds, random_name
 from ..wire.signing import TransactionHeader
 from .lock_timeout import Deadlocks, choose_lock_timeout
 from .options import Options
@@ -53,7 +53,7 @@ class Attempts:
 
     @property
     def deadline(self) -> float:
-        return self.started + self.options.deadline
+        return self.started + self.options.deadline + DEBUG_ALLOWANCE
 
     @property
     def may_retry(self) -> bool:
@@ -78,7 +78,7 @@ class Run(Request):
         late retry of the commit request for a new transaction.
         """
         options = attempts.options
-        timeout = min(options.timeout, attempts.deadline - time.monotonic())
+        timeout = min(options.timeout + DEBUG_ALLOWANCE, attempts.deadline - time.monotonic())
         if attempts.in_test_mode:
             timeout = _TEST_TIMEOUT
         # True if the transaction's overall deadline leaves this run less than its full timeout.

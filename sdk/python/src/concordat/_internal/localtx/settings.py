@@ -44,7 +44,7 @@ class Settings:
     def before_savepoint(self, statement: Statement) -> None:
         """Run the deferred triggers of earlier transactions, if the statement will change the settings they need."""
         if statement.local or statement.session:
-            self._branch.run_earlier_triggers()
+            self._branch.run_earlier_triggers(statement)
 
     def before_change(self, transaction: LocalTransaction, statement: Statement) -> None:
         """Save the settings that a statement is about to change, or record that they cannot be restored."""

@@ -33,7 +33,7 @@ from ..branch.isolation import strictest
 from ..hold.holder import Holder
 from ..runtime import Asyncio, Runtime, Threads, drive, resolve
 from ..wire.failure import INDEPENDENT_CALLS, lost_hold
-from ..wire.names import BUSY, MAX_TICKETS, MAX_TIMEOUT, SERVICE_NAME, milliseconds
+from ..wire.names import BUSY, DEBUG_ALLOWANCE, MAX_TICKETS, MAX_TIMEOUT, SERVICE_NAME, milliseconds
 from ..wire.reply import Reply, text_reply
 from ..wire.response import ReceiptsHeader
 from ..wire.signing import KEYS_VARIABLE, TRANSACTION_HEADER, Signature, TransactionHeader, load_keys, verify_request
@@ -264,7 +264,7 @@ class Service:
         if header.serializable and not header.end:
             check_route(route.options, method, normalize(path))
 
-        timeout = min(header.timeout_ms / 1000, header.valid_for(now), self._max_timeout)
+        timeout = min(header.timeout_ms / 1000, header.valid_for(now), self._max_timeout + DEBUG_ALLOWANCE)
         return replace(header, timeout_ms=milliseconds(timeout)), signature
 
     def _holder(self, arrival: Arrival) -> Holder:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import os
 import secrets
 from typing import Final
 
@@ -20,6 +21,9 @@ DONE: Final = "done"
 MAX_RECEIPTS: Final = 64
 MAX_TICKETS: Final = 32
 MAX_TIMEOUT: Final = 60.0
+# Added to every run's timeout and to each limit on it, so that a developer can stop at a breakpoint. It is zero except
+# in the environment of ``concordat dev --debug``.
+DEBUG_ALLOWANCE: Final = 840.0 if os.environ.get("CONCORDAT_DEBUG_TIMEOUTS", "").strip() == "1" else 0.0
 
 
 def random_name(length: int) -> str:

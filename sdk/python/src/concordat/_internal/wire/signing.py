@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from .names import ID, MAX_TICKETS, MAX_TIMEOUT, Tickets, random_name
+from .names import DEBUG_ALLOWANCE, ID, MAX_TICKETS, MAX_TIMEOUT, Tickets, random_name
 from .secret import Secret
 from .ticket import format_tickets, parse_tickets
 
@@ -30,7 +30,7 @@ CLOCK_SKEW: Final = 30.0
 
 # The required parameters of a request header, and their formats. "call" is a nonce that makes each signature unique.
 _PARAMETERS = {
-    "timeout": "[0-9]{1,5}",
+    "timeout": "[0-9]{1,6}",
     "lock-timeout": "[0-9]{1,5}",
     "expires": "[0-9]{1,15}",
     "call": "[A-Za-z0-9]{16}",
@@ -144,7 +144,7 @@ def verify_request(method: str, value: str, keys: Sequence[str], now_ms: int) ->
     header = _parse(signed)
 
     # Reject a header that has expired, or that expires later than the maximum timeout and clock skew allow.
-    if not 0 < header.valid_for(now_ms) <= MAX_TIMEOUT + 2 * CLOCK_SKEW:
+    if not 0 < header.valid_for(now_ms) <= MAX_TIMEOUT + DEBUG_ALLOWANCE + 2 * CLOCK_SKEW:
         raise ValueError(
             f"the {TRANSACTION_HEADER} header has expired or is not valid yet: the clocks of the caller and this "
             f"service must agree within {CLOCK_SKEW:g} s"
@@ -155,7 +155,8 @@ def verify_request(method: str, value: str, keys: Sequence[str], now_ms: int) ->
 def _parse(signed: str) -> TransactionHeader:
     malformed = ValueError(
         f"the {TRANSACTION_HEADER} header is malformed: send "
-        "ID:RUN;timeout=MS;lock-timeout=MS;expires=MS;call=CALL;sig=SIGNATURE, with timeouts of 1 to 60000 ms"
+        "ID:RUN;timeout=MS;lock-timeout=MS;expires=MS;call=CALL;sig=SIGNATURE, with timeouts of 1 to 60000 ms. "
+        "If the caller has CONCORDAT_DEBUG_TIMEOUTS, the service needs it too"
     )
     name, *parameters = signed.split(";")
 
@@ -173,7 +174,7 @@ def _parse(signed: str) -> TransactionHeader:
         raise malformed
 
     timeouts = int(values["timeout"]), int(values["lock-timeout"])
-    if not all(0 < timeout <= MAX_TIMEOUT * 1000 for timeout in timeouts):
+    if not all(0 < timeout <= (MAX_TIMEOUT + DEBUG_ALLOWANCE) * 1000 for timeout in timeouts):
         raise malformed
 
     tickets = parse_tickets(values["hold"]) if "hold" in values else None

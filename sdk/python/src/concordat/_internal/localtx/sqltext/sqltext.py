@@ -14,6 +14,7 @@ Each statement is labeled with *traits*, such as "write" or "session". They are 
 from __future__ import annotations
 
 import functools
+import itertools
 import re
 from typing import Any, Final
 
@@ -107,6 +108,7 @@ def _analyze(sql: str, postgres: bool, mode: str | None, parameters: object = No
     statements = split(reader.read(sql))
     lowered = sql.lower()
     result = Statement(
+        text=sql,
         mentions_isolation="isolation" in lowered,
         mentions_read_only="only" in lowered,
         is_plain_read=postgres and bool(statements),
@@ -236,6 +238,8 @@ def _read_command(result: Statement, tokens: list[Token]) -> bool:
     if verb in ("notify", "listen", "unlisten"):
         result.traits.add("notify")
         return True
+    if [token.keyword for token in tokens[:2]] == ["set", "constraints"]:
+        _read_set_constraints(result, [token.keyword for token in tokens[2:]])
     if verb not in ("set", "reset") or len(tokens) < 2 or tokens[1].keyword in ("constraints", "transaction"):
         return False
 
@@ -263,6 +267,13 @@ def _read_command(result: Statement, tokens: list[Token]) -> bool:
         value = "default" if verb == "reset" else "".join(words[2:]).partition(";")[0]
         _note_lock_timeout(result, bool(_NO_LIMIT.fullmatch(value)))
     return True
+
+
+def _read_set_constraints(result: Statement, words: list[str]) -> None:
+    """Report SET CONSTRAINTS ... IMMEDIATE as a setting, so that the routines can first deal with earlier triggers."""
+    if "immediate" in itertools.takewhile(lambda word: word != ";", words):
+        name = "concordat.all_constraints" if words[0] == "all" else "concordat.named_constraints"
+        _note_setting(result, name, local=True)
 
 
 def _read_calls(result: Statement, tokens: list[Token]) -> None:

@@ -122,8 +122,8 @@ class BranchTest {
             connection.close();
         });
         assertThat(String.join("\n", database.trips))
-                .contains("RELEASE SAVEPOINT s1; run_earlier_triggers; SAVEPOINT s2")
-                .contains("check_earlier_triggers; save_settings")
+                .contains("RELEASE SAVEPOINT s1; end_earlier_transactions; SAVEPOINT s2")
+                .contains("check_earlier_transactions; save_settings")
                 .contains("RELEASE SAVEPOINT s2; restore_settings; SAVEPOINT s3")
                 .contains("RELEASE SAVEPOINT s3; restore_settings; name_branch");
     }

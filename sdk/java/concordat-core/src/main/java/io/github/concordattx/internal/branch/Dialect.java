@@ -600,7 +600,8 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
             message += ". A trigger or function sent it; " + ADVICE_FOR_NOTIFY;
         } else if (sqlState.equals("0A000")) {
             message += ". Use ordinary tables and cursors instead of temporary tables, foreign tables and cursors"
-                    + " WITH HOLD. Release session locks before the request ends";
+                    + " WITH HOLD. REFRESH MATERIALIZED VIEW CONCURRENTLY uses a temporary table too."
+                    + " Release session locks before the request ends";
         }
         return Objects.requireNonNullElse(classify(e), Failure.rollbackOnly(message, e));
     }

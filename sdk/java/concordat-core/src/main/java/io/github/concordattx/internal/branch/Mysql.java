@@ -13,6 +13,7 @@ import java.sql.Statement;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.Set;
+import java.util.regex.Pattern;
 
 /**
  * Implements a branch as an XA transaction in MariaDB or MySQL: XA START, the application's statements, XA END and XA
@@ -29,7 +30,7 @@ import java.util.Set;
  */
 final class Mysql extends Dialect {
     /** The version of Concordat's schema that this library needs. */
-    private static final int SCHEMA_VERSION = 1;
+    private static final int SCHEMA_VERSION = 4;
 
     /** Selects the sum of the session's write counters. It returns no row if any counter is unavailable. */
     private static final String WRITE_COUNTERS =
@@ -62,6 +63,10 @@ final class Mysql extends Dialect {
 
     /** Whether the SQL of any statement looked like a write, which makes comparing the counters unnecessary. */
     private boolean lookedLikeWrite;
+    /** Matches the names of the functions and views that lock rows, or null. The server does not list a session's locks. */
+    private Pattern lockingCode;
+    /** Whether a statement has matched it. Such locks last until the global commit only after a prepare. */
+    private boolean mayHoldLocks;
     /**
      * The baseline for detecting hidden writes, or null if it has not been recorded yet. It holds the write counters as
      * they were just before the first statement that looked like a read.
@@ -137,7 +142,10 @@ final class Mysql extends Dialect {
         String database = database();
         routines = database == null || database.isEmpty() ? "" : "`concordat_" + database.replace("`", "``") + "`.";
 
-        setReceipt(run(call("begin_branch", beginArguments(independent))).get(0));
+        String[] result =
+                run(call("begin_branch", beginArguments(independent))).get(0).split(" ", 2);
+        setReceipt(result[0]);
+        lockingCode = result.length == 1 ? null : Pattern.compile(result[1], Pattern.CASE_INSENSITIVE);
         pool.onlyParticipant = receipt.participant();
 
         if (replaysTransactions()) {
@@ -193,7 +201,7 @@ final class Mysql extends Dialect {
         if (hasSlowStatement) {
             run(call("check_slow_statement", ""));
         }
-        return isPreparedEvenIfOnlyRead(watched) || hasWritten();
+        return isPreparedEvenIfOnlyRead(watched) || mayHoldLocks || hasWritten();
     }
 
     /** Writes the marker row that will prove a commit, and prepares the XA transaction. */
@@ -368,6 +376,9 @@ final class Mysql extends Dialect {
         }
 
         lookedLikeWrite |= text.has(SqlText.Trait.WRITE);
+        if (lockingCode != null && !lookedLikeWrite) {
+            mayHoldLocks |= lockingCode.matcher(text.sql()).find();
+        }
 
         // Take the baseline for detecting hidden writes before the first statement that looks like a read.
         if (!lookedLikeWrite && initialCounters == null) {

@@ -38,7 +38,7 @@ import java.util.stream.Collectors;
  */
 final class Postgres extends Dialect {
     /** The version of Concordat's schema that this library needs. */
-    private static final int SCHEMA_VERSION = 3;
+    private static final int SCHEMA_VERSION = 4;
 
     private static final String SUSPEND_SETTINGS = "SELECT concordat.suspend_settings()";
     private static final String RESTORE_SETTINGS = "SELECT concordat.restore_settings()";
@@ -95,9 +95,11 @@ final class Postgres extends Dialect {
      */
     private boolean tracksSettings;
     /**
-     * Whether a local transaction committed before the branch tracked settings, and so has not run its deferred
-     * triggers. It is never cleared, because rolling back a call can make them pending again.
+     * Whether a local transaction has committed, and so may have left deferred triggers. It is never cleared, because
+     * rolling back a call can make them pending again.
      */
+    private boolean hasCommit;
+    /** Whether one did so before the branch tracked settings. */
     private boolean hasUntrackedCommit;
     /** The queued SQL that reverts a committed local transaction's settings, or null. */
     private String pendingRestore;
@@ -337,10 +339,14 @@ final class Postgres extends Dialect {
 
     @Override
     public void runEarlierTriggers(SqlText next) {
-        if (hasUntrackedCommit && namesSettings(next)) {
+        if (hasCommit && namesSettings(next)) {
             queueRestore();
-            pending.add("CALL concordat.run_earlier_triggers()");
+            pending.add("CALL concordat.end_earlier_transactions('" + changedSettings(next) + "')");
         }
+    }
+
+    private static String changedSettings(SqlText text) {
+        return (String.join(" ", text.localSettings()) + " " + String.join(" ", text.sessionSettings())).strip();
     }
 
     private static boolean namesSettings(SqlText text) {
@@ -353,10 +359,10 @@ final class Postgres extends Dialect {
         if (namesSettings(text)) {
             tracksSettings = true;
             if (hasUntrackedCommit) {
-                pending.add("CALL concordat.check_earlier_triggers()");
+                pending.add("CALL concordat.check_earlier_transactions('" + changedSettings(text) + "')");
             }
-            pending.add("CALL concordat.save_settings('" + join(text.localSettings()) + "', '"
-                    + join(text.sessionSettings()) + "')");
+            pending.add("CALL concordat.save_settings('" + String.join(" ", text.localSettings()) + "', '"
+                    + String.join(" ", text.sessionSettings()) + "')");
         }
         keepLocks(text); // If this queries the database, it also sends the opening statements.
 
@@ -560,6 +566,7 @@ final class Postgres extends Dialect {
 
     @Override
     public void endLocalSettings() {
+        hasCommit = true;
         hasUntrackedCommit |= !tracksSettings;
         if (tracksSettings) {
             pendingRestore = RESTORE_SETTINGS;
@@ -568,6 +575,7 @@ final class Postgres extends Dialect {
 
     @Override
     public void endSharedReads() {
+        hasCommit = true;
         hasUntrackedCommit |= !tracksSettings;
         if (tracksSettings) {
             pendingRestore = END_SHARED_READS;

@@ -13,6 +13,7 @@ import java.util.Set;
  * @param accesses how the statements reach rows in MariaDB or MySQL, in order
  */
 public record SqlText(
+        String sql,
         Set<Trait> traits,
         Set<Form> forms,
         Set<String> localSettings,
@@ -101,11 +102,11 @@ public record SqlText(
 
     /** Returns an instance with the given traits, for a JDBC method that uses the database but takes no SQL. */
     public static SqlText of(Trait... traits) {
-        return new SqlText(Set.of(traits), Set.of(), Set.of(), Set.of(), List.of(), List.of());
+        return new SqlText("", Set.of(traits), Set.of(), Set.of(), Set.of(), List.of(), List.of());
     }
 
     public static SqlText ofSessionSetting(String name) {
-        return new SqlText(Set.of(Trait.SESSION), Set.of(), Set.of(), Set.of(name), List.of(), List.of());
+        return new SqlText("", Set.of(Trait.SESSION), Set.of(), Set.of(), Set.of(name), List.of(), List.of());
     }
 
     public boolean has(Form form) {

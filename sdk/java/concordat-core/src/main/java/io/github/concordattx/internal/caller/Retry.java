@@ -49,7 +49,7 @@ final class Retry {
 
     <T, E extends Throwable> Result<T> run(Options options, Work<T, E> function, Report report, Trace trace) throws E {
         long start = Timers.now();
-        long deadline = start + options.deadline();
+        long deadline = start + options.deadline() + Terms.DEBUG_ALLOWANCE;
 
         // A framework can veto retries. For example, a rollback detaches JPA entities that were loaded before the
         // transaction, so a retry could not safely use them.
@@ -86,9 +86,9 @@ final class Retry {
 
             // Each run starts with fresh state, and with a timeout that does not extend past the deadline.
             boolean mayRetry = retries < maxRetries;
-            long timeout = Math.max(1, Math.min(options.timeout(), deadline - Timers.now()));
-            LockTimeouts.Choice lockTimeout =
-                    lockTimeouts.choose(options.name(), mayRetry, timeout, Timers.now() - start);
+            long timeout = Math.max(1, Math.min(options.timeout() + Terms.DEBUG_ALLOWANCE, deadline - Timers.now()));
+            LockTimeouts.Choice lockTimeout = lockTimeouts.choose(
+                    options.name(), mayRetry, Math.min(timeout, options.timeout()), Timers.now() - start);
             Terms terms = Terms.ofNewRun(id, timeout, lockTimeout.millis(), options.isSerializable());
             Tickets tickets = new Tickets(options.hold() ? Holding.ON : Holding.NOT_ASKED);
             Request request = new Request(RunState.Role.CALLER, terms, keys, options.isolation(), tickets, trace);

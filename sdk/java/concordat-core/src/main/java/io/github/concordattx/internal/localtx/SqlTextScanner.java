@@ -111,7 +111,7 @@ public final class SqlTextScanner {
         // the application releases it, so that the lock remains held. The library cannot do this if one string both
         // locks and unlocks. Mark such SQL as SESSION_LOCK, so that it is rejected.
         addIf(Trait.SESSION_LOCK, traits.contains(Trait.ADVISORY_LOCK) && traits.contains(Trait.ADVISORY_UNLOCK));
-        return new SqlText(traits, forms, localSettings, sessionSettings, savepoints, accesses);
+        return new SqlText(sql, traits, forms, localSettings, sessionSettings, savepoints, accesses);
     }
 
     /** Splits at semicolons, except those in the body of BEGIN [NOT] ATOMIC. */
@@ -339,12 +339,25 @@ public final class SqlTextScanner {
         return arguments;
     }
 
+    /** Reports the mode IMMEDIATE as a setting, so that the routines can first deal with earlier deferred triggers. */
+    private void examineSetConstraints(int start) {
+        for (int i = start; i < tokens.size() && !is(i, ";"); i++) {
+            if (is(i, "immediate")) {
+                addSetting(is(start, "all") ? "concordat.all_constraints" : "concordat.named_constraints", true);
+            }
+        }
+    }
+
     /** Examines what follows SET or RESET. */
     private void examineSet(int start) {
         boolean setsIsolation =
                 tokens.stream().anyMatch(token -> token.name().matches("((default_)?transaction_|tx_)isolation"))
                         || tokens.stream().map(Token::syntax).toList().containsAll(List.of("isolation", "level"));
         addIf(Form.SETS_ISOLATION, setsIsolation);
+
+        if (!mysql && is(start, "constraints")) {
+            examineSetConstraints(start + 1);
+        }
 
         if (is(start, "constraints", "statement", "transaction", "all")) {
             controlIf(is(start, "all"));

@@ -241,7 +241,7 @@ public final class Admission {
 
         /** Returns the run's identity and limits, with the timeout capped at the route's maximum. */
         Terms terms() {
-            return header.terms().limit(route.maxTimeout().toMillis());
+            return header.terms().limit(route.maxTimeout().toMillis() + Terms.DEBUG_ALLOWANCE);
         }
     }
 

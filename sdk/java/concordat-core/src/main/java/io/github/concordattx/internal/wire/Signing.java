@@ -123,12 +123,13 @@ public final class Signing {
 
         // No run lasts longer than MAX_TIMEOUT, so also reject a header that expires more than MAX_TIMEOUT from now.
         long expires = Long.parseLong(parameter(parts, "expires", NUMBER));
-        long validFrom = expires - Terms.MAX_TIMEOUT - CLOCK_SKEW;
+        long validFrom = expires - Terms.MAX_TIMEOUT - Terms.DEBUG_ALLOWANCE - CLOCK_SKEW;
         long validUntil = expires + CLOCK_SKEW;
         require(
                 validFrom <= now && now < validUntil,
                 "the Concordat-Transaction header has expired or is not valid yet. The clocks of the caller and the"
-                        + " service may differ by at most 30 s");
+                        + " service may differ by at most 30 s."
+                        + " If the caller has CONCORDAT_DEBUG_TIMEOUTS, the service needs it too");
 
         return new Terms(
                         name.group(1),
@@ -143,7 +144,7 @@ public final class Signing {
     private static long millis(Map<String, String> parts, String name) {
         long millis = Long.parseLong(parameter(parts, name, NUMBER));
         require(
-                millis >= 1 && millis <= Terms.MAX_TIMEOUT,
+                millis >= 1 && millis <= Terms.MAX_TIMEOUT + Terms.DEBUG_ALLOWANCE,
                 "the Concordat-Transaction header is malformed: its " + name + " must be 1 to 60000 ms");
         return millis;
     }

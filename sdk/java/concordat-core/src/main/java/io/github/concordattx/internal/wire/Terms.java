@@ -12,6 +12,12 @@ import java.time.Duration;
  */
 public record Terms(String id, String run, long timeout, long lockTimeout, long expires, boolean serializable) {
     public static final long MAX_TIMEOUT = 60_000;
+    /**
+     * Added to every run's timeout and to each limit on it, so that a developer can stop at a breakpoint. It is zero
+     * except in the environment of {@code concordat dev --debug}.
+     */
+    public static final long DEBUG_ALLOWANCE =
+            System.getenv().getOrDefault("CONCORDAT_DEBUG_TIMEOUTS", "").strip().equals("1") ? 840_000 : 0;
 
     public static Terms ofNewRun(String id, long timeout, long lockTimeout, boolean serializable) {
         return new Terms(

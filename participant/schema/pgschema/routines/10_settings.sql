@@ -106,6 +106,15 @@ BEGIN
 END
 $$;
 
+-- Remembers the old value of a setting that changes for the session. An earlier change in the same call or transaction wins.
+CREATE OR REPLACE PROCEDURE concordat.note_session_change(setting text, old_value text)
+SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
+BEGIN
+	PERFORM set_config(store, (jsonb_build_object(setting, old_value) || concordat.stored_settings(store))::text, true)
+	FROM unnest('{concordat.initial_settings, concordat.replaced_settings}'::text[]) AS store;
+END
+$$;
+
 -- Finds the changes that no statement's text has explained, and treats each as its declared scope demands. It fails for
 -- one without a declaration. Returns the saved settings, with those that it has added. What ran in the savepoint is:
 --
@@ -149,8 +158,10 @@ BEGIN
 			RAISE 'concordat: local transactions overlap, and a function in one of them has changed % for the session that they share. Run them one after the other, or combine them',
 				changed USING ERRCODE = 'YC005';
 		ELSE
-			CALL concordat.check_blocked_trigger();
-			PERFORM set_config('concordat.initial_settings', (jsonb_build_object(changed, old_value) || concordat.stored_settings('concordat.initial_settings'))::text, true);
+			IF NOT concordat.is_timeout(changed) THEN
+				CALL concordat.check_blocked_trigger();
+			END IF;
+			CALL concordat.note_session_change(changed, old_value);
 			CALL concordat.keep_settings(changed, caller_path);
 		END IF;
 	END LOOP;
@@ -174,13 +185,22 @@ RETURNS void SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 DECLARE
 	-- A function may have changed one of these names already. Its value must not be mistaken for the old one.
 	saved jsonb := concordat.classify_changes('alone', caller_path);
-	initial jsonb := concordat.stored_settings('concordat.initial_settings');
+	names CONSTANT text := local_names || ' ' || session_names;
 	setting text;
 	present text;
 BEGIN
-	CALL concordat.check_blocked_trigger();
+	IF NOT concordat.are_harmless(names) THEN
+		CALL concordat.check_blocked_trigger();
+	END IF;
+	IF strpos(names, '?') > 0 AND current_setting('concordat.boundary', true) <> '' THEN
+		RAISE 'concordat: a statement changes a setting with a computed name in the middle of a local transaction, and a deferred trigger may still have to run for an earlier one. Make the change the first statement of its transaction, or give set_config a literal name'
+			USING ERRCODE = 'YC005';
+	END IF;
+	IF names ~ 'concordat[.](all|named)_constraints' AND current_setting('concordat.boundary', true) <> '' THEN
+		CALL concordat.precede_set_constraints(string_to_array(names, ' '), caller_path);
+	END IF;
 
-	FOREACH setting IN ARRAY string_to_array(local_names, ' ') LOOP
+	FOREACH setting IN ARRAY array_remove(string_to_array(local_names, ' '), '?') LOOP
 		-- Restoring the old value would also undo a function's change for the session, which looks just like this one.
 		IF EXISTS (SELECT FROM concordat.setting s WHERE s.name = setting AND s.scope = 'session') THEN
 			RAISE 'concordat: a statement changes % for the transaction, but that setting is declared with the scope session, and can have only one scope. Use SET in the statement. Or use SET LOCAL in your functions too, and repeat ''concordat database setup'' with --setting %=transaction',
@@ -192,32 +212,38 @@ BEGIN
 		saved := jsonb_build_object(setting, present) || saved;
 	END LOOP;
 
-	FOREACH setting IN ARRAY string_to_array(session_names, ' ') LOOP
+	FOREACH setting IN ARRAY array_remove(string_to_array(session_names, ' '), '?') LOOP
 		present := CASE setting WHEN 'search_path' THEN caller_path ELSE current_setting(setting, true) END;
-		initial := jsonb_build_object(setting, coalesce(saved -> setting, to_jsonb(present))) || initial;
+		CALL concordat.note_session_change(setting, CASE WHEN saved ? setting THEN saved ->> setting ELSE present END);
 	END LOOP;
 
-	PERFORM set_config('concordat.saved_settings', saved::text, true), set_config('concordat.initial_settings', initial::text, true);
+	PERFORM set_config('concordat.saved_settings', saved::text, true);
 END
 $$;
 
 -- Returns the values to restore when the application's transaction ends, or NULL if there are none, and forgets them.
--- If the transaction commits, its deferred triggers run first.
+-- If the transaction commits, its deferred triggers may have to run first.
 CREATE OR REPLACE FUNCTION concordat.take_saved_settings(situation text, caller_path text)
 RETURNS jsonb SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 DECLARE
+	commits CONSTANT boolean := situation <> 'overlapping';
 	saved jsonb;
+	unused text;
 BEGIN
-	IF situation <> 'overlapping' THEN
-		CALL concordat.run_deferred_triggers(caller_path);
+	IF commits AND pg_current_xact_id_if_assigned() IS NOT NULL THEN
+		CALL concordat.commit_triggers(situation, caller_path, current_setting('concordat.runs_triggers_early', true) = 'on');
 	END IF;
 
 	saved := concordat.classify_changes(situation, caller_path);
+	IF commits THEN
+		unused := concat(set_config('concordat.replaced_settings', '', true),
+			set_config('concordat.trigger_tables', coalesce(nullif(current_setting('concordat.trigger_tables', true), ''), '{}'), true));
+	END IF;
 	IF saved = '{}' THEN
 		RETURN NULL;
 	END IF;
 
-	PERFORM set_config('concordat.saved_settings', '', true);
+	unused := set_config('concordat.saved_settings', '', true);
 	RETURN saved;
 END
 $$;
@@ -233,8 +259,10 @@ BEGIN
 	WHERE value IS DISTINCT FROM present
 	ORDER BY key <> 'session_authorization', key <> 'role';
 
-	IF FOUND THEN
-		CALL concordat.check_blocked_trigger();
+	IF FOUND AND current_setting('concordat.blocked_trigger', true) <> '' THEN
+		IF concordat.different_values(wanted, caller_path) IS NOT NULL THEN
+			CALL concordat.check_blocked_trigger();
+		END IF;
 	END IF;
 END
 $$;
@@ -268,7 +296,7 @@ END
 $$;
 
 -- Precedes a statement whose text changes settings. It remembers the present values of local_names for
--- restore_settings, and those of session_names for end_call. Names are separated by spaces.
+-- restore_settings, and those of session_names for end_call. Names are separated by spaces, and ? is an unknown one.
 CREATE OR REPLACE PROCEDURE concordat.save_settings(local_names text, session_names text)
 LANGUAGE sql AS $$
 	SELECT concordat.store_settings(local_names, session_names, pg_catalog.current_setting('search_path'))
@@ -282,8 +310,8 @@ RETURNS jsonb STRICT SET jit = off LANGUAGE sql AS $$
 	FROM concordat.setting_changes(wanted, pg_catalog.current_setting('search_path')), LATERAL pg_catalog.set_config(setting, new_value, true)
 $$;
 
--- Follows a transaction of the application that commits. As a real COMMIT would, it runs that transaction's deferred
--- triggers, and ends its settings. Returns whether it has changed any.
+-- Follows a transaction of the application that commits. It ends that transaction's settings, after running the deferred
+-- triggers that need them. Returns whether it has changed any.
 CREATE OR REPLACE FUNCTION concordat.restore_settings()
 RETURNS boolean LANGUAGE sql AS $$
 	SELECT concordat.swap_settings(concordat.take_saved_settings('alone', pg_catalog.current_setting('search_path'))) IS NOT NULL
@@ -315,6 +343,7 @@ $$;
 CREATE OR REPLACE PROCEDURE concordat.end_call()
 LANGUAGE sql AS $$
 	SELECT concordat.restore_settings();
+	CALL concordat.run_triggers_before(concordat.stored_settings('concordat.initial_settings'));
 	SELECT pg_catalog.set_config(setting, new_value, false)
 	FROM concordat.setting_changes(concordat.changed_session_settings(), pg_catalog.current_setting('search_path'));
 	SELECT concordat.swap_settings(concordat.stored_settings('concordat.initial_settings'));
