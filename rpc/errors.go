@@ -88,7 +88,7 @@ func (e *Error) Unwrap() error { return e.cause }
 func (e *Error) Definite() bool { return e.Reason.Definite() }
 
 // Retryable reports whether a retry with the same id may succeed soon.
-func (e *Error) Retryable() bool { return e.Reason.Retryable() }
+func (e *Error) Retryable() bool { return e.Reason.Retryable() && e.Details[DetailFinal] == "" }
 
 // GRPCStatus returns the status that gRPC sends for e.
 func (e *Error) GRPCStatus() *status.Status {

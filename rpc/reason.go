@@ -99,6 +99,9 @@ const (
 	DetailSilent     = "silent"      // they did not answer, and may hold one
 )
 
+// DetailFinal is the key of Error.Details that marks an error as not worth a retry, whatever its reason. See RetryKey.
+const DetailFinal = "final"
+
 type reasonInfo struct {
 	code     codes.Code
 	definite bool // the call had no effect

@@ -29,6 +29,16 @@ func BeforeDeadline(ctx context.Context) (context.Context, context.CancelFunc) {
 // retries at another one by itself.
 const ClusterKey = "concordat-cluster"
 
+// RetryKey is the metadata key with which a client leaves the retries of an audited call after NOT_READY to the node, so
+// that the audit log gets one record. The node's last error then has DetailFinal.
+const RetryKey = "concordat-retry"
+
+// The values of RetryKey.
+const (
+	RetryUntilDeadline = "deadline"
+	RetryNever         = "never"
+)
+
 // ClusterValue returns the value of ClusterKey that names one timeline of a cluster.
 func ClusterValue(clusterID, timeline string) string { return clusterID + "/" + timeline }
 

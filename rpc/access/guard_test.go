@@ -279,3 +279,36 @@ func TestNoActionWithoutARecord(t *testing.T) {
 		t.Errorf("records %v", r)
 	}
 }
+
+func TestWaitingActionHasOneRecord(t *testing.T) {
+	for _, test := range []struct {
+		wish             []string
+		notReady         int
+		want             rpc.ErrorReason
+		isFinal, retries bool
+	}{
+		{[]string{rpc.RetryKey, rpc.RetryUntilDeadline}, 5, allowed, false, true},
+		{[]string{rpc.RetryKey, rpc.RetryUntilDeadline}, 1e9, rpc.ReasonNotReady, true, true},
+		{[]string{rpc.RetryKey, rpc.RetryNever, rpc.RetryKey, rpc.RetryUntilDeadline}, 5, rpc.ReasonNotReady, true, false},
+		{nil, 5, rpc.ReasonNotReady, false, false},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			f := newFixture(t, "node/n1")
+			ctx, cancel := context.WithTimeout(f.from("operator/ann", test.wish...), 30*time.Second)
+			defer cancel()
+			tries := 0
+			info := &grpc.UnaryServerInfo{FullMethod: pb.Coordinator_Retry_FullMethodName}
+			_, err := f.guard.Unary(ctx, &pb.RetryRequest{}, info, func(context.Context, any) (any, error) {
+				if tries++; tries <= test.notReady {
+					return nil, rpc.Errorf(rpc.ReasonNotReady, "wait")
+				}
+				return nil, nil
+			})
+
+			isFinal := err != nil && !rpc.FromError(err).Retryable()
+			if rpc.ReasonOf(err) != test.want || isFinal != test.isFinal || tries > 1 != test.retries || ctx.Err() != nil || len(f.records) != 2 {
+				t.Errorf("%v: %v after %d tries, with the entries %v", test, err, tries, f.records)
+			}
+		})
+	}
+}

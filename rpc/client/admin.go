@@ -257,7 +257,7 @@ func (c *Client) Dev(ctx context.Context) (dev pb.DevClient, err error) {
 
 // CreatePoint creates a restore point. If a node fails, it starts again at another.
 func (c *Client) CreatePoint(ctx context.Context, req *pb.CreatePointRequest) (*pb.RestorePoint, error) {
-	return pb.NewBackupsClient(via(c.onAnyNode)).CreatePoint(ctx, req)
+	return pb.NewBackupsClient(via(c.onAnyNode)).CreatePoint(leaveRetriesToNode(ctx), req)
 }
 
 // TransferLeadership transfers leadership to the named node, or to the most up-to-date one if node is empty.
@@ -275,7 +275,7 @@ func (c *Client) TransferLeadership(ctx context.Context, node string) (*pb.Trans
 	if err != nil {
 		return nil, err
 	}
-	return pb.NewClusterClient(via(c.onAnyNode)).TransferLeadership(ctx, req)
+	return pb.NewClusterClient(via(c.onAnyNode)).TransferLeadership(leaveRetriesToNode(ctx), req)
 }
 
 // ListParticipants returns the registered participants.

@@ -5,6 +5,7 @@ import (
 	"slices"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
 
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -35,6 +36,16 @@ var readOnly = []string{
 	pb.Coordinator_Get_FullMethodName, pb.Coordinator_List_FullMethodName, pb.Coordinator_ListReports_FullMethodName, pb.Coordinator_Retry_FullMethodName,
 }
 
+// WithoutWaiting returns a context in which an audited call fails at once if the cluster is not ready for it.
+func WithoutWaiting(ctx context.Context) context.Context {
+	return metadata.AppendToOutgoingContext(ctx, rpc.RetryKey, rpc.RetryNever)
+}
+
+// leaveRetriesToNode makes a call that may be audited add only one record. The node reads the first value, so WithoutWaiting wins.
+func leaveRetriesToNode(ctx context.Context) context.Context {
+	return metadata.AppendToOutgoingContext(ctx, rpc.RetryKey, rpc.RetryUntilDeadline)
+}
+
 // invoke calls a method at any node, with retries. Unless the method is readOnly, it first identifies the cluster. If
 // a retry is then refused after a try with an unknown result, the error says that the change may have been made.
 func (c *Client) invoke(ctx context.Context, method string, req, reply any, opts ...grpc.CallOption) error {
@@ -44,6 +55,9 @@ func (c *Client) invoke(ctx context.Context, method string, req, reply any, opts
 		if err := c.identify(ctx); err != nil {
 			return err
 		}
+	}
+	if mutates || method == pb.Coordinator_Retry_FullMethodName {
+		ctx = leaveRetriesToNode(ctx)
 	}
 
 	p := untilSilent

@@ -105,7 +105,7 @@ func (s *Server) successor(ctx context.Context, name string) (string, error) {
 	for i, m := range candidates {
 		switch st := statuses[i]; {
 		case failures[i] != nil:
-			err = rpc.Errorf(rpc.ReasonNotReady, "node %s does not answer, so it cannot lead: %w", m.ID, failures[i])
+			err = rpc.Errorf(rpc.ReasonNotReady, "node %s does not answer, so it cannot lead: check that it is running, and that the leader can reach it", m.ID)
 		case st.GetDiskLow():
 			err = rpc.Errorf(rpc.ReasonDiskReserve, "the disk of node %s is nearly full, so it should not lead: free disk space there", m.ID)
 		case st.GetLastIndex()+transferLag < own.LastIndex:

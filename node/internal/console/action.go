@@ -38,7 +38,7 @@ func act(ctx context.Context, c *client.Client, r *http.Request) (any, error) {
 		resp, err := c.Retry(ctx, &pb.RetryRequest{Id: a.ID, Participant: a.Participant})
 		return fmt.Sprintf("Transactions retried: %d.", resp.GetTransactions()), err
 	case "transfer":
-		resp, err := c.TransferLeadership(ctx, a.Node)
+		resp, err := c.TransferLeadership(client.WithoutWaiting(ctx), a.Node) // a node that returns later must not become the leader by surprise
 		return resp.GetLeader() + " is the leader.", err
 	case "backup":
 		return c.Backup(ctx)
