@@ -7,6 +7,7 @@ import (
 	"strconv"
 	"strings"
 	"time"
+	"unicode"
 
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/encoding/protowire"
@@ -37,13 +38,19 @@ const (
 	maxInnerList = 20
 )
 
-// Escape returns text as one line of at most limit bytes that is safe for logs and terminals. It writes characters
-// that are not graphic as Go escapes, such as \n and \x1b.
+// IsControl reports whether r can break a line, drive a terminal, or reorder the text around it. That is not true of the
+// invisible characters that some scripts need, such as joiners and no-break spaces.
+func IsControl(r rune) bool {
+	return unicode.IsControl(r) || r > unicode.MaxLatin1 && unicode.In(r, unicode.Bidi_Control, unicode.Zl, unicode.Zp)
+}
+
+// Escape returns text as one line of at most limit bytes that is safe for logs and terminals. It writes the characters
+// that are not graphic as Go escapes, such as \n and \x1b, except for the two joiners that are part of many words.
 func Escape(text string, limit int) string {
 	var b strings.Builder
 	for _, r := range text {
 		part := string(r)
-		if !strconv.IsGraphic(r) {
+		if !strconv.IsGraphic(r) && !unicode.Is(unicode.Join_Control, r) {
 			part = strings.Trim(strconv.QuoteRuneToGraphic(r), "'")
 		}
 		if b.Len()+len(part) > limit {

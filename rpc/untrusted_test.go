@@ -13,7 +13,7 @@ import (
 func TestEscape(t *testing.T) {
 	for text, want := range map[string]string{
 		`ä "b" \c`: `ä "b" \c`, "a\nb\x1b": `a\nb\x1b`, "\u202ea": `\u202ea`, "a\xffb": "a\ufffdb",
-		"123456789ä": "123456789", "1234567\x00": "1234567",
+		"é\u00a0ه\u200c": "é\u00a0ه\u200c", "\u2028": `\u2028`, "123456789ä": "123456789", "1234567\x00": "1234567",
 	} {
 		if got := Escape(text, 10); got != want || Escape(got, 10) != got {
 			t.Errorf("Escape(%q) = %q, want %q", text, got, want)

@@ -25,6 +25,7 @@ import (
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/dev"
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/doctor"
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/dump"
+	"github.com/concordat-tx/concordat/internal/ending"
 	"github.com/concordat-tx/concordat/internal/explain"
 	"github.com/concordat-tx/concordat/participant/schema"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -117,7 +118,7 @@ var shapes = sync.OnceValue(func() []shape {
 		{"Attempt", "One execution of a transaction. Attempts are ordered by these fields, in this order.", &pb.Attempt{}},
 		{"Transactions", "A page of a list.", []field{
 			{"transactions", "list of Transaction", ""},
-			{"interactive", "list of Interactive", "With --interactive or --failed; transactions is then empty." + optional},
+			{"interactive", "list of Interactive", "With --interactive, --failed, --name or --slower-than; transactions is then empty." + optional},
 			{"more", "boolean", "Whether there is another page."},
 			{"next", "string", "--after of the next page; empty if there is none."},
 			{"index", decimal, "The log index that the node had applied."},
@@ -125,6 +126,8 @@ var shapes = sync.OnceValue(func() []shape {
 		{"Interactive", "A recent interactive transaction.", &explain.Interactive{}},
 		{"Names", "The last minute's transactions, by name and caller.", []field{{"names", "list of Name", "Failing ones first, and then the most frequent."}}},
 		{"Name", "The transactions of one name and caller.", &explain.NameStatistics{}},
+		{"Ending", "How a transaction ended. The statistics, the alerts and the leader's log use the same values.", &ending.Ending{}},
+		{"Time", "A part of the duration of a slow transaction.", &explain.TimeSpent{}},
 		{"Call", "A request of a caller to a service.", &explain.Call{}},
 		{"Event", "A transaction entered a state, or was in it when the watch began.", []field{
 			{"kind", "string", "CHANGED or EXISTING."},
@@ -261,7 +264,7 @@ func (d *describer) add(t reflect.Type, about string) {
 		if options == "string" || isMessage && kind == "number" && f.Type.Size() == 8 && f.Type.Kind() != reflect.Float64 {
 			kind = decimal
 		}
-		if pointer := f.Type.Kind() == reflect.Pointer; isMessage && pointer || !isMessage && options == "omitempty" {
+		if pointer := f.Type.Kind() == reflect.Pointer; isMessage && pointer || !isMessage && (options == "omitempty" || options == "omitzero") {
 			about += optional
 		} else if pointer {
 			kind += " or null"

@@ -21,7 +21,8 @@ participants it is waiting for, and why calls to them failed. The output ends wi
 commands that an operator can run.
 
 For a recent interactive transaction, it also says why it rolled back or was retried,
-and how to avoid it. 'concordat tx list --failed' shows the ids.
+and how to avoid it. If it took a second or more, it shows where the time went.
+'concordat tx list --failed' and 'concordat tx list --slower-than 1s' show the ids.
 
 Exit status: 1 if the id is unknown or may have committed in a lost history.`,
 		Example: `  concordat tx explain booking-42
@@ -47,13 +48,29 @@ func explanationText(e *explain.Explanation) *text {
 			t.line("\n%s", title)
 		}
 	}
+	field := func(name, value string) {
+		if value != "" {
+			t.row("  "+name, value)
+		}
+	}
+	if e.Name+e.Caller+string(e.Ending.Result) != "" {
+		t.line("")
+	}
+	field("name", e.Name)
+	field("caller", e.Caller)
+	field("result", string(e.Ending.Result))
+	field("cause", e.Ending.String())
 	if i := e.Interactive; i != nil {
-		t.line("\nReported by the caller")
-		t.row("  name", i.Name)
-		t.row("  participants", strings.Join(i.Participants, ", "))
-		t.row("  caller", i.Caller)
-		t.row("  duration", explain.SecondsText(i.Seconds))
-		t.row("  retries", i.Retries)
+		field("participants", strings.Join(i.Participants, ", "))
+		if isReported := i.Caller != ""; isReported {
+			field("duration", explain.SecondsText(i.Seconds))
+			field("retries", fmt.Sprint(i.Retries))
+		}
+
+		heading("Where the time went", len(i.Time))
+		for _, part := range i.Time {
+			t.row("  "+part.Text, explain.SecondsText(part.Seconds))
+		}
 
 		heading("Calls in the last run", len(i.Calls))
 		if i.OmittedCalls > 0 {

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"maps"
@@ -33,8 +34,12 @@ func newTxListCommand(a *app) *cobra.Command {
 To learn why a transaction rolled back, use --failed. It lists the recent interactive
 transactions that rolled back or were retried, for example after a deadlock. A run whose
 caller died appears as ABANDONED once its timeout has passed, if it had a prepared branch.
-The leader keeps this list in memory, so a failover clears it. In JSON they appear only
-with --failed or --interactive; jsonl then prints one Interactive per line.
+The leader keeps this list in memory, so a failover clears it; the nodes' logs have older
+failures. In JSON they appear only with --failed, --interactive, --name or --slower-than;
+jsonl then prints one Interactive per line.
+
+To find slow transactions, use --slower-than. The leader keeps the latest 250 commits of
+each caller that took a second or more, and only a sample of faster ones.
 
 Any node can list its log, even without a leader, so that list may be out of date. A
 transaction must match all filters, and any one of the given states. The state
@@ -50,6 +55,7 @@ leader, this column omits pending votes, and may include participants that have 
 acknowledged. A ! after the state marks a transaction that needs an operator: see
 'concordat tx explain ID'.`,
 		Example: `  concordat tx list --failed
+  concordat tx list --slower-than 2s
   concordat tx list --state preparing,committing
   concordat tx list --unfinished --older-than 30s --order oldest
   concordat tx list --participant seats --limit 20 --after booking-41
@@ -70,8 +76,9 @@ acknowledged. A ! after the state marks a transaction that needs an operator: se
 	interactive := flags.Bool("interactive", false, "only recent interactive transactions, newest first, with name, caller, duration and retries")
 	failed := flags.Bool("failed", false, "like --interactive, but only those that rolled back or were retried")
 	name := flags.String("name", "", "like --interactive, but only those with this name")
+	slowerThan := flags.Duration("slower-than", 0, "like --interactive, but only those that took at least this long, and slow submitted transactions")
 	return a.query(cmd, func(ctx context.Context, c *client.Client, _ []string) (_ *output, err error) {
-		onlyInteractive := *interactive || *failed || *name != ""
+		onlyInteractive := *interactive || *failed || *name != "" || flags.Changed("slower-than")
 		onlyLog := slices.ContainsFunc([]string{"state", "unfinished", "needs-operator", "older-than", "order", "after", "all"}, flags.Changed)
 		named := slices.DeleteFunc(slices.Clone(*states), func(name string) bool { return strings.EqualFold(name, "heuristic") })
 		req.Heuristic = len(named) < len(*states)
@@ -82,7 +89,7 @@ acknowledged. A ! after the state marks a transaction that needs an operator: se
 		case err != nil:
 			return nil, err
 		case onlyInteractive && onlyLog:
-			return nil, usageErrorf("--interactive, --failed and --name can be combined only with --participant and --limit")
+			return nil, usageErrorf("--interactive, --failed, --name and --slower-than can be combined only with --participant and --limit")
 		case !known:
 			return nil, usageErrorf("--order must be id, oldest or newest, got %q", *order)
 		case *olderThan < 0:
@@ -96,7 +103,7 @@ acknowledged. A ! after the state marks a transaction that needs an operator: se
 		}
 
 		if onlyInteractive {
-			return listInteractive(ctx, c, &pb.ListReportsRequest{Failed: *failed, Name: *name, Participant: req.GetParticipant(), Limit: req.GetLimit()})
+			return listInteractive(ctx, c, &pb.ListReportsRequest{Failed: *failed, Name: *name, Participant: req.GetParticipant(), Limit: req.GetLimit()}, *slowerThan)
 		}
 		if req.GetNeedsOperator() {
 			defer a.warnOfSplits(cmd.Context(), c, req.GetParticipant())
@@ -132,7 +139,14 @@ func (a *app) warnOfSplits(ctx context.Context, c *client.Client, participant st
 	}
 }
 
-func listInteractive(ctx context.Context, c *client.Client, req *pb.ListReportsRequest) (*output, error) {
+func listInteractive(ctx context.Context, c *client.Client, req *pb.ListReportsRequest, slowerThan time.Duration) (*output, error) {
+	switch {
+	case slowerThan < 0:
+		return nil, usageErrorf("--slower-than must not be negative, got %s", slowerThan)
+	case slowerThan > 0:
+		req.MinDuration = durationpb.New(slowerThan)
+	}
+
 	list, more, err := explain.ListInteractive(ctx, c, req)
 	items := mapped(list, jsonValue)
 	out := &output{
@@ -173,7 +187,7 @@ func appendInteractive(t *text, list []explain.Interactive) {
 	for _, i := range list {
 		isReported := i.Caller != "" // only the caller knows its duration and retries
 		t.row(i.ID, i.State, explain.DurationText(time.Since(i.Ended)), i.Name, i.Caller, when(isReported, explain.SecondsText(i.Seconds)),
-			when(isReported, fmt.Sprint(i.Retries)), i.Failure+explain.IfSet(" at %s", i.Participant), lastCallText(i.Calls))
+			when(isReported, fmt.Sprint(i.Retries)), cmp.Or(i.Caveat(), i.Ending.String()), lastCallText(i.Calls))
 	}
 }
 
@@ -223,7 +237,7 @@ func pageOutput(page *pb.ListResponse) *output {
 		heuristic := when(txn.GetHeuristic() != pb.Heuristic_HEURISTIC_NONE, " "+txn.GetHeuristic().String())
 		state := explain.StateName(txn.GetState()) + heuristic + when(txn.GetNeedsOperator(), "!")
 		age := when(txn.GetBegunAt() != nil, explain.DurationText(time.Since(txn.GetBegunAt().AsTime())))
-		t.row(txn.GetId(), state, age, strings.Join(names, ","), strings.Join(explain.WaitsFor(txn), ","), explain.IfSet("%d", tries), explain.ReasonText(txn.GetReason()))
+		t.row(txn.GetId(), state, age, strings.Join(names, ","), strings.Join(explain.WaitsFor(txn), ","), explain.IfSet("%d", tries), explain.ProblemText(txn))
 	}
 	items := mapped(page.GetTransactions(), jsonValue)
 	value := object{"transactions": items, "more": page.GetMore(), "next": page.GetNext(), "index": count(page.GetIndex())}

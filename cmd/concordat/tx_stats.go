@@ -39,11 +39,11 @@ Read-only transactions and one-phase commits are counted with their caller's nex
 
 		t := table("NAME", "CALLER", "PER SECOND", "COMMITS", "FAULTS", "P50", "P99", "LAST", "MOST FREQUENT CAUSE")
 		for _, n := range names {
-			share := func(share float64) string { return when(n.PerSecond > 0, fmt.Sprintf("%.3g%%", 100*share)) }
+			share := func(share float64) string { return when(n.PerSecond > 0, explain.ShareText(share)) }
 			faults := share(n.FaultShare) + when(n.Failing && !n.Recovering, "!") + when(n.Recovering, " (recovering)")
 			last := fmt.Sprintf("%s %s ago", n.LastResult, explain.DurationText(max(time.Since(n.LastEnded), 0).Round(time.Second)))
 			t.row(n.Name, n.Caller, fmt.Sprintf("%.2f", n.PerSecond), share(n.CommitShare), faults,
-				latency(n.P50Seconds), latency(n.P99Seconds), last, n.Cause+explain.IfSet(" at %s", n.Dependency))
+				latency(n.P50Seconds), latency(n.P99Seconds), last, n.CauseText())
 		}
 		items := mapped(names, jsonValue)
 		return &output{value: object{"names": items}, lines: items, text: t}, err

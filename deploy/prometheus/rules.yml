@@ -293,7 +293,7 @@ groups:
           or max by (cluster, caller, name) (ALERTS{alertname="concordat_failing_transactions", alertstate="firing"}) and on (cluster) concordat:alerts_incomplete
         labels: {severity: warning}
         annotations:
-          summary: The transaction {{ printf "%q" $labels.name }} of {{ $labels.caller }} keeps failing in cluster {{ $labels.cluster }}.
+          summary: The transaction "{{ $labels.name }}" of {{ $labels.caller }} keeps failing in cluster {{ $labels.cluster }}.
           description: More than a tenth of its transactions have ended in faults for longer than --alert-after. Rollbacks that the application chose do not count.
           action: Run 'concordat tx stats' for the most frequent cause, and its database or service.
           runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#failing_transactions

@@ -1,6 +1,7 @@
 package explain
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 	"strings"
@@ -8,6 +9,7 @@ import (
 
 	"google.golang.org/protobuf/types/known/timestamppb"
 
+	"github.com/concordat-tx/concordat/internal/ending"
 	"github.com/concordat-tx/concordat/internal/shell"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -21,6 +23,10 @@ type Explanation struct {
 	Timeline []Moment        `json:"timeline"`
 	Waiting  []PendingBranch `json:"waiting"` // The branches that have yet to vote or to acknowledge.
 	Advice   []Advice        `json:"advice"`  // Suggested actions.
+
+	Name   string        `json:"name,omitempty"`   // Its name in the application, if it has one.
+	Caller string        `json:"caller,omitempty"` // The identity that ran it.
+	Ending ending.Ending `json:"ending,omitzero"`  // Absent until it has an outcome.
 
 	Interactive *Interactive `json:"interactive,omitempty"` // What the caller of a recent interactive transaction has reported.
 
@@ -89,15 +95,25 @@ func explainUnknown(id string, orphans []Orphan) *Explanation {
 	if len(freed) > 0 {
 		slices.Sort(freed)
 		e.Summary = "the caller did not request the commit in time, so the branches at " + strings.Join(slices.Compact(freed), ", ") + " were rolled back. Their locks have been released."
+		e.adviseSearchOfLog()
 		return e
 	}
 	e.Summary = "the id is unknown. Either the transaction has not begun (a delayed submit may still begin it), " +
 		"the application rolled it back, or it finished so long ago that its record has expired. " +
 		"If the caller allows one-phase commit, it may also have committed without a record. In that case, check your data: a successful abort proves nothing."
+	e.adviseSearchOfLog()
 	e.offer("abort", shell.Command("concordat tx abort", id), "To make sure that it never begins, abort it:")
 	e.advise(shell.Command("concordat tx watch", id, "--timeout 1m"), "To wait until it is submitted:")
 	e.advise("", "If you submitted it and know the original --since, submit it again with the same id, content and --since. It will run at most once.")
 	return e
+}
+
+// adviseSearchOfLog is for a transaction whose details the leader no longer has.
+func (e *Explanation) adviseSearchOfLog() {
+	e.advise("grep -wFe "+shell.Quote(e.ID)+" LOGFILE",
+		"If it failed, rolled back or was slow, the node that led at the time logged a line with its id, cause and calls. "+
+			"Search the log of every node, such as the output of 'journalctl -u concordat-server@NODE' or 'kubectl logs'. "+
+			"A missing line proves nothing: fast commits have none, and a busy leader or a --log-level above info leaves some out.")
 }
 
 // explainLost explains an id for which the leader returned MAY_HAVE_COMMITTED.
@@ -146,9 +162,12 @@ func (e *Explanation) describeRuns(censuses []Census) {
 func explain(t *pb.TransactionResponse, f facts, now time.Time) *Explanation {
 	e := newExplanation(t.GetId(), t.GetState().String())
 	e.Transaction = t
+	e.Name, e.Caller = f.details.GetName(), f.details.GetCaller()
+	e.Ending = ending.Of(t.GetOutcome(), t.GetReason(), nil)
 	switch {
 	case t.GetOutcomeOnly():
-		e.Summary = StateName(t.GetState()) + ". It finished so long ago that only its outcome is retained: " + OutcomeName(t.GetOutcome()) + "."
+		e.Summary = StateName(t.GetState()) + IfSet(", but %s", Caveat(t)) + ". It finished so long ago that only its outcome is retained: " + OutcomeName(t.GetOutcome()) + "."
+		e.adviseSearchOfLog()
 	case t.GetState() == pb.State_STATE_COMMITTED && t.GetAttempt() == nil:
 		e.Summary = "COMMITTED by an operator, after the cluster lost its record of the transaction."
 		e.addEvent("decision", t.GetDecidedAt(), "an operator decided: COMMIT")
@@ -213,7 +232,8 @@ func (e *Explanation) describePast(t *pb.TransactionResponse, details *pb.Detail
 	if t.GetPriority() != nil && rpc.AttemptFrom(t.GetPriority()) != rpc.AttemptFrom(t.GetAttempt()) {
 		retried = "; a retry that keeps the priority of the first attempt"
 	}
-	e.addEvent("begin", t.GetBegunAt(), "%sbegan with branches at %s%s", IfSet("run %s ", t.GetRun()), strings.Join(names, ", "), retried)
+	began := cmp.Or(IfSet("the caller asked to commit run %s,", t.GetRun()), "began")
+	e.addEvent("begin", t.GetBegunAt(), "%s with branches at %s%s", began, strings.Join(names, ", "), retried)
 	for _, b := range t.GetBranches() {
 		switch name := b.GetParticipant(); {
 		case b.GetApplication():
@@ -344,13 +364,43 @@ func (e *Explanation) unfinishedSummary(t *pb.TransactionResponse, now time.Time
 	return state + ". There is no decision yet: " + who + " yet to vote. The transaction will abort if a vote is still missing when it times out."
 }
 
+// doubtful returns the participants with a branch that was given up, lost or settled by hand.
+func doubtful(t *pb.TransactionResponse) (names []string) {
+	for _, b := range t.GetBranches() {
+		if s := b.GetSettled(); s != pb.Settled_SETTLED_DONE && s != pb.Settled_SETTLED_UNSPECIFIED && !slices.Contains(names, b.GetParticipant()) {
+			names = append(names, b.GetParticipant())
+		}
+	}
+	return names
+}
+
+const caveatFormat = "%s may not have applied the decision"
+
+// Caveat says who may not have applied the decision of t, or returns "". An operator's acknowledgement changes no data,
+// so the caveat outlasts it.
+func Caveat(t *pb.TransactionResponse) string {
+	who, heuristic := strings.Join(doubtful(t), ", "), ""
+	if t.GetHeuristic() != pb.Heuristic_HEURISTIC_NONE {
+		who, heuristic = cmp.Or(who, "some participants"), " ("+t.GetHeuristic().String()+")"
+	}
+	return IfSet(caveatFormat, who) + heuristic
+}
+
+// ProblemText is what a list says about t: why it was aborted, and its Caveat.
+func ProblemText(t *pb.TransactionResponse) string {
+	if t.GetReason() == nil {
+		return Caveat(t)
+	}
+	return IfSet("%s; ", Caveat(t)) + ReasonText(t.GetReason())
+}
+
 func finishedSummary(t *pb.TransactionResponse) string {
 	state := StateName(t.GetState())
 	switch {
 	case t.GetNeedsOperator():
-		return state + ", but some participants may not have applied the decision. The transaction is retained until an operator has checked the data."
-	case t.GetHeuristic() != pb.Heuristic_HEURISTIC_NONE:
-		return state + ", but some participants may not have applied the decision (" + t.GetHeuristic().String() + "); an operator has acknowledged this."
+		return state + ", but " + Caveat(t) + ". The transaction is retained until an operator has checked the data."
+	case Caveat(t) != "":
+		return state + ", but " + Caveat(t) + "; an operator has acknowledged this."
 	case t.GetState() == pb.State_STATE_COMMITTED:
 		return "COMMITTED everywhere."
 	}
@@ -424,13 +474,16 @@ const nothingToDo = "No action is needed. During the retention period, submittin
 func (e *Explanation) adviseFinished(t *pb.TransactionResponse) {
 	switch {
 	case t.GetNeedsOperator():
-		for _, b := range t.GetBranches() {
-			if s := b.GetSettled(); s != pb.Settled_SETTLED_DONE && s != pb.Settled_SETTLED_UNSPECIFIED {
-				e.advise("", "Check the data of %s, and repair it manually so that it matches the decision %s.",
-					b.GetParticipant(), OutcomeName(t.GetOutcome()))
-			}
+		for _, name := range doubtful(t) {
+			e.advise("", "Check the data of %s, and repair it manually so that it matches the decision %s.", name, OutcomeName(t.GetOutcome()))
 		}
 		e.offer("acknowledge", shell.Command("concordat tx resolve", e.ID, "--acknowledge --reason TEXT"), "Once the data is correct, acknowledge the transaction so that its record can expire:")
+	case Caveat(t) != "":
+		for _, name := range doubtful(t) {
+			e.advise(shell.Command("concordat participants prepared", name),
+				"The acknowledgement changed no data. If nobody has done so, check that the data of %s matches the decision %s. To see whether its branch is still prepared:",
+				name, OutcomeName(t.GetOutcome()))
+		}
 	case t.GetState() == pb.State_STATE_COMMITTED:
 		e.advise("", nothingToDo)
 	default:

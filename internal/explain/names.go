@@ -4,6 +4,7 @@ import (
 	"context"
 	"time"
 
+	"github.com/concordat-tx/concordat/internal/ending"
 	"github.com/concordat-tx/concordat/rpc/client"
 )
 
@@ -27,6 +28,9 @@ type NameStatistics struct {
 	LastEnded   time.Time `json:"last_ended"`            // When its last transaction ended, even if that was before the last minute.
 	LastResult  string    `json:"last_result"`           // How: commit, rollback or fault.
 }
+
+// CauseText returns the most frequent cause and its place, or "" if there was no fault.
+func (n NameStatistics) CauseText() string { return ending.Describe(n.Cause, n.Dependency) }
 
 // ListNames returns the statistics of all names, failing ones first, and then the most frequent.
 func ListNames(ctx context.Context, c *client.Client) ([]NameStatistics, error) {

@@ -61,7 +61,9 @@ func Transaction(ctx context.Context, c *client.Client, id string, census bool) 
 
 	if reports, _ := c.ListReports(ctx, &pb.ListReportsRequest{Id: id, Limit: 1}); len(reports.GetTransactions()) > 0 {
 		e.describeReport(reports.GetTransactions()[0])
+		e.describeSlowRun(reports.GetTransactions()[0])
 	}
+	e.describeSlowDelivery()
 	e.describeUnlisted(details.GetUnlistedAt())
 	e.describeSplits(details.GetSplits())
 	return e, nil

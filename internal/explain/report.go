@@ -1,6 +1,7 @@
 package explain
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"net/http"
@@ -8,6 +9,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/concordat-tx/concordat/internal/ending"
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
@@ -23,14 +25,19 @@ type Interactive struct {
 	Name        string    `json:"name"`   // Its name in the application.
 	Caller      string    `json:"caller"` // The identity that ran it. For an ABANDONED run it is unknown, like the name, the duration and the retries.
 	Ended       time.Time `json:"ended"`
-	Seconds     float64   `json:"seconds"` // The duration of all its runs.
+	Seconds     float64   `json:"seconds"` // From its start until its decision or rollback, including retries.
 	Retries     uint32    `json:"retries"`
-	Failure     string    `json:"failure,omitempty"`     // Why the latest failed run failed, such as DEADLOCK, or why the cluster aborted it.
+	Failure     string    `json:"failure,omitempty"`     // What the caller reported of the latest failed run, or why the cluster aborted it. Prefer ending, which also considers the calls.
 	Participant string    `json:"participant,omitempty"` // Where that happened.
+
+	Ending ending.Ending `json:"ending,omitzero"` // Absent if the state is UNKNOWN.
+	Time   []TimeSpent   `json:"time,omitempty"`  // Where its time went, if it took at least 1 s.
 
 	Participants []string `json:"participants,omitempty"` // Its databases and other participants. After a rollback: those where it had prepared work, or failed.
 
-	Calls        []Call `json:"calls,omitempty"`         // After a rollback: the last 16 calls of its last run, oldest first.
+	Doubtful []string `json:"doubtful,omitempty"` // Those that may not have applied the decision, because a branch was given up, lost or settled by hand.
+
+	Calls        []Call `json:"calls,omitempty"`         // After a rollback or a slow run: the last 16 calls of its last run, oldest first.
 	OmittedCalls uint32 `json:"omitted_calls,omitempty"` // The number of calls before those.
 }
 
@@ -61,13 +68,26 @@ func (c Call) Result() string {
 	return fmt.Sprint("answered ", c.Status)
 }
 
-// blamedCall returns the call that best explains a rollback. A missing receipt fails the run even if the application
-// continues, so it comes before the last call that did not succeed.
-func (i *Interactive) blamedCall() (_ Call, found bool) {
+// Caveat is like the function Caveat.
+func (i *Interactive) Caveat() string { return IfSet(caveatFormat, strings.Join(i.Doubtful, ", ")) }
+
+// BlamedCall returns the call that best explains a rollback: the last one to the service at fault, or else the last one,
+// if it did not succeed. A missing receipt fails the run even if the application continues, so it comes first.
+func (i *Interactive) BlamedCall() (_ Call, found bool) {
+	if i.State != RolledBack || len(i.Calls) == 0 {
+		return Call{}, false
+	}
 	if at := slices.IndexFunc(i.Calls, func(c Call) bool { return c.Receipt != "" }); at >= 0 {
 		return i.Calls[at], true
 	}
-	for _, call := range slices.Backward(i.Calls) {
+
+	calls := i.Calls[len(i.Calls)-1:]
+	if i.Ending.Party == ending.Service {
+		calls = slices.DeleteFunc(slices.Clone(i.Calls), func(c Call) bool { return c.Service != i.Ending.Dependency })
+	} else if i.Ending.Result == ending.Rollback && calls[0].Status == 0 { // it was dropped after another had been declined
+		calls = slices.DeleteFunc(slices.Clone(i.Calls), func(c Call) bool { return c.Status == 0 })
+	}
+	for _, call := range slices.Backward(calls) {
 		if call.Status == 0 || call.Status >= http.StatusBadRequest {
 			return call, true
 		}
@@ -100,11 +120,12 @@ func ListInteractive(ctx context.Context, c *client.Client, req *pb.ListReportsR
 
 func interactiveOf(t *pb.ReportedTransaction) Interactive {
 	r := t.GetReport()
+	spent := ending.TimeOf(r, t.GetCommitDuration().AsDuration())
 	out := Interactive{
 		ID: t.GetId(), State: Unknown, Name: r.GetName(), Caller: t.GetCaller(), Ended: t.GetEndedAt().AsTime(),
-		Seconds: r.GetDuration().AsDuration().Seconds(), Retries: r.GetRetries(),
+		Seconds: spent.Total().Seconds(), Retries: r.GetRetries(),
 		Failure: EnumName(r.GetFailure().String(), "FAILURE_"), Participant: r.GetParticipant(), Participants: t.GetParticipants(),
-		OmittedCalls: r.GetOmittedCalls(),
+		OmittedCalls: r.GetOmittedCalls(), Ending: ending.Of(t.GetOutcome(), t.GetReason(), r), Time: timeOf(spent), Doubtful: t.GetDoubtful(),
 	}
 	for _, call := range r.GetCalls() {
 		out.Calls = append(out.Calls, Call{
@@ -133,108 +154,24 @@ func interactiveOf(t *pb.ReportedTransaction) Interactive {
 	return out
 }
 
-// failures describes each kind of failure. cause is a clause in the past tense, such as "a deadlock occurred".
-var failures = map[pb.Report_Failure]struct{ cause, advice string }{
-	pb.Report_FAILURE_UNSPECIFIED: {
-		"an unknown failure occurred",
-		"See the error that the transaction returned to the application.",
-	},
-	pb.Report_APPLICATION_ERROR: {
-		"the application returned an error",
-		"Look for the error or exception in the caller's output or log. Concordat does not receive its text, which may contain personal data. " +
-			"To make errors easy to find, log the transaction id with them: use CurrentID in Go, currentId in Java and TypeScript, or current_id in Python.",
-	},
-	pb.Report_PANIC: {
-		"the transaction's function panicked",
-		"Look for the stack trace in the caller's output or log. Concordat does not receive it.",
-	},
-	pb.Report_INVALID_SQL: {
-		"the database rejected a statement as invalid",
-		"The statement had a syntax error, or named a table or column that does not exist. Check whether the caller was deployed before its migration. " +
-			"The application's error has the details.",
-	},
-	pb.Report_DEADLOCK: {
-		"a deadlock occurred",
-		"Two transactions waited for each other's locks, and the database aborted this one. A retry usually succeeds. To avoid the deadlock, " +
-			"lock rows in the same order everywhere. PostgreSQL's log, or SHOW ENGINE INNODB STATUS, shows the statements.",
-	},
-	pb.Report_LOCK_TIMEOUT: {
-		"a lock timeout occurred",
-		"The transaction waited too long for a lock. A deadlock across two databases also appears as a lock timeout. " +
-			"Call services and lock rows in the same order everywhere, and keep transactions short.",
-	},
-	pb.Report_SERIALIZATION_FAILURE: {
-		"a serialization failure occurred",
-		"A concurrent transaction changed data that this one had read. That is normal at REPEATABLE READ and SERIALIZABLE, so allow retries. " +
-			"For a frequently updated row, READ COMMITTED with SELECT ... FOR UPDATE waits instead of failing. " +
-			"A database also reports this failure while it is being drained, and briefly after a restart, a failover or a move to another cluster.",
-	},
-	pb.Report_LOST_HOLD: {
-		"a hold was lost",
-		"A service kept its database transaction open between calls, and a later call did not find it. After a restart or a deployment, a retry succeeds. " +
-			"If this keeps happening, configure the load balancer to hash on the Concordat-Run header, and check that no two services share a name.",
-	},
-	pb.Report_EXHAUSTED: {
-		"a resource was exhausted",
-		"A pool had no free connection, a service had no free thread, or PostgreSQL reached max_prepared_transactions. The application's error says which. " +
-			"Callers limit their concurrency until the overload ends. If it persists, look for slow statements and hung services before you add capacity.",
-	},
-	pb.Report_OTHER_CONFLICT: {
-		"a conflict occurred",
-		"A retry may succeed. A typical cause is a database that has just restarted or failed over. See the application's error for details.",
-	},
-	pb.Report_SECOND_CALL: {
-		"a second call used the same database",
-		"Each call runs in its own database transaction, so the second call would not have seen the first call's writes. If both calls go to the same service, " +
-			"enable the transaction's 'hold' option. If two services share the database, or one calls back into the other, move that work into a single service. " +
-			"A client or proxy may also have retried a call after a timeout. See the application's error for details.",
-	},
-	pb.Report_MISSING_RECEIPT: {
-		"a call returned no receipt",
-		"A service did not take part in the transaction. The application's error identifies it. " + receiptRemedies,
-	},
-	pb.Report_ROLLBACK_ONLY: {
-		"the run was marked rollback-only",
-		"The caller or a service called SetRollbackOnly (setRollbackOnly, set_rollback_only), failed in a nested " +
-			"transaction function, or did something that is not allowed in a distributed transaction, such as sending its own COMMIT. " +
-			"Retrying will not help. The application's error explains the cause and how to fix it.",
-	},
-	pb.Report_RUN_TIMEOUT: {
-		"the timeout expired",
-		"The transaction's function took longer than its timeout, which is 10 s by default and at most 60 s. Move slow work out of it, or raise the timeout.",
-	},
-	pb.Report_CANCELED: {
-		"the run was canceled",
-		"The application canceled the transaction, for example because its own client had disconnected or its deadline had passed. " +
-			"In development, 'concordat dev check-rollback' also cancels transactions.",
-	},
-	pb.Report_CLUSTER_ERROR: {
-		"a request to the cluster failed",
-		"The cluster rejected a request or did not respond. See the application's error for the reason, and run 'concordat doctor' to check the cluster.",
-	},
-	pb.Report_UNAVAILABLE: {
-		"a database or service was unavailable",
-		"A database may have been unreachable, or refused to begin or prepare a branch; run 'concordat doctor' to check. Otherwise, a service did not respond, " +
-			"or rejected the call because of its route options or its CONCORDAT_SIGNING_KEYS. See the application's error for details.",
-	},
-	pb.Report_ABANDONED: {
-		"the caller abandoned a prepared branch",
-		"The caller neither committed nor rolled back before the run timed out. It probably crashed, was killed, or lost its connection to the cluster. " +
-			"The agents roll back all of the run's branches. Check the caller's log for the cause.",
-	},
-}
-
 // describeReport adds what the caller has reported. The report replaces the summary only if the cluster knows nothing of the id.
 func (e *Explanation) describeReport(t *pb.ReportedTransaction) {
 	e.Interactive = new(interactiveOf(t))
 	report := t.GetReport()
-	failure, known := failures[report.GetFailure()]
-	if !known {
-		failure = failures[pb.Report_FAILURE_UNSPECIFIED]
+
+	// If the cluster aborted the transaction, the summary has that reason, and the report can add only an earlier failure.
+	reported := e.Interactive.Ending
+	if t.GetLogged() {
+		reported = ending.Of(pb.Outcome_COMMIT, nil, report)
 	}
-	cause := failure.cause + IfSet(" at %s", report.GetParticipant())
+	failure := failureOf(reported)
 
 	isRolledBack := e.State == Unknown && len(e.PreparedAt) == 0 && !t.GetLogged()
+	if isRolledBack || t.GetCommitDuration() != nil { // otherwise the report is of an earlier use of the id
+		e.Name, e.Caller = cmp.Or(e.Name, report.GetName()), cmp.Or(e.Caller, t.GetCaller())
+		e.Ending = e.Interactive.Ending
+	}
+
 	switch {
 	case isRolledBack && report.GetFailure() == pb.Report_ABANDONED:
 		e.State = RolledBack
@@ -245,9 +182,9 @@ func (e *Explanation) describeReport(t *pb.ReportedTransaction) {
 		e.Advice = nil
 	case isRolledBack:
 		e.State = RolledBack
-		e.Summary = cause + ", so the transaction rolled back." +
+		e.Summary = failure.cause + ", so the transaction rolled back." +
 			IfSet(" The work prepared in %s was undone.", strings.Join(t.GetParticipants(), ", "))
-		if call, found := e.Interactive.blamedCall(); found {
+		if call, found := e.Interactive.BlamedCall(); found {
 			e.Summary += fmt.Sprintf(" The service %s %s.", call.Service, call.Result())
 			if call.Receipt != "" && report.GetFailure() == pb.Report_MISSING_RECEIPT {
 				failure.advice = call.adviceOnReceipt()
@@ -260,7 +197,7 @@ func (e *Explanation) describeReport(t *pb.ReportedTransaction) {
 		e.Advice = nil
 		return
 	case report.GetFailure() != pb.Report_FAILURE_UNSPECIFIED:
-		e.Summary += " An earlier run rolled back because " + cause + "."
+		e.Summary += " An earlier run rolled back because " + failure.cause + "."
 	default:
 		return
 	}

@@ -8,8 +8,8 @@ import (
 	"strconv"
 	"strings"
 	"time"
-	"unicode"
 
+	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -85,6 +85,17 @@ func SecondsText(seconds float64) string {
 	return DurationText(time.Duration(seconds * float64(time.Second)))
 }
 
+// ShareText formats a share from 0 to 1 as a percentage with three digits. Only none is 0%, and only all is 100%.
+func ShareText(share float64) string {
+	switch {
+	case share > 0.999 && share < 1:
+		return ">99.9%"
+	case share > 0 && share < 0.001:
+		return "<0.1%"
+	}
+	return fmt.Sprintf("%.3g%%", 100*share)
+}
+
 // Finished reports whether t is COMMITTED, ABORTED or MAY_HAVE_COMMITTED.
 func Finished(t *pb.TransactionResponse) bool {
 	return t.GetState() == pb.State_STATE_COMMITTED || t.GetState() == pb.State_STATE_ABORTED || t.GetState() == pb.State_STATE_MAY_HAVE_COMMITTED
@@ -109,7 +120,7 @@ func dash(s string) string { return cmp.Or(s, "-") }
 // bidirectional marks with spaces.
 func Printable(s string) string {
 	return strings.Map(func(r rune) rune {
-		if unicode.IsControl(r) || unicode.In(r, unicode.Bidi_Control, unicode.Zl, unicode.Zp) {
+		if rpc.IsControl(r) {
 			return ' '
 		}
 		return r

@@ -1,9 +1,6 @@
 package explain
 
-import (
-	"slices"
-	"strings"
-)
+import "strings"
 
 // describeUnlisted adds the participants that have rolled back a branch of a committed run, because its Submit did not list it.
 func (e *Explanation) describeUnlisted(participants []string) {
@@ -16,8 +13,7 @@ func (e *Explanation) describeUnlisted(participants []string) {
 	}
 	e.Summary += " An additional branch at " + strings.Join(participants, ", ") + " is rolled back, because its receipt did not reach the caller."
 
-	e.Advice = slices.DeleteFunc(e.Advice, func(a Advice) bool { return a.Text == nothingToDo })
-	e.advise("", "This is expected if one of the transaction's calls failed or timed out and the application continued without it. "+
-		"Otherwise, a proxy retried a request, or a gateway or handler copied the Concordat-Transaction header to another request, whose writes are now lost. "+
+	e.replaceNothingToDo("This is expected if one of the transaction's calls failed or timed out and the application continued without it. " +
+		"Otherwise, a proxy retried a request, or a gateway or handler copied the Concordat-Transaction header to another request, whose writes are now lost. " +
 		"Look for this id in the log of the service that uses that database.")
 }

@@ -860,7 +860,7 @@ type Report struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The transaction's name in the application. The cluster keeps its last 100 characters.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// The time from the start of the first run to the Submit or the rollback.
+	// The time from the start of the transaction to the Submit or the rollback.
 	Duration *durationpb.Duration `protobuf:"bytes,2,opt,name=duration,proto3" json:"duration,omitempty"`
 	// The number of runs before the last.
 	Retries uint32 `protobuf:"varint,3,opt,name=retries,proto3" json:"retries,omitempty"`
@@ -868,7 +868,7 @@ type Report struct {
 	Failure Report_Failure `protobuf:"varint,4,opt,name=failure,proto3,enum=concordat.v1.Report_Failure" json:"failure,omitempty"`
 	// The participant at which that happened, if it was in a database.
 	Participant string `protobuf:"bytes,5,opt,name=participant,proto3" json:"participant,omitempty"`
-	// The last 16 calls of the last run, in the order in which they began. The cluster ignores them in a Submit.
+	// The last 16 calls of the last run, in the order in which they began. A Submit has them only if duration is at least 1 s.
 	Calls []*Report_Call `protobuf:"bytes,6,rep,name=calls,proto3" json:"calls,omitempty"`
 	// The number of that run's earlier calls, which are not listed.
 	OmittedCalls uint32 `protobuf:"varint,7,opt,name=omitted_calls,json=omittedCalls,proto3" json:"omitted_calls,omitempty"`
@@ -877,7 +877,9 @@ type Report struct {
 	Rejections []*Report_Count `protobuf:"bytes,8,rep,name=rejections,proto3" json:"rejections,omitempty"`
 	// The same for the transactions that succeeded without the cluster, because they were read-only or committed in one
 	// phase. The cluster reads the first 100 entries, and counts them as commits.
-	Successes     []*Report_Count `protobuf:"bytes,9,rep,name=successes,proto3" json:"successes,omitempty"`
+	Successes []*Report_Count `protobuf:"bytes,9,rep,name=successes,proto3" json:"successes,omitempty"`
+	// It is sent whenever the calls are.
+	Timing        *Report_Timing `protobuf:"bytes,10,opt,name=timing,proto3" json:"timing,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -971,6 +973,13 @@ func (x *Report) GetRejections() []*Report_Count {
 func (x *Report) GetSuccesses() []*Report_Count {
 	if x != nil {
 		return x.Successes
+	}
+	return nil
+}
+
+func (x *Report) GetTiming() *Report_Timing {
+	if x != nil {
+		return x.Timing
 	}
 	return nil
 }
@@ -1070,14 +1079,17 @@ type ListReportsRequest struct {
 	Id string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
 	// Only transactions that rolled back or were retried.
 	Failed bool `protobuf:"varint,2,opt,name=failed,proto3" json:"failed,omitempty"`
-	// Only transactions that failed at this participant, or have it in participants.
+	// Only transactions that failed at this participant or at a service of that name, or have it in participants.
 	Participant string `protobuf:"bytes,3,opt,name=participant,proto3" json:"participant,omitempty"`
 	// 1 to 1,000; 0 means 100.
 	Limit uint32 `protobuf:"varint,4,opt,name=limit,proto3" json:"limit,omitempty"`
 	// Only transactions with this name.
 	Name string `protobuf:"bytes,5,opt,name=name,proto3" json:"name,omitempty"`
 	// Only transactions of this identity, as ROLE/NAME.
-	Caller        string `protobuf:"bytes,6,opt,name=caller,proto3" json:"caller,omitempty"`
+	Caller string `protobuf:"bytes,6,opt,name=caller,proto3" json:"caller,omitempty"`
+	// Only transactions that took at least this long until their decision or rollback. With it, the list also has the
+	// submitted transactions that took at least 1 s, under the name "(submitted)".
+	MinDuration   *durationpb.Duration `protobuf:"bytes,7,opt,name=min_duration,json=minDuration,proto3" json:"min_duration,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1154,6 +1166,13 @@ func (x *ListReportsRequest) GetCaller() string {
 	return ""
 }
 
+func (x *ListReportsRequest) GetMinDuration() *durationpb.Duration {
+	if x != nil {
+		return x.MinDuration
+	}
+	return nil
+}
+
 type ListReportsResponse struct {
 	state        protoimpl.MessageState `protogen:"open.v1"`
 	Transactions []*ReportedTransaction `protobuf:"bytes,1,rep,name=transactions,proto3" json:"transactions,omitempty"`
@@ -1223,7 +1242,11 @@ type ReportedTransaction struct {
 	Reason *Reason `protobuf:"bytes,7,opt,name=reason,proto3" json:"reason,omitempty"`
 	// The participants of its branches, sorted. For a rollback before the Submit: those whose receipts the caller has
 	// released. Work that was never prepared has no receipt, and so is not listed.
-	Participants  []string `protobuf:"bytes,8,rep,name=participants,proto3" json:"participants,omitempty"`
+	Participants []string `protobuf:"bytes,8,rep,name=participants,proto3" json:"participants,omitempty"`
+	// The time from the arrival of the Submit to the decision, if there was one.
+	CommitDuration *durationpb.Duration `protobuf:"bytes,9,opt,name=commit_duration,json=commitDuration,proto3" json:"commit_duration,omitempty"`
+	// The participants that may not have applied the decision, because a branch was given up, lost or settled by hand.
+	Doubtful      []string `protobuf:"bytes,10,rep,name=doubtful,proto3" json:"doubtful,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1310,6 +1333,20 @@ func (x *ReportedTransaction) GetReason() *Reason {
 func (x *ReportedTransaction) GetParticipants() []string {
 	if x != nil {
 		return x.Participants
+	}
+	return nil
+}
+
+func (x *ReportedTransaction) GetCommitDuration() *durationpb.Duration {
+	if x != nil {
+		return x.CommitDuration
+	}
+	return nil
+}
+
+func (x *ReportedTransaction) GetDoubtful() []string {
+	if x != nil {
+		return x.Doubtful
 	}
 	return nil
 }
@@ -1968,7 +2005,9 @@ type ListRequest struct {
 	// Only transactions that are not finished.
 	Unfinished bool `protobuf:"varint,8,opt,name=unfinished,proto3" json:"unfinished,omitempty"`
 	// Only transactions with a heuristic, acknowledged or not.
-	Heuristic     bool `protobuf:"varint,9,opt,name=heuristic,proto3" json:"heuristic,omitempty"`
+	Heuristic bool `protobuf:"varint,9,opt,name=heuristic,proto3" json:"heuristic,omitempty"`
+	// Only transactions with this name in the application.
+	Name          string `protobuf:"bytes,10,opt,name=name,proto3" json:"name,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2064,6 +2103,13 @@ func (x *ListRequest) GetHeuristic() bool {
 		return x.Heuristic
 	}
 	return false
+}
+
+func (x *ListRequest) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
 }
 
 type ListResponse struct {
@@ -4801,6 +4847,70 @@ func (x *Report_Count) GetCount() uint32 {
 	return 0
 }
 
+// Timing divides the duration. What it leaves over was spent in earlier runs and in the pauses after them.
+type Report_Timing struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The time until the first run began, as for a leader or within the concurrency limit.
+	Waited *durationpb.Duration `protobuf:"bytes,1,opt,name=waited,proto3" json:"waited,omitempty"`
+	// The time since the last run began.
+	LastRun *durationpb.Duration `protobuf:"bytes,2,opt,name=last_run,json=lastRun,proto3" json:"last_run,omitempty"`
+	// The part of last_run during which at least one call was in progress, including the omitted calls.
+	InCalls       *durationpb.Duration `protobuf:"bytes,3,opt,name=in_calls,json=inCalls,proto3" json:"in_calls,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Report_Timing) Reset() {
+	*x = Report_Timing{}
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[59]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Report_Timing) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Report_Timing) ProtoMessage() {}
+
+func (x *Report_Timing) ProtoReflect() protoreflect.Message {
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[59]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Report_Timing.ProtoReflect.Descriptor instead.
+func (*Report_Timing) Descriptor() ([]byte, []int) {
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{4, 2}
+}
+
+func (x *Report_Timing) GetWaited() *durationpb.Duration {
+	if x != nil {
+		return x.Waited
+	}
+	return nil
+}
+
+func (x *Report_Timing) GetLastRun() *durationpb.Duration {
+	if x != nil {
+		return x.LastRun
+	}
+	return nil
+}
+
+func (x *Report_Timing) GetInCalls() *durationpb.Duration {
+	if x != nil {
+		return x.InCalls
+	}
+	return nil
+}
+
 var File_concordat_v1_coordinator_proto protoreflect.FileDescriptor
 
 const file_concordat_v1_coordinator_proto_rawDesc = "" +
@@ -4833,7 +4943,7 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\vparticipant\x18\x06 \x01(\tR\vparticipantB\b\n" +
 	"\x06_since\"B\n" +
 	"\x0fReleaseResponse\x12/\n" +
-	"\aoutcome\x18\x01 \x01(\x0e2\x15.concordat.v1.OutcomeR\aoutcome\"\x8e\b\n" +
+	"\aoutcome\x18\x01 \x01(\x0e2\x15.concordat.v1.OutcomeR\aoutcome\"\xed\t\n" +
 	"\x06Report\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x125\n" +
 	"\bduration\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\bduration\x12\x18\n" +
@@ -4845,7 +4955,9 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\n" +
 	"rejections\x18\b \x03(\v2\x1a.concordat.v1.Report.CountR\n" +
 	"rejections\x128\n" +
-	"\tsuccesses\x18\t \x03(\v2\x1a.concordat.v1.Report.CountR\tsuccesses\x1a\xf5\x01\n" +
+	"\tsuccesses\x18\t \x03(\v2\x1a.concordat.v1.Report.CountR\tsuccesses\x123\n" +
+	"\x06timing\x18\n" +
+	" \x01(\v2\x1b.concordat.v1.Report.TimingR\x06timing\x1a\xf5\x01\n" +
 	"\x04Call\x12\x18\n" +
 	"\aservice\x18\x01 \x01(\tR\aservice\x12\x16\n" +
 	"\x06status\x18\x02 \x01(\rR\x06status\x125\n" +
@@ -4857,7 +4969,11 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\x12MISSING_DOWNSTREAM\x10\x02\x1a1\n" +
 	"\x05Count\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
-	"\x05count\x18\x02 \x01(\rR\x05count\"\xcd\x02\n" +
+	"\x05count\x18\x02 \x01(\rR\x05count\x1a\xa7\x01\n" +
+	"\x06Timing\x121\n" +
+	"\x06waited\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\x06waited\x124\n" +
+	"\blast_run\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\alastRun\x124\n" +
+	"\bin_calls\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\ainCalls\"\xcd\x02\n" +
 	"\aFailure\x12\x17\n" +
 	"\x13FAILURE_UNSPECIFIED\x10\x00\x12\x15\n" +
 	"\x11APPLICATION_ERROR\x10\x01\x12\f\n" +
@@ -4881,17 +4997,18 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\rReportRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12,\n" +
 	"\x06report\x18\x02 \x01(\v2\x14.concordat.v1.ReportR\x06report\"\x10\n" +
-	"\x0eReportResponse\"\xa0\x01\n" +
+	"\x0eReportResponse\"\xde\x01\n" +
 	"\x12ListReportsRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x16\n" +
 	"\x06failed\x18\x02 \x01(\bR\x06failed\x12 \n" +
 	"\vparticipant\x18\x03 \x01(\tR\vparticipant\x12\x14\n" +
 	"\x05limit\x18\x04 \x01(\rR\x05limit\x12\x12\n" +
 	"\x04name\x18\x05 \x01(\tR\x04name\x12\x16\n" +
-	"\x06caller\x18\x06 \x01(\tR\x06caller\"p\n" +
+	"\x06caller\x18\x06 \x01(\tR\x06caller\x12<\n" +
+	"\fmin_duration\x18\a \x01(\v2\x19.google.protobuf.DurationR\vminDuration\"p\n" +
 	"\x13ListReportsResponse\x12E\n" +
 	"\ftransactions\x18\x01 \x03(\v2!.concordat.v1.ReportedTransactionR\ftransactions\x12\x12\n" +
-	"\x04more\x18\x02 \x01(\bR\x04more\"\xbd\x02\n" +
+	"\x04more\x18\x02 \x01(\bR\x04more\"\x9d\x03\n" +
 	"\x13ReportedTransaction\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x16\n" +
 	"\x06caller\x18\x02 \x01(\tR\x06caller\x125\n" +
@@ -4900,7 +5017,10 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\x06logged\x18\x05 \x01(\bR\x06logged\x12,\n" +
 	"\x06report\x18\x06 \x01(\v2\x14.concordat.v1.ReportR\x06report\x12,\n" +
 	"\x06reason\x18\a \x01(\v2\x14.concordat.v1.ReasonR\x06reason\x12\"\n" +
-	"\fparticipants\x18\b \x03(\tR\fparticipants\"2\n" +
+	"\fparticipants\x18\b \x03(\tR\fparticipants\x12B\n" +
+	"\x0fcommit_duration\x18\t \x01(\v2\x19.google.protobuf.DurationR\x0ecommitDuration\x12\x1a\n" +
+	"\bdoubtful\x18\n" +
+	" \x03(\tR\bdoubtful\"2\n" +
 	"\n" +
 	"GetRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x14\n" +
@@ -4960,7 +5080,7 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\x04name\x18\x13 \x01(\tH\x00R\x04name\x88\x01\x01\x12\x1b\n" +
 	"\x06caller\x18\x14 \x01(\tH\x01R\x06caller\x88\x01\x01B\a\n" +
 	"\x05_nameB\t\n" +
-	"\a_caller\"\xcc\x02\n" +
+	"\a_caller\"\xe0\x02\n" +
 	"\vListRequest\x12+\n" +
 	"\x06states\x18\x01 \x03(\x0e2\x13.concordat.v1.StateR\x06states\x12 \n" +
 	"\vparticipant\x18\x02 \x01(\tR\vparticipant\x12\x14\n" +
@@ -4972,7 +5092,9 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\n" +
 	"unfinished\x18\b \x01(\bR\n" +
 	"unfinished\x12\x1c\n" +
-	"\theuristic\x18\t \x01(\bR\theuristic\"\x93\x01\n" +
+	"\theuristic\x18\t \x01(\bR\theuristic\x12\x12\n" +
+	"\x04name\x18\n" +
+	" \x01(\tR\x04name\"\x93\x01\n" +
 	"\fListResponse\x12E\n" +
 	"\ftransactions\x18\x01 \x03(\v2!.concordat.v1.TransactionResponseR\ftransactions\x12\x12\n" +
 	"\x04more\x18\x02 \x01(\bR\x04more\x12\x14\n" +
@@ -5244,7 +5366,7 @@ func file_concordat_v1_coordinator_proto_rawDescGZIP() []byte {
 }
 
 var file_concordat_v1_coordinator_proto_enumTypes = make([]protoimpl.EnumInfo, 8)
-var file_concordat_v1_coordinator_proto_msgTypes = make([]protoimpl.MessageInfo, 59)
+var file_concordat_v1_coordinator_proto_msgTypes = make([]protoimpl.MessageInfo, 60)
 var file_concordat_v1_coordinator_proto_goTypes = []any{
 	(Wait)(0),                             // 0: concordat.v1.Wait
 	(Results)(0),                          // 1: concordat.v1.Results
@@ -5313,141 +5435,148 @@ var file_concordat_v1_coordinator_proto_goTypes = []any{
 	(*AnnounceResponse)(nil),              // 64: concordat.v1.AnnounceResponse
 	(*Report_Call)(nil),                   // 65: concordat.v1.Report.Call
 	(*Report_Count)(nil),                  // 66: concordat.v1.Report.Count
-	(*durationpb.Duration)(nil),           // 67: google.protobuf.Duration
-	(Outcome)(0),                          // 68: concordat.v1.Outcome
-	(*timestamppb.Timestamp)(nil),         // 69: google.protobuf.Timestamp
-	(*Reason)(nil),                        // 70: concordat.v1.Reason
-	(Vote)(0),                             // 71: concordat.v1.Vote
-	(Settled)(0),                          // 72: concordat.v1.Settled
-	(State)(0),                            // 73: concordat.v1.State
-	(*Attempt)(nil),                       // 74: concordat.v1.Attempt
-	(*Alert)(nil),                         // 75: concordat.v1.Alert
-	(*BranchRef)(nil),                     // 76: concordat.v1.BranchRef
-	(*ApplicationDecision)(nil),           // 77: concordat.v1.ApplicationDecision
-	(*ListPreparedRequest)(nil),           // 78: concordat.v1.ListPreparedRequest
-	(*ListPreparedResponse)(nil),          // 79: concordat.v1.ListPreparedResponse
+	(*Report_Timing)(nil),                 // 67: concordat.v1.Report.Timing
+	(*durationpb.Duration)(nil),           // 68: google.protobuf.Duration
+	(Outcome)(0),                          // 69: concordat.v1.Outcome
+	(*timestamppb.Timestamp)(nil),         // 70: google.protobuf.Timestamp
+	(*Reason)(nil),                        // 71: concordat.v1.Reason
+	(Vote)(0),                             // 72: concordat.v1.Vote
+	(Settled)(0),                          // 73: concordat.v1.Settled
+	(State)(0),                            // 74: concordat.v1.State
+	(*Attempt)(nil),                       // 75: concordat.v1.Attempt
+	(*Alert)(nil),                         // 76: concordat.v1.Alert
+	(*BranchRef)(nil),                     // 77: concordat.v1.BranchRef
+	(*ApplicationDecision)(nil),           // 78: concordat.v1.ApplicationDecision
+	(*ListPreparedRequest)(nil),           // 79: concordat.v1.ListPreparedRequest
+	(*ListPreparedResponse)(nil),          // 80: concordat.v1.ListPreparedResponse
 }
 var file_concordat_v1_coordinator_proto_depIdxs = []int32{
 	8,  // 0: concordat.v1.SubmitRequest.branches:type_name -> concordat.v1.Branch
 	0,  // 1: concordat.v1.SubmitRequest.wait:type_name -> concordat.v1.Wait
-	67, // 2: concordat.v1.SubmitRequest.timeout:type_name -> google.protobuf.Duration
+	68, // 2: concordat.v1.SubmitRequest.timeout:type_name -> google.protobuf.Duration
 	12, // 3: concordat.v1.SubmitRequest.report:type_name -> concordat.v1.Report
-	68, // 4: concordat.v1.ReleaseResponse.outcome:type_name -> concordat.v1.Outcome
-	67, // 5: concordat.v1.Report.duration:type_name -> google.protobuf.Duration
+	69, // 4: concordat.v1.ReleaseResponse.outcome:type_name -> concordat.v1.Outcome
+	68, // 5: concordat.v1.Report.duration:type_name -> google.protobuf.Duration
 	4,  // 6: concordat.v1.Report.failure:type_name -> concordat.v1.Report.Failure
 	65, // 7: concordat.v1.Report.calls:type_name -> concordat.v1.Report.Call
 	66, // 8: concordat.v1.Report.rejections:type_name -> concordat.v1.Report.Count
 	66, // 9: concordat.v1.Report.successes:type_name -> concordat.v1.Report.Count
-	12, // 10: concordat.v1.ReportRequest.report:type_name -> concordat.v1.Report
-	17, // 11: concordat.v1.ListReportsResponse.transactions:type_name -> concordat.v1.ReportedTransaction
-	69, // 12: concordat.v1.ReportedTransaction.ended_at:type_name -> google.protobuf.Timestamp
-	68, // 13: concordat.v1.ReportedTransaction.outcome:type_name -> concordat.v1.Outcome
-	12, // 14: concordat.v1.ReportedTransaction.report:type_name -> concordat.v1.Report
-	70, // 15: concordat.v1.ReportedTransaction.reason:type_name -> concordat.v1.Reason
-	24, // 16: concordat.v1.CheckResponse.transaction:type_name -> concordat.v1.TransactionResponse
-	68, // 17: concordat.v1.ResolveRequest.decision:type_name -> concordat.v1.Outcome
-	71, // 18: concordat.v1.BranchStatus.vote:type_name -> concordat.v1.Vote
-	70, // 19: concordat.v1.BranchStatus.reason:type_name -> concordat.v1.Reason
-	72, // 20: concordat.v1.BranchStatus.settled:type_name -> concordat.v1.Settled
-	67, // 21: concordat.v1.BranchStatus.next_try:type_name -> google.protobuf.Duration
-	73, // 22: concordat.v1.TransactionResponse.state:type_name -> concordat.v1.State
-	68, // 23: concordat.v1.TransactionResponse.outcome:type_name -> concordat.v1.Outcome
-	70, // 24: concordat.v1.TransactionResponse.reason:type_name -> concordat.v1.Reason
-	23, // 25: concordat.v1.TransactionResponse.branches:type_name -> concordat.v1.BranchStatus
-	1,  // 26: concordat.v1.TransactionResponse.results:type_name -> concordat.v1.Results
-	74, // 27: concordat.v1.TransactionResponse.attempt:type_name -> concordat.v1.Attempt
-	74, // 28: concordat.v1.TransactionResponse.priority:type_name -> concordat.v1.Attempt
-	69, // 29: concordat.v1.TransactionResponse.begun_at:type_name -> google.protobuf.Timestamp
-	69, // 30: concordat.v1.TransactionResponse.decided_at:type_name -> google.protobuf.Timestamp
-	69, // 31: concordat.v1.TransactionResponse.finished_at:type_name -> google.protobuf.Timestamp
-	2,  // 32: concordat.v1.TransactionResponse.heuristic:type_name -> concordat.v1.Heuristic
-	73, // 33: concordat.v1.ListRequest.states:type_name -> concordat.v1.State
-	3,  // 34: concordat.v1.ListRequest.order:type_name -> concordat.v1.Order
-	67, // 35: concordat.v1.ListRequest.min_age:type_name -> google.protobuf.Duration
-	24, // 36: concordat.v1.ListResponse.transactions:type_name -> concordat.v1.TransactionResponse
-	73, // 37: concordat.v1.WatchRequest.states:type_name -> concordat.v1.State
-	6,  // 38: concordat.v1.WatchEvent.kind:type_name -> concordat.v1.WatchEvent.Kind
-	24, // 39: concordat.v1.WatchEvent.transaction:type_name -> concordat.v1.TransactionResponse
-	75, // 40: concordat.v1.ListAlertsResponse.alerts:type_name -> concordat.v1.Alert
-	76, // 41: concordat.v1.OutcomesRequest.branches:type_name -> concordat.v1.BranchRef
-	76, // 42: concordat.v1.BranchOutcome.branch:type_name -> concordat.v1.BranchRef
-	7,  // 43: concordat.v1.BranchOutcome.answer:type_name -> concordat.v1.BranchOutcome.Answer
-	36, // 44: concordat.v1.OutcomesResponse.outcomes:type_name -> concordat.v1.BranchOutcome
-	74, // 45: concordat.v1.OutcomesResponse.floor:type_name -> concordat.v1.Attempt
-	77, // 46: concordat.v1.ApplicationOutcomesResponse.decisions:type_name -> concordat.v1.ApplicationDecision
-	41, // 47: concordat.v1.StatusResponse.nodes:type_name -> concordat.v1.NodeInfo
-	50, // 48: concordat.v1.ParticipantInfo.endpoint_states:type_name -> concordat.v1.EndpointState
-	44, // 49: concordat.v1.ParticipantInfo.database:type_name -> concordat.v1.DatabaseInfo
-	69, // 50: concordat.v1.DatabaseInfo.cannot_tell_since:type_name -> google.protobuf.Timestamp
-	44, // 51: concordat.v1.ListLostCommitsResponse.database:type_name -> concordat.v1.DatabaseInfo
-	47, // 52: concordat.v1.ListLostCommitsResponse.commits:type_name -> concordat.v1.LostCommit
-	69, // 53: concordat.v1.LostCommit.decided_at:type_name -> google.protobuf.Timestamp
-	43, // 54: concordat.v1.ListParticipantsResponse.participants:type_name -> concordat.v1.ParticipantInfo
-	58, // 55: concordat.v1.PauseResponse.databases:type_name -> concordat.v1.PausedDatabase
-	41, // 56: concordat.v1.AnnounceRequest.node:type_name -> concordat.v1.NodeInfo
-	67, // 57: concordat.v1.Report.Call.duration:type_name -> google.protobuf.Duration
-	5,  // 58: concordat.v1.Report.Call.receipt:type_name -> concordat.v1.Report.Call.Receipt
-	9,  // 59: concordat.v1.Coordinator.Submit:input_type -> concordat.v1.SubmitRequest
-	18, // 60: concordat.v1.Coordinator.Get:input_type -> concordat.v1.GetRequest
-	19, // 61: concordat.v1.Coordinator.Check:input_type -> concordat.v1.CheckRequest
-	25, // 62: concordat.v1.Coordinator.List:input_type -> concordat.v1.ListRequest
-	27, // 63: concordat.v1.Coordinator.Watch:input_type -> concordat.v1.WatchRequest
-	21, // 64: concordat.v1.Coordinator.Abort:input_type -> concordat.v1.AbortRequest
-	10, // 65: concordat.v1.Coordinator.Release:input_type -> concordat.v1.ReleaseRequest
-	13, // 66: concordat.v1.Coordinator.Report:input_type -> concordat.v1.ReportRequest
-	15, // 67: concordat.v1.Coordinator.ListReports:input_type -> concordat.v1.ListReportsRequest
-	22, // 68: concordat.v1.Coordinator.Resolve:input_type -> concordat.v1.ResolveRequest
-	29, // 69: concordat.v1.Coordinator.Retry:input_type -> concordat.v1.RetryRequest
-	35, // 70: concordat.v1.Coordinator.Outcomes:input_type -> concordat.v1.OutcomesRequest
-	38, // 71: concordat.v1.Coordinator.ApplicationOutcomes:input_type -> concordat.v1.ApplicationOutcomesRequest
-	40, // 72: concordat.v1.Cluster.Status:input_type -> concordat.v1.StatusRequest
-	51, // 73: concordat.v1.Cluster.ListParticipants:input_type -> concordat.v1.ListParticipantsRequest
-	78, // 74: concordat.v1.Cluster.ListPrepared:input_type -> concordat.v1.ListPreparedRequest
-	53, // 75: concordat.v1.Cluster.AddParticipant:input_type -> concordat.v1.AddParticipantRequest
-	54, // 76: concordat.v1.Cluster.RemoveParticipant:input_type -> concordat.v1.RemoveParticipantRequest
-	55, // 77: concordat.v1.Cluster.AcknowledgeClaim:input_type -> concordat.v1.AcknowledgeClaimRequest
-	45, // 78: concordat.v1.Cluster.ListLostCommits:input_type -> concordat.v1.ListLostCommitsRequest
-	48, // 79: concordat.v1.Cluster.AcceptInstance:input_type -> concordat.v1.AcceptInstanceRequest
-	49, // 80: concordat.v1.Cluster.AcknowledgeLostCommits:input_type -> concordat.v1.AcknowledgeLostCommitsRequest
-	56, // 81: concordat.v1.Cluster.Pause:input_type -> concordat.v1.PauseRequest
-	59, // 82: concordat.v1.Cluster.Resume:input_type -> concordat.v1.ResumeRequest
-	61, // 83: concordat.v1.Cluster.StateHash:input_type -> concordat.v1.StateHashRequest
-	31, // 84: concordat.v1.Cluster.ListAlerts:input_type -> concordat.v1.ListAlertsRequest
-	33, // 85: concordat.v1.Cluster.TransferLeadership:input_type -> concordat.v1.TransferLeadershipRequest
-	63, // 86: concordat.v1.Cluster.Announce:input_type -> concordat.v1.AnnounceRequest
-	24, // 87: concordat.v1.Coordinator.Submit:output_type -> concordat.v1.TransactionResponse
-	24, // 88: concordat.v1.Coordinator.Get:output_type -> concordat.v1.TransactionResponse
-	20, // 89: concordat.v1.Coordinator.Check:output_type -> concordat.v1.CheckResponse
-	26, // 90: concordat.v1.Coordinator.List:output_type -> concordat.v1.ListResponse
-	28, // 91: concordat.v1.Coordinator.Watch:output_type -> concordat.v1.WatchEvent
-	24, // 92: concordat.v1.Coordinator.Abort:output_type -> concordat.v1.TransactionResponse
-	11, // 93: concordat.v1.Coordinator.Release:output_type -> concordat.v1.ReleaseResponse
-	14, // 94: concordat.v1.Coordinator.Report:output_type -> concordat.v1.ReportResponse
-	16, // 95: concordat.v1.Coordinator.ListReports:output_type -> concordat.v1.ListReportsResponse
-	24, // 96: concordat.v1.Coordinator.Resolve:output_type -> concordat.v1.TransactionResponse
-	30, // 97: concordat.v1.Coordinator.Retry:output_type -> concordat.v1.RetryResponse
-	37, // 98: concordat.v1.Coordinator.Outcomes:output_type -> concordat.v1.OutcomesResponse
-	39, // 99: concordat.v1.Coordinator.ApplicationOutcomes:output_type -> concordat.v1.ApplicationOutcomesResponse
-	42, // 100: concordat.v1.Cluster.Status:output_type -> concordat.v1.StatusResponse
-	52, // 101: concordat.v1.Cluster.ListParticipants:output_type -> concordat.v1.ListParticipantsResponse
-	79, // 102: concordat.v1.Cluster.ListPrepared:output_type -> concordat.v1.ListPreparedResponse
-	43, // 103: concordat.v1.Cluster.AddParticipant:output_type -> concordat.v1.ParticipantInfo
-	43, // 104: concordat.v1.Cluster.RemoveParticipant:output_type -> concordat.v1.ParticipantInfo
-	43, // 105: concordat.v1.Cluster.AcknowledgeClaim:output_type -> concordat.v1.ParticipantInfo
-	46, // 106: concordat.v1.Cluster.ListLostCommits:output_type -> concordat.v1.ListLostCommitsResponse
-	43, // 107: concordat.v1.Cluster.AcceptInstance:output_type -> concordat.v1.ParticipantInfo
-	43, // 108: concordat.v1.Cluster.AcknowledgeLostCommits:output_type -> concordat.v1.ParticipantInfo
-	57, // 109: concordat.v1.Cluster.Pause:output_type -> concordat.v1.PauseResponse
-	60, // 110: concordat.v1.Cluster.Resume:output_type -> concordat.v1.ResumeResponse
-	62, // 111: concordat.v1.Cluster.StateHash:output_type -> concordat.v1.StateHashResponse
-	32, // 112: concordat.v1.Cluster.ListAlerts:output_type -> concordat.v1.ListAlertsResponse
-	34, // 113: concordat.v1.Cluster.TransferLeadership:output_type -> concordat.v1.TransferLeadershipResponse
-	64, // 114: concordat.v1.Cluster.Announce:output_type -> concordat.v1.AnnounceResponse
-	87, // [87:115] is the sub-list for method output_type
-	59, // [59:87] is the sub-list for method input_type
-	59, // [59:59] is the sub-list for extension type_name
-	59, // [59:59] is the sub-list for extension extendee
-	0,  // [0:59] is the sub-list for field type_name
+	67, // 10: concordat.v1.Report.timing:type_name -> concordat.v1.Report.Timing
+	12, // 11: concordat.v1.ReportRequest.report:type_name -> concordat.v1.Report
+	68, // 12: concordat.v1.ListReportsRequest.min_duration:type_name -> google.protobuf.Duration
+	17, // 13: concordat.v1.ListReportsResponse.transactions:type_name -> concordat.v1.ReportedTransaction
+	70, // 14: concordat.v1.ReportedTransaction.ended_at:type_name -> google.protobuf.Timestamp
+	69, // 15: concordat.v1.ReportedTransaction.outcome:type_name -> concordat.v1.Outcome
+	12, // 16: concordat.v1.ReportedTransaction.report:type_name -> concordat.v1.Report
+	71, // 17: concordat.v1.ReportedTransaction.reason:type_name -> concordat.v1.Reason
+	68, // 18: concordat.v1.ReportedTransaction.commit_duration:type_name -> google.protobuf.Duration
+	24, // 19: concordat.v1.CheckResponse.transaction:type_name -> concordat.v1.TransactionResponse
+	69, // 20: concordat.v1.ResolveRequest.decision:type_name -> concordat.v1.Outcome
+	72, // 21: concordat.v1.BranchStatus.vote:type_name -> concordat.v1.Vote
+	71, // 22: concordat.v1.BranchStatus.reason:type_name -> concordat.v1.Reason
+	73, // 23: concordat.v1.BranchStatus.settled:type_name -> concordat.v1.Settled
+	68, // 24: concordat.v1.BranchStatus.next_try:type_name -> google.protobuf.Duration
+	74, // 25: concordat.v1.TransactionResponse.state:type_name -> concordat.v1.State
+	69, // 26: concordat.v1.TransactionResponse.outcome:type_name -> concordat.v1.Outcome
+	71, // 27: concordat.v1.TransactionResponse.reason:type_name -> concordat.v1.Reason
+	23, // 28: concordat.v1.TransactionResponse.branches:type_name -> concordat.v1.BranchStatus
+	1,  // 29: concordat.v1.TransactionResponse.results:type_name -> concordat.v1.Results
+	75, // 30: concordat.v1.TransactionResponse.attempt:type_name -> concordat.v1.Attempt
+	75, // 31: concordat.v1.TransactionResponse.priority:type_name -> concordat.v1.Attempt
+	70, // 32: concordat.v1.TransactionResponse.begun_at:type_name -> google.protobuf.Timestamp
+	70, // 33: concordat.v1.TransactionResponse.decided_at:type_name -> google.protobuf.Timestamp
+	70, // 34: concordat.v1.TransactionResponse.finished_at:type_name -> google.protobuf.Timestamp
+	2,  // 35: concordat.v1.TransactionResponse.heuristic:type_name -> concordat.v1.Heuristic
+	74, // 36: concordat.v1.ListRequest.states:type_name -> concordat.v1.State
+	3,  // 37: concordat.v1.ListRequest.order:type_name -> concordat.v1.Order
+	68, // 38: concordat.v1.ListRequest.min_age:type_name -> google.protobuf.Duration
+	24, // 39: concordat.v1.ListResponse.transactions:type_name -> concordat.v1.TransactionResponse
+	74, // 40: concordat.v1.WatchRequest.states:type_name -> concordat.v1.State
+	6,  // 41: concordat.v1.WatchEvent.kind:type_name -> concordat.v1.WatchEvent.Kind
+	24, // 42: concordat.v1.WatchEvent.transaction:type_name -> concordat.v1.TransactionResponse
+	76, // 43: concordat.v1.ListAlertsResponse.alerts:type_name -> concordat.v1.Alert
+	77, // 44: concordat.v1.OutcomesRequest.branches:type_name -> concordat.v1.BranchRef
+	77, // 45: concordat.v1.BranchOutcome.branch:type_name -> concordat.v1.BranchRef
+	7,  // 46: concordat.v1.BranchOutcome.answer:type_name -> concordat.v1.BranchOutcome.Answer
+	36, // 47: concordat.v1.OutcomesResponse.outcomes:type_name -> concordat.v1.BranchOutcome
+	75, // 48: concordat.v1.OutcomesResponse.floor:type_name -> concordat.v1.Attempt
+	78, // 49: concordat.v1.ApplicationOutcomesResponse.decisions:type_name -> concordat.v1.ApplicationDecision
+	41, // 50: concordat.v1.StatusResponse.nodes:type_name -> concordat.v1.NodeInfo
+	50, // 51: concordat.v1.ParticipantInfo.endpoint_states:type_name -> concordat.v1.EndpointState
+	44, // 52: concordat.v1.ParticipantInfo.database:type_name -> concordat.v1.DatabaseInfo
+	70, // 53: concordat.v1.DatabaseInfo.cannot_tell_since:type_name -> google.protobuf.Timestamp
+	44, // 54: concordat.v1.ListLostCommitsResponse.database:type_name -> concordat.v1.DatabaseInfo
+	47, // 55: concordat.v1.ListLostCommitsResponse.commits:type_name -> concordat.v1.LostCommit
+	70, // 56: concordat.v1.LostCommit.decided_at:type_name -> google.protobuf.Timestamp
+	43, // 57: concordat.v1.ListParticipantsResponse.participants:type_name -> concordat.v1.ParticipantInfo
+	58, // 58: concordat.v1.PauseResponse.databases:type_name -> concordat.v1.PausedDatabase
+	41, // 59: concordat.v1.AnnounceRequest.node:type_name -> concordat.v1.NodeInfo
+	68, // 60: concordat.v1.Report.Call.duration:type_name -> google.protobuf.Duration
+	5,  // 61: concordat.v1.Report.Call.receipt:type_name -> concordat.v1.Report.Call.Receipt
+	68, // 62: concordat.v1.Report.Timing.waited:type_name -> google.protobuf.Duration
+	68, // 63: concordat.v1.Report.Timing.last_run:type_name -> google.protobuf.Duration
+	68, // 64: concordat.v1.Report.Timing.in_calls:type_name -> google.protobuf.Duration
+	9,  // 65: concordat.v1.Coordinator.Submit:input_type -> concordat.v1.SubmitRequest
+	18, // 66: concordat.v1.Coordinator.Get:input_type -> concordat.v1.GetRequest
+	19, // 67: concordat.v1.Coordinator.Check:input_type -> concordat.v1.CheckRequest
+	25, // 68: concordat.v1.Coordinator.List:input_type -> concordat.v1.ListRequest
+	27, // 69: concordat.v1.Coordinator.Watch:input_type -> concordat.v1.WatchRequest
+	21, // 70: concordat.v1.Coordinator.Abort:input_type -> concordat.v1.AbortRequest
+	10, // 71: concordat.v1.Coordinator.Release:input_type -> concordat.v1.ReleaseRequest
+	13, // 72: concordat.v1.Coordinator.Report:input_type -> concordat.v1.ReportRequest
+	15, // 73: concordat.v1.Coordinator.ListReports:input_type -> concordat.v1.ListReportsRequest
+	22, // 74: concordat.v1.Coordinator.Resolve:input_type -> concordat.v1.ResolveRequest
+	29, // 75: concordat.v1.Coordinator.Retry:input_type -> concordat.v1.RetryRequest
+	35, // 76: concordat.v1.Coordinator.Outcomes:input_type -> concordat.v1.OutcomesRequest
+	38, // 77: concordat.v1.Coordinator.ApplicationOutcomes:input_type -> concordat.v1.ApplicationOutcomesRequest
+	40, // 78: concordat.v1.Cluster.Status:input_type -> concordat.v1.StatusRequest
+	51, // 79: concordat.v1.Cluster.ListParticipants:input_type -> concordat.v1.ListParticipantsRequest
+	79, // 80: concordat.v1.Cluster.ListPrepared:input_type -> concordat.v1.ListPreparedRequest
+	53, // 81: concordat.v1.Cluster.AddParticipant:input_type -> concordat.v1.AddParticipantRequest
+	54, // 82: concordat.v1.Cluster.RemoveParticipant:input_type -> concordat.v1.RemoveParticipantRequest
+	55, // 83: concordat.v1.Cluster.AcknowledgeClaim:input_type -> concordat.v1.AcknowledgeClaimRequest
+	45, // 84: concordat.v1.Cluster.ListLostCommits:input_type -> concordat.v1.ListLostCommitsRequest
+	48, // 85: concordat.v1.Cluster.AcceptInstance:input_type -> concordat.v1.AcceptInstanceRequest
+	49, // 86: concordat.v1.Cluster.AcknowledgeLostCommits:input_type -> concordat.v1.AcknowledgeLostCommitsRequest
+	56, // 87: concordat.v1.Cluster.Pause:input_type -> concordat.v1.PauseRequest
+	59, // 88: concordat.v1.Cluster.Resume:input_type -> concordat.v1.ResumeRequest
+	61, // 89: concordat.v1.Cluster.StateHash:input_type -> concordat.v1.StateHashRequest
+	31, // 90: concordat.v1.Cluster.ListAlerts:input_type -> concordat.v1.ListAlertsRequest
+	33, // 91: concordat.v1.Cluster.TransferLeadership:input_type -> concordat.v1.TransferLeadershipRequest
+	63, // 92: concordat.v1.Cluster.Announce:input_type -> concordat.v1.AnnounceRequest
+	24, // 93: concordat.v1.Coordinator.Submit:output_type -> concordat.v1.TransactionResponse
+	24, // 94: concordat.v1.Coordinator.Get:output_type -> concordat.v1.TransactionResponse
+	20, // 95: concordat.v1.Coordinator.Check:output_type -> concordat.v1.CheckResponse
+	26, // 96: concordat.v1.Coordinator.List:output_type -> concordat.v1.ListResponse
+	28, // 97: concordat.v1.Coordinator.Watch:output_type -> concordat.v1.WatchEvent
+	24, // 98: concordat.v1.Coordinator.Abort:output_type -> concordat.v1.TransactionResponse
+	11, // 99: concordat.v1.Coordinator.Release:output_type -> concordat.v1.ReleaseResponse
+	14, // 100: concordat.v1.Coordinator.Report:output_type -> concordat.v1.ReportResponse
+	16, // 101: concordat.v1.Coordinator.ListReports:output_type -> concordat.v1.ListReportsResponse
+	24, // 102: concordat.v1.Coordinator.Resolve:output_type -> concordat.v1.TransactionResponse
+	30, // 103: concordat.v1.Coordinator.Retry:output_type -> concordat.v1.RetryResponse
+	37, // 104: concordat.v1.Coordinator.Outcomes:output_type -> concordat.v1.OutcomesResponse
+	39, // 105: concordat.v1.Coordinator.ApplicationOutcomes:output_type -> concordat.v1.ApplicationOutcomesResponse
+	42, // 106: concordat.v1.Cluster.Status:output_type -> concordat.v1.StatusResponse
+	52, // 107: concordat.v1.Cluster.ListParticipants:output_type -> concordat.v1.ListParticipantsResponse
+	80, // 108: concordat.v1.Cluster.ListPrepared:output_type -> concordat.v1.ListPreparedResponse
+	43, // 109: concordat.v1.Cluster.AddParticipant:output_type -> concordat.v1.ParticipantInfo
+	43, // 110: concordat.v1.Cluster.RemoveParticipant:output_type -> concordat.v1.ParticipantInfo
+	43, // 111: concordat.v1.Cluster.AcknowledgeClaim:output_type -> concordat.v1.ParticipantInfo
+	46, // 112: concordat.v1.Cluster.ListLostCommits:output_type -> concordat.v1.ListLostCommitsResponse
+	43, // 113: concordat.v1.Cluster.AcceptInstance:output_type -> concordat.v1.ParticipantInfo
+	43, // 114: concordat.v1.Cluster.AcknowledgeLostCommits:output_type -> concordat.v1.ParticipantInfo
+	57, // 115: concordat.v1.Cluster.Pause:output_type -> concordat.v1.PauseResponse
+	60, // 116: concordat.v1.Cluster.Resume:output_type -> concordat.v1.ResumeResponse
+	62, // 117: concordat.v1.Cluster.StateHash:output_type -> concordat.v1.StateHashResponse
+	32, // 118: concordat.v1.Cluster.ListAlerts:output_type -> concordat.v1.ListAlertsResponse
+	34, // 119: concordat.v1.Cluster.TransferLeadership:output_type -> concordat.v1.TransferLeadershipResponse
+	64, // 120: concordat.v1.Cluster.Announce:output_type -> concordat.v1.AnnounceResponse
+	93, // [93:121] is the sub-list for method output_type
+	65, // [65:93] is the sub-list for method input_type
+	65, // [65:65] is the sub-list for extension type_name
+	65, // [65:65] is the sub-list for extension extendee
+	0,  // [0:65] is the sub-list for field type_name
 }
 
 func init() { file_concordat_v1_coordinator_proto_init() }
@@ -5468,7 +5597,7 @@ func file_concordat_v1_coordinator_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_concordat_v1_coordinator_proto_rawDesc), len(file_concordat_v1_coordinator_proto_rawDesc)),
 			NumEnums:      8,
-			NumMessages:   59,
+			NumMessages:   60,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

@@ -152,8 +152,8 @@ type StatisticsResponse struct {
 	// The time from Submit to the decision while this node led, in ascending buckets. The last bucket also counts all
 	// longer times.
 	Latency []*LatencyBucket `protobuf:"bytes,8,rep,name=latency,proto3" json:"latency,omitempty"`
-	// The interactive transactions whose callers have reported a rollback while this node led, by the name of the
-	// Report.Failure. They have no decision, so aborts does not count them.
+	// The interactive transactions whose callers have reported a rollback while this node led, by their cause, as
+	// in NameStatistics. They have no decision, so aborts does not count them.
 	Rollbacks map[string]uint64 `protobuf:"bytes,15,rep,name=rollbacks,proto3" json:"rollbacks,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
 	// The interactive transactions that committed after a retry while this node led.
 	Retried uint64 `protobuf:"varint,16,opt,name=retried,proto3" json:"retried,omitempty"`
@@ -700,7 +700,10 @@ type DetailsResponse struct {
 	// The leader knows only those of its own term, and the last 250 of each participant.
 	UnlistedAt []string `protobuf:"bytes,6,rep,name=unlisted_at,json=unlistedAt,proto3" json:"unlisted_at,omitempty"`
 	// Set only on request.
-	Evidence      *Evidence `protobuf:"bytes,7,opt,name=evidence,proto3" json:"evidence,omitempty"`
+	Evidence *Evidence `protobuf:"bytes,7,opt,name=evidence,proto3" json:"evidence,omitempty"`
+	// What the application calls the transaction, and the identity that submitted it, if the log has its record.
+	Name          string `protobuf:"bytes,8,opt,name=name,proto3" json:"name,omitempty"`
+	Caller        string `protobuf:"bytes,9,opt,name=caller,proto3" json:"caller,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -782,6 +785,20 @@ func (x *DetailsResponse) GetEvidence() *Evidence {
 		return x.Evidence
 	}
 	return nil
+}
+
+func (x *DetailsResponse) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *DetailsResponse) GetCaller() string {
+	if x != nil {
+		return x.Caller
+	}
+	return ""
 }
 
 // Evidence is what the participants know about a transaction whose decision the cluster has lost (A7).
@@ -1062,7 +1079,7 @@ const file_concordat_v1_inspection_proto_rawDesc = "" +
 	"\f_p99_seconds\"<\n" +
 	"\x0eDetailsRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x1a\n" +
-	"\bevidence\x18\x02 \x01(\bR\bevidence\"\x81\x02\n" +
+	"\bevidence\x18\x02 \x01(\bR\bevidence\"\xad\x02\n" +
 	"\x0fDetailsResponse\x12%\n" +
 	"\x0edecision_index\x18\x01 \x01(\x04R\rdecisionIndex\x12#\n" +
 	"\rdecision_term\x18\x02 \x01(\x04R\fdecisionTerm\x12\x1d\n" +
@@ -1072,7 +1089,9 @@ const file_concordat_v1_inspection_proto_rawDesc = "" +
 	"\x06splits\x18\x05 \x03(\tR\x06splits\x12\x1f\n" +
 	"\vunlisted_at\x18\x06 \x03(\tR\n" +
 	"unlistedAt\x122\n" +
-	"\bevidence\x18\a \x01(\v2\x16.concordat.v1.EvidenceR\bevidence\"\xf4\x01\n" +
+	"\bevidence\x18\a \x01(\v2\x16.concordat.v1.EvidenceR\bevidence\x12\x12\n" +
+	"\x04name\x18\b \x01(\tR\x04name\x12\x16\n" +
+	"\x06caller\x18\t \x01(\tR\x06caller\"\xf4\x01\n" +
 	"\bEvidence\x127\n" +
 	"\awaiting\x18\x01 \x03(\v2\x1d.concordat.v1.Evidence.BranchR\awaiting\x12;\n" +
 	"\tcommitted\x18\x02 \x03(\v2\x1d.concordat.v1.Evidence.BranchR\tcommitted\x12 \n" +

@@ -77,7 +77,7 @@ func TestActions(t *testing.T) {
 		files, _ = filepath.Glob(filepath.Join(downloads, "*.backup"))
 		return len(files) == 1
 	})
-	f = fixture{cluster.Plan(t, localcluster.Config{Nodes: 1}), t}
+	f = fixture{Cluster: cluster.Plan(t, localcluster.Config{Nodes: 1}), t: t}
 	restore := exec.Command(cluster.Program("concordat"), "cluster", "restore", files[0], "--id", "n1", "--data-dir", filepath.Join(f.Dir, "n1"))
 	restore.Stderr = os.Stderr
 	must(t, restore.Run())

@@ -188,6 +188,7 @@ func (p *page) inspect(name string) {
 	for _, width := range []int64{1024, 1600} {
 		p.emulate(width, "light")
 		p.checkWidth(name)
+		p.saveForReview(name, width)
 	}
 	for _, screen := range []struct {
 		width  int64
@@ -200,9 +201,13 @@ func (p *page) inspect(name string) {
 		if len(violations) > 0 {
 			p.Errorf("%s at %v:\n%s", name, screen, strings.Join(violations, "\n"))
 		}
-		if *review != "" {
-			p.save(filepath.Join(*review, fmt.Sprintf("%s-%d.png", name, screen.width)), chromedp.FullScreenshot(100))
-		}
+		p.saveForReview(name, screen.width)
+	}
+}
+
+func (p *page) saveForReview(name string, width int64) {
+	if *review != "" {
+		p.save(filepath.Join(*review, fmt.Sprintf("%s-%d.png", name, width)), chromedp.FullScreenshot(100))
 	}
 }
 
@@ -213,6 +218,14 @@ func (p *page) checkWidth(name string) {
 	}
 	if !eval[bool](p, `[...document.querySelectorAll('.legend dt')].every((e) => e.scrollWidth <= e.clientWidth)`) {
 		p.Errorf("%s has a label in a legend that runs into the next at %d px", name, eval[int](p, `innerWidth`))
+	}
+	const isUnreadable = `e.checkVisibility() && (e.scrollWidth > e.clientWidth || e.clientWidth < 70)`
+	if texts := eval[[]string](p, `[...document.querySelectorAll('h1, table:not(.diagram) td')].filter((e) => %s).map((e) => e.textContent)`, isUnreadable); len(texts) > 0 {
+		p.Errorf("%s cuts or squeezes %.200q at %d px", name, texts[0], eval[int](p, `innerWidth`))
+	}
+	const offset = `chart.querySelector('.y-axis').getBoundingClientRect().height - chart.querySelector('.plot').getBoundingClientRect().height`
+	if !eval[bool](p, `[...document.querySelectorAll('.chart')].every((chart) => Math.abs(%s - 20) < 1)`, offset) {
+		p.Errorf("%s has a chart that does not fit its axis at %d px", name, eval[int](p, `innerWidth`))
 	}
 }
 

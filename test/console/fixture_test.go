@@ -18,12 +18,13 @@ import (
 // fixture is a cluster with the participants seats and payments.
 type fixture struct {
 	*cluster.Cluster
-	t *testing.T
+	t      *testing.T
+	report *pb.Report // of the transactions that submit starts
 }
 
 func start(t *testing.T, cfg localcluster.Config) fixture {
 	cfg.Participants = append(cfg.Participants, "seats", "payments")
-	return fixture{cluster.Start(t, cfg), t}
+	return fixture{Cluster: cluster.Start(t, cfg), t: t}
 }
 
 // printed waits until the output of a process matches pattern, and returns the first group.
@@ -77,7 +78,7 @@ func (f fixture) run(id string, branches ...*pb.Branch) {
 // Start it just before the step that needs it.
 func (f fixture) submit(id string, branches ...*pb.Branch) {
 	ctx := cluster.Within(f.t, time.Minute)
-	go f.Client.Submit(ctx, &pb.SubmitRequest{Id: &id, Branches: branches, Timeout: durationpb.New(time.Minute)})
+	go f.Client.Submit(ctx, &pb.SubmitRequest{Id: &id, Branches: branches, Timeout: durationpb.New(time.Minute), Report: f.report})
 }
 
 // begin is like submit, and waits until the transaction is logged.

@@ -50,12 +50,12 @@ func TestNames(t *testing.T) {
 
 	f.failCheckouts(p)
 	const rows = `[...document.querySelector('main .card').querySelectorAll('tbody tr')].map((tr) => [0, 3, 4, 6].map((i) => tr.cells[i].textContent).join('|'))`
-	p.until(rows+`.join(' ') === %q`, "checkout|60%|40%|Unavailable at fraud-check swap seats|67%|0%|– refund|100%|0%|–")
+	p.until(rows+`.join(' ') === %q`, "checkout|60%|40%|Unavailable at fraud-check swap seats|66.7%|0%|– refund|100%|0%|–")
 	p.inspect("names")
 
 	p.press(`a[title="refund"]`)
 	p.shows("The latest transactions named refund of operator/admin", "order-", "Committed", "Duration")
 	p.until(`!document.querySelector('tbody').textContent.includes('Rolled back')`)
-	p.visit("transactions?reports=true&name=checkout", "Unavailable: no response from fraud-check")
+	p.visit("transactions?reports=true&name=checkout", "Unavailable at fraud-check (no response)")
 	p.inspect("names-transactions")
 }

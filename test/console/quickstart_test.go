@@ -32,7 +32,7 @@ func TestQuickstart(t *testing.T) {
 	p := open(t, link)
 	p.shows("Latest transactions")
 	const rows = `[...document.querySelectorAll('main .card')[1].querySelectorAll('tbody tr')].map((tr) => [...tr.cells].slice(0, 4).map((td) => td.textContent).join('|'))`
-	p.until(rows+`.join(' ') === %q`, "book a seat|Rolled back|payments|Application error: 409 from seats book a seat|Committed|payments, seats|–")
+	p.until(rows+`.join(' ') === %q`, "book a seat|Rolled back|payments|Application error in the caller, after 409 from seats book a seat|Committed|payments, seats|–")
 	p.inspect("quickstart")
 
 	p.press(`tbody a[href^="#/transaction?"]`)

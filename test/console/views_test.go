@@ -192,23 +192,15 @@ func TestOrphans(t *testing.T) {
 	dev := cluster.Run(t, "dev", cluster.Program("concordat"), []string{"dev", "--postgres", "payments=" + dsn, "--port", "0", "--data-dir", t.TempDir()})
 	eval[string](p, `location.href = %q`, printed(t, dev, `Console: (\S+)\n`))
 	p.shows("The cluster is healthy")
-	abandon := func(table string, timeout time.Duration) {
-		eventually.True(t, "a branch is prepared", func() bool {
-			caller, err := pgx.Connect(t.Context(), dsn)
-			must(t, err)
-			defer caller.Close(t.Context())
-			_, err = caller.Exec(t.Context(), fmt.Sprintf("BEGIN; CALL concordat.begin_branch('booking-7:run00001', %d, 1000, false, NULL, 1); CREATE TABLE %s ()", timeout.Milliseconds(), table))
-			var receipt string
-			if err != nil || caller.QueryRow(t.Context(), "SELECT concordat.name_branch(false)").Scan(&receipt) != nil {
-				return false
-			}
-			_, err = caller.Exec(t.Context(), fmt.Sprintf("CALL concordat.mark_branch('%s', 0); PREPARE TRANSACTION '%s'", receipt, strings.TrimPrefix(receipt, "payments=")))
-			return err == nil
-		})
+	caller, err := pgx.Connect(t.Context(), dsn)
+	must(t, err)
+	defer caller.Close(t.Context())
+	abandon := func(timeout time.Duration) {
+		eventually.True(t, "a branch is prepared", func() bool { return prepareBranch(t, caller, "booking-7", timeout) })
 	}
-	abandon("a", time.Minute)
+	abandon(time.Minute)
 	p.shows("Orphaned branches", "booking-7", "Holds locks")
-	abandon("b", time.Second) // its timeout ends the whole run
+	abandon(time.Second) // its timeout ends the whole run
 	p.until(`!document.body.textContent.includes('Holds locks')`)
 	p.shows("Locks freed", "the caller never requested the commit")
 	p.visit("participant?name=payments", "Locks freed", "No prepared branches")

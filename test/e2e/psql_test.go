@@ -96,7 +96,7 @@ func TestOperatorSeesARun(t *testing.T) {
 
 	expectAll(t, d.shell(submit), committed)
 	expectAll(t, operate("tx get transfer-1"), "RUN", "firstrun", "PREPARED by the application")
-	expectAll(t, operate("tx explain transfer-1"), "run firstrun began with branches at bank, shop", "the application had prepared a branch at bank")
+	expectAll(t, operate("tx explain transfer-1"), "the caller asked to commit run firstrun, with branches at bank, shop", "the application had prepared a branch at bank")
 	x.expectSettled("90 110")
 }
 

@@ -95,10 +95,13 @@ func TestEachTransactionIsCountedOnceByName(t *testing.T) {
 			env.mustAbort(request("plain-2", pb.Wait_COMPLETED, branch("seats", addMin("none", -1, 0))), pb.Reason_CONDITION, "seats")
 			env.wantName("(submitted)", "operator/admin 1 1 2 CONCURRENCY_LIMIT")
 		})
-		env.step("an abandoned run, even if its caller was only slow", func() {
+		env.step("an abandoned run, unless its caller was only slow", func() {
 			env.await(appdb.RolledBack, env.begin("web-5").abandon("bank"))
-			env.must(env.report(web, "web-5", &pb.Report{Name: "(abandoned)", Failure: pb.Report_RUN_TIMEOUT}))
+			env.must(env.report(web, "web-5", &pb.Report{Name: "slow", Failure: pb.Report_RUN_TIMEOUT}))
+			env.wantName("slow", "client/web 0 0 1 RUN_TIMEOUT")
+			env.await(appdb.RolledBack, env.begin("web-6").abandon("bank"))
 			env.await(appdb.RolledBack, env.begin("web-3").abandon("bank")) // it has been reported
+			elapse(time.Minute + 2*time.Second)
 			env.wantName("(abandoned)", "(unknown) 0 0 1 ABANDONED bank")
 		})
 		env.step("a busy name does not displace all commits of a rare one", func() {

@@ -274,7 +274,7 @@ func TestOutage(t *testing.T) {
 				commit()
 				commit()
 			})
-			wantSummary("most transactions of client/other fail: 20 faults in 20 transactions, most recently RUN_TIMEOUT")
+			wantSummary("most transactions of client/other fail: 20 faults in 20 transactions, most recently RUN_TIMEOUT in the caller")
 		})
 		env.step("silence ends it", func() {
 			elapse(5 * time.Minute)
@@ -282,6 +282,7 @@ func TestOutage(t *testing.T) {
 		})
 		env.step("callers that keep dying are an outage too", func() {
 			forAMinute(func() { env.await(appdb.RolledBack, env.begin(newID("shop")).abandon("bank")) })
+			elapse(time.Minute + 2*time.Second) // they may only be slow
 			wantSummary(`callers abandon most of their transactions at bank: 20 faults in 20 transactions, most recently ABANDONED at "bank"`)
 			forAMinute(commit)
 			elapse(time.Second)

@@ -29,6 +29,7 @@ func (s *Server) ListReports(ctx context.Context, req *pb.ListReportsRequest) (*
 		checkOptional(fsm.CheckID, "id", req.GetId()),
 		checkOptional(fsm.CheckParticipant, "participant", req.GetParticipant()),
 		require(req.GetLimit() <= maxList, "limit", "1 to 1000", "%d", req.GetLimit()),
+		checkMinimum("min_duration", req.GetMinDuration()),
 	)
 	if err != nil {
 		return nil, err

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/internal/receipt"
@@ -185,13 +186,17 @@ func fitCount(list []*pb.TransactionResponse, limit int) int {
 }
 
 func checkList(req *pb.ListRequest) error {
-	age := req.GetMinAge()
 	return cmp.Or(
 		require(req.GetLimit() <= maxList, "limit", "1 to 1000", "%d", req.GetLimit()),
 		require(pb.Order_name[int32(req.GetOrder())] != "", "order", "an order of transactions", "%d", req.GetOrder()),
 		checkFilter(req),
-		require(age == nil || age.IsValid() && age.AsDuration() >= 0, "min_age", "a duration of at least 0", "%v", age.AsDuration()),
+		checkMinimum("min_age", req.GetMinAge()),
 	)
+}
+
+// checkMinimum checks the optional duration of a filter.
+func checkMinimum(field string, d *durationpb.Duration) error {
+	return require(d == nil || d.IsValid() && d.AsDuration() >= 0, field, "a duration of at least 0", "%v", d.AsDuration())
 }
 
 // listQuery converts req to a query. Ages are relative to now.
@@ -205,6 +210,7 @@ func listQuery(req *pb.ListRequest, caller *access.Caller, now time.Time) fsm.Li
 	q.OnlyLive = req.GetUnfinished() || req.GetNeedsOperator() || len(req.GetStates()) > 0 && !slices.ContainsFunc(req.GetStates(), finished)
 	q.Match = func(t *fsm.Txn) bool {
 		return caller.SeesID(t.ID) && matches(req, t, t.State) &&
+			(req.GetName() == "" || req.GetName() == t.Name) &&
 			(!req.GetNeedsOperator() || t.NeedsOperator()) &&
 			(!req.GetHeuristic() || t.Heuristic() != fsm.NoHeuristic) &&
 			(!req.GetUnfinished() || !t.State.Finished()) && t.BegunMS <= youngest
@@ -299,7 +305,11 @@ func (s *Server) Details(ctx context.Context, req *pb.DetailsRequest) (*pb.Detai
 			waiting, _ := l.Census.FindWaiting(ctx, req.GetId())
 			out.Evidence = l.Census.Evidence(ctx, req.GetId(), waiting)
 		}
-		if t := view(s, func(m *fsm.Machine) *fsm.Txn { return m.Txn(req.GetId()) }); t != nil && t.DecideIndex != 0 {
+		t := view(s, func(m *fsm.Machine) *fsm.Txn { return m.Txn(req.GetId()) })
+		if t != nil {
+			out.Name, out.Caller = t.Name, t.Submitter
+		}
+		if t != nil && t.DecideIndex != 0 {
 			out.DecisionIndex = t.DecideIndex
 			// Terms never decrease. So if a later entry has the term of the attempt, the decision has it too.
 			term, exact := s.Replica.TermAt(t.DecideIndex)

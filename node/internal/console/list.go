@@ -23,8 +23,11 @@ type row struct {
 	Caller        string               `json:"caller,omitempty"`
 	State         string               `json:"state"`
 	Participants  []string             `json:"participants,omitempty"`
-	Waiting       []string             `json:"waiting,omitempty"` // the participants that have yet to vote or to acknowledge
-	Reason        string               `json:"reason,omitempty"`
+	Waiting       []string             `json:"waiting,omitempty"`  // the participants that have yet to vote or to acknowledge
+	Reason        string               `json:"reason,omitempty"`   // takes precedence over Cause
+	Cause         string               `json:"cause,omitempty"`    // from the report
+	Call          *explain.Call        `json:"call,omitempty"`     // the call that explains the cause
+	IsDoubtful    bool                 `json:"doubtful,omitempty"` // a participant may not have applied the decision
 	NeedsOperator bool                 `json:"needs_operator,omitempty"`
 	Time          time.Time            `json:"time,omitzero"`    // of its Submit, or else of its report
 	Report        *explain.Interactive `json:"report,omitempty"` // if its caller has sent one
@@ -33,7 +36,7 @@ type row struct {
 func loggedRow(t *pb.TransactionResponse) row {
 	r := row{
 		ID: t.GetId(), Name: t.GetName(), Caller: t.GetCaller(), State: t.GetState().String(), Waiting: explain.WaitsFor(t),
-		Reason: explain.ReasonText(t.GetReason()), NeedsOperator: t.GetNeedsOperator(),
+		Reason: explain.ProblemText(t), IsDoubtful: explain.Caveat(t) != "", NeedsOperator: t.GetNeedsOperator(),
 	}
 	for _, b := range t.GetBranches() {
 		r.Participants = append(r.Participants, b.GetParticipant())
@@ -47,7 +50,21 @@ func loggedRow(t *pb.TransactionResponse) row {
 }
 
 func reportedRow(t explain.Interactive) row {
-	return row{ID: t.ID, Name: t.Name, Caller: t.Caller, State: "STATE_" + t.State, Participants: t.Participants, Time: t.Ended, Report: &t}
+	r := row{ID: t.ID, Name: t.Name, Caller: t.Caller, State: "STATE_" + t.State, Participants: t.Participants, Time: t.Ended}
+	r.Reason, r.IsDoubtful = t.Caveat(), len(t.Doubtful) > 0
+	r.addReport(t)
+	return r
+}
+
+// addReport keeps a report that r has already, because a chosen id can have several, and the first is the newest.
+func (r *row) addReport(t explain.Interactive) {
+	if r.Report != nil {
+		return
+	}
+	r.Report, r.Cause = &t, t.Ending.String()
+	if call, found := t.BlamedCall(); found {
+		r.Call = &call
+	}
 }
 
 // readTransactions takes the query of GET /v1/transactions. The log lacks the interactive transactions that rolled back
@@ -85,8 +102,8 @@ func addFailures(rows []row, failures []explain.Interactive, more bool) []row {
 		same := slices.IndexFunc(rows, func(r row) bool { return r.ID == report.ID })
 		older := slices.IndexFunc(rows, func(r row) bool { return r.Time.Before(report.Ended) })
 		switch {
-		case same >= 0: // a chosen id can have several reports, and the first is the newest
-			rows[same].Report = cmp.Or(rows[same].Report, &report)
+		case same >= 0:
+			rows[same].addReport(report)
 		case report.State != explain.RolledBack: // it is on another page
 		case older >= 0:
 			rows = slices.Insert(rows, older, reportedRow(report))
@@ -107,6 +124,17 @@ func readReports(ctx context.Context, c *client.Client, r *http.Request) (any, e
 	rows := []row{}
 	for _, t := range reports {
 		rows = append(rows, reportedRow(t))
+	}
+
+	// A new leader has no reports yet, but the log has the names of its transactions.
+	if onlyByName := req.GetName() != "" && !req.GetFailed() && req.GetMinDuration() == nil; onlyByName && len(rows) == 0 && err == nil {
+		list, err := c.List(ctx, &pb.ListRequest{Name: req.GetName(), Participant: req.GetParticipant(), Order: pb.Order_NEWEST_FIRST, Limit: req.GetLimit()})
+		for _, t := range list.GetTransactions() {
+			if t.GetCaller() == cmp.Or(req.GetCaller(), t.GetCaller()) {
+				rows = append(rows, loggedRow(t))
+			}
+		}
+		return object{"rows": rows, "more": list.GetMore(), "from_log": true}, err
 	}
 	return object{"rows": rows, "more": more}, err
 }

@@ -122,6 +122,7 @@ func (c *Coordinator) leadGeneration(ctx context.Context, won cluster.Leadership
 
 		l.wg.Go(startResumed)
 		l.wg.Go(l.Runs.InheritRuns)
+		l.wg.Go(l.Reports.WriteLog)
 		l.wg.Go(func() { c.Notify(ctx, l.alerts.List) })
 		l.housekeep(c.NodeAlerts)
 

@@ -61,7 +61,7 @@ func (c *Coordinator) newLeadership(state *replicated.State, end context.CancelF
 	})
 	l.History = history.New(history.Deps{State: state, Clients: l.clients, End: end})
 	l.Reports = reports.New(reports.Deps{
-		State: state, Clients: l.clients, Counts: &c.reportCounts, ByName: c.byName, Metrics: c.metrics, AlertAfter: config.AlertAfter,
+		State: state, Clients: l.clients, Counts: &c.reportCounts, ByName: c.byName, Metrics: c.metrics, Log: c.Log, AlertAfter: config.AlertAfter,
 	})
 	l.Runs = interactive.New(interactive.Deps{
 		State: state, Clients: l.clients, History: l.History, Retention: l.retention, Reports: l.Reports, Metrics: c.metrics, Log: c.Log,
@@ -101,7 +101,7 @@ func (l *Leadership) housekeep(nodeAlerts func() []*pb.Alert) {
 		l.alerts.Replace(append(nodeAlerts(), l.evaluateAlerts()...))
 		l.retention.Forget()
 		l.Census.ForgetLostIDs()
-		l.Reports.ByName.ForgetIdle()
+		l.Reports.Housekeep()
 	}
 }
 
@@ -115,5 +115,6 @@ func (l *Leadership) evaluateAlerts() []*pb.Alert {
 func (l *Leadership) close() {
 	l.Transactions.Close()
 	l.wg.Wait()
+	l.Reports.Close()
 	l.clients.Close()
 }

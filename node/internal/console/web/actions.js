@@ -3,6 +3,7 @@
 import { post } from './api.js';
 import { cluster } from './cluster.js';
 import { h, withFields } from './dom.js';
+import * as format from './format.js';
 import { badge, notice, toast } from './widgets.js';
 
 // The previews, by the action names of action.go. An action with a risk can break atomicity or hide that it is broken.
@@ -62,30 +63,49 @@ export function actionButton(request) {
   }, `${label}…`);
 }
 
+// The audit log limits a reason in bytes, and most scripts need more than one for a letter.
+const maxReasonBytes = 512;
+
+function checkLength({ target }) {
+  const excess = new TextEncoder().encode(target.value).length - maxReasonBytes;
+  const problem = excess > 0 ? `Shorten the reason by ${format.count(excess, 'byte')}. The limit is ${maxReasonBytes}, and a letter takes up to four.` : '';
+  target.setCustomValidity(problem);
+  target.closest('form').querySelector('.excess').textContent = problem;
+}
+
 function confirm(request) {
   const { label, effects, risk } = previews[request.action](request);
   const dialog = document.querySelector('dialog');
   const failure = h('div');
   const submit = h('button.primary', { class: risk && 'danger' }, label);
+  let running; // the AbortController of the request
 
+  // A disabled button would lose the focus, so it is only marked as such.
   async function run({ reason }) {
-    submit.disabled = true;
+    if (running) return;
+    running = new AbortController();
+    const { signal } = running;
+    submit.setAttribute('aria-disabled', true);
+    failure.replaceChildren();
     try {
-      const result = await post('api/action', { ...request, reason });
+      const result = await post('api/action', { ...request, reason }, signal);
       toast(result instanceof Blob ? save(result) : result);
       if (submit.isConnected) dialog.close();
     } catch (error) {
-      if (submit.checkVisibility()) failure.replaceChildren(notice('bad', error.message));
-      else toast(`${label} failed: ${error.message}`); // the user has closed the dialog
+      if (signal.aborted) toast(`${label}: the request was stopped. If it had already taken effect, the audit log shows that.`);
+      else failure.replaceChildren(notice('bad', error.message));
     }
-    submit.disabled = false;
+    running = undefined;
+    submit.removeAttribute('aria-disabled');
   }
 
+  dialog.onclose = () => running?.abort();
   dialog.replaceChildren(h('form.stack', { onsubmit: withFields(run) },
     h('h2.row', { id: 'dialog-title' }, label, safetyBadge(request)),
     h('ul.effects', effects.map((effect) => h('li', effect))),
     risk && notice('warn', risk),
-    h('label.field', 'Reason', h('input', { name: 'reason', required: true, maxlength: 512, autocomplete: 'off' }),
+    h('label.field', 'Reason', h('input', { name: 'reason', required: true, autocomplete: 'off', oninput: checkLength }),
+      h('span.note.excess', { role: 'status' }),
       h('span.note', `Recorded in the audit log under your identity, ${cluster.newest.caller}.`)),
     failure,
     h('div.row.end', h('button', { type: 'button', onclick: () => dialog.close() }, 'Cancel'), submit)));

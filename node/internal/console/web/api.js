@@ -6,6 +6,7 @@ import { redraw } from './dom.js';
 export const about = await (await fetch('about')).json();
 
 const readTimeout = 7000; // ms; longer than the server's
+const retrySeconds = 2; // the longest wait after a failed read, so that an error does not outlast its cause
 
 // Returns the JSON or the file of a response. A failure throws an Error, with a status if the server responded.
 async function request(path, options) {
@@ -18,10 +19,10 @@ async function request(path, options) {
   return body;
 }
 
-// Sends a change. Afterwards, all queries load again.
-export async function post(path, body = {}) {
+// Sends a change. Afterwards, all queries load again. signal is an optional AbortSignal.
+export async function post(path, body = {}, signal) {
   try {
-    return await request(path, { method: 'POST', body: JSON.stringify(body) });
+    return await request(path, { method: 'POST', body: JSON.stringify(body), signal });
   } finally {
     refresh();
   }
@@ -53,8 +54,9 @@ export function refresh() {
 export function poll() {
   const slack = 300; // ms; a timer that fires early must not skip a turn
   for (const [path, state] of queries) {
+    const seconds = state.error ? Math.min(state.seconds, retrySeconds) : state.seconds;
     if (!state.used) queries.delete(path);
-    else if (!state.loading && performance.now() - state.started >= state.seconds * 1000 - slack) load(path, state);
+    else if (!state.loading && performance.now() - state.started >= seconds * 1000 - slack) load(path, state);
     state.used = false;
   }
 }

@@ -1,7 +1,7 @@
 // Creates elements and updates the page. Strings always become text nodes, never markup.
 
 const svgTags = new Set(['svg', 'path', 'line', 'rect', 'text']);
-const handlers = ['onclick', 'onchange', 'onsubmit', 'onpointermove', 'onpointerleave'];
+const handlers = ['onclick', 'onchange', 'oninput', 'onsubmit', 'onpointermove', 'onpointerleave'];
 
 // Control characters and bidirectional marks could hide or reorder the text around them.
 const invisible = /(?![\n\t])[\p{Cc}\p{Bidi_Control}]/gu;

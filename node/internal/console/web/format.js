@@ -40,6 +40,13 @@ export const time = timeFormat(clock);
 export const exactTime = timeFormat({ ...clock, fractionalSecondDigits: 3 });
 export const dateTime = timeFormat({ ...clock, day: 'numeric', month: 'short', year: 'numeric', timeZoneName: 'short' });
 
+export const sentence = (text) => text.replace(/^./, (first) => first.toUpperCase());
+
+// Turns the constant at the start of a cause, such as "SERVICE_ERROR at payments", into words.
+export function cause(text) {
+  return text ? text.replace(/^[A-Z_]+/, (name) => words(name).replace('sql', 'SQL')) : dash;
+}
+
 // Turns the name of a constant, such as STATE_COMMITTED or READ_ONLY, into words.
 export function words(name) {
   const text = name.replace(/^STATE_/, '').replaceAll('_', ' ');

@@ -4,6 +4,7 @@
 //   dom.js      elements            api.js      requests and polling    session.js  signing in
 //   widgets.js  tables and badges   cluster.js  nodes and samples       actions.js  previews and reasons
 //   format.js   numbers and times   chart.js    line charts             demo.js     the demo's panel
+//   place.js    scroll and focus
 //   views/      one function for each view, from the URL's parameters to elements
 
 import { about, poll } from './api.js';
@@ -11,26 +12,28 @@ import { cluster, followCluster } from './cluster.js';
 import { demoPanel } from './demo.js';
 import { h, patchChildren, redraw, withFields } from './dom.js';
 import * as format from './format.js';
+import { noteNavigation, restorePlace } from './place.js';
 import { acceptLink, signInPage, signOut } from './session.js';
 import { isCritical, queryAlerts } from './views/alerts.js';
 import { audit, backups } from './views/audit.js';
 import { members } from './views/members.js';
 import { overview } from './views/overview.js';
 import { participant, participants } from './views/participants.js';
+import { search } from './views/search.js';
 import { transaction } from './views/transaction.js';
 import { transactions } from './views/transactions.js';
 import { badge, consoleLink, heading, href, icon, notice } from './widgets.js';
 
-const views = { overview, transactions, transaction, participants, participant, members, audit, backups };
+const views = { overview, transactions, transaction, search, participants, participant, members, audit, backups };
 const sections = {
   overview: 'Overview', transactions: 'Transactions', participants: 'Participants', members: 'Members', audit: 'Audit log', backups: 'Backups',
 };
-const parents = { transaction: 'transactions', participant: 'participants' };
+const parents = { transaction: 'transactions', search: 'transactions', participant: 'participants' };
 
 function page() {
   const nodes = followCluster();
   if ([401, 403].includes(nodes.error?.status)) return signInPage(nodes.error);
-  const [, name, search] = location.hash.match(/^#\/(\w+)(.*)/) ?? [];
+  const [, name, parameters] = location.hash.match(/^#\/(\w+)(.*)/) ?? [];
   const view = Object.hasOwn(views, name) ? name : 'overview';
   const section = parents[view] ?? view;
   document.title = `${sections[section]} · Concordat`;
@@ -40,7 +43,7 @@ function page() {
     topBar(nodes),
     h('main.stack', { tabindex: -1, 'aria-busy': !nodes.data, 'data-url': location.hash },
       h('div', staleNotice(nodes)),
-      nodes.data ? views[view](Object.fromEntries(new URLSearchParams(search))) : heading('Connecting…')));
+      nodes.data ? views[view](Object.fromEntries(new URLSearchParams(parameters))) : heading('Connecting…')));
 }
 
 function sidebar(current) {
@@ -65,12 +68,12 @@ function otherConsoles() {
 }
 
 function topBar({ error, time }) {
-  const find = ({ id }) => location.assign(href('transaction', { id: id.trim() }));
+  const find = ({ text }) => location.assign(href('search', { text: text.trim() }));
   const caller = cluster.newest?.caller;
   return h('header.top-bar',
     h('form.search', { role: 'search', onsubmit: withFields(find) },
       icon('search'),
-      h('input', { name: 'id', required: true, autocomplete: 'off', placeholder: 'Find a transaction by id', 'aria-label': 'Transaction id' }),
+      h('input', { name: 'text', required: true, autocomplete: 'off', placeholder: 'Find a transaction by id or name', 'aria-label': 'Transaction id or name' }),
       h('kbd', '/')),
     h('span.freshness', error ? badge('bad', `As of ${format.time(time)}`) : badge('good', `Live ${format.time(time)}`)),
     h('span.caller', caller, cluster.newest?.operator === false && ' (read-only)'),
@@ -101,10 +104,13 @@ function focusContent() {
 function draw() {
   document.documentElement.className = localStorage.theme ?? '';
   patchChildren(document.getElementById('page'), h('div', page()));
+  restorePlace();
   poll();
 }
 
 await acceptLink();
+
+document.querySelector('dialog').addEventListener('close', redraw);
 
 // A hidden tab gets no animation frames, so it neither draws nor polls.
 let frame;
@@ -114,9 +120,10 @@ addEventListener('redraw', () => {
 });
 
 addEventListener('hashchange', async ({ oldURL, newURL }) => {
+  document.querySelector('dialog').close(); // its action belongs to the page that the user has left
   await acceptLink();
+  noteNavigation();
   draw();
-  scrollTo(0, 0);
   if (oldURL.split('?')[0] !== newURL.split('?')[0]) focusContent(); // a filter keeps the focus
 });
 

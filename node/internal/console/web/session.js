@@ -25,15 +25,21 @@ export async function signOut() {
   }
 }
 
-// Uses the code in a link, and removes it from the address bar.
+// A link may open in another tab, so the page that needed the sign-in is kept in storage, for this many ms.
+const wantedFor = 10 * 60 * 1000;
+
+// Uses the code in a link, and replaces it in the address bar with the page that the user wanted.
 export async function acceptLink() {
   const [, secret] = location.hash.match(/^#code=([A-Z2-7]{26})$/) ?? [];
   if (!secret) return;
-  history.replaceState(null, '', '#/overview');
+  const { hash, time } = JSON.parse(localStorage.wantedPage ?? '{}');
+  delete localStorage.wantedPage;
+  history.replaceState(null, '', Date.now() - time < wantedFor ? hash : '#/overview');
   await signIn({ secret });
 }
 
 export function signInPage(error) {
+  if (location.hash.startsWith('#/')) localStorage.wantedPage = JSON.stringify({ hash: location.hash, time: Date.now() });
   const withToken = [
     h('p', `Node ${about.node} needs a token from an operator:`),
     h('code', 'concordat token create viewer/NAME'),

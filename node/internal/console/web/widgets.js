@@ -44,8 +44,9 @@ const stateTones = {
   STATE_PREPARING: 'info', STATE_COMMITTING: 'warn', STATE_ABORTING: 'warn', STATE_COMMITTED: 'good', STATE_MAY_HAVE_COMMITTED: 'bad', SPLIT: 'bad',
 };
 
-export function stateBadge(state, suffix) {
-  return badge(stateTones[state] ?? 'quiet', [format.words(state), suffix]);
+// isDoubtful means that a participant may not have applied the decision.
+export function stateBadge(state, isDoubtful, suffix) {
+  return badge(isDoubtful ? 'warn' : stateTones[state] ?? 'quiet', [format.words(state), suffix]);
 }
 
 export function roleBadge({ statistics, voter }) {
@@ -60,6 +61,11 @@ export function href(view, parameters = {}) {
 
 export function transactionLink(id) {
   return h('a.mono', { href: href('transaction', { id }), title: id }, id);
+}
+
+// A long name breaks after a dot or a slash, if it has one.
+export function nameText(name) {
+  return name.split(/(?<=[./])/).map((part) => [part, h('wbr')]);
 }
 
 export function participantLink(name) {
@@ -77,7 +83,7 @@ export function heading(title, description, ...controls) {
 }
 
 export function card(title, note, ...content) {
-  return h('section.card', h('header', h('h2', title), h('span.note', note)), content);
+  return h('section.card', { tabindex: -1 }, h('header', h('h2', title), h('span.note', note)), content);
 }
 
 // Shows a shell command. Lines break between its words, not at the hyphens of a flag.
@@ -114,8 +120,18 @@ export function table(columns, rows, textIfEmpty) {
 }
 
 // A list stops updating while this is true, so that a row does not change just before the user opens it.
-export function pointsAtRow() {
-  return Boolean(document.querySelector('tbody a:is(:hover, :focus-visible)'));
+export function pointsAtRow(within = 'main') {
+  return Boolean(document.querySelector(`${within} tbody a:is(:hover, :focus-visible)`));
+}
+
+// A card with the data of a query, which stands still and says so while the user points at one of its rows. The query
+// itself goes on, so the rest of the page stays current.
+export function steadyCard(title, note, state, draw) {
+  const isHeld = state.shown && pointsAtRow(`[aria-label="${title}"]`);
+  if (!isHeld) state.shown = { data: state.data, error: state.error, time: state.time };
+  const element = card(title, [isHeld && badge('quiet', `Paused at ${format.time(state.shown.time)}`), note], loaded(state.shown, draw));
+  element.setAttribute('aria-label', title);
+  return element;
 }
 
 // Links to the first and the next page. cursor names the parameter that selects a page.

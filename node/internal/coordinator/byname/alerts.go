@@ -7,6 +7,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/concordat-tx/concordat/internal/ending"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/alert"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
@@ -48,7 +49,7 @@ func (t *Table) addToOutages(e Ending, now clock) {
 	}
 
 	add(source{caller: e.Caller})
-	if e.Result != Fault {
+	if e.Result != ending.Fault {
 		for _, participant := range e.Participants {
 			add(source{Unknown, participant})
 		}
@@ -123,7 +124,7 @@ func (t *Table) nameAlerts(now clock, after time.Duration) []*pb.Alert {
 
 	var descriptions []string
 	for _, r := range named {
-		descriptions = append(descriptions, fmt.Sprintf("%q of %s has %s", r.key.Name, r.key.Caller, r.streak.describe()))
+		descriptions = append(descriptions, fmt.Sprintf("%s of %s has %s", quote(r.key.Name), r.key.Caller, r.streak.describe()))
 	}
 	if more := len(failing) - len(named); more > 0 {
 		descriptions = append(descriptions, fmt.Sprintf("and %d more", more))
@@ -152,9 +153,14 @@ func chooseNamed(failing []*row) []*row {
 
 // describe quotes the text that a caller controls.
 func (s *streak) describe() string {
-	text := fmt.Sprintf("%d faults in %d transactions, most recently %s", s.faults, s.total, s.lastCause.Kind)
-	if s.lastCause.Dependency != "" {
-		text += fmt.Sprintf(" at %q", s.lastCause.Dependency)
+	dependency := s.lastCause.Dependency
+	if dependency != "" {
+		dependency = quote(dependency)
 	}
-	return text
+	return fmt.Sprintf("%d faults in %d transactions, most recently %s", s.faults, s.total, ending.Describe(s.lastCause.Kind, dependency))
+}
+
+// quote takes a name without control characters. Unlike %q, it leaves the spaces and joiners of other scripts alone.
+func quote(name string) string {
+	return `"` + strings.NewReplacer(`"`, `\"`, `\`, `\\`).Replace(name) + `"`
 }

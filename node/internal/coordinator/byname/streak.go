@@ -1,6 +1,10 @@
 package byname
 
-import "time"
+import (
+	"time"
+
+	"github.com/concordat-tx/concordat/internal/ending"
+)
 
 // Both alerts ask whether the share of faults stays above a threshold: a tenth for a name, and a half for a caller.
 // A CUSUM detects that (E. S. Page, "Continuous Inspection Schemes", 1954): each fault adds a weight to a score, and any
@@ -42,7 +46,7 @@ func (s *streak) add(e Ending, w weight, now clock) {
 	}
 
 	s.total += uint64(e.Count)
-	if e.Result != Fault {
+	if e.Result != ending.Fault {
 		s.score = max(s.score-int64(e.Count), 0)
 		mayRecur := s.isHigh && now-s.lastHigh <= calm && exceeds(w, s.faults, s.total)
 		if s.score == 0 && !mayRecur {

@@ -10,6 +10,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
+	"github.com/concordat-tx/concordat/internal/ending"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/metrics"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
@@ -34,16 +35,6 @@ const (
 	idleAfter = time.Hour
 )
 
-// Result is how a transaction has ended, as the value of the label "result".
-type Result string
-
-// A Rollback is one that the application chose, as for a declined payment. Any other failure is a Fault.
-const (
-	Commit   Result = "commit"
-	Rollback Result = "rollback"
-	Fault    Result = "fault"
-)
-
 // Key identifies a row of the table.
 type Key struct{ Caller, Name string }
 
@@ -56,15 +47,12 @@ type Cause struct {
 // Ending describes one transaction, or several that have ended in the same way.
 type Ending struct {
 	Key
-	Result   Result
+	Result   ending.Result
 	Cause    Cause         // only of a Fault
 	Duration time.Duration // 0 if it is unknown
 	Count    uint32
 	// Participants, each named once, are those at which it had a branch. Abandoned runs are compared with their other transactions.
 	Participants []string
-	// IsRepeat means that the rows have counted it already: as abandoned, and now in its slow caller's report, or in the
-	// other order. It counts only towards an outage.
-	IsRepeat bool
 }
 
 // Table holds a row for each caller and name. It outlives a leadership, so that its counters never fall. It is safe for
@@ -84,7 +72,7 @@ type Table struct {
 type row struct {
 	key        Key
 	lastSeen   clock
-	lastResult Result // empty unless a transaction has ended during this leadership
+	lastResult ending.Result // empty unless a transaction has ended during this leadership
 
 	commits, rollbacks prometheus.Counter
 	durations          prometheus.Observer
@@ -116,15 +104,12 @@ func (t *Table) Add(e Ending) (isSample bool) {
 
 	now := t.now()
 	t.addToOutages(e, now)
-	if e.IsRepeat {
-		return false
-	}
 
 	r := t.rowFor(e.Key)
 	r.lastSeen = now
 	r.lastResult = e.Result
 	slot := r.lastMinute.at(now)
-	isSample = e.Result == Commit && slot.commits == 0
+	isSample = e.Result == ending.Commit && slot.commits == 0
 	slot.add(e)
 	r.streak.add(e, nameWeight, now)
 	if e.Duration > 0 {
@@ -132,11 +117,11 @@ func (t *Table) Add(e Ending) (isSample bool) {
 	}
 
 	switch e.Result {
-	case Commit:
+	case ending.Commit:
 		r.commits.Add(float64(e.Count))
-	case Rollback:
+	case ending.Rollback:
 		r.rollbacks.Add(float64(e.Count))
-	case Fault:
+	case ending.Fault:
 		c := t.countFor(r, e.Cause)
 		c.lastSeen = now
 		c.total.Add(float64(e.Count))
@@ -166,8 +151,8 @@ func (t *Table) rowFor(key Key) *row {
 
 	r := &row{
 		key:       key,
-		commits:   t.metrics.ByName.WithLabelValues(key.Caller, key.Name, string(Commit), "", ""),
-		rollbacks: t.metrics.ByName.WithLabelValues(key.Caller, key.Name, string(Rollback), "", ""),
+		commits:   t.metrics.ByName.WithLabelValues(key.Caller, key.Name, string(ending.Commit), "", ""),
+		rollbacks: t.metrics.ByName.WithLabelValues(key.Caller, key.Name, string(ending.Rollback), "", ""),
 		durations: t.metrics.DurationByName.WithLabelValues(key.Caller, key.Name),
 		failing:   t.metrics.Failing.WithLabelValues(key.Caller, key.Name),
 		causes:    map[Cause]*causeCount{},
@@ -183,7 +168,7 @@ func (t *Table) countFor(r *row, cause Cause) *causeCount {
 		cause.Dependency = Other
 	}
 	if r.causes[cause] == nil {
-		r.causes[cause] = &causeCount{total: t.metrics.ByName.WithLabelValues(r.key.Caller, r.key.Name, string(Fault), cause.Kind, cause.Dependency)}
+		r.causes[cause] = &causeCount{total: t.metrics.ByName.WithLabelValues(r.key.Caller, r.key.Name, string(ending.Fault), cause.Kind, cause.Dependency)}
 	}
 	return r.causes[cause]
 }
@@ -197,7 +182,7 @@ func (t *Table) ForgetIdle() {
 	for key, r := range t.rows {
 		for cause, c := range r.causes {
 			if now-c.lastSeen > idleAfter {
-				t.metrics.ByName.DeleteLabelValues(key.Caller, key.Name, string(Fault), cause.Kind, cause.Dependency)
+				t.metrics.ByName.DeleteLabelValues(key.Caller, key.Name, string(ending.Fault), cause.Kind, cause.Dependency)
 				delete(r.causes, cause)
 			}
 		}
@@ -205,8 +190,8 @@ func (t *Table) ForgetIdle() {
 			continue
 		}
 
-		t.metrics.ByName.DeleteLabelValues(key.Caller, key.Name, string(Commit), "", "")
-		t.metrics.ByName.DeleteLabelValues(key.Caller, key.Name, string(Rollback), "", "")
+		t.metrics.ByName.DeleteLabelValues(key.Caller, key.Name, string(ending.Commit), "", "")
+		t.metrics.ByName.DeleteLabelValues(key.Caller, key.Name, string(ending.Rollback), "", "")
 		t.metrics.DurationByName.DeleteLabelValues(key.Caller, key.Name)
 		t.metrics.Failing.DeleteLabelValues(key.Caller, key.Name)
 		delete(t.rows, key)
@@ -273,7 +258,7 @@ func (r *row) statistics(now clock, alertAfter time.Duration) *pb.NameStatistics
 		P50Seconds: sum.quantile(0.5), P99Seconds: sum.quantile(0.99), Failing: r.isFailing(now, alertAfter),
 		LastEndedAt: timestamppb.New(time.Now().Add(r.lastSeen - now)), LastResult: string(r.lastResult),
 	}
-	out.Recovering = out.Failing && r.lastResult != Fault && !exceeds(nameWeight, sum.faults, sum.commits+sum.rollbacks+sum.faults)
+	out.Recovering = out.Failing && r.lastResult != ending.Fault && !exceeds(nameWeight, sum.faults, sum.commits+sum.rollbacks+sum.faults)
 
 	// The order makes the choice among equally frequent causes stable.
 	byText := func(a, b Cause) int {

@@ -12,6 +12,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/concordat-tx/concordat/internal/ending"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/alert"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/metrics"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -35,7 +36,7 @@ func newFixture(t testing.TB) fixture {
 	return fixture{New(metrics.New(registry)), t, registry}
 }
 
-func (f fixture) end(key Key, result Result) {
+func (f fixture) end(key Key, result ending.Result) {
 	f.Add(Ending{Key: key, Result: result, Cause: unavailable, Duration: 20 * time.Millisecond, Count: 1})
 }
 
@@ -78,16 +79,16 @@ func (f fixture) isAlerting() bool { return f.warning() != nil }
 func TestStatisticsCoverTheLastMinute(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFixture(t)
-		f.Add(Ending{Key: checkout, Result: Fault, Cause: Cause{Kind: "DEADLOCK"}, Count: 50})
+		f.Add(Ending{Key: checkout, Result: ending.Fault, Cause: Cause{Kind: "DEADLOCK"}, Count: 50})
 		time.Sleep(2 * time.Minute)
 
 		for i := range 100 {
-			f.Add(Ending{Key: checkout, Result: Commit, Duration: time.Duration(i+1) * 10 * time.Millisecond, Count: 1})
+			f.Add(Ending{Key: checkout, Result: ending.Commit, Duration: time.Duration(i+1) * 10 * time.Millisecond, Count: 1})
 			time.Sleep(500 * time.Millisecond)
 		}
-		f.Add(Ending{Key: checkout, Result: Rollback, Count: 7})
-		f.Add(Ending{Key: checkout, Result: Fault, Cause: Cause{Kind: "DEADLOCK"}, Count: 2})
-		f.Add(Ending{Key: checkout, Result: Fault, Cause: unavailable, Count: 3})
+		f.Add(Ending{Key: checkout, Result: ending.Rollback, Count: 7})
+		f.Add(Ending{Key: checkout, Result: ending.Fault, Cause: Cause{Kind: "DEADLOCK"}, Count: 2})
+		f.Add(Ending{Key: checkout, Result: ending.Fault, Cause: unavailable, Count: 3})
 
 		s := f.row(checkout)
 		isNear := func(got, want float64) bool { return math.Abs(got/want-1) < 0.1 }
@@ -113,7 +114,7 @@ func TestRecoveryNeedsTransactionsThatWork(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFixture(t)
 		for range 60 {
-			f.end(checkout, Fault)
+			f.end(checkout, ending.Fault)
 			time.Sleep(time.Second)
 		}
 		time.Sleep(2 * time.Minute)
@@ -121,7 +122,7 @@ func TestRecoveryNeedsTransactionsThatWork(t *testing.T) {
 			t.Errorf("without traffic, got %v", s)
 		}
 
-		f.end(checkout, Commit)
+		f.end(checkout, ending.Commit)
 		if s := f.row(checkout); !s.GetFailing() || !s.GetRecovering() {
 			t.Errorf("after a commit, got %v", s)
 		}
@@ -138,7 +139,7 @@ func TestNamesAreBounded(t *testing.T) {
 
 	synctest.Test(t, func(t *testing.T) {
 		f := newFixture(t)
-		f.end(checkout, Commit)
+		f.end(checkout, ending.Commit)
 
 		// One caller sends ever new names, services and durations.
 		before := heap()
@@ -148,7 +149,7 @@ func TestNamesAreBounded(t *testing.T) {
 				name = fmt.Sprintf("%0100d", i%maxNamesPerCaller)
 			}
 			cause := Cause{"UNAVAILABLE", fmt.Sprint("service-", i)}
-			f.Add(Ending{Key: Key{"client/greedy", name}, Result: Fault, Cause: cause, Duration: time.Duration(i) * time.Millisecond, Count: 1})
+			f.Add(Ending{Key: Key{"client/greedy", name}, Result: ending.Fault, Cause: cause, Duration: time.Duration(i) * time.Millisecond, Count: 1})
 		}
 		const seriesOfName = 4 + maxDependencies + 1
 		if grown, series := heap()-before, f.series(); grown > 10<<20 || series > (maxNamesPerCaller+2)*seriesOfName {
@@ -161,29 +162,29 @@ func TestNamesAreBounded(t *testing.T) {
 		}
 
 		refund, submitted := Key{checkout.Caller, "refund"}, Key{"client/greedy", Submitted}
-		f.end(refund, Commit)
-		f.end(submitted, Commit)
+		f.end(refund, ending.Commit)
+		f.end(submitted, ending.Commit)
 		if f.row(checkout) == nil || f.row(refund) == nil || f.row(submitted) == nil {
 			t.Error("the excess has taken the place of another caller's name, or of a fixed one")
 		}
 
 		// Many callers fill the table.
 		for i := range 10_000 {
-			f.end(Key{fmt.Sprint("client/", i), "new"}, Commit)
+			f.end(Key{fmt.Sprint("client/", i), "new"}, ending.Commit)
 		}
 		abandoned := Key{Unknown, Abandoned}
-		f.end(abandoned, Fault)
+		f.end(abandoned, ending.Fault)
 		if rows := len(f.Statistics(alertAfter).GetNames()); rows != maxNames+2 || f.row(Key{Other, Other}) == nil || f.row(abandoned) == nil {
 			t.Errorf("the table has %d rows", rows)
 		}
 
 		// Idle names and causes free their places.
-		f.end(checkout, Fault)
+		f.end(checkout, ending.Fault)
 		time.Sleep(idleAfter)
-		f.end(checkout, Commit)
+		f.end(checkout, ending.Commit)
 		time.Sleep(time.Second)
 		f.ForgetIdle()
-		f.end(Key{"client/greedy", "modest"}, Commit)
+		f.end(Key{"client/greedy", "modest"}, ending.Commit)
 		if series := f.series(); series != 2*4 || f.row(checkout) == nil || f.row(Key{"client/greedy", "modest"}) == nil {
 			t.Errorf("after an idle hour, there are %d series: %v", series, f.Statistics(alertAfter))
 		}
@@ -195,9 +196,9 @@ func TestAlertFollowsTheShareOfFaults(t *testing.T) {
 	for _, interval := range []time.Duration{10 * time.Second, time.Second, 10 * time.Millisecond} {
 		for _, test := range []struct {
 			share  float64
-			result Result
+			result ending.Result
 			fires  bool
-		}{{0.02, Fault, false}, {0.2, Fault, true}, {0.4, Fault, true}, {1, Fault, true}, {0.4, Rollback, false}, {1, Rollback, false}} {
+		}{{0.02, ending.Fault, false}, {0.2, ending.Fault, true}, {0.4, ending.Fault, true}, {1, ending.Fault, true}, {0.4, ending.Rollback, false}, {1, ending.Rollback, false}} {
 			t.Run(fmt.Sprint(interval, test), func(t *testing.T) {
 				synctest.Test(t, func(t *testing.T) {
 					f := newFixture(t)
@@ -205,7 +206,7 @@ func TestAlertFollowsTheShareOfFaults(t *testing.T) {
 					changes, was := 0, false
 					run := func(transactions int, share float64) {
 						for range transactions {
-							result := Commit
+							result := ending.Commit
 							if random.Float64() < share {
 								result = test.result
 							}
@@ -237,9 +238,9 @@ func TestAlertSeesClustersOfFaults(t *testing.T) {
 			const period, interval = 25 * time.Second, 10 * time.Millisecond
 			for elapsed := time.Duration(0); elapsed < 10*period; elapsed += interval {
 				if elapsed%period < outage {
-					f.end(checkout, Fault)
+					f.end(checkout, ending.Fault)
 				} else {
-					f.end(checkout, Commit)
+					f.end(checkout, ending.Commit)
 				}
 				time.Sleep(interval)
 
@@ -256,12 +257,12 @@ func TestAlertEndsWithoutTraffic(t *testing.T) {
 		f := newFixture(t)
 		failForAMinute := func(key Key) {
 			for range 60 {
-				f.end(key, Fault)
+				f.end(key, ending.Fault)
 				time.Sleep(time.Second)
 			}
 		}
 
-		f.Add(Ending{Key: checkout, Result: Fault, Count: 1000})
+		f.Add(Ending{Key: checkout, Result: ending.Fault, Count: 1000})
 		failForAMinute(Key{Unknown, Abandoned})
 		if f.isAlerting() {
 			t.Error("one burst, or abandoned runs, have raised the alert")
@@ -282,10 +283,10 @@ func TestAlertQuotesAFewNames(t *testing.T) {
 		f := newFixture(t)
 		for range 60 {
 			for i := range 8 {
-				f.end(Key{"client/shop", fmt.Sprintf(`%d"; and`, i)}, Fault)
+				f.end(Key{"client/shop", fmt.Sprintf(`%d"; and`, i)}, ending.Fault)
 			}
 			time.Sleep(time.Second)
-			f.end(Key{"client/later", "pay"}, Fault)
+			f.end(Key{"client/later", "pay"}, ending.Fault)
 		}
 
 		summary := f.warning().GetSummary()
@@ -300,9 +301,9 @@ func TestAlertQuotesAFewNames(t *testing.T) {
 func BenchmarkAdd(b *testing.B) {
 	f := newFixture(b)
 	for i := range maxNamesPerCaller / 2 {
-		f.end(Key{checkout.Caller, fmt.Sprint(i)}, Commit)
+		f.end(Key{checkout.Caller, fmt.Sprint(i)}, ending.Commit)
 	}
 	for b.Loop() {
-		f.end(checkout, Commit)
+		f.end(checkout, ending.Commit)
 	}
 }

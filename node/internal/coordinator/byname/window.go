@@ -4,6 +4,8 @@ import (
 	"iter"
 	"math"
 	"time"
+
+	"github.com/concordat-tx/concordat/internal/ending"
 )
 
 // A sliding window consists of the current slot and those of the minute before it.
@@ -61,11 +63,11 @@ type summary struct {
 
 func (s *summary) add(e Ending) {
 	switch e.Result {
-	case Commit:
+	case ending.Commit:
 		s.commits += uint64(e.Count)
-	case Rollback:
+	case ending.Rollback:
 		s.rollbacks += uint64(e.Count)
-	case Fault:
+	case ending.Fault:
 		s.faults += uint64(e.Count)
 	}
 

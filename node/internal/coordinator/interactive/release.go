@@ -53,7 +53,7 @@ func (rs *Runs) Release(ctx context.Context, req *pb.ReleaseRequest) (pb.Outcome
 			rolledBack = append(rolledBack, a.ParticipantName)
 		}
 	}
-	rs.Reports.NoteRelease(access.CallerOf(ctx), id, rolledBack)
+	rs.Reports.NoteRelease(access.CallerOf(ctx), id, run, rolledBack)
 
 	if refusal == fsm.RefusedCertain {
 		return pb.Outcome_ABORT, nil

@@ -1,6 +1,7 @@
 package reports
 
 import (
+	"cmp"
 	"maps"
 	"sync"
 
@@ -10,17 +11,17 @@ import (
 // Counts counts reports for the console's charts, over all leaderships of this process.
 type Counts struct {
 	mu        sync.Mutex        // guards the fields below
-	rollbacks map[string]uint64 // by the name of the failure
+	rollbacks map[string]uint64 // by cause
 	retried   uint64
 }
 
-func (c *Counts) addRollback(failure pb.Report_Failure) {
+func (c *Counts) addRollback(cause string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.rollbacks == nil {
 		c.rollbacks = map[string]uint64{}
 	}
-	c.rollbacks[failure.String()]++
+	c.rollbacks[cmp.Or(cause, pb.Report_FAILURE_UNSPECIFIED.String())]++
 }
 
 func (c *Counts) addRetried() {
@@ -29,7 +30,7 @@ func (c *Counts) addRetried() {
 	c.retried++
 }
 
-// Get returns the rollbacks by the name of their failure, and the commits after a retry.
+// Get returns the rollbacks by their cause, and the commits after a retry.
 func (c *Counts) Get() (rollbacks map[string]uint64, retried uint64) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -4,11 +4,12 @@ import (
 	"cmp"
 	"slices"
 	"strings"
-	"sync"
+	"sync/atomic"
 	"time"
 	"unicode"
 	"unicode/utf8"
 
+	"github.com/hashicorp/go-hclog"
 	"google.golang.org/protobuf/types/known/durationpb"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
@@ -18,6 +19,7 @@ import (
 	"github.com/concordat-tx/concordat/node/internal/coordinator/participants"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/recent"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/replicated"
+	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/access"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
@@ -30,8 +32,8 @@ const (
 	// The leader keeps this many reports of each caller. Transactions that rolled back, that committed after a retry and
 	// that committed at once have separate lists, so that the frequent kinds do not displace the rare ones.
 	keptRollbacks, keptRetries, keptCommits = 250, 250, 100
-	// A sample of each name's commits has a list too, for the same reason.
-	keptSamples = 250
+	// Slow commits and a sample of each name's commits have lists too, for the same reason.
+	keptSlow, keptSamples = 250, 250
 
 	maxReportName     = 100 // characters
 	maxReportDuration = 24 * time.Hour
@@ -46,6 +48,7 @@ type Deps struct {
 	Counts  *Counts
 	ByName  *byname.Table
 	Metrics *metrics.Leader
+	Log     hclog.Logger
 	// AlertAfter is how long an outage may last before its alert fires.
 	AlertAfter time.Duration
 }
@@ -53,61 +56,83 @@ type Deps struct {
 // Store holds the latest reports of one leadership. It is safe for concurrent use.
 type Store struct {
 	Deps
-	unlisted unlistedBranches
+	unlisted  unlistedBranches
+	abandoned abandonedRuns
+	lines     *endingLog
 
-	rolledBack, retried, committed, sampled recent.List[*reported] // by caller
-	released                                recent.List[release]   // by caller
-
-	abandoned  recent.List[*reported] // by the participant whose agent has found the run
-	abandoning sync.Mutex             // makes the lookup and insertion of a run in abandoned atomic
+	rolledBack, retried, slow, committed, sampled recent.List[*reported] // by caller
+	slowSubmitted                                 recent.List[*reported] // by caller; listed only on request
+	released                                      recent.List[release]   // by caller
 }
 
 // New returns an empty Store.
 func New(d Deps) *Store {
-	s := &Store{Deps: d}
+	s := &Store{Deps: d, lines: newEndingLog(d.Log)}
 	s.rolledBack.PerCaller = keptRollbacks
 	s.retried.PerCaller = keptRetries
+	s.slow.PerCaller = keptSlow
+	s.slowSubmitted.PerCaller = keptSlow
 	s.committed.PerCaller = keptCommits
 	s.sampled.PerCaller = keptSamples
-	s.abandoned.PerCaller = keptRollbacks
+	s.abandoned.latest.PerCaller = keptRollbacks
 	s.released.PerCaller = keptRollbacks
 	s.unlisted.latest.PerCaller = keptUnlisted
 	return s
 }
 
-// reported is a report with what the leader knew when it arrived. It is immutable.
+// WriteLog logs the faults, rollbacks and slow commits until the leadership ends.
+func (s *Store) WriteLog() { s.lines.run(s.State.Ctx) }
+
+// Housekeep does the work that depends on time. Call it about once a second.
+func (s *Store) Housekeep() {
+	s.countAbandoned(s.patience())
+	s.ByName.ForgetIdle()
+}
+
+// Close counts and logs what the next leader would not know. WriteLog must have returned.
+func (s *Store) Close() {
+	s.countAbandoned(0)
+	s.lines.flush()
+}
+
+// reported is a report with what the leader knew when it arrived. Only isWithdrawn changes.
 type reported struct {
-	id, caller string
+	id, caller string // the caller of an abandoned run is unknown
 	report     *pb.Report
 	endedAt    time.Time
-	run        string // set only if the run was abandoned; its caller is unknown then
+	run        string // set only if the run was abandoned or released
 
-	participants []string // unsorted, and with repetitions
+	participants []string // sorted, and each once
 
-	// The remaining fields are set only if the transaction was submitted.
-	outcome pb.Outcome
-	reason  *pb.Reason
+	isWithdrawn atomic.Bool // the caller of this abandoned run has turned up
+
+	// The remaining fields are set only if the transaction has a decision.
+	outcome     pb.Outcome
+	reason      *pb.Reason
+	commitTook  time.Duration
+	isSubmitted bool // it is not interactive
 }
 
 // release says where a run had prepared work when its caller gave it up. A report does not name these databases, but
 // the Release that comes just before it has their receipts.
 type release struct {
-	id           string
+	id, run      string
 	participants []string
 }
 
 // NoteRelease remembers the participants of a released run for its report. It ignores names that are not registered.
-func (s *Store) NoteRelease(caller *access.Caller, id string, participants []string) {
-	r := release{id: id}
-	for _, name := range participants {
+func (s *Store) NoteRelease(caller *access.Caller, id, run string, participants []string) {
+	r := release{id: id, run: run}
+	for _, name := range distinct(participants) {
 		if p := s.State.Participant(name); p != nil {
 			r.participants = append(r.participants, p.Name)
 		}
 	}
 	s.released.Add(caller.String(), r)
+	s.abandoned.noteCallerLives(id, run)
 }
 
-// Clean returns the valid parts of a report, without its calls. The result has a bounded size, and is safe to print on a terminal.
+// Clean returns the valid parts of a report, without its counts. The result has a bounded size, and is safe to print on a terminal.
 func (s *Store) Clean(caller *access.Caller, r *pb.Report) *pb.Report {
 	clean := &pb.Report{Name: cleanName(r.GetName()), Duration: cleanDuration(r.GetDuration()), Retries: r.GetRetries()}
 	if _, known := pb.Report_Failure_name[int32(r.GetFailure())]; known && r.GetFailure() != pb.Report_ABANDONED {
@@ -116,6 +141,10 @@ func (s *Store) Clean(caller *access.Caller, r *pb.Report) *pb.Report {
 	// A caller must not blame a database that it may not use, nor learn from the list whether the database exists.
 	if name := r.GetParticipant(); name != "" && caller.SeesParticipant(name) && s.State.Participant(name) != nil {
 		clean.Participant = name
+	}
+	clean.Calls, clean.OmittedCalls = cleanCalls(r)
+	if t := r.GetTiming(); t != nil {
+		clean.Timing = &pb.Report_Timing{Waited: cleanDuration(t.GetWaited()), LastRun: cleanDuration(t.GetLastRun()), InCalls: cleanDuration(t.GetInCalls())}
 	}
 	return clean
 }
@@ -152,11 +181,11 @@ func cleanDuration(d *durationpb.Duration) *durationpb.Duration {
 	return durationpb.New(d.AsDuration())
 }
 
-// cleanName keeps only the end of a long name, and replaces unprintable characters.
+// cleanName keeps only the end of a long name, and replaces the characters that control how text is shown.
 func cleanName(name string) string {
 	tail := []rune(name[max(0, len(name)-maxReportName*utf8.UTFMax):])
 	return strings.Map(func(r rune) rune {
-		if !unicode.IsPrint(r) {
+		if rpc.IsControl(r) {
 			return unicode.ReplacementChar
 		}
 		return r
@@ -172,38 +201,13 @@ func (s *Store) NoteRollback(caller *access.Caller, id string, report *pb.Report
 	}
 
 	r := &reported{id: id, caller: caller.String(), report: s.Clean(caller, report), endedAt: time.Now()}
-	r.report.Calls, r.report.OmittedCalls = cleanCalls(report)
-	r.participants = s.released.Newest(r.caller, func(run release) bool { return run.id == id }).participants
+	released := s.released.Newest(r.caller, func(run release) bool { return run.id == id })
+	r.run, r.participants = released.run, released.participants
 
 	s.Clients.NoteFailureAt(caller, r.report.GetParticipant())
 	s.rolledBack.Add(r.caller, r)
-	s.Counts.addRollback(r.report.GetFailure())
-
-	// A caller that was only slow reports a transaction that has been counted already.
-	wasAbandoned := len(s.abandoned.Find(1, func(a *reported) bool { return a.id == id })) > 0
-	s.countRollback(r, wasAbandoned)
-}
-
-// NoteAbandoned records a run that the leader has refused because a branch at participant outlived its timeout.
-// Several agents may find the same run, and it is recorded once.
-func (s *Store) NoteAbandoned(participant, id, run string) {
-	if rec, _ := s.State.Run(id, run); rec != nil { // its Submit came just before the refusal
-		return
-	}
-
-	s.abandoning.Lock()
-	defer s.abandoning.Unlock()
-	if known := s.abandoned.Find(1, func(r *reported) bool { return r.id == id && r.run == run }); len(known) > 0 {
-		return
-	}
-
-	r := &reported{id: id, run: run, report: &pb.Report{Failure: pb.Report_ABANDONED, Participant: participant}, endedAt: time.Now()}
-	s.abandoned.Add(participant, r)
-	s.Counts.addRollback(pb.Report_ABANDONED)
-
-	// The caller's report can arrive although its Release was lost.
-	wasReported := len(s.rolledBack.Find(1, func(a *reported) bool { return a.id == id })) > 0
-	s.countRollback(r, wasReported)
+	s.abandoned.noteCallerLives(id, r.run)
+	s.count(r)
 }
 
 // NoteDecision keeps the report of the Submit that began a transaction, now that rec has its decision. Repeated Submits
@@ -218,25 +222,33 @@ func (s *Store) NoteDecision(rec *fsm.Txn, submitter string, report *pb.Report, 
 	for i, p := range clients {
 		names[i] = p.Name
 	}
-	slices.Sort(names)
-	names = slices.Compact(names)
-
-	isSample := s.countDecision(rec, submitter, report, names, age)
-	if report == nil {
-		return
+	r := &reported{
+		id: rec.ID, caller: submitter, report: report, endedAt: time.Now(), participants: distinct(names),
+		outcome: replicated.OutcomeOf(rec.State), commitTook: age, isSubmitted: rec.Run == "" && rec.Name == "",
 	}
-
-	r := &reported{id: rec.ID, caller: submitter, report: report, endedAt: time.Now(), participants: names, outcome: replicated.OutcomeOf(rec.State)}
 	if rec.Reason != nil {
 		r.reason = &pb.Reason{Code: pb.Reason_Code(rec.Reason.Code), Participant: rec.Reason.Participant}
 	}
-
 	switch {
+	case r.isSubmitted:
+		r.report = submittedReport
+	case report == nil:
+		r.report = &pb.Report{Name: rec.Name}
+	}
+
+	switch isSample := s.count(r); {
+	case r.isSubmitted:
+		if r.isSlow() {
+			s.slowSubmitted.Add(r.caller, r)
+		}
+	case report == nil && !r.isSlow():
 	case r.outcome == pb.Outcome_ABORT:
 		s.rolledBack.Add(r.caller, r)
 	case r.report.GetRetries() > 0:
 		s.retried.Add(r.caller, r)
 		s.Counts.addRetried()
+	case r.isSlow():
+		s.slow.Add(r.caller, r)
 	case isSample:
 		s.sampled.Add(r.caller, r)
 	default:
@@ -244,53 +256,73 @@ func (s *Store) NoteDecision(rec *fsm.Txn, submitter string, report *pb.Report, 
 	}
 }
 
+// submittedReport stands in for the report that a submitted transaction does not have.
+var submittedReport = &pb.Report{Name: byname.Submitted}
+
 // List returns the newest reports that match req, and whose ids the caller may see.
 func (s *Store) List(caller *access.Caller, req *pb.ListReportsRequest) *pb.ListReportsResponse {
-	limit := int(req.GetLimit())
-	wanted := func(r *reported) bool { return caller.SeesID(r.id) && r.matches(req) }
-	list := append(s.rolledBack.Find(limit+1, wanted), s.retried.Find(limit+1, wanted)...)
-	list = append(list, withoutReported(s.abandoned.Find(limit+1, wanted), list)...)
+	sources := []*recent.List[*reported]{&s.rolledBack, &s.retried, &s.abandoned.latest}
 	if !req.GetFailed() {
-		list = slices.Concat(list, s.committed.Find(limit+1, wanted), s.sampled.Find(limit+1, wanted))
+		sources = append(sources, &s.slow, &s.committed, &s.sampled)
+	}
+	if req.GetMinDuration() != nil {
+		sources = append(sources, &s.slowSubmitted)
+	}
+
+	limit := int(req.GetLimit())
+	var list []*reported
+	for _, source := range sources {
+		list = append(list, source.Find(limit+1, func(r *reported) bool { return caller.SeesID(r.id) && r.matches(req) })...)
 	}
 	slices.SortFunc(list, func(a, b *reported) int { return cmp.Or(b.endedAt.Compare(a.endedAt), cmp.Compare(a.id, b.id)) })
 
 	out := &pb.ListReportsResponse{More: len(list) > limit}
 	for _, r := range list[:min(len(list), limit)] {
 		outcome, logged := s.outcomeOfReport(r)
-		out.Transactions = append(out.Transactions, &pb.ReportedTransaction{
+		t := &pb.ReportedTransaction{
 			Id: r.id, Caller: r.caller, EndedAt: timestamppb.New(r.endedAt), Outcome: outcome, Logged: logged, Report: r.report, Reason: r.reason,
 			Participants: r.participantsFor(caller),
-		})
+		}
+		if r.outcome != pb.Outcome_OUTCOME_UNSPECIFIED {
+			t.CommitDuration = durationpb.New(r.commitTook)
+			t.Doubtful = slices.DeleteFunc(s.doubtful(r.id), func(name string) bool { return !caller.SeesParticipant(name) })
+		}
+		out.Transactions = append(out.Transactions, t)
 	}
 	return out
 }
 
-// withoutReported leaves out the abandoned runs whose callers were only slow, and have reported them since.
-func withoutReported(abandoned, reports []*reported) []*reported {
-	latest := map[string]time.Time{}
-	for _, r := range reports {
-		if r.endedAt.After(latest[r.id]) {
-			latest[r.id] = r.endedAt
+// doubtful returns the participants that may not have applied the decision of an id.
+func (s *Store) doubtful(id string) (participants []string) {
+	s.State.Replica.View(func(m *fsm.Machine) {
+		if rec := m.Txn(id); rec != nil {
+			for _, b := range m.WithLosses(rec).Branches {
+				if b.Settled.NeedsOperator() {
+					participants = append(participants, b.Participant)
+				}
+			}
 		}
-	}
-	return slices.DeleteFunc(abandoned, func(r *reported) bool { return latest[r.id].After(r.endedAt) })
+	})
+	return distinct(participants)
 }
 
 func (r *reported) matches(req *pb.ListReportsRequest) bool {
-	if id := req.GetId(); id != "" && id != r.id {
+	if id := req.GetId(); id != "" && id != r.id || r.isWithdrawn.Load() {
 		return false
 	}
 	if key := r.key(); key.Name != cmp.Or(req.GetName(), key.Name) || key.Caller != cmp.Or(req.GetCaller(), key.Caller) {
 		return false
 	}
+	if r.spent().Total() < req.GetMinDuration().AsDuration() || req.GetFailed() && r.isSubmitted && r.outcome == pb.Outcome_COMMIT {
+		return false
+	}
 	name := req.GetParticipant()
-	return name == "" || name == r.report.GetParticipant() || slices.Contains(r.participants, name)
+	return name == "" || slices.Contains(r.participants, name) || name == r.report.GetParticipant() || name == r.ending().Dependency
 }
 
-// participantsFor returns the participants that the caller may see, sorted, and each once.
+// participantsFor returns the participants that the caller may see.
 func (r *reported) participantsFor(caller *access.Caller) []string {
-	return slices.DeleteFunc(distinct(r.participants), func(name string) bool { return !caller.SeesParticipant(name) })
+	return slices.DeleteFunc(slices.Clone(r.participants), func(name string) bool { return !caller.SeesParticipant(name) })
 }
 
 // outcomeOfReport returns the outcome to show with r. A rollback leaves its id free, so the log may have the id by now.

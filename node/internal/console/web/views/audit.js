@@ -7,9 +7,9 @@ import * as format from '../format.js';
 import { badge, card, commandLine, heading, loaded, pager, table } from '../widgets.js';
 
 const time = ['Time', 'date dim', (r) => format.dateTime(r.time)];
-const caller = ['Caller', 'medium wrap', (r) => h('span', { title: r.credential }, r.caller)];
+const caller = ['Caller', 'state wrap', (r) => h('span', { title: r.credential }, r.caller)];
 const reason = ['Reason', 'wrap', (r) => r.reason || format.dash];
-const result = ['Result', 'medium wrap', (r) => {
+const result = ['Result', 'state wrap', (r) => {
   if (r.result === 'OK') return badge('good', 'Done');
   return r.result ? [badge('bad', 'Failed'), h('p.note', r.result)] : badge('warn', 'Unknown');
 }];
@@ -26,7 +26,7 @@ export function audit({ before }) {
 }
 
 export function backups() {
-  const node = ['Taken from', 'medium', (r) => r.recorder];
+  const node = ['Taken from', 'narrow', (r) => r.recorder];
   const step = (text, command) => h('li', h('p', text), commandLine(command));
   return [
     heading('Backups', 'A backup contains cluster state, but no participant data.', actionButton({ action: 'backup' })),

@@ -5,7 +5,7 @@ import { chart } from '../chart.js';
 import { cluster, lag } from '../cluster.js';
 import { h } from '../dom.js';
 import * as format from '../format.js';
-import { card, empty, figures, href, loaded, mark, pointsAtRow, roleBadge, table } from '../widgets.js';
+import { card, empty, figures, href, loaded, mark, roleBadge, steadyCard, table } from '../widgets.js';
 import { alertItem, alertsCard, isCritical, queryAlerts } from './alerts.js';
 import { failingText, namesCard, queryNames } from './names.js';
 import { orphans } from './participants.js';
@@ -34,9 +34,8 @@ export function overview(parameters) {
 function latest() {
   const limit = 5;
   const { id, state, participants, detail, time } = columns;
-  return card('Latest transactions', h('a', { href: href('transactions') }, 'Show more'),
-    loaded(query('transactions', { order: 'newest', limit }, pointsAtRow() ? Infinity : 2), ({ rows }) =>
-      table([id, state, participants, detail, time], rows.slice(0, limit), 'No recent transactions.')));
+  return steadyCard('Latest transactions', h('a', { href: href('transactions') }, 'Show more'), query('transactions', { order: 'newest', limit }, 2),
+    ({ rows }) => table([id, state, participants, detail, time], rows.slice(0, limit), 'No recent transactions.'));
 }
 
 // The applications' transactions can fail while the cluster is healthy, so the headline speaks of both.
@@ -132,7 +131,7 @@ function abortSeries() {
   }
   const reasons = Object.keys(totals).sort((a, b) => totals[b] - totals[a]);
   const colors = ['info', 'teal', 'warn']; // none is red, because an abort is a normal outcome
-  const label = (reason) => about.demo && reason === 'CONDITION' ? 'Sold out' : format.words(reason);
+  const label = (reason) => about.demo && reason === 'CONDITION' ? 'Sold out' : format.cause(reason);
   return [
     ...reasons.slice(0, 3).sort().map((reason, i) => ({ label: label(reason), color: colors[i], value: (s) => abortRate(s, [reason]) })),
     { label: 'Other', color: 'quiet', value: (s) => abortRate(s, reasons.slice(3)) },

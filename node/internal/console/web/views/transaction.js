@@ -6,17 +6,18 @@ import { age, cluster } from '../cluster.js';
 import { h } from '../dom.js';
 import * as format from '../format.js';
 import { badge, card, commandLine, empty, heading, loaded, mark, participantLink, stateBadge, table, transactionLink } from '../widgets.js';
-import { callsCard, reportCard } from './interactive.js';
+import { callsCard, summaryCard, timeCard } from './interactive.js';
 
 export function transaction({ id = '' }) {
   const state = query('transaction', { id, census: cluster.newest.operator }, 2);
   const current = state.data?.explanation;
   const rolledBack = current?.state === 'ROLLED_BACK'; // it has no branches that could wait or block
   return [
-    current ? title(current) : heading(h('span.mono', id || 'Transaction')),
-    loaded(state, ({ explanation, branches, outcome }) => h('div.split',
+    current ? title(current, state.data.doubtful) : heading(h('span.mono', id || 'Transaction')),
+    loaded(state, ({ explanation, branches, outcome, cause }) => h('div.split',
       h('div.stack',
-        explanation.interactive && reportCard(explanation.interactive),
+        summaryCard(explanation, cause),
+        explanation.interactive && timeCard(explanation.interactive),
         branches.length > 0 && card('Two-phase commit', '', diagram(explanation, branches, outcome)),
         card('Timeline', format.dateTime(explanation.timeline[0]?.time), timeline(explanation)),
         !rolledBack && card('Blocking', '', blocks(explanation)),
@@ -29,10 +30,10 @@ export function transaction({ id = '' }) {
 }
 
 // While a transaction waits, its badge replaces the first sentence of the summary: the state and its duration.
-function title({ id, state, summary, timeline: moments, waiting }) {
+function title({ id, state, summary, timeline: moments, waiting }, isDoubtful) {
   const since = waiting.length > 0 && moments.findLast(({ time }) => time)?.time;
-  return heading([h('span.mono', id), stateBadge(state, since && ` for ${format.duration(age(since))}`)],
-    since ? summary.replace(/^.*?\. /, '') : summary.replace(/^./, (first) => first.toUpperCase()));
+  return heading([h('span.mono', id), stateBadge(state, isDoubtful, since && ` for ${format.duration(age(since))}`)],
+    since ? summary.replace(/^.*?\. /, '') : format.sentence(summary));
 }
 
 // Draws one lane for each branch: its vote, the common decision, and the delivery of that decision.

@@ -4,12 +4,12 @@ import { query, refresh } from '../api.js';
 import { age, cluster } from '../cluster.js';
 import { h, redraw } from '../dom.js';
 import * as format from '../format.js';
-import { badge, heading, href, loaded, pager, pointsAtRow, stateBadge, table, transactionLink } from '../widgets.js';
-import { databasesText, failureText } from './interactive.js';
+import { badge, heading, href, loaded, nameText, pager, pointsAtRow, stateBadge, table, transactionLink } from '../widgets.js';
+import { databasesText } from './interactive.js';
 
 export const columns = {
-  id: ['Transaction', '', ({ id, name }) => name ? h('a', { href: href('transaction', { id }), title: id }, name) : transactionLink(id)],
-  state: ['State', 'medium', (t) => t.needs_operator ? badge('bad', 'Needs operator') : stateBadge(t.state)],
+  id: ['Transaction', 'name', ({ id, name }) => name ? h('a', { href: href('transaction', { id }), title: id }, nameText(name)) : transactionLink(id)],
+  state: ['State', 'state', (t) => t.needs_operator ? badge('bad', 'Needs operator') : stateBadge(t.state, t.doubtful)],
   waiting: ['Waiting for', '', (t) => t.waiting?.join(', ') ?? format.dash],
   participants: ['Participants', 'dim optional', databasesText],
   detail: ['Problem', '', problem],
@@ -18,28 +18,26 @@ export const columns = {
   duration: ['Open for', 'narrow dim', (t) => format.duration(age(t.time))], // of an unfinished transaction, since its Submit
 };
 
-// The transactions of one name differ only in these.
+// The transactions of one name differ only in these. A row from the log has no report.
 const reportColumns = {
-  id: ['Transaction', 'wrap', ({ id }) => transactionLink(id)],
-  duration: ['Duration', 'narrow dim', ({ report }) => format.duration(report.seconds || undefined)],
+  id: ['Transaction', 'name', ({ id }) => transactionLink(id)],
+  duration: ['Duration', 'narrow dim', ({ report }) => format.duration(report?.seconds || undefined)],
 };
 
 // Every commit waits for its databases, normally for well under this many seconds.
 const normalWait = 2;
 
-function problem({ waiting, time, reason, report }) {
+function problem({ waiting, time, reason, cause, call, report }) {
   if (waiting && age(time) > normalWait) return h('em', `Waiting for ${waiting.join(', ')}`);
-  if (reason) return h('span', { title: reason }, reason);
-  if (!report) return format.dash;
-
-  const text = failureText(report) + (report.retries > 0 ? ', retried' : '') + lastCallText(report);
-  return h('span.failure', { title: text }, text);
+  if (reason) return h('span.excerpt', { title: reason }, reason);
+  if (!cause) return format.dash;
+  return [format.cause(cause), report.retries > 0 && ', retried', call && callText(call, report.ending)];
 }
 
-function lastCallText({ calls }) {
-  if (!calls) return '';
-  const { service, status } = calls.at(-1);
-  return status ? `: ${status} from ${service}` : `: no response from ${service}`;
+// If the service is not at fault, its answer is only what came before the failure.
+function callText({ service, status }, { party }) {
+  const answer = status || 'no response';
+  return party === 'service' ? ` (${answer})` : `, after ${answer} from ${service}`;
 }
 
 const tabs = {
@@ -52,22 +50,23 @@ const tabs = {
   'Rolled back or retried': { failed: 'true' },
 };
 
+const durations = [['', 'Any duration'], ['1s', 'Took 1 s or more'], ['3s', 'Took 3 s or more'], ['10s', 'Took 10 s or more']];
+
 let paused = false;
 
-const listsReports = ({ failed, reports }) => Boolean(failed || reports);
+const listsReports = ({ failed, reports, min_duration: minDuration }) => Boolean(failed || reports || minDuration);
 
 export function transactions(parameters) {
   const { failed, participant, limit } = parameters;
   const list = listsReports(parameters)
-    ? query('reports', { failed, participant, limit, name: parameters.name, caller: parameters.caller })
+    ? query('reports', { failed, participant, limit, name: parameters.name, caller: parameters.caller, min_duration: parameters.min_duration })
     : query('transactions', { order: 'newest', ...parameters });
   const held = paused || pointsAtRow();
-  list.seconds = held ? Infinity : interval(parameters, list.took);
+  list.seconds = held ? Infinity : interval(parameters, list);
   const { finished, preparing, deciding } = cluster.newest.status;
   const { id, state, participants, detail, caller, time } = columns;
-  const shown = parameters.reports && parameters.name
-    ? [reportColumns.id, state, participants, detail, reportColumns.duration, time]
-    : [id, state, participants, detail, caller, time];
+  const isOneName = parameters.reports && parameters.name;
+  const shown = [isOneName ? reportColumns.id : id, state, participants, detail, isOneName || parameters.min_duration ? reportColumns.duration : caller, time];
   return [
     heading('Transactions', `In the cluster's log: ${format.number(Number(preparing) + Number(deciding))} unfinished, ${format.number(finished)} finished`,
       h('span.note.pace', held ? 'Paused' : `Updates every ${list.seconds} s`),
@@ -83,7 +82,8 @@ export function transactions(parameters) {
   ];
 }
 
-function scopeNote({ reports, name, caller }) {
+function scopeNote({ reports, name, caller, min_duration: minDuration }) {
+  if (minDuration && !reports) return h('p.note', 'The latest slow transactions that this leader has seen. The logs of the nodes have older ones.');
   if (reports) {
     return h('p.note', 'The latest transactions', name && [' named ', h('strong', name)], caller && ` of ${caller}`, '. ',
       h('a', { href: href('transactions') }, 'Show all names'));
@@ -99,9 +99,9 @@ function togglePause() {
 
 // Returns the seconds between updates. The newest and the unfinished transactions are cheap to list. For other
 // filters a node may read every retained record, so a slow response lengthens the interval.
-function interval(parameters, took) {
+function interval(parameters, { took, data }) {
   const { state, needs_operator: needsOperator } = parameters;
-  if (listsReports(parameters)) return 2;
+  if (listsReports(parameters) && !data?.from_log) return 2;
   if (Object.keys(parameters).length === 0 || needsOperator || state === tabs['Unfinished'].state || state === tabs['Settling'].state) return 1;
   const recordsPerSecond = 1000;
   const dutyCycle = 0.003;
@@ -122,11 +122,12 @@ function filters(parameters) {
       options.map(([value, text]) => h('option', { value, selected: value === current }, text)));
   };
   const registry = query('participants', { brief: true }, 30).data ?? [];
-  const fitsReports = ([, { state, needs_operator }]) => !state && !needs_operator;
+  const fitsReports = ({ state, needs_operator }) => !state && !needs_operator;
   return h('div.row.filters',
-    h('nav.tabs', { 'aria-label': 'States' }, Object.entries(tabs).filter((entry) => !parameters.reports || fitsReports(entry)).map(tab)),
+    h('nav.tabs', { 'aria-label': 'States' }, Object.entries(tabs).filter(([, filter]) => !(parameters.reports || parameters.min_duration) || fitsReports(filter)).map(tab)),
     h('div.row',
       select('Participant', 'participant', [['', 'All participants'], ...registry.map(({ info }) => [info.name, info.name])]),
+      fitsReports(parameters) && select('Duration', 'min_duration', durations),
       !listsReports(parameters) && select('Age', 'min_age', [['', 'Any age'], ['1s', 'Over 1 s'], ['30s', 'Over 30 s'], ['300s', 'Over 5 min']]),
       !listsReports(parameters) && select('Order', 'order', [['', 'Newest first'], ['oldest', 'Oldest first'], ['id', 'By id']])));
 }

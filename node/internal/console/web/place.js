@@ -1,0 +1,42 @@
+// Keeps the user's place, which is the scroll position and the keyboard focus, while the page changes.
+
+const scrollOf = new Map(); // by history entry
+let entry = currentEntry();
+let wantedScroll; // set until the page has the content to scroll to
+let focusTrail = []; // the element that last had the focus, and the ancestors that can take it
+
+history.scrollRestoration = 'manual'; // the browser would try before the data has loaded
+
+// Returns the id of the current history entry, and gives a new entry one.
+function currentEntry() {
+  if (!history.state?.entry) history.replaceState({ entry: `${Date.now()}-${Math.random()}` }, '');
+  return history.state.entry;
+}
+
+// Call it after the URL has changed, and before the new page is drawn.
+export function noteNavigation() {
+  scrollOf.set(entry, wantedScroll ?? scrollY);
+  entry = currentEntry();
+  wantedScroll = scrollOf.get(entry);
+  if (wantedScroll === undefined) scrollTo(0, 0);
+}
+
+// Call it after each draw. If the focused control has gone, the nearest thing around it takes the focus.
+export function restorePlace() {
+  if (wantedScroll !== undefined) {
+    scrollTo(0, wantedScroll);
+    if (!document.querySelector('[aria-busy]')) wantedScroll = undefined;
+  }
+  for (const element of focusTrail) {
+    if (document.activeElement === document.body) element.focus({ preventScroll: true });
+  }
+}
+
+document.getElementById('page').addEventListener('focusin', ({ target }) => {
+  focusTrail = [];
+  for (let element = target; element; element = element.parentElement.closest('[tabindex]')) focusTrail.push(element);
+});
+
+// The user may take the focus away on purpose, or scroll before the data arrives.
+addEventListener('pointerdown', () => { if (!document.querySelector('dialog').open) focusTrail = []; });
+addEventListener('wheel', () => { wantedScroll = undefined; }, { passive: true });
