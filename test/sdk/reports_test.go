@@ -2,11 +2,13 @@ package sdk
 
 import (
 	"bytes"
+	"cmp"
 	"encoding/json"
 	"fmt"
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/concordat-tx/concordat/internal/explain"
@@ -23,6 +25,11 @@ type callerReport struct {
 		Status                     int
 	}
 	OmittedCalls int `json:"omitted_calls"`
+	Timing       *struct {
+		Waited  string
+		LastRun string `json:"last_run"`
+		InCalls string `json:"in_calls"`
+	}
 
 	Rejections, Successes []struct {
 		Name  string
@@ -50,6 +57,13 @@ func (p *nodeProxy) lastReport(call string) (r callerReport) {
 func (r callerReport) failed(c *C, failure, participant string) {
 	c.Helper()
 	c.Check(r.Failure == failure && r.Participant == participant, "want the failure %q at %q, got %+v", failure, participant, r)
+}
+
+func reportedTime(c *C, text string) time.Duration {
+	c.Helper()
+	d, err := time.ParseDuration(text)
+	c.Must(err)
+	return d
 }
 
 // rejects returns a crowd that has left, after its limit has rejected two transactions. The only report so far is that
@@ -124,17 +138,78 @@ var reportCases = []Case{
 		took, err := time.ParseDuration(calls[2].Duration)
 		c.Check(err == nil && between(took, 45*time.Millisecond, Timeout), "the last call took %s", calls[2].Duration)
 	}},
-	{Name: "L14/a rollback lists at most 16 calls, and a Submit none", Once: true, Run: func(c *C) {
+	{Name: "L14/a rollback lists at most 16 calls, and a fast Submit none", Once: true, Run: func(c *C) {
 		x := c.Row("a")
 		p := proxy(c, nil)
 		succeeds := c.Replies(200, "none")
 		p.transaction(append(slices.Repeat([]Step{succeeds}, 17), c.Replies(402, "none"))...).Fails("other")
 		r := p.lastReport(report)
 		c.Check(len(r.Calls) == 16 && r.Calls[15].Status == 402 && r.OmittedCalls == 2, "%+v", r)
+		c.Check(r.Timing != nil, "the rollback has no timing")
 
-		p.transaction(c.InRun(1, c.Replies(409, "failed conflict")), succeeds, x.Add(1)).OK()
-		c.Check(p.lastReport(submit).Calls == nil, "the Submit has calls")
+		c.Eventually("a transaction is fast", func() bool {
+			p.transaction(succeeds, x.Add(1), x.Add(-1)).OK()
+			r = p.lastReport(submit)
+			return reportedTime(c, r.Duration) < time.Second
+		})
+		c.Check(r.Calls == nil && r.Timing == nil, "the Submit has grown: %+v", r)
+	}},
+	{Name: "L14/a slow Submit says where the time went, without another request", Once: true, Run: func(c *C) {
+		const step = 350 * time.Millisecond
+		x := c.Row("a")
+		p := proxy(c, on{check: func(_ int, request *Message) *Message {
+			time.Sleep(step) // paces: the wait before the run
+			return c.ToNode(request)
+		}})
+		var arrived atomic.Int32
+		overlap := c.Event("both calls have arrived")
+		slow := Call(c.Listen(func(*Message) *Message {
+			if arrived.Add(1) == 2 {
+				overlap.Set()
+			}
+			overlap.Wait()
+			time.Sleep(step) // paces: the length of the calls
+			return Reply(200, "none;service=slow")
+		}))
+		id := Unique(IDPrefix)
+		c.Script(p.with(Transaction(Parallel(slow, slow), Sleep(step), x.Add(1)).With("id", id))).OK()
 		x.Is(101)
+
+		r := p.lastReport(submit)
+		c.Check(len(r.Calls) == 2 && r.Calls[0].Service == "slow" && r.Timing != nil && len(p.sent(report)) == 0, "%+v", r)
+		inCalls, sum := reportedTime(c, r.Timing.InCalls), time.Duration(0)
+		for _, call := range r.Calls {
+			sum += reportedTime(c, call.Duration)
+		}
+
+		const least = step - 10*time.Millisecond // for rounding
+		waited, lastRun := reportedTime(c, r.Timing.Waited), reportedTime(c, r.Timing.LastRun)
+		c.Check(inCalls >= least && lastRun-inCalls >= least && waited+lastRun <= reportedTime(c, r.Duration)+step-least, "%+v, %+v", r, r.Timing)
+		c.Check(waited >= least && inCalls <= sum-least, "overlapping calls count once: %+v, %+v", r, r.Timing)
+
+		e, err := explain.Transaction(c.Context(), c.System.Client, id, false)
+		c.Check(err == nil && len(e.Interactive.Calls) == 2 && len(e.Interactive.Time) >= 3, "the cluster explains it as %+v, %v", e, err)
+	}},
+	{Name: "L14/a service keeps its name while it does not answer, unless it shares its host", Once: true, Run: func(c *C) {
+		for want, names := range map[string][]string{"budget": {"budget", "budget"}, "": {"budget", "tickets", "budget"}} {
+			var reply atomic.Pointer[Message]
+			url := c.Listen(func(*Message) *Message { return reply.Load() })
+			host := strings.TrimPrefix(url, "http://")
+			p := proxy(c, nil)
+			for _, name := range names {
+				reply.Store(Reply(200, "none;service="+name))
+				p.transaction(Call(url)).OK()
+			}
+
+			// A response without a receipt may come from another service.
+			for response, want := range map[*Message]string{nil: cmp.Or(want, host), {Status: 503}: cmp.Or(want, host), {Status: 200}: host} {
+				reply.Store(response)
+				p := proxy(c, nil)
+				p.transaction(Call(url)).Fails(Any)
+				calls := p.lastReport(report).Calls
+				c.Check(calls[0].Service == want, "after %q and the response %v, the calls are %+v; want %s", names, response, calls, want)
+			}
+		}
 	}},
 	{Name: "L14/a missing receipt is blamed on the service that returned none", Once: true, Run: func(c *C) {
 		for want, call := range map[string]Step{"MISSING": Call(c.App.URL + "/ignored"), "MISSING_DOWNSTREAM": c.Call(Call(c.App.URL + "/ignored"))} {

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"slices"
+	"time"
 
 	"github.com/concordat-tx/concordat/sdk/go/internal/branch"
 	"github.com/concordat-tx/concordat/sdk/go/internal/cluster"
@@ -138,7 +139,7 @@ func (t *transaction) onePhaseResult(outcome branch.OnePhaseOutcome) (cluster.Re
 func (t *transaction) submission(st *cluster.Status, r *request.Request) *cluster.Submission {
 	sum := r.Effects.Summary()
 	body := &cluster.Submission{ID: t.ID, Since: st.Index, Wait: "COMPLETED", ChosenID: t.ChosenID, Receipts: sum.Receipts, OwnReceipts: sum.Own, Branches: sum.Payloads}
-	body.Report = t.report()
+	body.Report = t.report(time.Since(t.begun) >= slowTransaction)
 
 	// Include the run id if the run may have prepared any branches (Exposed). Also include it if the application passed
 	// WithID to Client.Transaction. With WithID, two callers can submit the same transaction id and payloads, and the

@@ -19,6 +19,9 @@ const (
 	maxReportedName  = 100 // characters
 	maxReportedCalls = 16
 
+	// slowTransaction is the duration from which a Submit says where the time went.
+	slowTransaction = time.Second
+
 	failurePanic      = "PANIC"
 	failureInvalidSQL = "INVALID_SQL"
 )
@@ -60,6 +63,13 @@ func classify(ctx context.Context, r *request.Request, own error) string {
 }
 
 func canceled(ctx context.Context) bool { return errors.Is(ctx.Err(), context.Canceled) }
+
+// noteRun records that a run begins.
+func (t *transaction) noteRun(r *request.Request) {
+	t.lastCalls = &r.Calls.Log
+	t.lastRun = time.Now()
+	t.firstRun = cmp.Or(t.firstRun, t.lastRun)
+}
 
 // noteFailure records why a run was rolled back before its Submit. When the transaction ends, reportRollback sends this
 // information to the node that st describes. It sends nothing if the cluster has logged a later run by then.
@@ -103,15 +113,19 @@ func shortName(name string) string {
 	return string(characters[max(len(characters)-maxReportedName, 0):])
 }
 
-// report returns the report for a Submit, or nil if there is nothing to report. It takes the client's unreported
-// counts, so the result must be sent.
-func (t *transaction) report() *cluster.Report {
+// report returns the report, or nil if there is nothing to report. It takes the client's unreported counts, so the
+// result must be sent.
+func (t *transaction) report(withCalls bool) *cluster.Report {
 	rejections, successes := t.rejections.take(), t.successes.take()
 	if !t.submitted {
-		return &cluster.Report{
+		report := &cluster.Report{
 			Name: shortName(t.Name), Duration: cluster.Seconds(time.Since(t.begun)), Retries: t.retries, FailureReport: t.lastFailure,
 			Rejections: rejections, Successes: successes,
 		}
+		if withCalls {
+			t.addCalls(report)
+		}
+		return report
 	}
 	if rejections == nil && successes == nil {
 		return nil
@@ -126,16 +140,17 @@ func (t *transaction) countSuccess() {
 	}
 }
 
-// reportWithCalls returns the summary for a rollback, which also lists the last run's most recent calls.
-func (t *transaction) reportWithCalls() *cluster.Report {
-	report := t.report()
+// addCalls adds the last run's most recent calls, and the timing.
+func (t *transaction) addCalls(report *cluster.Report) {
 	calls := t.lastCalls.Calls()
+	report.Timing = &cluster.Timing{
+		Waited: cluster.Seconds(t.firstRun.Sub(t.begun)), LastRun: cluster.Seconds(time.Since(t.lastRun)), InCalls: cluster.Seconds(wire.TimeInCalls(calls)),
+	}
 	report.OmittedCalls = max(0, len(calls)-maxReportedCalls)
 
 	for _, call := range calls[report.OmittedCalls:] {
 		report.Calls = append(report.Calls, cluster.CallReport{Service: call.Service(), Status: call.Status, Duration: cluster.Seconds(call.Duration()), Receipt: call.ReceiptProblem()})
 	}
-	return report
 }
 
 // reportRollback reports a rollback that the cluster has no other record of.
@@ -148,8 +163,8 @@ func (t *transaction) reportRollback(ctx context.Context) {
 	// After a cancellation, the application wants to stop, so do not make it wait. A panic, however, may end the process
 	// before another goroutine has sent the report.
 	if canceled(ctx) && t.lastFailure.Failure != failurePanic {
-		go t.cluster.Report(ctx, st, t.ID, t.reportWithCalls())
+		go t.cluster.Report(ctx, st, t.ID, t.report(true))
 	} else {
-		t.cluster.Report(ctx, st, t.ID, t.reportWithCalls()) // wait, because the process may be about to exit
+		t.cluster.Report(ctx, st, t.ID, t.report(true)) // wait, because the process may be about to exit
 	}
 }

@@ -53,7 +53,7 @@ func (t *transaction) run(ctx context.Context, f func(context.Context) error) (_
 	onePhase := t.OnePhase && !t.ChosenID
 	r := request.Start(ctx, request.Config{Run: run, Keys: t.keys, Isolation: t.Isolation, OnePhase: onePhase, InjectTrace: t.tracer.Inject})
 	defer r.Close()
-	t.lastCalls = &r.Calls.Log
+	t.noteRun(r)
 
 	// The function literal runs only if f or the prepare fails. Its argument is the error that f returned, if any.
 	retry, err = t.work(ctx, r, f, func(own error) {

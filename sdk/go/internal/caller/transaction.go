@@ -22,9 +22,10 @@ type transaction struct {
 	Options
 	submitted bool // whether it came from Submit, and so consists only of payloads
 
-	begun         time.Time
-	retries       int
-	repeatedCalls int // the retries spent on calls that a proxy seems to have sent twice
+	begun             time.Time
+	firstRun, lastRun time.Time // when they began
+	retries           int
+	repeatedCalls     int // the retries spent on calls that a proxy seems to have sent twice
 
 	committed bool
 

@@ -45,9 +45,17 @@ type Report struct {
 	Rejections []Count `json:"rejections,omitempty"` // not admitted by the concurrency limit
 	Successes  []Count `json:"successes,omitempty"`  // succeeded without the cluster
 
-	// Calls are listed only in a separate Report request, never in a Submit.
+	// The remaining fields are set only after a rollback, and in the Submit of a slow transaction.
 	Calls        []CallReport `json:"calls,omitempty"`
 	OmittedCalls int          `json:"omitted_calls,omitempty"`
+	Timing       *Timing      `json:"timing,omitempty"`
+}
+
+// Timing divides the duration of a Report.
+type Timing struct {
+	Waited  string `json:"waited"` // until the first run began
+	LastRun string `json:"last_run"`
+	InCalls string `json:"in_calls"` // of the last run
 }
 
 // CallReport describes a call made by the last run.

@@ -49,6 +49,7 @@ func (l *CallLog) End(position, status int, response Response) {
 	call.Status = status
 	call.response = response
 	call.ended = time.Now()
+	noteServiceName(call.host, response.Service)
 }
 
 // NoteMissingReceipt records that the call at a position has failed the run with ErrMissingReceipt.
@@ -65,8 +66,29 @@ func (l *CallLog) Calls() []LoggedCall {
 	return slices.Clone(l.calls)
 }
 
-// Service returns the service name from the response, or else the host.
-func (c LoggedCall) Service() string { return cmp.Or(c.response.Service, c.host) }
+// TimeInCalls returns for how long at least one of the calls was in progress. They must be in the order of Calls.
+func TimeInCalls(calls []LoggedCall) (total time.Duration) {
+	var covered time.Time
+	for _, c := range calls {
+		if c.begun.After(covered) {
+			covered = c.begun
+		}
+		if ended := cmp.Or(c.ended, time.Now()); ended.After(covered) {
+			total += ended.Sub(covered)
+			covered = ended
+		}
+	}
+	return total
+}
+
+// Service returns the service name from the response, or else the host. If the service itself has not answered, it
+// prefers the name from earlier responses.
+func (c LoggedCall) Service() string {
+	if c.inProgress() || c.lostResponse() {
+		return serviceAt(c.host)
+	}
+	return cmp.Or(c.response.Service, c.host)
+}
 
 // Duration returns how long the call took, or has taken so far.
 func (c LoggedCall) Duration() time.Duration { return cmp.Or(c.ended, time.Now()).Sub(c.begun) }

@@ -2,7 +2,7 @@
 // values or the application's error messages.
 
 import type { Request } from "../request/request.js";
-import type { LoggedCall } from "../wire/call-log.js";
+import { type LoggedCall, serviceOf, timeInCalls } from "../wire/call-log.js";
 import { ConcordatError } from "../wire/errors.js";
 import type { ConflictKind } from "../wire/failures.js";
 
@@ -15,14 +15,18 @@ export interface Report {
   failure?: string;
   participant?: string;
   /**
-   * The final run's most recent calls; `omitted_calls` counts the earlier ones. Both are sent only after a rollback.
+   * The final run's most recent calls; `omitted_calls` counts the earlier ones. Like `timing`, both are sent only after
+   * a rollback, and for a slow transaction.
    */
   calls?: { service: string; status: number; duration: string; receipt?: string }[];
   omitted_calls?: number;
+  timing?: { waited: string; last_run: string; in_calls: string };
 }
 
 const MAX_NAME = 100;
 const MAX_CALLS = 16;
+/** From this many ms on, a commit request says where the time went. */
+export const SLOW = 1000;
 
 /** Returns the end of a long name, which is its most specific part. */
 export const shortName = (name: string) => (name.length > MAX_NAME ? [...name].slice(-MAX_NAME).join("") : name);
@@ -37,14 +41,20 @@ function receiptProblem({ lacksReceipt, receipts }: LoggedCall): string | undefi
   return verb === "failed" && kind === "missing-receipt" ? "MISSING_DOWNSTREAM" : undefined;
 }
 
-export function withCalls(report: Report, logged: readonly LoggedCall[]): Report {
+/** `waited` is the time until the first run began, and `lastRun` the time since the last one began, both in ms. */
+export function withCalls(report: Report, logged: readonly LoggedCall[], waited: number, lastRun: number): Report {
   const calls = logged.slice(-MAX_CALLS).map((call) => ({
-    service: call.receipts?.service ?? call.host,
+    service: serviceOf(call),
     status: call.status,
     duration: formatDuration((call.ended ?? performance.now()) - call.begun),
     receipt: receiptProblem(call),
   }));
-  return { ...report, calls, omitted_calls: logged.length - calls.length };
+  const timing = {
+    waited: formatDuration(waited),
+    last_run: formatDuration(lastRun),
+    in_calls: formatDuration(timeInCalls(logged)),
+  };
+  return { ...report, calls, omitted_calls: logged.length - calls.length, timing };
 }
 
 export type Failure = Pick<Report, "failure" | "participant">;

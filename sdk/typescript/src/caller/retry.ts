@@ -8,7 +8,7 @@ import { ConcordatError } from "../wire/errors.js";
 import { checkId, DEBUG_ALLOWANCE, DEFAULT_TIMEOUT, MAX_TIMEOUT } from "../wire/names.js";
 import { startSpan } from "../wire/trace.js";
 import { type Permit, SUBMITTED } from "./limiter.js";
-import { type Failure, formatDuration, type Report, shortName, withCalls } from "./report.js";
+import { type Failure, formatDuration, type Report, SLOW, shortName, withCalls } from "./report.js";
 import { type History, Run, type Shared } from "./run.js";
 import { type Decision, type Result, Retry, type RunPlan, type Work } from "./transaction.js";
 
@@ -30,7 +30,9 @@ export class Transaction<T> {
   readonly #maxRetries: number;
   #retries = 0;
   /** The latest run. `decision` commits it or rolls it back, and `retries` is the number of earlier runs. */
-  #latest?: { decision: Decision; retries: number };
+  #latest?: { decision: Decision; retries: number; begun: number };
+  /** The time until the first run began. */
+  #waited?: number;
   readonly #history: History = { failure: {}, repeatedCalls: 0, calls: [] };
 
   constructor(
@@ -65,6 +67,11 @@ export class Transaction<T> {
       retries: this.#latest?.retries ?? 0,
       ...this.#history.failure,
     };
+  }
+
+  get #reportWithCalls(): Report {
+    const now = performance.now();
+    return withCalls(this.#report, this.#history.calls, this.#waited ?? 0, now - (this.#latest?.begun ?? now));
   }
 
   async execute(): Promise<Result & { value: T }> {
@@ -102,7 +109,7 @@ export class Transaction<T> {
     const mayBeLogged = isOwn && ["aborted", "already-committed", "unknown-outcome"].includes(error.kind);
     if (mayBeLogged || this.options.onlyPayloads) return;
 
-    const sent = decision?.report?.(withCalls(this.#report, this.#history.calls));
+    const sent = decision?.report?.(this.#reportWithCalls);
     if (!this.options.signal?.aborted) await sent;
   }
 
@@ -202,9 +209,10 @@ export class Transaction<T> {
     try {
       const decision = await client.coordinator.begin(options, signal);
       options.signal?.throwIfAborted();
-      this.#latest = { decision, retries: this.#retries };
+      this.#latest = { decision, retries: this.#retries, begun: performance.now() };
 
-      const age = performance.now() - this.#begun;
+      const age = this.#latest.begun - this.#begun;
+      this.#waited ??= age;
       const attempt = {
         permit,
         timeout: this.#runTimeout,
@@ -212,7 +220,8 @@ export class Transaction<T> {
         isFirst: this.#retries === 0,
         mayRetry: this.#mayRetry,
       };
-      const result = await new Run(client, work, options, attempt, this.#history).execute(decision, () => this.#report);
+      const report = () => (performance.now() - this.#begun >= SLOW ? this.#reportWithCalls : this.#report);
+      const result = await new Run(client, work, options, attempt, this.#history).execute(decision, report);
       permit.committed = true;
       return result;
     } finally {

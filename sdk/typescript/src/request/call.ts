@@ -203,8 +203,7 @@ class Call<T> {
     const { request, call } = this;
     try {
       const answer = await exchange.send();
-      logged.status = answer.response.status;
-      logged.receipts = answer.receipts;
+      request.sender.log.noteResponse(logged, answer.response.status, answer.receipts);
       return answer;
     } catch (error) {
       // If a response is cut off, some HTTP clients attach the part that they received to the error. The application

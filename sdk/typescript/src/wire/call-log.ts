@@ -7,6 +7,7 @@
 
 import type { Receipts } from "./response.js";
 import { INDEPENDENT, ONLY_HOLD, REPEATED, REPEATED_OR_SHARED, SAME_DATABASE } from "./second-call.js";
+import { noteServiceName, serviceAt } from "./service-names.js";
 
 /** One request to a service. Timestamps come from `performance.now()`. */
 export interface LoggedCall {
@@ -36,6 +37,12 @@ export class CallLog {
     const call = { host, begun: performance.now(), status: 0 };
     this.calls.push(call);
     return call;
+  }
+
+  noteResponse(call: LoggedCall, status: number, receipts: Receipts | undefined): void {
+    call.status = status;
+    call.receipts = receipts;
+    noteServiceName(call.host, receipts?.service);
   }
 
   /** Returns advice if the call failed with `second-call` and the log reveals the cause. */
@@ -70,6 +77,23 @@ export class CallLog {
     if (headers.length < 2) return SAME_DATABASE; // this request did the read or the write itself
     return adviceForPair(headers[0], headers.at(-1));
   }
+}
+
+/** Returns the name in the response, or else the host. Without a response, the name from earlier ones is preferred. */
+export function serviceOf(call: LoggedCall): string {
+  if (call.status === 0 || lostResponse(call)) return serviceAt(call.host);
+  return call.receipts?.service ?? call.host;
+}
+
+/** Returns for how many ms at least one of the calls was in progress. They must be ordered by start time. */
+export function timeInCalls(calls: readonly LoggedCall[]): number {
+  let total = 0;
+  let covered = 0;
+  for (const { begun, ended = performance.now() } of calls) {
+    total += Math.max(ended - Math.max(covered, begun), 0);
+    covered = Math.max(covered, ended);
+  }
+  return total;
 }
 
 /** Reports whether a call's response says that it prepared a branch in this database, or read from it. */

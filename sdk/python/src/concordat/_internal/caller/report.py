@@ -1,8 +1,8 @@
 """The diagnostics that ``concordat tx list``, the console and the trace span show for a transaction (L14).
 
 A report gives the transaction's name, duration, number of retries and most recent failure. It normally travels with the
-commit request. A transaction that rolls back before requesting a commit sends its report separately, together with its
-most recent calls.
+commit request. A transaction that rolls back before requesting a commit sends its report separately. That report, and
+that of a slow transaction, also has the most recent calls and says where the time went.
 """
 
 from __future__ import annotations
@@ -18,11 +18,16 @@ from .counts import MAX_NAME, Unreported
 from .run import Attempts
 
 _MAX_CALLS = 16
+_SLOW = 1.0  # seconds
+
+
+def _format(seconds: float) -> str:
+    return f"{seconds:.3f}s"
 
 
 def _describe(call: LoggedCall) -> Json:
     receipt = {"receipt": call.receipt_problem} if call.receipt_problem else {}
-    return {"service": call.service, "status": call.status, "duration": f"{call.seconds:.3f}s", **receipt}
+    return {"service": call.service, "status": call.status, "duration": _format(call.seconds), **receipt}
 
 
 class Report:
@@ -36,27 +41,41 @@ class Report:
 
         # The id and the outgoing calls of the most recent run.
         self.last_id = ""
-        self.last_calls = CallLog()
+        self._last_calls = CallLog()
+        self._first_run = self._last_run = 0.0  # when they began
         self.was_raised_by_function = False  # the final exception came from the application's function
         self.is_logged = False  # the cluster may have logged a decision for the last run
 
+    def note_run(self, id: str, calls: CallLog) -> None:
+        """Record that a run begins."""
+        self._last_run = time.monotonic()
+        if not self.last_id:
+            self._first_run = self._last_run
+        self.last_id, self._last_calls, self.is_logged = id, calls, False
+
     def body(self) -> Json:
-        duration = f"{time.monotonic() - self._attempts.started:.3f}s"
         return {
             "name": self._attempts.options.name[-MAX_NAME:],
-            "duration": duration,
+            "duration": _format(time.monotonic() - self._attempts.started),
             "retries": self._attempts.retries,
             **self._last_failure,
         }
 
-    def body_to_send(self) -> Json:
+    def body_to_send(self, *, rolled_back: bool = False) -> Json:
         """Return the report for a request that is about to be sent. It takes the client's unreported counts."""
-        return self.body() | self._unreported.take()
+        is_slow = time.monotonic() - self._attempts.started >= _SLOW
+        details = self._details() if rolled_back or is_slow else {}
+        return self.body() | details | self._unreported.take()
 
-    def _body_with_calls(self) -> Json:
-        calls = self.last_calls.calls
+    def _details(self) -> Json:
+        calls = self._last_calls.calls
         listed = [_describe(call) for call in calls[-_MAX_CALLS:]]
-        return {**self.body_to_send(), "calls": listed, "omitted_calls": len(calls) - len(listed)}
+        timing = {
+            "waited": _format(self._first_run - self._attempts.started),
+            "last_run": _format(time.monotonic() - self._last_run),
+            "in_calls": _format(self._last_calls.seconds_in_calls()),
+        }
+        return {"calls": listed, "omitted_calls": len(calls) - len(listed), "timing": timing}
 
     def note_failure(self, kind: str, participant: str = "") -> None:
         self._last_failure = {"failure": kind, **({"participant": participant} if participant else {})}
@@ -88,7 +107,7 @@ class Report:
         if cancelled:
             self.note_failure("CANCELED")
 
-        sending = self._cluster.report(self._attempts.runtime, self.last_id, self._body_with_calls())
+        sending = self._cluster.report(self._attempts.runtime, self.last_id, self.body_to_send(rolled_back=True))
 
         # To avoid delaying a cancellation, send the report in the background.
         if cancelled:

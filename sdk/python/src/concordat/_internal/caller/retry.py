@@ -292,8 +292,7 @@ class Transaction:
                 await self._committer.await_unused(id)
 
         run = self._run = Run(self._attempts, self._keys, self._deadlocks, id, since)
-        self._report.last_id, self._report.is_logged = id, False
-        self._report.last_calls = run.call_log
+        self._report.note_run(id, run.call_log)
         value, raised = None, None
         try:
             with Bound(run):

@@ -13,6 +13,7 @@ from contextlib import contextmanager
 
 from .failure import INDEPENDENT_CALLS, ONLY_HOLD, REPEATED, REPEATED_OR_SHARED, SAME_DATABASE
 from .response import ReceiptsHeader
+from .service_names import note_service_name, service_at
 
 _NO_HEADER = ReceiptsHeader("")
 
@@ -30,9 +31,13 @@ class LoggedCall:
 
     def note_response(self, status: int, header: ReceiptsHeader | None) -> None:
         self.status, self.header = status, header or _NO_HEADER
+        note_service_name(self.host, self.header.service)
 
     @property
     def service(self) -> str:
+        """The name in the response, or else the host. Without a response, the name from earlier ones is preferred."""
+        if self.status == 0 or self.lost_response:
+            return service_at(self.host)
         return self.header.service or self.host
 
     @property
@@ -79,6 +84,15 @@ class CallLog:
             yield call
         finally:
             call.ended = time.monotonic()
+
+    def seconds_in_calls(self) -> float:
+        """Return for how long at least one call was in progress."""
+        total, covered = 0.0, float("-inf")
+        for call in self.calls:
+            ended = call.begun + call.seconds
+            total += max(ended - max(covered, call.begun), 0)
+            covered = max(covered, ended)
+        return total
 
     def advice_after_second_call(
         self, second: LoggedCall, participant: str, *, in_caller: bool, asked_to_hold: bool, used_pool: bool

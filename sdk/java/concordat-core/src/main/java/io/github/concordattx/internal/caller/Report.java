@@ -22,10 +22,14 @@ import java.util.Map;
 final class Report {
     private static final int MAX_NAME = 100;
     private static final int MAX_CALLS = 16;
+    /** From this many milliseconds on, a commit request says where the time went. */
+    private static final long SLOW = 1000;
 
     private final String name;
     private final Unreported unreported;
     private final long start = Timers.now();
+    private long firstRunStart;
+    private long lastRunStart;
     private int runs;
     /** The kind of the latest failure, such as DEADLOCK, or null. It is kept even if a retry commits. */
     private String failure;
@@ -52,6 +56,10 @@ final class Report {
     }
 
     void runBegins(String runId, ClusterClient.Status runStatus, CallLog runCalls) {
+        lastRunStart = Timers.now();
+        if (runs == 0) {
+            firstRunStart = lastRunStart;
+        }
         runs++;
         id = runId;
         status = runStatus;
@@ -122,8 +130,12 @@ final class Report {
         mustReport = unknownToCluster;
     }
 
-    /** Returns the summary for a request that is about to be sent. It takes the client's unreported counts. */
+    /** Returns the report for a commit request that is about to be sent. It takes the client's unreported counts. */
     Map<String, Object> toJson() {
+        return Timers.now() - start >= SLOW ? toJsonWithCalls() : summary();
+    }
+
+    private Map<String, Object> summary() {
         String duration = formatDuration(Timers.now() - start);
         Map<String, Object> fields = new HashMap<>(Map.of("name", name, "duration", duration, "retries", runs - 1));
         if (failure != null) {
@@ -134,14 +146,20 @@ final class Report {
         return fields;
     }
 
-    /** Returns the summary of a rollback, which also lists the run's most recent calls. */
+    /** Returns the report of a rollback or a slow transaction, which adds the most recent calls and the timing. */
     private Map<String, Object> toJsonWithCalls() {
         List<CallLog.Entry> all = calls.all();
         int omitted = Math.max(0, all.size() - MAX_CALLS);
 
-        Map<String, Object> fields = toJson();
+        Map<String, Object> fields = summary();
         fields.put("calls", all.stream().skip(omitted).map(Report::describe).toList());
         fields.put("omitted_calls", omitted);
+        fields.put(
+                "timing",
+                Map.of(
+                        "waited", formatDuration(firstRunStart - start),
+                        "last_run", formatDuration(Timers.now() - lastRunStart),
+                        "in_calls", formatDuration(calls.millisInCalls())));
         return fields;
     }
 

@@ -49,6 +49,7 @@ public final class CallLog {
         public void noteResponse(int responseStatus, ResponseHeader responseHeader) {
             status = responseStatus;
             header = responseHeader;
+            ServiceNames.note(host, responseHeader.service());
         }
 
         public void noteMissingReceipt() {
@@ -68,7 +69,11 @@ public final class CallLog {
             ended = Timers.now();
         }
 
+        /** Returns the name in the response, or else the host. Without a response, it prefers an earlier name. */
         public String service() {
+            if (status == 0 || lostResponse()) {
+                return ServiceNames.at(host);
+            }
             return header.service().isEmpty() ? host : header.service();
         }
 
@@ -118,6 +123,18 @@ public final class CallLog {
     /** Returns the calls in the order in which they began. */
     public synchronized List<Entry> all() {
         return List.copyOf(entries);
+    }
+
+    /** Returns for how long at least one call was in progress. */
+    public long millisInCalls() {
+        long total = 0;
+        long covered = Long.MIN_VALUE;
+        for (Entry call : all()) {
+            long ended = call.begun + call.millis();
+            total += Math.max(ended - Math.max(covered, call.begun), 0);
+            covered = Math.max(covered, ended);
+        }
+        return total;
     }
 
     /**
