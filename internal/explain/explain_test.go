@@ -1,6 +1,8 @@
 package explain
 
 import (
+	"fmt"
+	"strings"
 	"testing"
 	"time"
 
@@ -17,6 +19,46 @@ func TestExplainOlderGeneration(t *testing.T) {
 		}
 		if got := e.Advice[0].Command; got != want {
 			t.Errorf("generation %d: advice %q, want %q", generation, got, want)
+		}
+	}
+}
+
+// An acknowledgement changes no data, so it must not make a doubtful branch look applied.
+func TestDoubtOutlastsAcknowledgement(t *testing.T) {
+	for state, outcome := range map[pb.State]pb.Outcome{pb.State_STATE_COMMITTED: pb.Outcome_COMMIT, pb.State_STATE_ABORTED: pb.Outcome_ABORT} {
+		for number := range pb.Settled_name {
+			settled := pb.Settled(number)
+			if settled == pb.Settled_LOST { // a branch has this value only until the acknowledgement
+				continue
+			}
+			txn := &pb.TransactionResponse{Id: "t", State: state, Outcome: outcome, Attempt: &pb.Attempt{}, Branches: []*pb.BranchStatus{
+				{Participant: "bank", Settled: settled}, {Participant: "shop", Settled: pb.Settled_SETTLED_DONE},
+			}}
+			e := explain(txn, facts{}, time.Now())
+
+			want := settled != pb.Settled_SETTLED_DONE && settled != pb.Settled_SETTLED_UNSPECIFIED
+			for _, text := range []string{e.Summary, ProblemText(txn)} {
+				if strings.Contains(text, "bank may not have applied") != want || want && strings.Contains(text, "everywhere") {
+					t.Errorf("%v, %v: %q", state, settled, text)
+				}
+			}
+			if advice := fmt.Sprint(e.Advice); strings.Contains(advice, "the data of bank") != want || want && strings.Contains(advice, "No action") {
+				t.Errorf("%v, %v: the advice is %s", state, settled, advice)
+			}
+		}
+	}
+}
+
+func TestUnknownIDLeadsToTheLog(t *testing.T) {
+	if got := explainUnknown("-a.b", nil).Advice[0].Command; got != "grep -wFe -a.b LOGFILE" {
+		t.Errorf("the first advice is %q", got)
+	}
+}
+
+func TestShareText(t *testing.T) {
+	for share, want := range map[float64]string{0: "0%", 0.00001: "<0.1%", 0.004: "0.4%", 0.996: "99.6%", 0.9996: ">99.9%", 1: "100%"} {
+		if got := ShareText(share); got != want {
+			t.Errorf("%v: %q, want %q", share, got, want)
 		}
 	}
 }
