@@ -61,7 +61,7 @@ func TestSetbacks(t *testing.T) {
 	p.act("[name=give-up]", "lost")
 	p.until(isClosed + ` && document.querySelector('[name=acknowledge]')`)
 	p.act("[name=acknowledge]", "seen")
-	p.shows("COMMITTED, but "+caveat+"; an operator has acknowledged this.", "The acknowledgement changed no data")
+	p.shows("COMMITTED, but "+caveat+"; an operator has acknowledged this.", "The acknowledgement changed no data", "stuck is COMMITTED, but "+caveat)
 	p.until(`!/everywhere|No action/.test(document.querySelector('main').textContent) && document.activeElement.closest('main .card')`)
 	p.inspect("given-up")
 	p.visit("transactions", caveat)

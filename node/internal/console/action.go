@@ -48,5 +48,5 @@ func act(ctx context.Context, c *client.Client, r *http.Request) (any, error) {
 
 // reportState returns the state after an action. An abort that comes too late, for example, finds COMMITTED.
 func reportState(t *pb.TransactionResponse, err error) (any, error) {
-	return t.GetId() + " is " + explain.StateName(t.GetState()) + ".", err
+	return t.GetId() + " is " + explain.StateName(t.GetState()) + explain.IfSet(", but %s", explain.Caveat(t)) + ".", err
 }

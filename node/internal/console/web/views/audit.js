@@ -4,10 +4,10 @@ import { actionButton } from '../actions.js';
 import { query } from '../api.js';
 import { h } from '../dom.js';
 import * as format from '../format.js';
-import { badge, card, commandLine, heading, loaded, pager, table } from '../widgets.js';
+import { badge, card, commandLine, heading, loaded, nameText, pager, table } from '../widgets.js';
 
 const time = ['Time', 'date dim', (r) => format.dateTime(r.time)];
-const caller = ['Caller', 'state wrap', (r) => h('span', { title: r.credential }, r.caller)];
+const caller = ['Caller', 'state wrap', (r) => h('span', { title: r.credential }, nameText(r.caller))];
 const reason = ['Reason', 'wrap', (r) => r.reason || format.dash];
 const result = ['Result', 'state wrap', (r) => {
   if (r.result === 'OK') return badge('good', 'Done');

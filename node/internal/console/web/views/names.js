@@ -12,7 +12,7 @@ export const queryNames = () => query('names', {}, 2);
 
 const columns = [
   ['Name', 'name', (row) => h('a', { href: transactionsOf(row), title: row.name }, nameText(row.name))],
-  ['Caller', 'state dim optional', ({ caller }) => caller],
+  ['Caller', 'state dim optional', ({ caller }) => nameText(caller)],
   ['Per second', 'narrow', (row) => format.number(row.per_second)],
   ['Commits', 'narrow', (row) => percentage(row, row.commit_text)],
   ['Faults', 'narrow', faults],

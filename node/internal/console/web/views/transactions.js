@@ -13,7 +13,7 @@ export const columns = {
   waiting: ['Waiting for', '', (t) => t.waiting?.join(', ') ?? format.dash],
   participants: ['Participants', 'dim optional', databasesText],
   detail: ['Problem', '', problem],
-  caller: ['Caller', 'state dim optional', (t) => t.caller ?? format.dash],
+  caller: ['Caller', 'state dim optional', (t) => nameText(t.caller ?? format.dash)],
   time: ['Time', 'date dim', (t) => format.dateTime(t.time)],
   duration: ['Open for', 'narrow dim', (t) => format.duration(age(t.time))], // of an unfinished transaction, since its Submit
 };
