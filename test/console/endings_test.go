@@ -208,6 +208,7 @@ func TestEndings(t *testing.T) {
 	stats := f.command("tx", "stats")
 	p.visit("overview?names=all")
 	overview := eval[string](p, `[...document.querySelectorAll('[aria-label="Transactions by name"] tr')].map((tr) => [...tr.cells].map((td) => td.textContent).join('|')).join('\n')`)
+	p.inspect("endings-overview") // its legend of aborts wraps
 	p.visit("transactions")
 	p.inspect("endings")
 

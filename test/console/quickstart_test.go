@@ -46,10 +46,10 @@ func TestQuickstart(t *testing.T) {
 	p.press("main p.note a")
 	p.shows("book a seatRolled back")
 
-	// The link works again, and in a second browser.
+	// The link works again, and returns to the same page. It also works in a second browser.
 	p.press("[name=sign-out]")
 	p.shows("It works for as long as the command runs.")
 	eval[string](p, `location.href = %q`, link)
-	p.shows("Latest transactions")
+	p.shows("book a seatRolled back")
 	open(t, link).shows("Latest transactions", "book a seat")
 }

@@ -11,7 +11,7 @@ export const columns = {
   id: ['Transaction', 'name', ({ id, name }) => name ? h('a', { href: href('transaction', { id }), title: id }, nameText(name)) : transactionLink(id)],
   state: ['State', 'state', (t) => t.needs_operator ? badge('bad', 'Needs operator') : stateBadge(t.state, t.doubtful)],
   waiting: ['Waiting for', '', (t) => t.waiting?.join(', ') ?? format.dash],
-  participants: ['Participants', 'dim optional', databasesText],
+  participants: ['Participants', 'state dim optional', databasesText],
   detail: ['Problem', '', problem],
   caller: ['Caller', 'state dim optional', (t) => nameText(t.caller ?? format.dash)],
   time: ['Time', 'date dim', (t) => format.dateTime(t.time)],
