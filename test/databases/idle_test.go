@@ -105,17 +105,20 @@ func TestNodesLeaveIdleDatabasesAlone(t *testing.T) {
 	h.awaitOutput("doctor --all", `(?s)the agents of mariadb keep up to 4 .* about 26 if all are busy`)
 
 	// An outage costs each node one warning a minute for each database.
-	const warning = "[WARN]"
 	n := h.Nodes[0]
+	warnings := func() int { // without the line of the run above, which is logged once its caller has stayed silent
+		log := n.Tail(1 << 30)
+		return strings.Count(log, "[WARN]") - strings.Count(log, `cause="ABANDONED"`)
+	}
 	start := time.Now()
-	before := strings.Count(n.Tail(1<<30), warning)
+	before := warnings()
 	h.setLinks(linkReset, h.Nodes...)
 	for _, kind := range databases {
 		h.awaitEndpoints(kind, 3, 0)
 	}
 	h.awaitOutput("alerts list", `agent +node/n1 .*mariadb, postgres`)
 	const ofTheAlerts = 4
-	if got := strings.Count(n.Tail(1<<30), warning) - before; got > ofTheAlerts+len(databases)*(1+int(time.Since(start).Minutes())) {
+	if got := warnings() - before; got > ofTheAlerts+len(databases)*(1+int(time.Since(start).Minutes())) {
 		t.Errorf("%d warnings in %s:\n%s", got, time.Since(start), n.Tail(1<<30))
 	}
 }
