@@ -37,13 +37,13 @@ func TestScreenshots(t *testing.T) {
 		p := f.openNode(f.Follower(), "operator/ann")
 		p.visit("transaction?id=booking-42", "seats has applied", "The leader cannot reach it")
 		p.until(`/for \d\d s/.test(document.querySelector('h1').textContent)`)
-		save(p, "console.png", 930)
+		save(p, "console.png", 975)
 	})
 	t.Run("names", func(t *testing.T) {
 		f := start(t, localcluster.Config{ServerArgs: []string{"--alert-after", "5s"}})
 		p := f.openNode(f.Follower(), "viewer/ann")
 		f.failCheckouts(p)
-		save(p, "names.png", 640)
+		save(p, "names.png", 620)
 	})
 	t.Run("quickstart", func(t *testing.T) {
 		link, _ := startQuickstart(t)
@@ -51,7 +51,7 @@ func TestScreenshots(t *testing.T) {
 		p.shows("The cluster is healthy", "Rolled back", "Committed")
 		p.press(`tbody a[href^="#/transaction?"]`)
 		p.shows("was undone")
-		save(p, "rollback.png", 550)
+		save(p, "rollback.png", 575)
 	})
 	t.Run("failover", func(t *testing.T) {
 		p, _ := openDemo(t)
@@ -61,6 +61,6 @@ func TestScreenshots(t *testing.T) {
 		p.until(`performance.now() > 19_000`)
 		p.press(`[aria-label^="Kill the leader"]`)
 		p.until(`performance.now() > 31_000`)
-		save(p, "failover.png", 1030)
+		save(p, "failover.png", 1110)
 	})
 }

@@ -15,7 +15,7 @@ const result = ['Result', 'state wrap', (r) => {
 }];
 
 export function audit({ before }) {
-  const action = ['Action', 'wrap', (r) => [h('strong', r.method), h('p.note.mono', r.request)]];
+  const action = ['Action', 'wrap', (r) => [h('strong', nameText(r.method)), h('p.note.mono', r.request)]];
   return [
     heading('Audit log', 'Operator actions and their reasons. The cluster records each action before it runs.'),
     loaded(query('audit', { before }, 3), ({ records, more }) => [
