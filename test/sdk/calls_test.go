@@ -255,9 +255,17 @@ func send(c *C, method, path string, header http.Header) Result {
 }
 
 var routeCases = []Case{
-	{Name: "L11/a route that requires a transaction answers 400 without one", Layer: AdapterRule, Run: func(c *C) {
-		r := c.Post("/required", nil, c.Never("the handler runs"))
-		c.Check(r.Status == 400, "%v", r.Message)
+	{Name: "L11/a route that requires a transaction answers 400 without one, and logs it", Layer: AdapterRule, Run: func(c *C) {
+		for range 3 {
+			r := c.Post("/required", nil, c.Never("the handler runs"))
+			c.Check(r.Status == 400, "%v", r.Message)
+		}
+
+		// An RPC framework has a path of its own.
+		line := regexp.MustCompile(`(?i)POST \S*required\S* was rejected, because it requires a transaction.* not wrapped`)
+		lines := func() int { return len(line.FindAllString(c.App.Tail(math.MaxInt32), -1)) }
+		c.Eventually("the rejection is logged", func() bool { return lines() > 0 })
+		c.Check(lines() == 1, "the rejection is logged %d times", lines())
 	}},
 	{Name: "L11/a route that requires a transaction works in one", Layer: AdapterRule, Run: func(c *C) {
 		x := c.Row("a")

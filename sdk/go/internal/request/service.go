@@ -47,6 +47,8 @@ type Service struct {
 	router *router
 	holder *hold.Holder // the holds that this process keeps open
 	tracer wire.Tracer
+
+	rejections rejectionLog
 }
 
 // ServiceOf unwraps a *concordat.Service for the package adapter. The package concordat sets it, and so need not
@@ -116,6 +118,7 @@ func (s *Service) Join(ctx context.Context, method, path string, headers http.He
 	route := s.router.route(method, path, len(transaction) > 0)
 	if len(transaction) == 0 || route.Incoming == Ignore {
 		if route.Incoming == Require && !TestMode.Load() {
+			s.rejections.add(method, path)
 			return ctx, nil, newAnswer(0, "", fmt.Errorf("%w: this route requires a transaction, and the request has no %s header", wire.ErrNoTransaction, wire.TransactionName))
 		}
 		return Ordinary(ctx), nil, nil // mark the context, so that wrapped pools accept it without a transaction

@@ -29,6 +29,7 @@ import { runCallbacks, type ScopedCallback, trackCallbacks } from "./callback.js
 import { current } from "./context.js";
 import { type IncomingRequest, JoinedRequest, OrdinaryRequest } from "./incoming.js";
 import type { ServiceOptions } from "./options.js";
+import { RejectionLog } from "./rejections.js";
 import { Request } from "./request.js";
 import { hasDotSegment, type Route, Routes } from "./route.js";
 import { whyNotSerializable } from "./serializable.js";
@@ -71,6 +72,7 @@ export class Service {
   readonly #keys: readonly KeyObject[];
   readonly #maxTimeout: number;
   readonly #mayHold: boolean;
+  readonly #rejections = new RejectionLog();
   /** The registry of this service's holds. Absent without a `serviceName`, because tickets are keyed by that name. */
   readonly #holder?: Holder<ScopedCallback>;
 
@@ -112,7 +114,7 @@ export class Service {
   receive(head: RequestHead): IncomingRequest | Promise<IncomingRequest> {
     const route = this.#routeOf(head);
     const verified = this.#verify(head, route);
-    if (!verified) return withoutTransaction(head, route);
+    if (!verified) return withoutTransaction(head, route, this.#rejections);
     if ("refusal" in verified) return answered(refusal(verified.refusal));
 
     // Check this before the route's options: OPTIONS must be able to end a hold that began on a POST-only route.
@@ -288,7 +290,7 @@ function joinTest(run: Request, head: RequestHead, route: Route): IncomingReques
 }
 
 /** Handles a request that has no transaction header, or whose route ignores the header. */
-function withoutTransaction(head: RequestHead, route: Route): IncomingRequest {
+function withoutTransaction(head: RequestHead, route: Route, rejections: RejectionLog): IncomingRequest {
   // If the middleware is installed twice, the outer instance has already joined the transaction and removed the header.
   // Treating the request as ordinary would let the handler commit outside the transaction.
   const outer = current();
@@ -301,6 +303,8 @@ function withoutTransaction(head: RequestHead, route: Route): IncomingRequest {
   // Do not enforce "require" in test mode. Calls carry no transaction header in that mode, so the route would be
   // impossible to test.
   if (route.incoming !== "require" || application.isInTestMode) return new OrdinaryRequest();
+
+  rejections.add(head.effectiveMethod ?? head.method, head.path);
   return answered(reply(400, "this route requires a transaction; call it with the Concordat-Transaction header"));
 }
 

@@ -42,6 +42,7 @@ from . import testmode
 from .arrival import Arrival
 from .context import current
 from .incoming import IncomingRequest, RequestFromTest, current_incoming
+from .rejections import RejectionLog
 from .request import Request
 from .route import Route, RouteEntry, ServiceOptions, check_options, has_dot_segment, normalize
 from .serializable import check_route
@@ -121,6 +122,7 @@ class Service:
         self._mutexes: defaultdict[int, threading.Lock] = defaultdict(threading.Lock)  # keyed by process id
         self._holders: dict[int, Holder] = {}  # keyed by process id
         self._stopping = False
+        self._rejections = RejectionLog()
 
         self._routes: list[tuple[str | None, re.Pattern[str], RouteEntry]] = []
         for pattern, route in options.get("routes", {}).items():
@@ -218,6 +220,7 @@ class Service:
             return _join_test(run, route, method, path)
 
         if route.incoming == "require" and not testmode.active:
+            self._rejections.add(method, normalize(path))
             return text_reply(400, f"this route requires a transaction, and the {TRANSACTION_HEADER} header is missing")
         return None
 

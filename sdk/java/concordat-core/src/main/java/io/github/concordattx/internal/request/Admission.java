@@ -8,6 +8,7 @@ import io.github.concordattx.Transport;
 import io.github.concordattx.internal.hold.Hold;
 import io.github.concordattx.internal.hold.Holder;
 import io.github.concordattx.internal.hold.Tickets;
+import io.github.concordattx.internal.support.Timers;
 import io.github.concordattx.internal.wire.Failure;
 import io.github.concordattx.internal.wire.Holding;
 import io.github.concordattx.internal.wire.Keys;
@@ -62,6 +63,8 @@ public final class Admission {
     /** The warnings already logged, keyed by HTTP method, route pattern and message. */
     private final Set<String> warned = ConcurrentHashMap.newKeySet();
 
+    private final RejectionLog rejections = new RejectionLog(Timers::now, line -> LOG.log(Level.WARNING, line));
+
     public Admission(Keys keys, Tracing tracing, Holder holder, boolean testMode) {
         this.keys = keys;
         this.tracing = tracing;
@@ -104,6 +107,7 @@ public final class Admission {
             }
 
             if (route != null && route.incoming() == Route.Incoming.REQUIRE && !testMode) {
+                rejections.add(method, path);
                 String problem = "this route requires a transaction: call it from a transaction function, with a"
                         + " client that sends the header " + SignedHeader.HEADER;
                 throw new Answered(new ServiceReply(null, 400, problem));
