@@ -97,6 +97,8 @@ type Result struct {
 // was one.
 //
 // Under overload, a run may have to wait before it begins, for at most half of its timeout; see [ErrOverloaded].
+// Once the cluster has had no leader for 5 s, Transaction fails at once with the reason NO_LEADER, which says nothing
+// about earlier uses of a chosen id. To wait instead, give ctx a deadline that is longer than the default.
 //
 // If ctx already belongs to a run, f joins that run. An error from f then fails the run with [ErrRollbackOnly].
 func (c *Client) Transaction(ctx context.Context, f func(ctx context.Context) error, options ...Option) (Result, error) {

@@ -262,7 +262,7 @@ var conflictCases = []Case{
 			}
 			return c.ToNode(request)
 		}
-		p := proxy(c, on{status: untilFirstRun, check: untilFirstRun})
+		p := proxy(c, on{check: untilFirstRun})
 		p.transaction().OK() // creating the client must not use up the deadline
 
 		// With a chosen id, each run begins with a request to the cluster.

@@ -113,7 +113,7 @@ func (t *transaction) commit(ctx context.Context, st *cluster.Status, r *request
 		// may be the last, so check now. Otherwise the application might see only a conflict, and wrongly assume that
 		// nothing had committed.
 		r.Close()
-		if used := t.cluster.CheckID(ctx, st, t.ID); used != nil {
+		if used := t.cluster.CheckID(ctx, st, t.ID, t.outwaits); used != nil {
 			return result, false, used
 		}
 	}

@@ -38,7 +38,7 @@ func (t *transaction) run(ctx context.Context, f func(context.Context) error) (_
 	if !t.ChosenID {
 		t.ID = st.IDPrefix + wire.Random(20)
 	} else if !t.submitted {
-		if err := t.cluster.CheckID(ctx, st, t.ID); err != nil {
+		if err := t.cluster.CheckID(ctx, st, t.ID, t.outwaits); err != nil {
 			t.unlogged = nil // send no report, because the id may belong to another caller's transaction
 			return cluster.Result{ID: t.ID}, false, err
 		}
@@ -96,7 +96,7 @@ func (t *transaction) runTimeout(ctx context.Context) time.Duration {
 }
 
 func (t *transaction) awaitLeader(ctx context.Context) (*cluster.Status, error) {
-	st, err := t.cluster.Ready(ctx)
+	st, err := t.cluster.Ready(ctx, t.outwaits)
 	if err != nil {
 		err.ID = t.ID
 		return nil, err

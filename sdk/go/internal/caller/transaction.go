@@ -21,6 +21,7 @@ type transaction struct {
 	*Client
 	Options
 	submitted bool // whether it came from Submit, and so consists only of payloads
+	outwaits  bool // whether it waits through an outage of the cluster, because its deadline is longer than the default
 
 	begun             time.Time
 	firstRun, lastRun time.Time // when they began
@@ -88,6 +89,9 @@ func (t *transaction) execute(ctx context.Context, f func(context.Context) error
 	limit := t.deadlineByDefault()
 	if t.test != nil {
 		limit = testTimeout
+	}
+	if deadline, ok := ctx.Deadline(); ok {
+		t.outwaits = time.Until(deadline) > limit
 	}
 	ctx, cancel := contexts.WithDefaultTimeout(ctx, limit+wire.DebugAllowance)
 	defer cancel()

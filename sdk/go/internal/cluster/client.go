@@ -35,6 +35,7 @@ type Client struct {
 	status *Status // the cached Status, or nil if the nodes must be queried
 	failed string  // the node at which a try last failed
 	search *search // the leader search in progress, or nil
+	outage *outage // nil if the last search found a leader
 
 	overloadedAt time.Time // when a node last answered OVERLOADED
 

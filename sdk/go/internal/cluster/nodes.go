@@ -66,6 +66,7 @@ func (c *Client) ask(s *search, failed string) {
 		status *Status
 		err    *TryError
 	}
+	begun := time.Now()
 	answers := make(chan answer, len(c.nodes))
 	for _, node := range c.nodes {
 		go func() {
@@ -104,6 +105,7 @@ func (c *Client) ask(s *search, failed string) {
 	c.status = s.status
 	c.search = nil
 	c.failed = ""
+	c.noteSearch(begun, s.err)
 	c.mu.Unlock()
 	close(s.done)
 }
@@ -149,12 +151,16 @@ func (c *Client) forget(st *Status, failed string) bool {
 func (c *Client) Refresh(st *Status) { c.forget(st, "") }
 
 // Ready waits until the cluster has a responsive leader, and returns the Status for a new run. Without a leader, a run
-// would prepare branches that keep their locks while no node can commit them.
-func (c *Client) Ready(ctx context.Context) (*Status, *wire.Error) {
+// would prepare branches that keep their locks while no node can commit them. Unless outwait is set, Ready gives up
+// when there is an outage; see outage.go.
+func (c *Client) Ready(ctx context.Context, outwait bool) (*Status, *wire.Error) {
 	var last *TryError
 	for tries := 0; ; tries++ {
 		if c.closed.Err() != nil {
 			return nil, &wire.Error{Message: "the client is closed"}
+		}
+		if err := c.outageError(); err != nil && !outwait {
+			return nil, err.AsError("", nil)
 		}
 
 		c.mu.Lock()
@@ -164,6 +170,8 @@ func (c *Client) Ready(ctx context.Context) (*Status, *wire.Error) {
 		if blocked {
 			select {
 			case <-answered:
+				continue
+			case <-time.After(outageInterval):
 				continue
 			case <-ctx.Done():
 				return nil, (&wire.Error{Reason: "NO_LEADER", Message: "no run was started, because the cluster has not answered an earlier Submit"}).Because(ctx.Err())

@@ -80,7 +80,7 @@ func (r *Response) Result(id string) (Result, error) {
 
 // Get returns the result of a committed transaction, or an error that describes the transaction's state.
 func (c *Client) Get(ctx context.Context, id string) (Result, error) {
-	st, notReady := c.Ready(ctx)
+	st, notReady := c.Ready(ctx, true)
 	if notReady != nil {
 		notReady.ID = id
 		return Result{ID: id}, notReady
@@ -99,11 +99,11 @@ func (c *Client) Get(ctx context.Context, id string) (Result, error) {
 }
 
 // CheckID returns nil if an id that the application chose is unused. It waits while another transaction with that id is
-// undecided.
-func (c *Client) CheckID(ctx context.Context, st *Status, id string) error {
+// undecided. See Ready for outwait.
+func (c *Client) CheckID(ctx context.Context, st *Status, id string, outwait bool) error {
 	for tries := 0; ; tries++ {
 		var resp Response
-		err := c.do(ctx, st, &call{path: "/v1/transactions/" + id + ":check", body: struct{}{}}, &resp)
+		err := c.do(ctx, st, &call{path: "/v1/transactions/" + id + ":check", body: struct{}{}, yields: !outwait}, &resp)
 		found := cmp.Or(resp.Transaction, &Response{})
 		seenUndecided := tries > 0 // the loop repeats only after finding an undecided transaction
 

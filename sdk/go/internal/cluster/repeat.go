@@ -26,6 +26,7 @@ type call struct {
 	path     string
 	body     any    // nil for a GET
 	repeated func() // called before the request is resent; may be nil
+	yields   bool   // whether an outage ends the resending
 
 	Delivery
 }
@@ -78,6 +79,9 @@ func (c *Client) do(ctx context.Context, st *Status, call *call, out *Response) 
 
 		if last == nil || ctx.Err() == nil { // keep the real cause rather than an error due to the deadline
 			last = err
+		}
+		if err := c.outageError(); err != nil && call.yields {
+			return err
 		}
 		if call.repeated != nil && ctx.Err() == nil {
 			call.repeated()

@@ -27,15 +27,15 @@ export class ClusterCoordinator implements Coordinator {
     private readonly unreported: Unreported,
   ) {}
 
-  async begin(plan: RunPlan, signal: AbortSignal): Promise<Decision> {
-    const status = await this.cluster.ready(signal, plan.id);
-    const decision = new ClusterDecision(this.cluster, this.unreported, status, plan, signal);
+  async begin(plan: RunPlan, signal: AbortSignal, outwait: boolean): Promise<Decision> {
+    const status = await this.cluster.ready(signal, plan.id, outwait);
+    const decision = new ClusterDecision(this.cluster, this.unreported, status, plan, signal, outwait);
     await decision.checkChosenId();
     return decision;
   }
 
   async get(id: string, signal: AbortSignal): Promise<Outcome> {
-    const answer = await this.cluster.call(await this.cluster.ready(signal, id), signal, `/${id}`);
+    const answer = await this.cluster.call(await this.cluster.ready(signal, id, true), signal, `/${id}`);
     if (answer instanceof TryError) throw answer.as(answer.mayHaveCommitted ? "unknown-outcome" : "cluster", id);
     checkHeuristic(id, answer);
 
@@ -58,6 +58,7 @@ class ClusterDecision implements Decision {
     private readonly status: Status,
     private readonly plan: RunPlan,
     private readonly signal: AbortSignal,
+    private readonly outwait: boolean,
   ) {
     this.id = plan.id ?? (status.id_prefix ?? "") + randomName(20);
   }
@@ -77,6 +78,7 @@ class ClusterDecision implements Decision {
         signal,
         `/${id}:check`,
         {},
+        { yields: !this.outwait },
       );
       if (answer instanceof TryError) {
         // The other transaction with this id may have committed, so the error must not suggest a rollback.

@@ -56,6 +56,11 @@ export class Transaction<T> {
     return this.#begun + this.#deadline - performance.now();
   }
 
+  /** Whether the transaction waits through an outage of the cluster. */
+  get #outwaits(): boolean {
+    return this.#deadline > defaultDeadline(this.#timeout);
+  }
+
   get #mayRetry(): boolean {
     return this.#retries < this.#maxRetries;
   }
@@ -180,7 +185,7 @@ export class Transaction<T> {
   async #admit(signal: AbortSignal, lastError?: ConcordatError): Promise<Permit> {
     const { client, options } = this;
     const arrived = performance.now();
-    await client.coordinator.cluster?.ready(signal, options.id);
+    await client.coordinator.cluster?.ready(signal, options.id, this.#outwaits);
 
     const name = options.onlyPayloads ? SUBMITTED : options.label;
     try {
@@ -207,7 +212,7 @@ export class Transaction<T> {
   async #run(signal: AbortSignal, permit: Permit): Promise<Result & { value: T }> {
     const { client, options, work } = this;
     try {
-      const decision = await client.coordinator.begin(options, signal);
+      const decision = await client.coordinator.begin(options, signal, this.#outwaits);
       options.signal?.throwIfAborted();
       this.#latest = { decision, retries: this.#retries, begun: performance.now() };
 

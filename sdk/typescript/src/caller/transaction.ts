@@ -12,6 +12,7 @@ import type { Report } from "./report.js";
 export interface CallOptions {
   /**
    * The total time limit, including all retries, in ms. Defaults to 30000 or `timeout` + 5000, whichever is greater.
+   * With more than the default, a transaction also waits through an outage of the cluster, instead of failing after 5 s.
    */
   deadline?: number;
   /**
@@ -128,8 +129,8 @@ export interface Coordinator {
   /** Undefined in test mode. */
   readonly cluster?: Cluster;
   readonly forceRetry?: boolean;
-  /** Waits until a run may start. Throws if the application's chosen id has already been used. */
-  begin(plan: RunPlan, signal: AbortSignal): Promise<Decision>;
+  /** Waits until a run may start, with `outwait` even through an outage. Throws if a chosen id has been used. */
+  begin(plan: RunPlan, signal: AbortSignal, outwait: boolean): Promise<Decision>;
   get(id: string, signal: AbortSignal): Promise<Outcome>;
 }
 

@@ -10,6 +10,7 @@ import { race, sleep, within } from "../support/time.js";
 import { ConcordatError } from "../wire/errors.js";
 import { FailureDetector } from "./detector.js";
 import { type Status, statusAt } from "./nodes.js";
+import { OutageWatch } from "./outage.js";
 import { type Transport, TryError } from "./try.js";
 
 export const TRY_TIMEOUT = 5000;
@@ -33,6 +34,8 @@ export interface Tries {
   unanswered?: boolean;
   /** Called after each failed try that will be resent. */
   onRepeat?(): void;
+  /** Whether an outage ends the resending. */
+  yields?: boolean;
 }
 
 /** Exponential backoff. It grows slowly, so that a caller does not sleep long past the end of a leader election. */
@@ -54,6 +57,7 @@ export class Cluster {
   #search?: Promise<Status | TryError>;
   #failedNode?: string;
   readonly #detector: FailureDetector;
+  readonly #outage = new OutageWatch(() => this.#node(new AbortController().signal));
 
   constructor(private readonly transport: Transport) {
     this.#detector = new FailureDetector(transport, (status) => this.forget(status, status.node));
@@ -62,9 +66,12 @@ export class Cluster {
   /** Returns the Status of a node that knows the leader. Concurrent callers share one search. */
   async #node(signal: AbortSignal, maxAge = Number.POSITIVE_INFINITY): Promise<Status | TryError> {
     if (this.#status && performance.now() - this.#status.at <= maxAge) return this.#status;
+
+    const begun = performance.now();
     this.#search ??= this.#ask().then((found) => {
       this.#status = found instanceof TryError ? undefined : found;
       this.#search = this.#failedNode = undefined;
+      this.#outage.noteSearch(begun, found instanceof TryError ? found : undefined);
       return found;
     });
     return race(this.#search, signal).catch(() => new TryError("no node responded", 0, {}, false));
@@ -107,22 +114,28 @@ export class Cluster {
 
   /**
    * Waits for a leader, and returns the Status for a new run. Without a leader, the run's prepared branches would hold
-   * their locks with no way to get a decision.
+   * their locks with no way to get a decision. Unless `outwait` is set, this gives up when there is an outage.
    */
-  async ready(signal: AbortSignal, id?: string): Promise<Status> {
+  async ready(signal: AbortSignal, id: string | undefined, outwait: boolean): Promise<Status> {
     let last: TryError | undefined;
-    for (let n = 0; ; n++) {
-      while (this.unanswered.size > 0) {
-        await race(Promise.all(this.unanswered), signal).catch(() => {
+    for (let n = 0; ; ) {
+      const outage = !outwait && this.#outage.check();
+      if (outage) throw outage.as("cluster", id);
+
+      if (this.unanswered.size > 0) {
+        await race(Promise.all(this.unanswered), signal, 500).catch(() => {
+          if (!signal.aborted) return;
+
           const message = "no run was started, because the cluster has not answered an earlier Submit";
           throw new ConcordatError("cluster", message, { id, reason: "NO_LEADER" });
         });
+        continue;
       }
 
       const status = await this.#node(signal, STATUS_AGE);
       if (!(status instanceof TryError)) return status;
       if (!last || !signal.aborted) last = status;
-      if (status.permanent || !(await pause(n, signal))) throw last.as("cluster", id);
+      if (status.permanent || !(await pause(n++, signal))) throw last.as("cluster", id);
     }
   }
 
@@ -181,6 +194,8 @@ export class Cluster {
 
       // If the deadline interrupted this try, the previous error is more informative.
       if (!last || !signal.aborted) last = error;
+      const outage = tries.yields && this.#outage.check();
+      if (outage) return outage;
       if (!signal.aborted) tries.onRepeat?.();
       if (!(await pause(n, signal))) return last;
     }

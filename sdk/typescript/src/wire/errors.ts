@@ -25,7 +25,8 @@
  *   transaction may have committed only in part, and an operator must check the data. If `reason` is ONE_PHASE, the
  *   response to a one-phase commit was lost; the cluster has no record of it, so check the data.
  * - `no-transaction`: the operation requires a transaction, but none is active or the request has already ended.
- * - `cluster`: the cluster rejected the request, or could not be reached.
+ * - `cluster`: the cluster rejected the request, or could not be reached. This does not say whether an earlier call has
+ *   committed an id that the application chose.
  */
 export type ErrorKind =
   | FailureKind

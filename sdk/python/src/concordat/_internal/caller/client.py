@@ -83,6 +83,7 @@ class Client:
         """Close the idle connections."""
         for node in self._cluster.nodes:
             node.close()
+        self._cluster.outage.end()
 
     def run(
         self,
@@ -137,7 +138,8 @@ class Client:
                 A serializable transaction cannot use a payload, a read replica or work declared as independent. It
                 also cannot be nested in a transaction with weaker isolation. These cases raise RollbackOnlyError.
             timeout: The time limit for each run, at most 60 seconds.
-            deadline: The total time limit for all runs and the commit, in seconds.
+            deadline: The total time limit for all runs and the commit, in seconds. With more than the default, the
+                transaction also waits through an outage of the cluster, instead of failing after 5 s.
 
         Returns:
             A Result containing the function's return value and the transaction id.

@@ -20,7 +20,7 @@ from ..runtime import Backoff
 from ..wire.errors import AbortedError, AlreadyCommittedError, ClusterError, ConflictError, Error, UnknownOutcomeError
 from ..wire.names import participant_of
 from .counts import Unreported
-from .options import Outcome, Result
+from .options import DEFAULT_DEADLINE, Outcome, Result
 from .report import Report
 from .run import Attempts, RequestedCommit, RetryError, Run
 
@@ -50,12 +50,16 @@ class Committer:
         self._unreported = unreported
         # The id that the application chose as an idempotency key, or None if the library generates the ids.
         self._chosen_id = attempts.options.id
+        # Whether the transaction waits through an outage of the cluster (L8).
+        self._outwaits = attempts.options.deadline > DEFAULT_DEADLINE
         # The cluster's status at the start of the current run, or None before the first run.
         self._start: Status | None = None
         self.report = Report(cluster, attempts, unreported)
 
     async def get(self, id: str) -> Outcome:
-        self._start = await self._cluster.admit(self._attempts.runtime, self._attempts.deadline)
+        self._start = await self._cluster.admit(
+            self._attempts.runtime, self._attempts.deadline, True
+        )  # even in an outage
         return _outcome(id, await self._cluster.get(self._attempts.runtime, self._start, id, self._attempts.deadline))
 
     async def admit(self) -> tuple[str, str]:
@@ -66,7 +70,7 @@ class Committer:
         began. Suppose that ``since`` is 100, and the cluster still remembers every transaction after index 100. It
         would then recognize a retry, so an unknown id must be new.
         """
-        self._start = await self._cluster.admit(self._attempts.runtime, self._attempts.deadline)
+        self._start = await self._cluster.admit(self._attempts.runtime, self._attempts.deadline, self._outwaits)
         return self._start.body.get("id_prefix", ""), self._start.body["index"]
 
     def exhausted_since(self, moment: float) -> str:
@@ -82,7 +86,7 @@ class Committer:
         backoff, seen_undecided = Backoff(self._attempts.runtime, deadline), False
         while True:
             try:
-                answer = await self._cluster.check(self._attempts.runtime, self._start, id, deadline)
+                answer = await self._cluster.check(self._attempts.runtime, self._start, id, deadline, self._outwaits)
             except ClusterError as error:
                 # The other transaction with this id may have committed, so the error must not suggest a rollback.
                 if seen_undecided or error.reason == "MAY_HAVE_COMMITTED":

@@ -25,6 +25,7 @@ from ..runtime import Backoff, Runtime
 from ..wire.errors import ClusterError
 from .detector import FailureDetector
 from .nodes import STATUS_TIMEOUT, Json, Node, Status, TryError, in_background
+from .outage import OutageWatch
 
 TRY_TIMEOUT = 5.0
 
@@ -60,15 +61,17 @@ class Cluster:
         # its parent's Submits, so it would never remove their tokens.
         self._unanswered: defaultdict[int, set[object]] = defaultdict(set)
         self.overloaded_at = -math.inf  # when a node last answered OVERLOADED
+        self.outage = OutageWatch(lambda: self._find(time.monotonic() + 2 * STATUS_TIMEOUT))
 
     def invalidate_status(self, failed: Node | None = None) -> None:
         """Invalidate the cached Status. The next search avoids the ``failed`` node if possible."""
         self._invalidated_at, self._failed = time.monotonic(), failed
 
-    async def admit(self, runtime: Runtime, deadline: float) -> Status:
+    async def admit(self, runtime: Runtime, deadline: float, outwait: bool) -> Status:
         """Wait until the cluster has a leader, and return its Status. Call this before starting a transaction.
 
         Without a leader, the transaction's prepared branches would hold their locks with no way to get a decision (L8).
+        Unless ``outwait`` is set, give up when there is an outage.
         """
         if not self.nodes:
             raise ClusterError(
@@ -78,6 +81,8 @@ class Cluster:
 
         backoff, problem = Backoff(runtime, deadline), ""
         while True:
+            if not outwait:
+                self.outage.check()
             try:
                 if not self._unanswered[os.getpid()]:
                     return self._fresh() or await runtime.block(functools.partial(self._find, deadline))
@@ -101,9 +106,9 @@ class Cluster:
     async def get(self, runtime: Runtime, start: Status | None, id: str, deadline: float) -> Json:
         return await self._call(runtime, start, id, f"/{id}", None, deadline)
 
-    async def check(self, runtime: Runtime, start: Status | None, id: str, deadline: float) -> Json:
-        """Ask whether an id chosen by the application is still unused."""
-        return await self._call(runtime, start, id, f"/{id}:check", {}, deadline)
+    async def check(self, runtime: Runtime, start: Status | None, id: str, deadline: float, outwait: bool) -> Json:
+        """Ask whether an id chosen by the application is still unused. See ``admit`` for ``outwait``."""
+        return await self._call(runtime, start, id, f"/{id}:check", {}, deadline, outwait=outwait)
 
     async def _call(
         self,
@@ -114,6 +119,7 @@ class Cluster:
         body: Json | None,
         deadline: float,
         tries: Tries | None = None,
+        outwait: bool = True,
     ) -> Json:
         """Resend a request until it succeeds, fails permanently or times out.
 
@@ -147,6 +153,8 @@ class Cluster:
                 elif status and (last.repeatable or last.unanswered):
                     self.invalidate_status(status.node)
 
+                if not outwait:
+                    self.outage.check()
                 if not last.repeatable or not await backoff.pause():
                     raise ClusterError(str(last), id, last.details) from last.__cause__
                 status = None
@@ -187,11 +195,14 @@ class Cluster:
             # If another thread's search failed while this one waited for the lock, share its error.
             if self._last_failed_search and self._last_failed_search[0] > arrived:
                 raise self._last_failed_search[1]
+            begun = time.monotonic()
             try:
                 self._status = self._ask(deadline)
             except TryError as error:
                 self._last_failed_search = time.monotonic(), error
+                self.outage.note_failure(begun, error)
                 raise
+            self.outage.end()
             return self._status
         finally:
             search.release()

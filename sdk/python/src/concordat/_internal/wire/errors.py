@@ -96,9 +96,10 @@ class AbortedError(Error):
 
 
 class ClusterError(Error):
-    """A node rejected the request, or no node responded. Nothing was committed.
+    """A node rejected the request, or no node responded. This call committed nothing.
 
-    ``reason`` and ``details`` come from the node's error response, and are empty if there was none.
+    The error does not say whether an earlier call has committed an id that the application chose. ``reason`` and
+    ``details`` come from the node's error response, if there was one. In an outage, the reason is NO_LEADER.
     """
 
     def __init__(self, message: str, id: str | None = None, details: dict[str, str] | None = None) -> None:

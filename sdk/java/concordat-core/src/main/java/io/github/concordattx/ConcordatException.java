@@ -158,7 +158,10 @@ public abstract sealed class ConcordatException extends RuntimeException {
         }
     }
 
-    /** The cluster rejected a request or could not be reached. */
+    /**
+     * The cluster rejected a request or could not be reached. This does not say whether an earlier call has committed
+     * an id that the application chose.
+     */
     public static final class ClusterError extends ConcordatException {
         private final String reason;
 

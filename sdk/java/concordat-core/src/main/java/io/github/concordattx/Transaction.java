@@ -70,7 +70,10 @@ public final class Transaction {
                         options.onePhaseCommit()));
     }
 
-    /** Sets the total time limit, including retries and waiting for the cluster. The default is 30 s. */
+    /**
+     * Sets the total time limit, including retries and waiting for the cluster. The default is 30 s. With a longer
+     * limit, the transaction also waits through an outage of the cluster, instead of failing after 5 s.
+     */
     public Transaction deadline(Duration limit) {
         if (limit.toMillis() < 1) {
             throw new IllegalArgumentException("deadline must be at least 1 ms, not " + limit);

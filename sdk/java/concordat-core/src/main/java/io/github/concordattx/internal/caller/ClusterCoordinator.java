@@ -69,7 +69,7 @@ public final class ClusterCoordinator implements Coordinator {
     }
 
     private Result<Map<String, String>> submitOnce(Options options, Map<String, String> payloads, long deadline) {
-        ClusterClient.Status status = cluster.status(options.id(), deadline, false);
+        ClusterClient.Status status = cluster.status(options.id(), deadline, false, options.outwaits());
         String id = options.idFor(status);
 
         Map<String, Object> body = Run.submission(id, options.id() != null, status, payloads);

@@ -21,6 +21,11 @@ public record Options(
         return isolation == Isolation.SERIALIZABLE;
     }
 
+    /** Returns whether the transaction waits through an outage of the cluster (L8). */
+    boolean outwaits() {
+        return deadline > DEFAULT.deadline;
+    }
+
     /** Returns the chosen id, or a new one. */
     String idFor(ClusterClient.Status status) {
         if (id != null && !id.startsWith(status.idPrefix())) {

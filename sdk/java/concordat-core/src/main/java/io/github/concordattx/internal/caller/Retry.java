@@ -136,7 +136,7 @@ final class Retry {
             boolean failedAtSubmit = request.run.failure() == null;
             if (failedAtSubmit) {
                 // The cluster may have refused the run because another caller committed the same id.
-                checkFree(options.id(), deadline);
+                checkFree(options, deadline);
             }
             if (last instanceof ConcordatException.SecondCall) {
                 throw last; // Do not suggest more retries: this error usually recurs, and includes its own advice.
@@ -158,9 +158,9 @@ final class Retry {
         Limiter.Permit permit = acquirePermit(options.name(), options, deadline, isRetry);
         try {
             // The leader may have failed during the wait for the permit.
-            ClusterClient.Status status = cluster.status(options.id(), deadline, true);
+            ClusterClient.Status status = cluster.status(options.id(), deadline, true, options.outwaits());
             String id = options.idFor(status);
-            checkFree(options.id(), deadline);
+            checkFree(options, deadline);
             return new Admitted(permit, status, id);
         } catch (RuntimeException | Error e) {
             permit.close();
@@ -171,7 +171,7 @@ final class Retry {
     /** Waits until the cluster has a leader and the name's concurrency limit allows another run. */
     Limiter.Permit acquirePermit(String name, Options options, long deadline, boolean isRetry) {
         long arrived = Timers.now();
-        cluster.status(options.id(), deadline, !name.equals(Limiter.SUBMITTED));
+        cluster.status(options.id(), deadline, !name.equals(Limiter.SUBMITTED), options.outwaits());
 
         long now = Timers.now();
         try {
@@ -217,7 +217,8 @@ final class Retry {
      * Throws if the application's chosen id has already been used. If a transaction with that id is still undecided,
      * first waits for its outcome.
      */
-    private void checkFree(String chosenId, long deadline) {
+    private void checkFree(Options options, long deadline) {
+        String chosenId = options.id();
         if (chosenId == null) {
             return;
         }
@@ -226,7 +227,7 @@ final class Retry {
         for (long pause = 10; ; pause = ClusterClient.nextPause(pause)) {
             ClusterClient.Reply reply;
             try {
-                reply = cluster.check(chosenId, deadline);
+                reply = cluster.check(chosenId, deadline, options.outwaits());
             } catch (ConcordatException.ClusterError e) {
                 // ClusterError implies that nothing committed. We cannot promise that if we have seen an undecided
                 // transaction with this id, or if the cluster says that one may have committed.

@@ -238,6 +238,10 @@ public final class ClusterClient {
     private final AtomicInteger unansweredSubmits = new AtomicInteger();
     /** Interrupts tries that are stuck on a dead node or a former leader. */
     private final FailureDetector detector;
+
+    private final OutageWatch outage = new OutageWatch(() -> find(null, Timers.now() + 2 * STATUS_TIMEOUT));
+    /** The number of discoveries that have ended. */
+    private final AtomicInteger discoveries = new AtomicInteger();
     /** Null until the first leader discovery, which precedes all other requests. */
     private volatile Connector connector;
 
@@ -269,14 +273,19 @@ public final class ClusterClient {
      * branches, which would hold their locks until a leader is elected. Therefore, if {@code beforeRun} is set, this
      * method first waits until the client has stopped resending unanswered Submits. It does not wait for Submits with
      * payloads; see {@link #submit} and rule L8 in docs/design/libraries.
+     *
+     * <p>Unless {@code outwait} is set, this method gives up when there is an outage; see {@link OutageWatch}.
      */
-    public Status status(String id, long deadline, boolean beforeRun) {
+    public Status status(String id, long deadline, boolean beforeRun, boolean outwait) {
         if (nodes.isEmpty()) {
             throw new IllegalStateException(
                     "the client has no nodes: set CONCORDAT_HTTP_NODES to the URLs of their HTTP interfaces."
                             + " A test can use TestMode instead, or @ConcordatTestMode in Spring");
         }
         for (long pause = 10; ; pause = nextPause(pause)) {
+            if (!outwait) {
+                outage.check(id);
+            }
             boolean blocked = beforeRun && unansweredSubmits.get() > 0;
             Status found = blocked ? null : find(id, Math.max(deadline, Timers.now() + MIN_TRY_TIMEOUT));
             if (found != null) {
@@ -305,6 +314,7 @@ public final class ClusterClient {
 
     /** Returns the cached status if it is recent, and otherwise queries the nodes, one thread at a time. */
     private Status find(String id, long deadline) {
+        int discoveriesBefore = discoveries.get();
         Status known = status;
         if (known != null && Timers.now() - known.time < STATUS_LIFE) {
             return known;
@@ -315,8 +325,11 @@ public final class ClusterClient {
             }
             try {
                 // Skip the discovery if another thread completed one while this thread waited for the lock.
-                if (Objects.equals(status, known) || status == null) {
-                    status = askAll(id, Math.min(deadline, Timers.now() + STATUS_TIMEOUT));
+                if (discoveries.get() == discoveriesBefore) {
+                    long begun = Timers.now();
+                    status = askAll(id, Math.min(deadline, begun + STATUS_TIMEOUT));
+                    discoveries.incrementAndGet();
+                    noteDiscovery(begun);
                 }
                 return status;
             } finally {
@@ -325,6 +338,15 @@ public final class ClusterClient {
         } catch (InterruptedException e) {
             Thread.currentThread().interrupt();
             return null;
+        }
+    }
+
+    private void noteDiscovery(long begun) {
+        Reply error = searchError;
+        if (status != null || (error != null && isFinal(error))) {
+            outage.end();
+        } else {
+            outage.noteFailure(begun, error != null ? error.text("/message") : "no leader is responding");
         }
     }
 
@@ -450,14 +472,14 @@ public final class ClusterClient {
     }
 
     public Reply get(String id, long deadline) {
-        return call(status(id, deadline, false), message(SUBMIT + "/" + id, null), deadline, false).last;
+        return call(status(id, deadline, false, true), message(SUBMIT + "/" + id, null), deadline, false).last;
     }
 
     /** Asks whether a transaction id is still unused, and throws a ClusterError if there is no answer. */
-    public Reply check(String id, long deadline) {
-        Reply reply = call(
-                        status(id, deadline, false), message(SUBMIT + "/" + id + ":check", Map.of()), deadline, false)
-                .last;
+    public Reply check(String id, long deadline, boolean outwait) {
+        Status start = status(id, deadline, false, outwait);
+        Runnable beforeResend = outwait ? () -> {} : () -> outage.check(id);
+        Reply reply = call(start, message(SUBMIT + "/" + id + ":check", Map.of()), deadline, false, beforeResend).last;
         if (reply.status != 200) {
             throw reply.toException(id);
         }
@@ -509,8 +531,12 @@ public final class ClusterClient {
         }
     }
 
-    /** Sends a request repeatedly until it is answered, the deadline passes, or the thread is interrupted. */
     private Tries call(Status start, Message message, long deadline, boolean blocksRuns) {
+        return call(start, message, deadline, blocksRuns, () -> {});
+    }
+
+    /** Sends a request repeatedly until it is answered, the deadline passes, or the thread is interrupted. */
+    private Tries call(Status start, Message message, long deadline, boolean blocksRuns, Runnable beforeResend) {
         Tries tries = new Tries();
         Status target = Objects.requireNonNullElse(status, start);
         int node = target.node;
@@ -557,6 +583,7 @@ public final class ClusterClient {
 
                 Timers.sleep(pause);
                 Status found = find(null, deadline);
+                beforeResend.run();
                 node = found != null ? found.node : (node + 1) % nodes.size();
                 target = Objects.requireNonNullElse(found, target);
                 if (!tries.unanswered) { // After an unanswered try, stay with the cluster that may have executed it.

@@ -1,0 +1,71 @@
+// Transactions that wait for a leader throughout an outage would pile up in the application, so they fail at once when
+// the outage has outlasted any election. After a search has failed, the client keeps searching in the background. It
+// thus notices the cluster's return, and never takes two elections for one outage. See rule L8 in
+// docs/design/libraries/cluster.md.
+
+import { setTimeout as delay } from "node:timers/promises";
+import { TryError } from "./try.js";
+
+/** How long no node must have reported a leader. */
+const OUTAGE_AFTER = 5000;
+/** The pause between background searches. */
+const INTERVAL = 500;
+/** How long a failed search counts, in case the process is suspended. */
+const EVIDENCE = 2000;
+/** How long the searches continue without a transaction. */
+const IDLE = 60_000;
+
+/** A series of searches that found no leader. Times are values of `performance.now()`. */
+interface Outage {
+  /** When the first search began. */
+  since: number;
+  /** When the last search ended. */
+  confirmed: number;
+  /** When a transaction last asked about it. */
+  needed: number;
+  cause: string;
+}
+
+/** Follows a client's searches for a leader. */
+export class OutageWatch {
+  #outage?: Outage;
+
+  /** @param search makes one search, whose result must reach `noteSearch` */
+  constructor(private readonly search: () => Promise<unknown>) {}
+
+  noteSearch(begun: number, error?: TryError): void {
+    if (!error || error.permanent) {
+      this.#outage = undefined;
+      return;
+    }
+
+    if (!this.#outage || begun - this.#outage.confirmed > EVIDENCE) {
+      this.#outage = { since: begun, confirmed: begun, needed: begun, cause: "" };
+      void this.#searchDuring(this.#outage);
+    }
+    this.#outage.confirmed = performance.now();
+    this.#outage.cause = error.message;
+  }
+
+  /** Returns the error for a run that should not wait for a leader. */
+  check(): TryError | undefined {
+    const outage = this.#outage;
+    if (!outage) return undefined;
+
+    outage.needed = performance.now();
+    if (outage.confirmed - outage.since < OUTAGE_AFTER || outage.needed - outage.confirmed > EVIDENCE) return undefined;
+
+    const message = `no run was started, because no node has reported a leader for 5 s or more: ${outage.cause}`;
+    return new TryError(message, 0, { reason: "NO_LEADER" }, false);
+  }
+
+  async #searchDuring(outage: Outage): Promise<void> {
+    for (;;) {
+      await delay(INTERVAL, undefined, { ref: false }); // the searches must not keep the process alive
+      if (this.#outage !== outage) return;
+      if (performance.now() - outage.needed > IDLE) break;
+      await this.search();
+    }
+    this.#outage = undefined;
+  }
+}
