@@ -90,6 +90,18 @@ var outageCases = []Case{
 		c.Check(!regexp.MustCompile("commit|roll").MatchString(r.Error.Message), "the error claims an outcome: %v", r.Message)
 		x.Is(101)
 	}},
+	{Name: "L8/a debugger neither causes an outage nor hides one", Once: true, Run: func(c *C) {
+		app := c.StartApp(Pools{A: c.A.Pool(1), B: c.B.Pool(1), Strict: c.A.Pool(1)}, "CONCORDAT_DEBUG_TIMEOUTS=1")
+		p := proxy(c, on{status: first(c, func(request *Message) *Message {
+			c.Check(app.Pause() == nil, "the application cannot be paused")
+			time.Sleep(6 * time.Second) // paces: the length of the pause is the subject
+			c.Check(app.Resume() == nil, "the application cannot be resumed")
+			return leaderless(c.ToNode(request))
+		})})
+		c.PostTo(app, "/run", nil, p.with(Transaction())).OK()
+
+		c.PostTo(app, "/run", nil, proxy(c, on{status: dropped}).with(Transaction())).Fails("cluster", inOutage)
+	}},
 	{Name: "L8/an election fails no transaction", Once: true, Run: func(c *C) {
 		x := c.Row("a")
 		p := proxy(c, on{status: func(n int, request *Message) *Message {

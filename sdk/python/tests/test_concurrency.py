@@ -83,7 +83,7 @@ def raising(error: BaseException) -> Callable[..., None]:
 
 
 def replace_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def admit(*arguments: object) -> object:
+    async def admit(*arguments: object, **options: object) -> object:
         return SimpleNamespace(body={"index": "1"})
 
     async def submit(*arguments: object) -> Json:

@@ -27,7 +27,7 @@ def committed(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """Replace the cluster with a fake that commits everything, and return the list of committed ids."""
     ids: list[str] = []
 
-    async def admit(*arguments: object) -> object:
+    async def admit(*arguments: object, **options: object) -> object:
         return SimpleNamespace(body={"index": "1"})
 
     async def submit(cluster: Cluster, runtime: object, start: object, body: Json, *arguments: object) -> Json:

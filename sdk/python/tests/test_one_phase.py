@@ -27,7 +27,7 @@ class Shop(Server):
         self.cluster_calls: list[str] = []
         self.client = concordat.Client(["http://node"])
 
-        async def admit(*arguments: object) -> Any:
+        async def admit(*arguments: object, **options: object) -> Any:
             return type("Status", (), {"body": {"index": "1"}})
 
         def recorder(name: str) -> Any:

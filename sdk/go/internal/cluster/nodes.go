@@ -66,7 +66,6 @@ func (c *Client) ask(s *search, failed string) {
 		status *Status
 		err    *TryError
 	}
-	begun := time.Now()
 	answers := make(chan answer, len(c.nodes))
 	for _, node := range c.nodes {
 		go func() {
@@ -105,7 +104,7 @@ func (c *Client) ask(s *search, failed string) {
 	c.status = s.status
 	c.search = nil
 	c.failed = ""
-	c.noteSearch(begun, s.err)
+	c.noteSearch(s.err)
 	c.mu.Unlock()
 	close(s.done)
 }

@@ -14,30 +14,31 @@ import (
 const (
 	outageAfter    = 5 * time.Second        // how long no node must have reported a leader
 	outageInterval = 500 * time.Millisecond // the pause between background searches
-	outageEvidence = 2 * time.Second        // how long a failed search counts, in case the process is suspended
+	outageEvidence = 3 * time.Second        // how long a failed search counts, in case the process is suspended
 	outageIdle     = time.Minute            // how long the searches continue without a transaction
 )
 
 // An outage is a series of searches that found no leader. Client.mu guards its fields.
 type outage struct {
-	since     time.Time // when the first search began
+	since     time.Time // when the first search ended
 	confirmed time.Time // when the last search ended
 	needed    time.Time // when a transaction last asked about it
 	cause     *TryError
 }
 
 // noteSearch records the result of a search. It requires c.mu.
-func (c *Client) noteSearch(begun time.Time, err *TryError) {
+func (c *Client) noteSearch(err *TryError) {
 	if err == nil || err.permanent() {
 		c.outage = nil
 		return
 	}
 
-	if c.outage == nil || begun.Sub(c.outage.confirmed) > outageEvidence {
-		c.outage = &outage{since: begun, needed: begun}
+	now := time.Now()
+	if c.outage == nil || now.Sub(c.outage.confirmed) > outageEvidence {
+		c.outage = &outage{since: now, needed: now}
 		go c.searchDuring(c.outage)
 	}
-	c.outage.confirmed, c.outage.cause = time.Now(), err
+	c.outage.confirmed, c.outage.cause = now, err
 }
 
 func (c *Client) searchDuring(o *outage) {

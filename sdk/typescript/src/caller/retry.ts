@@ -28,6 +28,8 @@ export class Transaction<T> {
   readonly #timeout: number;
   readonly #deadline: number;
   readonly #maxRetries: number;
+  /** Whether the transaction waits through an outage of the cluster. */
+  readonly #outwaits: boolean;
   #retries = 0;
   /** The latest run. `decision` commits it or rolls it back, and `retries` is the number of earlier runs. */
   #latest?: { decision: Decision; retries: number; begun: number };
@@ -50,15 +52,11 @@ export class Transaction<T> {
     this.#timeout = duration("timeout", timeout, MAX_TIMEOUT) + allowance;
     this.#deadline = Math.min(duration("deadline", deadline, MAX_DEADLINE) + allowance, MAX_DEADLINE);
     this.#maxRetries = maxRetries;
+    this.#outwaits = deadline > defaultDeadline(timeout);
   }
 
   get #remaining(): number {
     return this.#begun + this.#deadline - performance.now();
-  }
-
-  /** Whether the transaction waits through an outage of the cluster. */
-  get #outwaits(): boolean {
-    return this.#deadline > defaultDeadline(this.#timeout);
   }
 
   get #mayRetry(): boolean {

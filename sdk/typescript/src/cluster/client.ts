@@ -66,12 +66,10 @@ export class Cluster {
   /** Returns the Status of a node that knows the leader. Concurrent callers share one search. */
   async #node(signal: AbortSignal, maxAge = Number.POSITIVE_INFINITY): Promise<Status | TryError> {
     if (this.#status && performance.now() - this.#status.at <= maxAge) return this.#status;
-
-    const begun = performance.now();
     this.#search ??= this.#ask().then((found) => {
       this.#status = found instanceof TryError ? undefined : found;
       this.#search = this.#failedNode = undefined;
-      this.#outage.noteSearch(begun, found instanceof TryError ? found : undefined);
+      this.#outage.noteSearch(found instanceof TryError ? found : undefined);
       return found;
     });
     return race(this.#search, signal).catch(() => new TryError("no node responded", 0, {}, false));

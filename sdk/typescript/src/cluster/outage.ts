@@ -11,13 +11,13 @@ const OUTAGE_AFTER = 5000;
 /** The pause between background searches. */
 const INTERVAL = 500;
 /** How long a failed search counts, in case the process is suspended. */
-const EVIDENCE = 2000;
+const EVIDENCE = 3000;
 /** How long the searches continue without a transaction. */
 const IDLE = 60_000;
 
 /** A series of searches that found no leader. Times are values of `performance.now()`. */
 interface Outage {
-  /** When the first search began. */
+  /** When the first search ended. */
   since: number;
   /** When the last search ended. */
   confirmed: number;
@@ -33,17 +33,18 @@ export class OutageWatch {
   /** @param search makes one search, whose result must reach `noteSearch` */
   constructor(private readonly search: () => Promise<unknown>) {}
 
-  noteSearch(begun: number, error?: TryError): void {
+  noteSearch(error?: TryError): void {
     if (!error || error.permanent) {
       this.#outage = undefined;
       return;
     }
 
-    if (!this.#outage || begun - this.#outage.confirmed > EVIDENCE) {
-      this.#outage = { since: begun, confirmed: begun, needed: begun, cause: "" };
+    const now = performance.now();
+    if (!this.#outage || now - this.#outage.confirmed > EVIDENCE) {
+      this.#outage = { since: now, confirmed: now, needed: now, cause: "" };
       void this.#searchDuring(this.#outage);
     }
-    this.#outage.confirmed = performance.now();
+    this.#outage.confirmed = now;
     this.#outage.cause = error.message;
   }
 

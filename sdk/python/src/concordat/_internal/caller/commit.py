@@ -57,9 +57,7 @@ class Committer:
         self.report = Report(cluster, attempts, unreported)
 
     async def get(self, id: str) -> Outcome:
-        self._start = await self._cluster.admit(
-            self._attempts.runtime, self._attempts.deadline, True
-        )  # even in an outage
+        self._start = await self._cluster.admit(self._attempts.runtime, self._attempts.deadline, outwait=True)
         return _outcome(id, await self._cluster.get(self._attempts.runtime, self._start, id, self._attempts.deadline))
 
     async def admit(self) -> tuple[str, str]:
@@ -70,7 +68,7 @@ class Committer:
         began. Suppose that ``since`` is 100, and the cluster still remembers every transaction after index 100. It
         would then recognize a retry, so an unknown id must be new.
         """
-        self._start = await self._cluster.admit(self._attempts.runtime, self._attempts.deadline, self._outwaits)
+        self._start = await self._cluster.admit(self._attempts.runtime, self._attempts.deadline, outwait=self._outwaits)
         return self._start.body.get("id_prefix", ""), self._start.body["index"]
 
     def exhausted_since(self, moment: float) -> str:

@@ -67,7 +67,7 @@ class Cluster:
         """Invalidate the cached Status. The next search avoids the ``failed`` node if possible."""
         self._invalidated_at, self._failed = time.monotonic(), failed
 
-    async def admit(self, runtime: Runtime, deadline: float, outwait: bool) -> Status:
+    async def admit(self, runtime: Runtime, deadline: float, *, outwait: bool) -> Status:
         """Wait until the cluster has a leader, and return its Status. Call this before starting a transaction.
 
         Without a leader, the transaction's prepared branches would hold their locks with no way to get a decision (L8).
@@ -195,12 +195,11 @@ class Cluster:
             # If another thread's search failed while this one waited for the lock, share its error.
             if self._last_failed_search and self._last_failed_search[0] > arrived:
                 raise self._last_failed_search[1]
-            begun = time.monotonic()
             try:
                 self._status = self._ask(deadline)
             except TryError as error:
                 self._last_failed_search = time.monotonic(), error
-                self.outage.note_failure(begun, error)
+                self.outage.note_failure(error)
                 raise
             self.outage.end()
             return self._status

@@ -19,7 +19,7 @@ from .nodes import TryError
 
 _OUTAGE_AFTER = 5  # seconds for which no node must have reported a leader
 _INTERVAL = 0.5  # seconds between background searches
-_EVIDENCE = 2  # seconds for which a failed search counts, in case the process is suspended
+_EVIDENCE = 3  # seconds for which a failed search counts, in case the process is suspended
 _IDLE = 60  # seconds for which the searches continue without a transaction
 
 
@@ -28,7 +28,7 @@ class _Outage:
     """A series of searches that found no leader. Times are ``time.monotonic()`` values."""
 
     process: int  # a forked child does not inherit the thread that searches
-    since: float  # when the first search began
+    since: float  # when the first search ended
     confirmed: float  # when the last search ended
     needed: float  # when a transaction last asked about it
     cause: str = ""
@@ -44,18 +44,18 @@ class OutageWatch:
     def end(self) -> None:
         self._outage = None
 
-    def note_failure(self, begun: float, error: TryError) -> None:
+    def note_failure(self, error: TryError) -> None:
         """Record a failed search. Searches must not overlap."""
         if not error.repeatable:
             self.end()
             return
 
-        outage = self._outage
-        if not outage or outage.process != os.getpid() or begun - outage.confirmed > _EVIDENCE:
-            outage = self._outage = _Outage(os.getpid(), begun, begun, begun)
+        outage, now = self._outage, time.monotonic()
+        if not outage or outage.process != os.getpid() or now - outage.confirmed > _EVIDENCE:
+            outage = self._outage = _Outage(os.getpid(), now, now, now)
             with suppress(RuntimeError):  # no thread can start while the interpreter exits
                 threading.Thread(target=self._search_during, args=[outage], name="concordat", daemon=True).start()
-        outage.cause, outage.confirmed = str(error), time.monotonic()
+        outage.cause, outage.confirmed = str(error), now
 
     def check(self) -> None:
         """Raise ClusterError if a run should not wait for a leader."""

@@ -326,10 +326,9 @@ public final class ClusterClient {
             try {
                 // Skip the discovery if another thread completed one while this thread waited for the lock.
                 if (discoveries.get() == discoveriesBefore) {
-                    long begun = Timers.now();
-                    status = askAll(id, Math.min(deadline, begun + STATUS_TIMEOUT));
+                    status = askAll(id, Math.min(deadline, Timers.now() + STATUS_TIMEOUT));
                     discoveries.incrementAndGet();
-                    noteDiscovery(begun);
+                    noteDiscovery();
                 }
                 return status;
             } finally {
@@ -341,12 +340,12 @@ public final class ClusterClient {
         }
     }
 
-    private void noteDiscovery(long begun) {
+    private void noteDiscovery() {
         Reply error = searchError;
         if (status != null || (error != null && isFinal(error))) {
             outage.end();
         } else {
-            outage.noteFailure(begun, error != null ? error.text("/message") : "no leader is responding");
+            outage.noteFailure(error != null ? error.text("/message") : "no leader is responding");
         }
     }
 

@@ -16,13 +16,13 @@ final class OutageWatch {
     /** The pause between background discoveries. */
     private static final long INTERVAL = 500;
     /** How long a failed discovery counts, in case the process is suspended. */
-    private static final long EVIDENCE = 2000;
+    private static final long EVIDENCE = 3000;
     /** How long the discoveries continue without a transaction. */
     private static final long IDLE = 60_000;
 
     /** A series of discoveries that found no leader. */
     private static final class Outage {
-        /** When the first discovery began. */
+        /** When the first discovery ended. */
         final long since;
         /** When the last discovery ended. */
         long confirmed;
@@ -50,12 +50,13 @@ final class OutageWatch {
         current = null;
     }
 
-    synchronized void noteFailure(long begun, String cause) {
-        if (current == null || begun - current.confirmed > EVIDENCE) {
-            current = new Outage(begun);
+    synchronized void noteFailure(String cause) {
+        long now = Timers.now();
+        if (current == null || now - current.confirmed > EVIDENCE) {
+            current = new Outage(now);
             discoverLater(current);
         }
-        current.confirmed = Timers.now();
+        current.confirmed = now;
         current.cause = cause;
     }
 
