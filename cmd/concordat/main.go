@@ -101,7 +101,7 @@ Exit status: 0 success or committed; 1 error; 2 bad usage; 3 the transaction abo
 		}
 		group(root, commands...)
 	}
-	section("Try and develop", newDemoCommand(a), newDevCommand(a), newKVCommand(a))
+	section("Try and develop", newDemoCommand(a), newDevCommand(a), newSurveyCommand(a), newKVCommand(a))
 	section("Inspect and troubleshoot", newTxCommand(a), newUICommand(a), newDoctorCommand(a), newAlertsCommand(a))
 	section("Set up and run", newInitCommand(a), newServerCommand(a), newAgentCommand(a), newDatabaseCommand(a), newConfigCommand(a))
 	section("Operate", newClusterCommand(a), newParticipantsCommand(a))
@@ -156,7 +156,7 @@ const (
 	exitUsage       = 2
 	exitAborted     = 3 // the submitted transaction aborted
 	exitUnavailable = 4 // the cluster is unavailable, or the outcome is unknown
-	exitWarnings    = 5 // 'database check' has findings, but setup would accept the database
+	exitWarnings    = 5 // 'survey' has findings, or 'database check' has some but setup would accept the database
 	exitUnfit       = 6 // 'database check' has found something that setup would refuse
 )
 

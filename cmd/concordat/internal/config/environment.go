@@ -30,6 +30,8 @@ const (
 	DebugTimeoutsVariable = "CONCORDAT_DEBUG_TIMEOUTS"
 	// ReopensVariable lists, for the command of a drain, the participants whose present server will be reopened afterwards.
 	ReopensVariable = "CONCORDAT_DRAIN_REOPENS"
+	// SurveyVariable names the file to which the libraries append the records of a survey. 'concordat survey' sets it.
+	SurveyVariable = "CONCORDAT_SURVEY"
 )
 
 // ServiceVariable matches the NAME=value pairs that Kubernetes sets for a Service named concordat or concordat-….
@@ -51,7 +53,7 @@ func variablesOf(cmd *cobra.Command, f *pflag.Flag) []string {
 // UnknownVariables returns a warning for each CONCORDAT_ variable that neither a command nor a library reads.
 func UnknownVariables(root *cobra.Command) (warnings []string) {
 	known := []string{HTTPNodesVariable, SigningKeysVariable, DebugTimeoutsVariable, "CONCORDAT_TOKEN", "CONCORDAT_CA"} // of the libraries
-	known = append(known, OperatorVariable, ReopensVariable)
+	known = append(known, OperatorVariable, ReopensVariable, SurveyVariable)
 	for _, name := range slices.Sorted(maps.Keys(AllSettings(root))) {
 		known = append(known, VariableOf(name))
 	}

@@ -4,15 +4,11 @@ import (
 	"cmp"
 	"context"
 	"sync"
-	"time"
 
 	"github.com/concordat-tx/concordat/sdk/go/internal/cluster"
 	"github.com/concordat-tx/concordat/sdk/go/internal/request"
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
-
-// testTimeout is the run timeout in test mode. It is long enough for a test to be paused in a debugger.
-const testTimeout = time.Hour
 
 // NewTestClient returns a client that needs no cluster, and whose branches are ordinary transactions. See
 // concordat.TestConfig for the parameters.
@@ -51,7 +47,7 @@ func (t *transaction) runInTestMode(ctx context.Context, f func(context.Context)
 		return cluster.Result{ID: t.ID}, false, wire.AlreadyCommitted(t.ID)
 	}
 
-	run := wire.Run{ID: t.ID, Run: wire.Random(15), Timeout: testTimeout, Serializable: t.isSerializable()}
+	run := wire.Run{ID: t.ID, Run: wire.Random(15), Timeout: request.TestTimeout, Serializable: t.isSerializable()}
 	run.LockTimeout = cmp.Or(t.Timeout, defaultTimeout)
 	r := request.Start(ctx, request.Config{Run: run, Isolation: t.Isolation, Test: true})
 	defer r.Close()

@@ -88,7 +88,7 @@ func (t *transaction) execute(ctx context.Context, f func(context.Context) error
 
 	limit := t.deadlineByDefault()
 	if t.test != nil {
-		limit = testTimeout
+		limit = request.TestTimeout
 	}
 	if deadline, ok := ctx.Deadline(); ok {
 		t.outwaits = time.Until(deadline) > limit

@@ -1,5 +1,7 @@
 package localtx
 
+import "slices"
+
 // A request that fails is rolled back as a whole, including the local transactions that its handler has committed. Its
 // caller must know whether that discards a write (rule L19 in docs/design/libraries/request.md). The database alone
 // cannot tell, because it also counts row locks and writes that were rolled back. This file therefore follows each
@@ -9,6 +11,8 @@ package localtx
 type work struct {
 	writes  int // statements that look as if they change rows, unless the driver reported that they changed none
 	queries int // queries that call a function, which could write
+
+	sites []string // in a survey, the application's lines that made the writes
 }
 
 // commitLog describes the statements that the current request has sent in a branch.
@@ -34,6 +38,9 @@ func (s *Statement) countWork() {
 	case changesRows && !s.changedNoRows:
 		log.sent++
 		s.tx.work.writes++
+		if s.branch.scope.Failures.Survey != nil && !slices.Contains(s.tx.work.sites, s.site) {
+			s.tx.work.sites = append(s.tx.work.sites, s.site)
+		}
 	case traits.Write, traits.GeneratesID: // PostgreSQL can report a row lock or a sequence's next value as a write
 		log.sent++
 	case traits.Read && !traits.PlainRead:
@@ -45,6 +52,13 @@ func (s *Statement) countWork() {
 func (log *commitLog) commit(w work) {
 	log.committed.writes += w.writes
 	log.committed.queries += w.queries
+	log.committed.sites = append(log.committed.sites, w.sites...)
+}
+
+// CommittedWriteSites returns, in a survey, the application's lines whose writes a local transaction has committed.
+func (b *Branch) CommittedWriteSites() []string {
+	b.CompleteStatement()
+	return b.commits.committed.sites
 }
 
 // SeemsToHaveCommittedWrite is like HasCommittedWrite, but does not ask the database.

@@ -44,6 +44,7 @@ type Statement struct {
 
 	branch  *Branch
 	tx      *Tx
+	site    string         // in a survey, the application's line that sent the statement
 	traits  sqltext.Traits // what the statement may do, judging by its SQL text
 	nested  []savepoint    // the application's savepoints in tx, as they will be if the statement succeeds
 	beside  bool           // the statement runs inside another local transaction's savepoint; see overlap.go
@@ -75,7 +76,7 @@ func (scope *Scope) Do(ctx context.Context, from Source, batch []sqltext.SQL, se
 
 	// InTurn holds the request lock, so that only one statement at a time uses the connection.
 	return scope.Turns.InTurn(ctx, func() error {
-		s := &Statement{tx: from.Tx}
+		s := &Statement{tx: from.Tx, site: scope.Failures.Survey.Site()}
 		s.Ctx, s.cancel = scope.Turns.join(ctx)
 		if err := scope.start(s, from, batch); err != nil {
 			s.cancel()

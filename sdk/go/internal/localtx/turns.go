@@ -84,6 +84,9 @@ func (t *Turns) refusal(tooLate bool) error {
 
 	err := fmt.Errorf("%w: the request in transaction %s has ended; finish its work before the response starts. %s, together with context.WithoutCancel",
 		wire.ErrNoTransaction, t.id, wire.JobAdvice)
+	if t.failures.Failure() == nil {
+		_ = t.failures.Survey.Refuse(err)
+	}
 	if cause != nil {
 		return fmt.Errorf("%w: %w", err, cause)
 	}

@@ -81,9 +81,9 @@ func ForPool(ctx context.Context, p *branch.Pool) (*Request, error) {
 		return nil, fmt.Errorf("%w: the pool is strict, and the handler has begun a transaction; pass the context that the "+
 			"transaction function receives. %s", wire.ErrNoTransaction, wire.JobAdvice)
 	}
-	return nil, fmt.Errorf("%w: the pool is strict, and this context belongs neither to a request that passed through the middleware nor to a "+
+	return nil, surveyed(fmt.Errorf("%w: the pool is strict, and this context belongs neither to a request that passed through the middleware nor to a "+
 		"transaction; pass the context of the request or transaction (with gin: c.Request.Context()). %s. To find all such places in existing code, wrap "+
-		"the pool with the option concordat.Lenient(), which logs them and lets them commit independently", wire.ErrNoTransaction, wire.JobAdvice)
+		"the pool with the option concordat.Lenient(), which logs them and lets them commit independently", wire.ErrNoTransaction, wire.JobAdvice))
 }
 
 // RefuseRun fails the run in ctx, if there is one. Call it for statements on a connection or transaction that was

@@ -101,8 +101,8 @@ func (es *Effects) add(e *effect, note func(*Summary)) error {
 
 // AddPayload adds a payload to be submitted when the run commits.
 func (r *Request) AddPayload(p wire.Payload) error {
-	if r.config.inService() {
-		return errors.New("concordat: only the caller can add a payload; call AddBranch in the function passed to Client.Transaction")
+	if r.config.isHandler() {
+		return r.Failures.Survey.Refuse(errors.New("concordat: only the caller can add a payload; call AddBranch in the function passed to Client.Transaction"))
 	}
 	if r.IsSerializable() {
 		return r.Failures.Fail(payloadInSerializable())

@@ -76,7 +76,7 @@ func (r *Request) check() error {
 	case unnoticed != nil:
 		f = wire.RollbackOnly("a call returned an error after its service had succeeded, so its writes would commit; return "+
 			"that error instead of continuing or retrying the call", unnoticed)
-	case r.config.inService() && r.Effects.hasCallbacks() && r.Branches.isEmpty():
+	case r.config.isHandler() && r.Effects.hasCallbacks() && r.Branches.isEmpty():
 		f = wire.RollbackOnly("a service learns the outcome from its database, but this request did not use a database; AfterCommit and AfterRollback need a "+
 			"statement on a wrapped pool", nil)
 	default:

@@ -110,8 +110,12 @@ func (in *Incoming) Withdraw(status int) Answer {
 		return Answer{Status: status, Receipts: in.withdraw(in.failure)}
 	}
 
-	failure := cmp.Or(in.failure, wire.RollbackOnly("the handler failed after a write or a callback, but the response reports success; respond to errors with a status of 400 or more", nil))
+	failure := cmp.Or(in.failure, hiddenFailure())
 	return *newAnswer(status, in.withdraw(failure), failure)
+}
+
+func hiddenFailure() *wire.Failure {
+	return wire.RollbackOnly("the handler failed after a write or a callback, but the response reports success; respond to errors with a status of 400 or more", nil)
 }
 
 // Close cancels the request's context, and rolls back any work that Finish has not prepared or left in a hold.

@@ -25,6 +25,7 @@ type Config struct {
 	Isolation string       // the branches' isolation level; may be empty
 	OnePhase  bool         // whether the caller allows a one-phase commit
 	Test      bool         // test mode: branches are ordinary transactions, and calls carry no header
+	Survey    *wire.Survey // nil unless a survey runs the request, which also requires Test
 
 	InjectTrace func(context.Context, http.Header) // adds the trace context to a call; may be nil
 }
@@ -48,6 +49,7 @@ type Request struct {
 // Start begins a request. Close the request when its work is done.
 func Start(ctx context.Context, config Config) *Request {
 	r := &Request{ID: config.Run.ID, Run: config.Run.Run, Failures: wire.NewFailures(), config: config}
+	r.Failures.Survey = config.Survey
 	handler, inOrdinaryRequest := ctx.Value(key{}).(*ordinary)
 
 	r.deadline.at = time.Now().Add(config.Run.Timeout)
@@ -87,6 +89,9 @@ func Start(ctx context.Context, config Config) *Request {
 }
 
 func (c Config) inService() bool { return c.Incoming != nil }
+
+// isHandler reports whether the request has a service's restrictions, which a survey applies too.
+func (c Config) isHandler() bool { return c.inService() || c.Survey != nil }
 
 // writeMayFollow reports whether the caller might still write data based on what this request has read.
 //

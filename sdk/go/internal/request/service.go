@@ -109,6 +109,9 @@ func (s *Service) Join(ctx context.Context, method, path string, headers http.He
 	// The context already contains a run if an outer adapter joined it, or if code in a run calls the handler directly.
 	// In either case, the handler must stay in that run, or its work would commit outside the transaction.
 	if outer := From(ctx); outer != nil && (len(transaction) == 0 || serves(outer, transaction)) {
+		if outer.config.Survey != nil {
+			return ctx, nil, nil
+		}
 		if outer.config.Test {
 			return s.joinTest(ctx, outer, method, path)
 		}
@@ -120,6 +123,9 @@ func (s *Service) Join(ctx context.Context, method, path string, headers http.He
 		if route.Incoming == Require && !TestMode.Load() {
 			s.rejections.add(method, path)
 			return ctx, nil, newAnswer(0, "", fmt.Errorf("%w: this route requires a transaction, and the request has no %s header", wire.ErrNoTransaction, wire.TransactionName))
+		}
+		if file := surveyFile(); file != "" && route.Incoming != Ignore {
+			return beginSurvey(ctx, file, route.Route, method, path)
 		}
 		return Ordinary(ctx), nil, nil // mark the context, so that wrapped pools accept it without a transaction
 	}

@@ -4,6 +4,7 @@ import (
 	"context"
 	"net/http"
 	"sync/atomic"
+	"time"
 
 	"github.com/concordat-tx/concordat/sdk/go/internal/branch"
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
@@ -16,6 +17,9 @@ import (
 // TestMode records whether this process has created a test client. If so, services need no key, pools may use any
 // database, and Require routes accept ordinary requests. Real transactions still need a key and a supported database.
 var TestMode atomic.Bool
+
+// TestTimeout is the run timeout in test mode. It is long enough for a test to be paused in a debugger.
+const TestTimeout = time.Hour
 
 // joinTest implements Join for a request made inside a test-mode run. The handler shares that run's connections. See
 // "Test mode" in docs/design/libraries/caller.md.

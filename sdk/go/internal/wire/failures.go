@@ -16,6 +16,8 @@ import (
 // Failures records a request's failures, and keeps the one with the highest precedence. The request passes it to the
 // lower layers, so that they need not depend on the request itself. It is safe for concurrent use.
 type Failures struct {
+	Survey *Survey // nil unless the request is part of a survey
+
 	failed      chan struct{}
 	unavailable atomic.Bool
 	slowPool    atomic.Bool
@@ -58,6 +60,8 @@ func (fs *Failures) Failed() <-chan struct{} { return fs.failed }
 
 // Fail records f unless there is a failure that takes precedence, and returns f.
 func (fs *Failures) Fail(f *Failure) error {
+	_ = fs.Survey.Refuse(f)
+
 	fs.mu.Lock()
 	defer fs.mu.Unlock()
 
@@ -76,6 +80,7 @@ func (fs *Failures) FailIfFirst(f *Failure) error {
 	defer fs.mu.Unlock()
 
 	if fs.failure == nil {
+		_ = fs.Survey.Refuse(f)
 		fs.failure = f
 		close(fs.failed)
 	}
@@ -84,6 +89,8 @@ func (fs *Failures) FailIfFirst(f *Failure) error {
 
 // ForbidSuccess records a veto: a failure that takes effect only if the application reports success.
 func (fs *Failures) ForbidSuccess(f *Failure) {
+	fs.Survey.recordError("objection", f)
+
 	fs.mu.Lock()
 	defer fs.mu.Unlock()
 	fs.veto = cmp.Or(fs.veto, f)

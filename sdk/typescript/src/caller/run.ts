@@ -12,7 +12,7 @@ import { enter } from "../support/storage.js";
 import { race } from "../support/time.js";
 import type { LoggedCall } from "../wire/call-log.js";
 import { ConcordatError } from "../wire/errors.js";
-import { DEFAULT_TIMEOUT, participantOf, randomName } from "../wire/names.js";
+import { DEFAULT_TIMEOUT, participantOf, randomName, TEST_TIMEOUT } from "../wire/names.js";
 import type { Unreported } from "./counts.js";
 import type { Limiter, Permit } from "./limiter.js";
 import type { LockTimeouts } from "./lock-timeout.js";
@@ -24,8 +24,6 @@ import { type Coordinator, type Decision, type Result, Retry, type RunPlan, type
  * a second branch in the same database, and the run fails with a `second-call` error. A new run may succeed.
  */
 const MAX_REPEATED_CALLS = 3;
-/** The run timeout in test mode, in milliseconds. It is long because a test may be paused in a debugger. */
-const TEST_TIMEOUT = 3_600_000;
 
 /** The state shared by all of a client's transactions. */
 export interface Shared {

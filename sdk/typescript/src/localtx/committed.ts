@@ -7,7 +7,11 @@ import type { Branch } from "../branch/branch.js";
 import type { Statement } from "./sqltext/sqltext.js";
 import { type LocalTransaction, NO_WORK, type Work } from "./transaction.js";
 
-const sum = (a: Work, b: Work): Work => ({ writes: a.writes + b.writes, queries: a.queries + b.queries });
+const sum = (a: Work, b: Work): Work => ({
+  writes: a.writes + b.writes,
+  queries: a.queries + b.queries,
+  sites: b.sites.length > 0 ? [...new Set([...a.sites, ...b.sites])] : a.sites,
+});
 
 /** Describes the statements that one request has sent in a branch. */
 export class CommitLog {
@@ -19,8 +23,11 @@ export class CommitLog {
 
   constructor(private readonly branch: Branch) {}
 
-  /** Adds a successful statement to its transaction's work. `rows` is the driver's count of changed rows, if known. */
-  count(transaction: LocalTransaction, statement: Statement, rows?: number | null): void {
+  /**
+   * Adds a successful statement to its transaction's work. `rows` is the driver's count of changed rows, if known.
+   * `site` is the application's line, in a survey.
+   */
+  count(transaction: LocalTransaction, statement: Statement, rows?: number | null, site?: string): void {
     // PostgreSQL can report a row lock or a sequence's next value as a write.
     const looksLikeWrite = statement.traits.has("write");
     const mayLookWritten = looksLikeWrite || statement.traits.has("generates-id");
@@ -28,11 +35,16 @@ export class CommitLog {
 
     this.#sent++;
     const changesRows = looksLikeWrite && !statement.isLockingRead && !(statement.onlyModifiesRows && rows === 0);
-    transaction.work = sum(transaction.work, { writes: Number(changesRows), queries: Number(!mayLookWritten) });
+    const sites = changesRows && site !== undefined ? [site] : NO_WORK.sites;
+    transaction.work = sum(transaction.work, { writes: Number(changesRows), queries: Number(!mayLookWritten), sites });
   }
 
   commit(transaction: LocalTransaction): void {
     this.#committed = sum(this.#committed, transaction.work);
+  }
+
+  get writeSites(): readonly string[] {
+    return this.#committed.sites;
   }
 
   /** Like `hasWrite`, but does not ask the database. */

@@ -55,6 +55,8 @@ export interface SharedConnection {
 export class Session {
   /** The innermost open transaction or savepoint. */
   scope?: Scope;
+  /** In a survey, the line that took the connection. A driver's callbacks can hide the line of a statement. */
+  checkoutSite?: string;
   /** Whether this connection has changed the state of the database session, such as the schema or the role. */
   changedState = false;
   /**
@@ -96,6 +98,7 @@ export class Session {
   /** Runs an application statement after this connection's earlier ones, or emulates it if it is BEGIN or similar. */
   async execute<T>(query: Query<T>): Promise<T> {
     const { turns } = this.shared;
+    const site = turns.failures.survey?.locate(this.checkoutSite);
     this.checkSender(this);
 
     const statement = new Statement(query.text, this.#dialect.syntax, [query.values.copy].flat());
@@ -120,10 +123,15 @@ export class Session {
       }
       return control
         ? query.reply(await this.#control(control, query.text))
-        : this.#run(statement.needsMode ? statement.inMode(await this.#askMode()) : statement, query, {
-            inside,
-            ancestors,
-          });
+        : this.#run(
+            statement.needsMode ? statement.inMode(await this.#askMode()) : statement,
+            query,
+            {
+              inside,
+              ancestors,
+            },
+            site,
+          );
     });
 
     // When the application issues its next statement, the scheduler will again need to know which transactions enclose
@@ -151,6 +159,7 @@ export class Session {
     statement: Statement,
     { send, changedRows, values }: Query<T>,
     sender: Pick<Job, "inside" | "ancestors">,
+    site?: string,
   ): Promise<T> {
     const { branch, savepoints, scheduler, turns } = this.shared;
     const scope = this.scope ?? new LocalTransaction(this.#takeNextMode(), true).root;
@@ -173,7 +182,7 @@ export class Session {
 
       this.shared.lastValues.check(this, statement);
       const result = await send();
-      savepoints.commits.count(scope.transaction, statement, changedRows(result));
+      savepoints.commits.count(scope.transaction, statement, changedRows(result), site);
       if (statement.traits.has("session")) this.#noteChangedState();
       return result;
     };

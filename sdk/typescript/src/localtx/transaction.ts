@@ -10,9 +10,11 @@ export interface Work {
   readonly writes: number;
   /** Queries that call a function, which could write. */
   readonly queries: number;
+  /** In a survey, the application's lines that made the writes. */
+  readonly sites: readonly string[];
 }
 
-export const NO_WORK: Work = { writes: 0, queries: 0 };
+export const NO_WORK: Work = { writes: 0, queries: 0, sites: [] };
 
 /** A transaction that the application began inside a branch, or a single statement in autocommit mode. */
 export class LocalTransaction {

@@ -77,6 +77,7 @@ export class Turns {
     const message =
       `the request in transaction ${this.id} has ended; await its work before the response starts or the function ` +
       `returns. ${JOB_ADVICE}`;
+    this.failures.survey?.note("refusal", message);
     return new ConcordatError("no-transaction", message, { id: this.id, cause: this.signal.reason });
   }
 

@@ -150,12 +150,14 @@ export function independent(): void {
  */
 export function addBranch({ participant, payload }: Payload): void {
   const request = current();
-  if (!request || request.role === "service") {
-    throw new ConcordatError(
+  if (!request || request.isHandler) {
+    const error = new ConcordatError(
       "no-transaction",
       "a payload needs a transaction function; call addBranch() in the function passed to transaction(), or use " +
         "submit()",
     );
+    request?.failures.survey?.note("refusal", error.message);
+    throw error;
   }
   request.turns.check();
   if (request.serializable) throw request.failures.fail("rollback-only", REFUSALS.payload);

@@ -154,14 +154,7 @@ export class JoinedRequest implements IncomingRequest {
     }
     await request.endWork();
 
-    if (this.#handlerFailed && !(await request.isReadOnly())) {
-      // The message omits the handler's exception, because the application chose to hide it from the caller.
-      throw request.failures.fail(
-        "rollback-only",
-        "the handler failed after a write or a callback, but its response reports success, so the caller would not " +
-          "know that its work was rolled back; respond to errors with a status of 400 or more",
-      );
-    }
+    if (this.#handlerFailed) await refuseHiddenFailure(request);
 
     // A failed handler's branches must never be prepared. If the handler threw, the check above has shown that its
     // branches are read-only, and `#prepare` normally skips such branches. In a serializable run, however, it would
@@ -337,4 +330,16 @@ export class JoinedRequest implements IncomingRequest {
     const detail = failure.kind === "conflict" ? conflict !== "other" && conflict : failure.participant;
     return detail ? ["failed", failure.kind, detail] : ["failed", failure.kind];
   }
+}
+
+/** Fails a request whose handler threw but whose response reports success, unless it has nothing to commit. */
+export async function refuseHiddenFailure(request: Request): Promise<void> {
+  if (await request.isReadOnly()) return;
+
+  // The message omits the handler's exception, because the application chose to hide it from the caller.
+  throw request.failures.fail(
+    "rollback-only",
+    "the handler failed after a write or a callback, but its response reports success, so the caller would not " +
+      "know that its work was rolled back; respond to errors with a status of 400 or more",
+  );
 }

@@ -141,6 +141,11 @@ export class Request {
     return this.#controller.signal;
   }
 
+  /** Whether the request has a service's restrictions, which a survey applies too. */
+  get isHandler(): boolean {
+    return this.role === "service" || this.failures.survey !== undefined;
+  }
+
   get remaining(): number {
     return this.#deadline - performance.now();
   }
@@ -290,7 +295,7 @@ export class Request {
     this.effects.endWork();
 
     const hasNoBranch = (this.hold ?? this).branches.size === 0;
-    if (this.role === "service" && this.effects.callbacks.length > 0 && hasNoBranch) {
+    if (this.isHandler && this.effects.callbacks.length > 0 && hasNoBranch) {
       this.failures.forbidSuccess(
         "a service learns the outcome from its database, but this request did not use a database; afterCommit() and " +
           "afterRollback() need a statement on a wrapped pool",

@@ -33,6 +33,7 @@ import { RejectionLog } from "./rejections.js";
 import { Request } from "./request.js";
 import { hasDotSegment, type Route, Routes } from "./route.js";
 import { whyNotSerializable } from "./serializable.js";
+import { SurveyedRequest, surveyFile } from "./survey.js";
 import { RequestFromTest } from "./test-mode.js";
 
 /** The parts of an incoming request that the library needs. */
@@ -299,6 +300,9 @@ function withoutTransaction(head: RequestHead, route: Route, rejections: Rejecti
   }
 
   if (outer?.role === "test" && !outer.ended && route.incoming !== "ignore") return joinTest(outer, head, route);
+
+  const survey = surveyFile();
+  if (survey && route.incoming !== "ignore") return new SurveyedRequest(survey, head, route);
 
   // Do not enforce "require" in test mode. Calls carry no transaction header in that mode, so the route would be
   // impossible to test.

@@ -4,6 +4,7 @@
 
 import { ConcordatError, type Details, FAILURES, type FailureKind, messageOf } from "./errors.js";
 import { type HoldMode, SECOND_CALL_ADVICE } from "./second-call.js";
+import type { Survey } from "./survey.js";
 
 /** Messages for the retryable failures, keyed by their name in the Concordat-Receipts header. `other` is never sent. */
 export const CONFLICTS = {
@@ -47,6 +48,8 @@ export class Failures {
   slowPool = false;
   /** The first reason passed to `forbidSuccess`. */
   veto?: string;
+  /** Set if this is a test request in a survey. */
+  survey?: Survey;
   /** The failure that `failNestedFunction` recorded, if any. */
   #nestedFunctionFailure?: ConcordatError;
 
@@ -69,6 +72,7 @@ export class Failures {
   fail(kind: FailureKind, message: string, details: Details = {}): ConcordatError {
     const text = details.cause ? `${message}: ${messageOf(details.cause)}` : message;
     const failure = new ConcordatError(kind, text, { ...details, id: this.id });
+    if (kind !== "conflict") this.survey?.note("refusal", text);
     if (!this.failure || FAILURES.indexOf(kind) > FAILURES.indexOf(this.failure.kind)) this.failure = failure;
     return failure;
   }
@@ -131,5 +135,6 @@ export class Failures {
    */
   forbidSuccess(reason: string): void {
     this.veto ??= reason;
+    this.survey?.note("objection", reason);
   }
 }

@@ -37,3 +37,6 @@ export function randomName(length: number, radix = 32): string {
   // Unlike randomBytes, randomInt fetches its entropy in large batches.
   return Array.from({ length }, () => randomInt(radix).toString(radix)).join("");
 }
+
+/** The run timeout in test mode, in milliseconds. It is long because a test may be paused in a debugger. */
+export const TEST_TIMEOUT = 3_600_000;

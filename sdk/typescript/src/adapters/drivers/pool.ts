@@ -81,7 +81,7 @@ export function join<Connection extends EventEmitter>(
   const listeners = pool.events && watchCheckouts(pool.events);
   const checkedOut = new WeakSet<Branch>();
 
-  const createProxy = (request: Request, local: LocalBranch): Connection => {
+  const createProxy = (request: Request, local: LocalBranch, site?: string): Connection => {
     const { branch } = local;
     request.turns.check();
     if (!branch.connection) throw branch.lost;
@@ -99,6 +99,7 @@ export function join<Connection extends EventEmitter>(
 
     const connection = branch.connection as Connection;
     const session = new Session(local, (session) => checkSender(request, session));
+    session.checkoutSite = site;
     const proxy = Object.assign(Object.create(connection), driver.methods(session, connection));
     Reflect.apply(EventEmitter, proxy, []); // give the proxy its own listeners, separate from the connection's
     sessions.set(proxy, session);
@@ -109,7 +110,10 @@ export function join<Connection extends EventEmitter>(
     acquire() {
       // The context is a Request during a transaction, "outside" for outside work, and otherwise undefined.
       const store = context();
-      if (typeof store === "object") return store.branch(source).then((local) => createProxy(store, local));
+      if (typeof store === "object") {
+        const site = store.failures.survey?.locate();
+        return store.branch(source).then((local) => createProxy(store, local, site));
+      }
       if (store === "outside" || !strict) return undefined;
 
       const message = `the pool is strict, and this work belongs to no transaction or request; keep its context with AsyncResource.bind, and await it. ${JOB_ADVICE}`;

@@ -277,7 +277,9 @@ class _Exchange:
         ``status`` is None if the application produced no usable response. ``headers`` are added to the response.
         """
         self._started = True
-        self._request.pattern = repr(self._scope.get("route"))  # Starlette's route shows its path and handler name
+        route = self._scope.get("route")
+        if path := getattr(route, "path", ""):  # Starlette's path is relative to its mount, so add the handler's name
+            self._request.pattern = f"{path} ({getattr(route, 'name', '')})"
         if reply := await self._request.aend(status, self._buffered_headers()):
             self._replaced = True
             await _send_reply(self._send, reply, self._closing if streaming else headers)

@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
+from ..branch.dialect import UNSUPPORTED
 from ..branch.isolation import Isolation, parse_level
 from ..branch.sqlerror import error_code
 from ..branch.statement import Statement, Trait
@@ -461,9 +462,16 @@ class Cursor:
         statement = analyze(sql, dialect, parameters)
         return analyze(sql, dialect, parameters, self._connection.ask_mode()) if statement.needs_mode else statement
 
+    def _changed_rows(self) -> int:
+        """Return the last statement's row count, or -1 if it is unknown."""
+        # SQLite, which only test mode accepts, counts the rows of a RETURNING clause as they are fetched.
+        if self._connection.branch.dialect is UNSUPPORTED and self._cursor.description:
+            return -1
+        return getattr(self._cursor, "rowcount", -1)
+
     def _run(self, statement: Statement, method: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
         vars(self)["_last"] = statement
-        with self._connection.statement(statement, rows=lambda: getattr(self._cursor, "rowcount", -1)):
+        with self._connection.statement(statement, rows=self._changed_rows):
             result = method(*args, **options)
 
         if self._connection.on_statement:

@@ -180,6 +180,7 @@ class _Exchange:
             # If the library has already failed the run, for example after a deadlock, the exception is only a symptom.
             # Reply with the real reason, so that the caller can retry. Any other exception goes to the server.
             handled = request.failed and isinstance(error, Exception)
+            request.pattern = environ.get(_PATTERN, "")
             reply = request.end(None, responds=handled)
             self.close()
             if reply and handled:

@@ -59,6 +59,7 @@ class RunState:
 
         self.has_begun_branch = False
         self.write_statements = 0  # the number of statements that looked like writes
+        self.is_surveyed = False  # whether to record the application's line for each write
         # True if a branch has so many subtransactions (savepoints that contain writes) that PostgreSQL may slow down.
         # The library then logs a warning.
         self.has_many_subtransactions = False

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from ..branch.branch import Branch
 from ..branch.statement import Statement
+from ..wire import survey
 from .transaction import LocalTransaction, Work
 
 
@@ -25,7 +26,8 @@ class CommitLog:
         """Add a successful statement to its transaction's work. ``rows`` is the driver's count, or -1 if unknown."""
         writes = "write" in statement.traits
         if writes and not statement.is_locking_read and not (statement.is_dml and rows == 0):
-            transaction.work += Work(writes=1)
+            sites = [survey.site()] if self._branch.state.is_surveyed else []
+            transaction.work += Work(writes=1, sites=frozenset(sites))
         elif writes or "generates-id" in statement.traits:
             pass  # PostgreSQL can report a row lock or a sequence's next value as a write
         elif statement.is_plain_read or statement.savepoint or statement.outline.startswith(("set ", "reset ")):
@@ -36,6 +38,11 @@ class CommitLog:
 
     def commit(self, transaction: LocalTransaction) -> None:
         self._committed += transaction.work
+
+    @property
+    def write_sites(self) -> frozenset[str]:
+        """In a survey, the application's lines whose writes have committed."""
+        return self._committed.sites
 
     def has_write(self) -> bool:
         """Return whether a local transaction has written and committed. This may query the database."""

@@ -52,9 +52,10 @@ class Work:
 
     writes: int = 0  # statements that look as if they change rows, unless the driver reported that they changed none
     queries: int = 0  # queries that call a function, which could write
+    sites: frozenset[str] = frozenset()  # in a survey, the application's lines that made the writes
 
     def __add__(self, other: Work) -> Work:
-        return Work(self.writes + other.writes, self.queries + other.queries)
+        return Work(self.writes + other.writes, self.queries + other.queries, self.sites | other.sites)
 
 
 @dataclass

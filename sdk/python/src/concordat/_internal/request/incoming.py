@@ -148,14 +148,8 @@ class IncomingRequest:
         earlier_steps = request.hold.next_step if request.hold else 0
         try:
             with self._span.current():
-                # The handler may have raised an exception that the framework then turned into a successful response.
-                # That is acceptable only if there is no half-finished work to commit.
-                if succeeded and self._exception and not await request.end_and_ask_if_read_only():
-                    request.state.forbid(
-                        f"the handler failed after a write or a callback: it raised {type(self._exception).__name__}, "
-                        f"but an exception handler responded with status {status}: respond with a status of 400 or "
-                        "more, or catch the exception in the handler if it is harmless"
-                    )
+                if succeeded:
+                    await self._check_exception(status)
                 watched = self._check_success(status) if succeeded else None
                 discarded = not succeeded and not self._may_discard and await has_committed_write(request)
 
@@ -252,6 +246,16 @@ class IncomingRequest:
             unavailable=unavailable,
             serializable=confirms,
         )
+
+    async def _check_exception(self, status: int | None) -> None:
+        """Fail the run if the framework has turned an exception into a success, and half-finished work would commit."""
+        request = self._request
+        if self._exception and not await request.end_and_ask_if_read_only():
+            request.state.forbid(
+                f"the handler failed after a write or a callback: it raised {type(self._exception).__name__}, "
+                f"but an exception handler responded with status {status}: respond with a status of 400 or "
+                "more, or catch the exception in the handler if it is harmless"
+            )
 
     def _check_success(self, status: int | None) -> Branch | None:
         """Fail the run if committing is unsafe despite a successful response. Return the watched branch, if any."""

@@ -46,6 +46,7 @@ from .rejections import RejectionLog
 from .request import Request
 from .route import Route, RouteEntry, ServiceOptions, check_options, has_dot_segment, normalize
 from .serializable import check_route
+from .surveyed import SurveyedRequest
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -185,13 +186,13 @@ class Service:
         this request in a transaction. This is detected even if the outer middleware has removed the header.
         """
         if arrival is None:
-            return self._ordinary(method.upper(), path)
+            return self._ordinary(Threads, method.upper(), path)
         return drive(self._begin(Threads(), method.upper(), path, arrival))
 
     async def abegin(self, method: str, path: str, arrival: Arrival | None) -> IncomingRequest | Reply | None:
         """The asyncio version of ``begin``."""
         if arrival is None:
-            return self._ordinary(method.upper(), path)
+            return self._ordinary(Asyncio, method.upper(), path)
         return await self._begin(Asyncio(), method.upper(), path, arrival)
 
     async def astop(self) -> None:
@@ -207,7 +208,7 @@ class Service:
         finally:
             self._stopping = False  # a test may start the application again
 
-    def _ordinary(self, method: str, path: str) -> IncomingRequest | Reply | None:
+    def _ordinary(self, runtime: Callable[[], Runtime], method: str, path: str) -> IncomingRequest | Reply | None:
         """Handle a request that has no transaction header, or whose route ignores the header."""
         # The header may be missing only because an outer Concordat middleware removed it, as when a WSGI application is
         # mounted inside an ASGI one. Treating the request as ordinary would let its handler commit outside the
@@ -218,6 +219,8 @@ class Service:
         route, run = self._route(method, path), current()
         if run and run.in_test_mode and not run.state.ended and route.incoming != "ignore":
             return _join_test(run, route, method, path)
+        if (survey := testmode.survey_file()) and route.incoming != "ignore":
+            return SurveyedRequest(survey, runtime(), route.options, method, normalize(path))
 
         if route.incoming == "require" and not testmode.active:
             self._rejections.add(method, normalize(path))
@@ -230,7 +233,7 @@ class Service:
         """Handle a request that has a transaction header."""
         route = self._route(method, path)
         if route.incoming == "ignore" and not has_dot_segment(path):
-            return self._ordinary(method, path)
+            return self._ordinary(type(runtime), method, path)
 
         try:
             header, signature = self._verify(method, path, route, arrival)

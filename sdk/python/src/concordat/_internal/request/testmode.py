@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -19,3 +20,8 @@ class Mode:
 
 # A global rather than a context variable, because a test client may run the application on another thread.
 active: Mode | None = None
+
+
+def survey_file() -> str:
+    """Return the file that receives the records of a survey, or "" if none is in progress."""
+    return os.environ.get("CONCORDAT_SURVEY", "") if active else ""

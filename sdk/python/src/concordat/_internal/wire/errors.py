@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 # Appended to every error message that a background job can receive.
 JOB_ADVICE = (
     "For a background job, use concordat.after_commit or a job queue in the database, because the request's rows are "
     "not visible before the commit; only the queue survives a crash (see docs/guides/job-queues.md). Use "
     "concordat.outside() only for work that needs none of those rows and may commit independently"
 )
+
+# Called with each new error. Only a survey in test mode has an observer.
+observers: set[Callable[[Error], object]] = set()
 
 
 class Error(Exception):
@@ -20,6 +25,8 @@ class Error(Exception):
     def __init__(self, message: str, id: str | None = None) -> None:
         super().__init__(message)
         self.id = id
+        for observe in observers:
+            observe(self)
 
 
 class ConflictError(Error):

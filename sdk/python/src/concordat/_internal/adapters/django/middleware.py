@@ -78,16 +78,18 @@ class Middleware:
             with outside():
                 return _stream_in(outside, self._get_response(request))
 
+        _watch_rest_framework()  # importing REST framework at startup would change the application's import order
         try:
             with incoming.context():
                 response = self._get_response(request)
         except BaseException:
             # Django normally turns exceptions into responses before they get here. An exception that does get here goes
             # to the server, so roll back without sending a response.
+            incoming.pattern = _pattern(request)
             incoming.end(None, responds=False)
             raise
 
-        incoming.pattern = request.resolver_match.route if request.resolver_match else ""
+        incoming.pattern = _pattern(request)
         return _finish(request, incoming, response, incoming.end(response.status_code, response.items()))
 
     async def _acall(self, request: HttpRequest) -> HttpResponseBase:
@@ -100,21 +102,22 @@ class Middleware:
             with outside():
                 return _stream_in(outside, await self._get_response(request))
 
+        _watch_rest_framework()
         try:
             with incoming.context():
                 response = await self._get_response(request)
         except BaseException:
+            incoming.pattern = _pattern(request)
             await incoming.aend(None, responds=False)
             raise
 
-        incoming.pattern = request.resolver_match.route if request.resolver_match else ""
+        incoming.pattern = _pattern(request)
         return _finish(request, incoming, response, await incoming.aend(response.status_code, response.items()))
 
     def _arrival(self, request: HttpRequest) -> Arrival | None:
         """Describe the request and its server for Service, or return None if there is no transaction header."""
         if not Arrival.has_header(request.scope if isinstance(request, ASGIRequest) else request.META):
             return None
-        _watch_rest_framework()  # importing REST framework at startup would change the application's import order
 
         if isinstance(request, ASGIRequest):  # Django starts a thread per ASGI request, so threads are unlimited
             loop = asyncio.get_running_loop() if self._async else async_to_sync(_server_loop)()
@@ -139,6 +142,10 @@ def _default_name() -> str:
     """Return the default service name, which is the name of the Django project's package."""
     # ROOT_URLCONF may be missing if another middleware sets the URLconf for each request.
     return str(getattr(settings, "ROOT_URLCONF", "")).partition(".")[0]
+
+
+def _pattern(request: HttpRequest) -> str:
+    return f"/{request.resolver_match.route.removeprefix('^')}" if request.resolver_match else ""
 
 
 def _hide_header(request: HttpRequest) -> None:

@@ -44,6 +44,7 @@ from ...wire.errors import Error
 from .. import versions
 from ..dbapi import Connection, CursorCall
 from ..overrides import overridden
+from . import survey
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine
@@ -93,6 +94,8 @@ def wrap(
         raise ValueError(_refusal(sync))
     _check_internals(sync)
     has_wrapped.set()
+    if testmode.survey_file():
+        survey.install()
 
     dialect: Any = sync.dialect
     database = (_AsyncEngine if dialect.is_async else _Engine)(sync, participant, delay_commit_listeners)

@@ -154,3 +154,12 @@ def _note_end(session: Session, transaction: SessionTransaction) -> None:
     for callback in callbacks:
         if callback.runs_after is outcome:
             callback.function()
+
+
+def commit_without_expiring(session: Session) -> None:
+    """End a transaction that has only read, and keep its objects usable."""
+    expire, session.expire_on_commit = session.expire_on_commit, False
+    try:
+        session.commit()
+    finally:
+        session.expire_on_commit = expire

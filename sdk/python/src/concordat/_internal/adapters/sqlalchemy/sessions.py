@@ -111,11 +111,7 @@ class _Sessions:
                     session.rollback()
                     session.expire_all()
                 elif session.in_transaction():  # the transaction only read, so end it without expiring any objects
-                    expire, session.expire_on_commit = session.expire_on_commit, False
-                    try:
-                        session.commit()
-                    finally:
-                        session.expire_on_commit = expire
+                    ordinary.commit_without_expiring(session)
 
             # If the run failed after a local commit, SQLAlchemy still considers the flushed objects saved, although
             # their rows have been rolled back. Remove newly inserted objects from their sessions. Also record every

@@ -125,9 +125,13 @@ public final class ConcordatDataSource implements DataSource {
 
     private void checkOwnCredentials() throws SQLException {
         if (!Context.isOutside() && (strict || Context.current() != null)) {
-            throw new SQLFeatureNotSupportedException("a connection with its own credentials would commit outside the"
-                    + " transaction; give that user a pool, or use Concordat.outside if its work may commit"
-                    + " independently");
+            String problem =
+                    "a connection with its own credentials would commit outside the transaction; give that user"
+                            + " a pool, or use Concordat.outside if its work may commit independently";
+            if (Context.current() != null) {
+                Context.current().request().run.noteRefusal(problem);
+            }
+            throw new SQLFeatureNotSupportedException(problem);
         }
     }
 

@@ -20,6 +20,9 @@ public interface FrameworkHook {
     /** Invokes the transaction function. This is called inside each run, and an exception rolls the run back. */
     <T, E extends Throwable> T aroundRun(Work<T, E> function, boolean testMode) throws E;
 
+    /** Completes the test's own pending work on this thread, before a survey runs a request in a transaction. */
+    default void beforeSurveyedRequest() {}
+
     /**
      * Defers a callback registered outside a run until the framework's transaction on this thread completes. The
      * callback receives {@link Outcome#ABORT} if that transaction or an enclosing savepoint was rolled back.

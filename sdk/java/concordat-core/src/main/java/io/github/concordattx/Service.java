@@ -1,9 +1,12 @@
 package io.github.concordattx;
 
+import io.github.concordattx.internal.caller.FrameworkHooks;
 import io.github.concordattx.internal.hold.Holder;
 import io.github.concordattx.internal.request.Admission;
 import io.github.concordattx.internal.request.Joined;
+import io.github.concordattx.internal.request.SurveyedRequest;
 import io.github.concordattx.internal.wire.Keys;
+import io.github.concordattx.internal.wire.Survey;
 import io.github.concordattx.internal.wire.Ticket;
 import java.time.Duration;
 import java.util.Objects;
@@ -17,6 +20,7 @@ import java.util.Optional;
  */
 public final class Service {
     private final Admission admission;
+    private final boolean surveys;
 
     private Service(Builder builder) {
         Keys keys = (builder.keys != null ? builder.keys : SigningKeys.fromEnvironment()).keys;
@@ -35,6 +39,7 @@ public final class Service {
             throw new IllegalStateException(Holder.cannotHold(obstacle.get()) + ". Or remove max holds");
         }
         admission = new Admission(keys, builder.tracing, holder, builder.testMode);
+        surveys = builder.testMode && !Survey.file.isEmpty();
     }
 
     public static Builder builder() {
@@ -83,6 +88,10 @@ public final class Service {
     public IncomingRequest join(Route route, String method, String path, Transport.Headers headers) throws Answered {
         try {
             Joined incoming = admission.join(route, method, path, headers);
+            if (incoming == null && surveys && (route == null || route.incoming() != Route.Incoming.IGNORE)) {
+                FrameworkHooks.beforeSurveyedRequest();
+                incoming = new SurveyedRequest(Objects.requireNonNullElse(route, Route.ACCEPT), method, path);
+            }
             return incoming == null ? null : new IncomingRequest(incoming);
         } catch (Admission.Answered e) {
             throw new Answered(IncomingRequest.toPublic(e.response));

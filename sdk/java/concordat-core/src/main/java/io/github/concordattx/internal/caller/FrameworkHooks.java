@@ -32,6 +32,10 @@ public final class FrameworkHooks {
         return ALL.stream().anyMatch(hook -> hook.followLocalTransaction(callback));
     }
 
+    public static void beforeSurveyedRequest() {
+        ALL.forEach(FrameworkHook::beforeSurveyedRequest);
+    }
+
     /** Calls a transaction function in the request's context, wrapped in all hooks. */
     static <T, E extends Throwable> T call(Request request, Work<T, E> function) throws E {
         Work<T, E> outer = function;

@@ -21,9 +21,6 @@ import java.util.function.BiConsumer;
 
 /** Runs transactions in test mode, deciding their outcome in-process instead of through a cluster. */
 public final class TestModeCoordinator implements Coordinator {
-    /** The run timeout in milliseconds. It is long enough for a test to be paused in a debugger. */
-    private static final long TIMEOUT = 3_600_000;
-
     private final Set<String> committed = ConcurrentHashMap.newKeySet();
     /**
      * Whether to roll back and retry the first run of each retryable transaction. This exposes side effects that are
@@ -72,7 +69,7 @@ public final class TestModeCoordinator implements Coordinator {
 
     /** Executes the function once. If {@code commit} is false, its work is rolled back even if it succeeds. */
     private <T, E extends Throwable> Result<T> run(Options options, Work<T, E> function, boolean commit) throws E {
-        Terms terms = Terms.ofNewRun(id(options), TIMEOUT, options.timeout(), options.isSerializable());
+        Terms terms = Terms.ofNewRun(id(options), Terms.TEST_TIMEOUT, options.timeout(), options.isSerializable());
         Request request = new Request(
                 RunState.Role.TEST,
                 terms,

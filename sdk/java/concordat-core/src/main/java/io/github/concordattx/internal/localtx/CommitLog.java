@@ -2,9 +2,12 @@ package io.github.concordattx.internal.localtx;
 
 import io.github.concordattx.internal.branch.Branch;
 import io.github.concordattx.internal.branch.SqlText;
+import io.github.concordattx.internal.wire.Survey;
 import java.sql.SQLException;
 import java.sql.Statement;
 import java.util.Arrays;
+import java.util.List;
+import java.util.stream.Stream;
 
 /**
  * Determines whether a request's local transactions have committed a write in a branch (L19).
@@ -20,12 +23,18 @@ final class CommitLog {
      *
      * @param writes statements that look as if they change rows, unless the driver reported that they changed none
      * @param queries queries that call a function, which could write
+     * @param sites in a survey, the application's lines that made the writes
      */
-    record Counts(int writes, int queries) {
-        static final Counts NONE = new Counts(0, 0);
+    record Counts(int writes, int queries, List<String> sites) {
+        static final Counts NONE = new Counts(0, 0, List.of());
 
         Counts plus(Counts other) {
-            return new Counts(writes + other.writes, queries + other.queries);
+            List<String> all = other.sites.isEmpty()
+                    ? sites
+                    : Stream.concat(sites.stream(), other.sites.stream())
+                            .distinct()
+                            .toList();
+            return new Counts(writes + other.writes, queries + other.queries, all);
         }
     }
 
@@ -51,9 +60,10 @@ final class CommitLog {
 
         sent++;
         if (text.mayChangeRows() && !changedNoRows(text, statement, result)) {
-            transaction.counts = transaction.counts.plus(new Counts(1, 0));
+            List<String> site = branch.run.survey == null ? List.of() : List.of(Survey.site());
+            transaction.counts = transaction.counts.plus(new Counts(1, 0, site));
         } else if (!mayLookWritten) {
-            transaction.counts = transaction.counts.plus(new Counts(0, 1));
+            transaction.counts = transaction.counts.plus(new Counts(0, 1, List.of()));
         }
     }
 
@@ -81,6 +91,10 @@ final class CommitLog {
 
     void commit(SavepointTransaction transaction) {
         committed = committed.plus(transaction.counts);
+    }
+
+    List<String> writeSites() {
+        return committed.sites();
     }
 
     /** Returns whether a local transaction has written and committed. Call this after the request has ended. */

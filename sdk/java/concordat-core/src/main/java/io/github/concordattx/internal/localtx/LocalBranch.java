@@ -15,6 +15,7 @@ import java.lang.System.Logger.Level;
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.sql.Statement;
+import java.util.List;
 import java.util.Set;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.function.Supplier;
@@ -134,6 +135,11 @@ public final class LocalBranch {
     /** Returns whether a local transaction of this request has written and committed. This may query the database. */
     public boolean hasCommittedWrite() {
         return overlap.commits.hasWrite();
+    }
+
+    /** In a survey, returns the application's lines whose writes a local transaction has committed. */
+    public List<String> committedWriteSites() {
+        return overlap.commits.writeSites();
     }
 
     public boolean haveTouchedSettings() {

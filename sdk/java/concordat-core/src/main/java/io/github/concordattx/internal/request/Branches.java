@@ -95,6 +95,13 @@ public final class Branches {
         return localBranches().stream().anyMatch(LocalBranch::hasCommittedWrite);
     }
 
+    /** In a survey, returns the application's lines whose writes a local transaction has committed. */
+    List<String> committedWriteSites() {
+        return localBranches().stream()
+                .flatMap(local -> local.committedWriteSites().stream())
+                .toList();
+    }
+
     /** Returns whether any prepare was attempted. Even a failed attempt may have left a prepared branch behind. */
     public boolean haveTriedToPrepare() {
         return all().stream().anyMatch(Branch::hasTriedToPrepare);

@@ -10,6 +10,7 @@ import io.github.concordattx.internal.support.Timers;
 import io.github.concordattx.internal.wire.Failure;
 import io.github.concordattx.internal.wire.Receipt;
 import io.github.concordattx.internal.wire.ResponseHeader;
+import io.github.concordattx.internal.wire.RunState;
 import io.github.concordattx.internal.wire.ServiceReply;
 import io.github.concordattx.internal.wire.SignedHeader;
 import io.github.concordattx.internal.wire.Target;
@@ -33,6 +34,11 @@ import java.util.stream.Stream;
  * <p>Labels such as H2 and A3 refer to the rules in docs/design.
  */
 public final class Incoming implements Joined {
+    static final String CALLBACK_WITHOUT_DATABASE =
+            "a service learns the outcome from its database, but this request did not use a database. Move the callback"
+                    + " or the cache update to the caller, or run it immediately in Concordat.outside if it may survive"
+                    + " a rollback";
+
     final Request request;
     /** The request's transaction header, from which the response's signature is derived. */
     private final SignedHeader header;
@@ -165,12 +171,7 @@ public final class Incoming implements Joined {
     /** Fails the run if a successful status would mislead the caller. */
     private void checkSuccess(int status) {
         if (handlerError != null && request.run.failure() == null && !isReadOnly()) {
-            request.run.failUnlessFailed(
-                    "the handler failed after a write or a callback: it threw "
-                            + handlerError.getClass().getName()
-                            + ", so its work was rolled back, but the response has status " + status
-                            + ". Make the exception handler respond with a status of 400 or more",
-                    handlerError);
+            refuseHiddenFailure(request.run, handlerError, status);
         }
         if (Target.isRedirect(status) && header.forbidsRedirect()) {
             request.run.failUnlessFailed(
@@ -182,6 +183,15 @@ public final class Incoming implements Joined {
         if (!request.hasWorked() && !Target.isRedirectWithoutWork(status)) {
             onNoWork.run();
         }
+    }
+
+    static void refuseHiddenFailure(RunState run, Throwable error, int status) {
+        run.failUnlessFailed(
+                "the handler failed after a write or a callback: it threw "
+                        + error.getClass().getName()
+                        + ", so its work was rolled back, but the response has status " + status
+                        + ". Make the exception handler respond with a status of 400 or more",
+                error);
     }
 
     /** Returns whether the request has nothing to commit (H2). In a hold, the writes of earlier calls do not count. */
@@ -281,10 +291,7 @@ public final class Incoming implements Joined {
         return request.branches.all().stream()
                 .filter(Branch::isUsable)
                 .max(Comparator.comparing(Branch::looksLikeWriter).thenComparing(Branch::hasBegun))
-                .orElseThrow(() -> request.run.refuse(
-                        "a service learns the outcome from its database, but this request did not use a database. Move"
-                                + " the callback or the cache update to the caller, or run it immediately in"
-                                + " Concordat.outside if it may survive a rollback"));
+                .orElseThrow(() -> request.run.refuse(CALLBACK_WITHOUT_DATABASE));
     }
 
     /** Returns whether the request is being finished from inside the handler, as when it flushes the response. */

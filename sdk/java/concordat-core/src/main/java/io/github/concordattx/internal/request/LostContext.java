@@ -91,6 +91,6 @@ public final class LostContext {
     }
 
     static ConcordatException onAnotherThread(RunState run) {
-        return new ConcordatException.NoTransaction(run.id, ON_ANOTHER_THREAD);
+        return new ConcordatException.NoTransaction(run.id, run.noteRefusal(ON_ANOTHER_THREAD));
     }
 }

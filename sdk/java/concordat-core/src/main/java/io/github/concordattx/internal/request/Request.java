@@ -189,8 +189,9 @@ public final class Request {
     public void addPayload(String participant, String json) {
         synchronized (run) {
             run.checkOpen();
-            if (run.role == RunState.Role.SERVICE) {
-                throw new IllegalStateException("only the caller can add a payload, and this is a service");
+            if (run.role == RunState.Role.SERVICE || run.survey != null) {
+                throw new IllegalStateException(
+                        run.noteRefusal("only the caller can add a payload, and this is a service"));
             }
             if (run.terms.serializable()) {
                 throw run.fail(Failure.payloadInSerializable());

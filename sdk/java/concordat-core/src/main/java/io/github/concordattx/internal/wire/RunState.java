@@ -46,6 +46,8 @@ public final class RunState {
     public final String id;
     public final Holding holding;
     public final Receipts receipts = new Receipts();
+    /** Null unless this is a test request in a survey. */
+    public volatile Survey survey;
 
     private final long deadline;
     private int statementsInProgress;
@@ -171,10 +173,21 @@ public final class RunState {
 
     /** Records a failure, and returns its exception. */
     public synchronized ConcordatException fail(Failure next) {
+        if (!next.isConflict()) {
+            noteRefusal(next.message());
+        }
         if (failure == null || next.kind().rank > failure.kind().rank) {
             failure = next;
         }
         return next.toException(id, null);
+    }
+
+    /** Tells a survey about a refusal, and returns its message. {@link #fail} does this itself. */
+    public String noteRefusal(String message) {
+        if (survey != null) {
+            survey.refusal(message);
+        }
+        return message;
     }
 
     /**
@@ -240,6 +253,9 @@ public final class RunState {
 
     public synchronized void forbidSuccess(String message) {
         obstacleToSuccess = message;
+        if (survey != null) {
+            survey.objection(message);
+        }
     }
 
     /** Logs a warning once. The route or transaction name is prepended, so the remark should start with a verb. */
@@ -262,7 +278,9 @@ public final class RunState {
     public void checkOpen() {
         if (ended) {
             throw new ConcordatException.NoTransaction(
-                    id, "the request has ended or its response has begun. Finish the work before that. " + JOB_ADVICE);
+                    id,
+                    noteRefusal("the request has ended or its response has begun. Finish the work before that. "
+                            + JOB_ADVICE));
         }
     }
 

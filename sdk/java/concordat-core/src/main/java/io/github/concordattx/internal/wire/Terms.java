@@ -12,6 +12,8 @@ import java.time.Duration;
  */
 public record Terms(String id, String run, long timeout, long lockTimeout, long expires, boolean serializable) {
     public static final long MAX_TIMEOUT = 60_000;
+    /** The run timeout in test mode. It is long enough for a test to be paused in a debugger. */
+    public static final long TEST_TIMEOUT = 3_600_000;
     /**
      * Added to every run's timeout and to each limit on it, so that a developer can stop at a breakpoint. It is zero
      * except in the environment of {@code concordat dev --debug}.

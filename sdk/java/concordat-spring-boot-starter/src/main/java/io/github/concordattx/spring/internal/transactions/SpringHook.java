@@ -56,13 +56,24 @@ public final class SpringHook implements FrameworkHook {
 
         // The run is a savepoint in the test's transaction. Flush the test's fixtures before the savepoint, and the
         // run's changes inside it.
+        completeFixtures();
+        T result = function.call();
+        flush();
+        return result;
+    }
+
+    @Override
+    public void beforeSurveyedRequest() {
+        if (inLocalTransaction()) {
+            completeFixtures();
+        }
+    }
+
+    private static void completeFixtures() {
         if (JDBC) {
             Concordat.outside(() -> TestTransactions.announce());
         }
         Concordat.outside(SpringHook::flush);
-        T result = function.call();
-        flush();
-        return result;
     }
 
     /** Outside a run, defers the callback until this thread's Spring transaction ends, if there is one. */
