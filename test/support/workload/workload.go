@@ -9,6 +9,7 @@ package workload
 import (
 	"context"
 	"database/sql"
+	"errors"
 	"fmt"
 	"math"
 	"slices"
@@ -131,7 +132,12 @@ func (l *Load) Transfer(ctx context.Context, kind string, number int, pools map[
 	}
 
 	r.ID = result.ID
-	return l.Record(r)
+	r = l.Record(r)
+
+	if e, ok := errors.AsType[*concordat.Error](r.Err); ok && e.Reason == "NO_LEADER" {
+		time.Sleep(50 * time.Millisecond) // paces: transactions fail at once in an outage, so a client would spin
+	}
+	return r
 }
 
 // write does the work of an interactive transfer.
