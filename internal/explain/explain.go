@@ -100,6 +100,7 @@ func explainUnknown(id string, orphans []Orphan) *Explanation {
 	}
 	e.Summary = "the id is unknown. Either the transaction has not begun (a delayed submit may still begin it), " +
 		"the application rolled it back, or it finished so long ago that its record has expired. " +
+		"The leader keeps recent rollbacks only in memory, and forgets them at a restart or an election. " +
 		"If the caller allows one-phase commit, it may also have committed without a record. In that case, check your data: a successful abort proves nothing."
 	e.adviseSearchOfLog()
 	e.offer("abort", shell.Command("concordat tx abort", id), "To make sure that it never begins, abort it:")
@@ -114,6 +115,8 @@ func (e *Explanation) adviseSearchOfLog() {
 		"If it failed, rolled back or was slow, the node that led at the time logged a line with its id, cause and calls. "+
 			"Search the log of every node, such as the output of 'journalctl -u concordat-server@NODE' or 'kubectl logs'. "+
 			"A missing line proves nothing: fast commits have none, and a busy leader or a --log-level above info leaves some out.")
+	e.advise("", "In development, 'concordat dev' logs to its standard error, and by default omits rollbacks and slow commits. "+
+		"If the line is not there, look in the application's log. To keep these lines from now on, start dev with --log-level info, and append its standard error to a file.")
 }
 
 // explainLost explains an id for which the leader returned MAY_HAVE_COMMITTED.

@@ -55,6 +55,43 @@ func TestUnknownIDLeadsToTheLog(t *testing.T) {
 	}
 }
 
+// A developer asks about a rollback after restarting dev, which has not logged it.
+func TestUnknownIDAfterARestartOfDev(t *testing.T) {
+	e := explainUnknown("a", nil)
+	if !strings.Contains(e.Summary, "restart") {
+		t.Errorf("the summary is %q", e.Summary)
+	}
+	for _, want := range []string{"'concordat dev' logs to its standard error", "--log-level info"} {
+		if advice := fmt.Sprint(e.Advice); !strings.Contains(advice, want) {
+			t.Errorf("the advice lacks %q: %s", want, advice)
+		}
+	}
+}
+
+func TestAdviceNamesADeclinedCall(t *testing.T) {
+	for _, test := range []struct {
+		failure  pb.Report_Failure
+		statuses []uint32
+		want     bool
+	}{
+		{pb.Report_APPLICATION_ERROR, []uint32{200, 402}, true},
+		{pb.Report_APPLICATION_ERROR, []uint32{402, 0}, true},
+		{pb.Report_APPLICATION_ERROR, []uint32{402, 200}, false},
+		{pb.Report_APPLICATION_ERROR, []uint32{500}, false},
+		{pb.Report_DEADLOCK, []uint32{402}, false},
+	} {
+		report := &pb.Report{Failure: test.failure}
+		for _, status := range test.statuses {
+			report.Calls = append(report.Calls, &pb.Report_Call{Service: "payments", Status: status})
+		}
+		e := explainUnknown("a", nil)
+		e.describeReport(&pb.ReportedTransaction{Id: "a", Outcome: pb.Outcome_ABORT, Report: report})
+		if advice := fmt.Sprint(e.Advice); strings.Contains(advice, "payments declined a call with the status") != test.want {
+			t.Errorf("%v: the advice is %s", test, advice)
+		}
+	}
+}
+
 func TestShareText(t *testing.T) {
 	for share, want := range map[float64]string{0: "0%", 0.00001: "<0.1%", 0.004: "0.4%", 0.996: "99.6%", 0.9996: ">99.9%", 1: "100%"} {
 		if got := ShareText(share); got != want {

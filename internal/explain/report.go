@@ -189,6 +189,10 @@ func (e *Explanation) describeReport(t *pb.ReportedTransaction) {
 			if call.Receipt != "" && report.GetFailure() == pb.Report_MISSING_RECEIPT {
 				failure.advice = call.adviceOnReceipt()
 			}
+			if call.Status/100 == 4 && e.Ending.Cause == pb.Report_APPLICATION_ERROR.String() {
+				failure.advice = fmt.Sprintf("The service %s declined a call with the status %d, which probably caused the error. "+
+					"Its response or its log may say why. %s", call.Service, call.Status, failure.advice)
+			}
 		}
 		e.addEvent("finish", t.GetEndedAt(), "the caller reported the rollback; the id can be used again")
 		e.Advice = nil
