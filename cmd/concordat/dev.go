@@ -110,11 +110,9 @@ can read a command line, so put passwords in $PGPASSWORD or ~/.pgpass, and in $M
 func (a *app) printReady(ready dev.Ready) error {
 	t := line("export %s=%s", config.HTTPNodesVariable, ready.Env[config.HTTPNodesVariable]).
 		line("export %s=%s", auth.Variable, shell.Quote(ready.Env[auth.Variable])).
-		line("export %s=%s", config.SigningKeysVariable, shell.Quote(ready.Env[config.SigningKeysVariable]))
-	if value, ok := ready.Env[config.DebugTimeoutsVariable]; ok {
-		t = t.line("export %s=%s", config.DebugTimeoutsVariable, value)
-	}
-	t = t.line("export %s=%s", config.NodesVariable, ready.Nodes).
+		line("export %s=%s", config.SigningKeysVariable, shell.Quote(ready.Env[config.SigningKeysVariable])).
+		line("export %s=%s", config.DebugTimeoutsVariable, ready.Env[config.DebugTimeoutsVariable]).
+		line("export %s=%s", config.NodesVariable, ready.Nodes).
 		line("export %s=%s", config.OperatorVariable, shell.Quote(ready.OperatorCredentials)).
 		line("# Console: %s", ready.Console).
 		line("# HTTP: curl -K %s %s/v1/cluster", shell.Quote(ready.CurlFile), ready.Env[config.HTTPNodesVariable])

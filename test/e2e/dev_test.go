@@ -259,10 +259,10 @@ func TestDevPrintsLinesForAShell(t *testing.T) {
 	t.Parallel()
 	d := launchDev(t, t.TempDir()+"/ann's data", "--kv", "store", "-o", "table")
 	eventually.True(t, "dev is ready", func() bool { return strings.Contains(d.output(), "curl") })
-	out := d.shell(regexp.MustCompile(`(?m)^# HTTP: `).ReplaceAllString(d.output(), "")+"concordat tx list; concordat audit;"+
-		`curl -sS --cacert "$CONCORDAT_CREDENTIALS" --cert "$CONCORDAT_CREDENTIALS" $CONCORDAT_HTTP_NODES/v1/transactions`, "CONCORDAT_TOKEN=t", "CONCORDAT_CA=c")
+	out := d.shell(regexp.MustCompile(`(?m)^# HTTP: `).ReplaceAllString(d.output(), "")+`echo "debug=[$CONCORDAT_DEBUG_TIMEOUTS]"; concordat tx list; concordat audit;`+
+		`curl -sS --cacert "$CONCORDAT_CREDENTIALS" --cert "$CONCORDAT_CREDENTIALS" $CONCORDAT_HTTP_NODES/v1/transactions`, "CONCORDAT_TOKEN=t", "CONCORDAT_CA=c", "CONCORDAT_DEBUG_TIMEOUTS=1")
 	expectAll(t, d.output(), "export CONCORDAT_SIGNING_KEYS=")
-	expectAll(t, out, "STATE", `"leader":"dev"`, `"transactions":[]`)
+	expectAll(t, out, "debug=[]", "STATE", `"leader":"dev"`, `"transactions":[]`)
 	if strings.Contains(out, "warning") {
 		t.Error(out)
 	}

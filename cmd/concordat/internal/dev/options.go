@@ -39,7 +39,7 @@ type Options struct {
 
 // Ready is what dev prints when it is ready.
 type Ready struct {
-	Env                 map[string]string `json:"env"`                  // The variables of an application: CONCORDAT_HTTP_NODES, CONCORDAT_CREDENTIALS, CONCORDAT_SIGNING_KEYS and, with --debug, CONCORDAT_DEBUG_TIMEOUTS.
+	Env                 map[string]string `json:"env"`                  // The variables of an application: CONCORDAT_HTTP_NODES, CONCORDAT_CREDENTIALS, CONCORDAT_SIGNING_KEYS and CONCORDAT_DEBUG_TIMEOUTS, which is empty without --debug.
 	Console             string            `json:"console"`              // A link that signs a browser in as operator/admin, any number of times, until this process ends.
 	Nodes               string            `json:"nodes"`                // The gRPC address, for --nodes or CONCORDAT_NODES.
 	OperatorCredentials string            `json:"operator_credentials"` // The file of operator/admin, for --credentials or CONCORDAT_OPERATOR_CREDENTIALS.
