@@ -92,6 +92,22 @@ var overlapCases = []Case{
 		run.Commit(1)
 		x.Is(101)
 	}},
+	{Name: "L1/overlap: every statement that waits behind others gets its turn", Layer: ProtocolRule, Run: func(c *C) {
+		x, y := c.Row("a"), c.Row("a")
+		write := Begin("a", x.Add(1), pause)
+		run := c.NewRun()
+		run.Call(Parallel(write, write, y.Read(), write, rolledBack("a", x.Add(1), pause), y.Read(), write)).OK()
+		run.Commit(1)
+		x.Is(104)
+	}},
+	{Name: "L1/overlap: after the lock timeout, all waiting reads run beside the writer", Layer: ProtocolRule, Run: func(c *C) {
+		x, y := c.Row("a"), c.Row("a")
+		read := c.Event("the other tasks have read")
+		run := c.NewRun().With(Timeout, 2*time.Second)
+		run.Call(besideOpenWriter(c, x, c.Then(read.Wait), Parallel(y.Read(), y.Read(), y.Read()), c.Then(read.Set))).OK("100", "100", "100", "ok")
+		run.Commit(1)
+		x.Is(101)
+	}},
 	{Name: "L1/overlap: a writer that would wait for its own task fails the run", Layer: ProtocolRule, BothRoles: true, Run: func(c *C) {
 		x, y := c.Row("a"), c.Row("a")
 		for _, second := range []Step{y.Exec(1).With("direct", true), separate(Begin("a", y.Add(1)))} {

@@ -96,6 +96,8 @@ type callState struct {
 	last    *Statement // the latest statement, until CompleteStatement is called
 	locker  *Handle    // the connection that last took a session lock, or nil
 
+	front chan struct{} // full while a statement watches the current transaction; see waiter.go
+
 	owners [lastValueCount]*Handle // the last connection that may have set each value, or nil; see lastvalues.go
 
 	unseen []*Statement // failed statements whose errors the application must read before the request ends

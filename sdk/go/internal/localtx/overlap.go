@@ -17,7 +17,6 @@ package localtx
 //     and a write fails with a conflict.
 
 import (
-	"context"
 	"fmt"
 	"slices"
 	"time"
@@ -66,20 +65,25 @@ func (tx *Tx) otherWriter() (*Tx, error) {
 // statement can then only run beside that writer.
 func (s *Statement) awaitWriter() (*Tx, error) {
 	b := s.branch
+	var w *waiter
 	for {
 		writer, err := s.tx.otherWriter()
 		if writer == nil {
 			return nil, err
 		}
+		if w == nil {
+			w = b.newWaiter()
+			defer w.leave()
+		}
 
 		// Do not wait for a writer on this goroutine, because it cannot end while the goroutine is blocked. A read also
 		// skips the wait if the writer is overdue, meaning that an earlier statement has already timed out waiting for
 		// it.
-		if writer.goroutine == GoroutineID() || writer.overdue && s.canRunBeside() {
+		if writer.goroutine == w.goroutine || writer.overdue && s.canRunBeside() {
 			return writer, nil
 		}
 
-		writer.await(s.Ctx, b.scope.ConnectionTimeout())
+		w.await(s.Ctx, writer, b.scope.ConnectionTimeout())
 
 		// The request may have ended during the wait. Check that before touching the branch, because in a hold, the
 		// branch may already belong to the next call.
@@ -103,22 +107,6 @@ func (s *Statement) awaitWriter() (*Tx, error) {
 // canRunBeside reports whether the statement appears to change neither data nor session state. Such a statement can run
 // inside the writer's savepoint, because it has no effects for the writer's rollback to undo.
 func (s *Statement) canRunBeside() bool { return !s.traits.Write && !s.traits.Session }
-
-// await waits up to d for the transaction to end. The transaction cannot make progress without the request lock, which
-// serializes the request's statements, so await releases that lock while it waits.
-func (tx *Tx) await(ctx context.Context, d time.Duration) {
-	timer := time.NewTimer(d)
-	defer timer.Stop()
-
-	tx.scope.Turns.EndTurn() // release the request lock
-	select {
-	case <-tx.ended:
-	case <-tx.scope.Failures.Failed():
-	case <-timer.C:
-	case <-ctx.Done():
-	}
-	tx.scope.Turns.turn <- struct{}{} // reacquire the request lock
-}
 
 // becomeCurrent makes tx the current transaction, and suspends the previous one, which must not have written. It
 // returns the SQL that sets the savepoint for tx. If tx was suspended, that SQL also restores its SET LOCAL values and

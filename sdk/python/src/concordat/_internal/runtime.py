@@ -11,9 +11,11 @@ import asyncio
 import contextvars
 import functools
 import inspect
+import itertools
 import os
 import threading
 import time
+from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Coroutine
 from concurrent import futures
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -78,13 +80,15 @@ class WaitQueue:
     def __init__(self) -> None:
         self._mutex = threading.Lock()
         # The members in order of arrival, each with the limit that it passed to ``join``.
-        self._members: dict[Future[None], int] = {}
+        self._members: OrderedDict[Future[None], int] = OrderedDict()
+        self._most_slots = 0
 
     def join(self, slots: int = 1) -> Future[None]:
         """Join the queue. The returned future completes once fewer than ``slots`` members are ahead of it."""
         entry: Future[None] = Future()
         with self._mutex:
             self._members[entry] = slots
+            self._most_slots = max(self._most_slots, slots)
             self._admit()
         return entry
 
@@ -94,7 +98,7 @@ class WaitQueue:
             self._admit()
 
     def _admit(self) -> None:
-        for ahead, (entry, slots) in enumerate(self._members.items()):
+        for ahead, (entry, slots) in enumerate(itertools.islice(self._members.items(), self._most_slots)):
             if ahead < slots and not entry.done():
                 entry.set_result(None)
 

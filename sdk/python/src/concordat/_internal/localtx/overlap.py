@@ -31,6 +31,7 @@ from ..branch.branch import Branch
 from ..branch.sqlerror import READ_ONLY_VIOLATION, error_code
 from ..branch.state import RunState
 from ..branch.statement import Statement
+from ..runtime import WaitQueue
 from ..wire.errors import ConflictError, Error
 from ..wire.failure import LOCK_TIMEOUT, Failure
 from .last_values import LastValues
@@ -71,6 +72,7 @@ class Scheduler:
         self.last_values = LastValues(branch, self.checkouts)
         self.savepoints = Savepoints(branch, self._settings, self._history.shared_reads)
         self._sending: set[LocalTransaction] = set()  # transactions with a statement that is running or waiting
+        self._waiting = WaitQueue()  # the statements that wait for a writer
         self._numbers = itertools.count(1)
 
     def hand_over(self, state: RunState, step: int | None = None) -> Scheduler:
@@ -155,7 +157,7 @@ class Scheduler:
         writes.
         """
         for transaction in self._sending.copy() if succeeded else ():
-            self._await_end(transaction)
+            self._await_end(transaction, time.monotonic() + self._state.connection_timeout)
 
         with self.branch.lock:
             self.branch.check()
@@ -192,14 +194,23 @@ class Scheduler:
     def _exclusive_use(self, transaction: LocalTransaction, statement: Statement) -> Iterator[None]:
         """Wait until no writer blocks the statement, and then hold the branch's lock for the enclosed block."""
         self._sending.add(transaction)
+        place: Future[None] | None = None
         try:
             while True:
                 with self.branch.lock:
                     if not (writer := self._writer_to_await(transaction, statement)):
+                        if place:
+                            self._waiting.leave(place)
                         yield
                         return
 
-                writer.overdue = not self._await_end(writer)
+                # Only the first statement in the queue watches the writer, so that a commit does not wake them all.
+                deadline = time.monotonic() + self._state.connection_timeout
+                place = place or self._waiting.join()
+                if not place.done():
+                    self.branch.database.wait(place, self._state.connection_timeout)
+
+                writer.overdue = not self._await_end(writer, deadline)
                 if writer.overdue and not _can_run_beside(statement):
                     problem = (
                         f"one had uncommitted writes and did not end within {self._state.connection_timeout:.1f} s"
@@ -207,6 +218,8 @@ class Scheduler:
                     raise self._state.fail(Failure(ConflictError, describe_overlap(problem), None, LOCK_TIMEOUT))
         finally:
             self._sending.discard(transaction)
+            if place:
+                self._waiting.leave(place)
 
     def _writer_to_await(self, transaction: LocalTransaction, statement: Statement) -> LocalTransaction | None:
         """Return the transaction to wait for, if any. Suspend the current transaction if it has not written."""
@@ -223,9 +236,8 @@ class Scheduler:
         cannot_end_first = other.worker is self.branch.database.worker()
         return None if cannot_end_first or (other.overdue and _can_run_beside(statement)) else other
 
-    def _await_end(self, writer: LocalTransaction) -> bool:
-        """Wait for a writer to end. Return False if it is still the current transaction after the lock timeout."""
-        deadline = time.monotonic() + self._state.connection_timeout
+    def _await_end(self, writer: LocalTransaction, deadline: float) -> bool:
+        """Wait for a writer to end. Return False if it is still the current transaction at the deadline."""
         while True:
             with self.branch.lock:
                 self.branch.check()

@@ -59,7 +59,7 @@ public final class LocalBranch {
         this.calls = calls;
         this.scopes = scopes;
         branch = new Branch(run, options, pool, new ConnectionReuse());
-        overlap = new Overlap(this, branch.newCondition());
+        overlap = new Overlap(this);
         settings = new Settings(branch);
     }
 

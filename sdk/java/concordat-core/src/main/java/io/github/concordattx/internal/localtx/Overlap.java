@@ -12,8 +12,6 @@ import java.sql.Statement;
 import java.util.HashSet;
 import java.util.List;
 import java.util.Set;
-import java.util.concurrent.TimeUnit;
-import java.util.concurrent.locks.Condition;
 
 /**
  * Decides which local transaction may use a branch. A request's local transactions run as savepoints on the branch's
@@ -38,7 +36,6 @@ import java.util.concurrent.locks.Condition;
  * methods require the branch's lock.
  */
 final class Overlap {
-    private static final long FAILURE_CHECK_INTERVAL = TimeUnit.MILLISECONDS.toNanos(100);
     /** The name of the temporary savepoint around a read that runs beside a writer. */
     private static final String BESIDE = "concordat_beside";
     /**
@@ -59,7 +56,7 @@ final class Overlap {
      */
     private final Branch branch;
 
-    private final Condition currentEnded;
+    private final Waiters waiters;
     private final LastValues lastValues;
     private final Set<SavepointTransaction> open = new HashSet<>();
     /** Saves round trips by letting consecutive auto-commit queries use one savepoint. */
@@ -77,10 +74,10 @@ final class Overlap {
     /** The local transaction that a test already had open when the run began, or null. Used only in test mode. */
     private SavepointTransaction testTransaction;
 
-    Overlap(LocalBranch local, Condition currentEnded) {
+    Overlap(LocalBranch local) {
         this.local = local;
         branch = local.branch;
-        this.currentEnded = currentEnded;
+        waiters = new Waiters(branch);
         sharedReads = new SharedReads(branch);
         sharedState = new SharedState(branch);
         commits = new CommitLog(branch);
@@ -106,7 +103,7 @@ final class Overlap {
     void abandon() {
         open.clear();
         current = null;
-        currentEnded.signalAll();
+        waiters.writerEnded();
     }
 
     SavepointTransaction begin(SavepointTransaction.Kind kind) {
@@ -141,7 +138,12 @@ final class Overlap {
             Work<T, SQLException> method)
             throws SQLException {
         transaction.thread = Thread.currentThread();
-        boolean becameCurrent = makeCurrent(transaction, text);
+        boolean becameCurrent;
+        try {
+            becameCurrent = makeCurrent(transaction, text);
+        } finally {
+            waiters.leave();
+        }
 
         // Fail the run if the statement would inherit another transaction's setting or stale snapshot.
         sharedState.checkSettings(transaction);
@@ -270,13 +272,7 @@ final class Overlap {
         SavepointTransaction writer = current;
         long timeout = branch.run.connectionTimeout();
         try {
-            long left = TimeUnit.MILLISECONDS.toNanos(timeout);
-            while (writer.equals(current) && left > 0) {
-                // Poll, because a failure of the run does not signal the condition.
-                long pause = Math.min(left, FAILURE_CHECK_INTERVAL);
-                left -= pause - currentEnded.awaitNanos(pause);
-                branch.run.check();
-            }
+            waiters.await(() -> !writer.equals(current), timeout);
         } catch (InterruptedException e) {
             Thread.currentThread().interrupt();
             throw new SQLException("interrupted while waiting for another local transaction in this request", e);
@@ -483,7 +479,7 @@ final class Overlap {
         open.remove(transaction);
         if (transaction.equals(current)) {
             current = null;
-            currentEnded.signalAll();
+            waiters.writerEnded();
         }
     }
 
