@@ -83,6 +83,9 @@ func tokenize(text string, g grammar, e escaping) reading {
 	for s.rest != "" {
 		if t := g.next(&s); t.kind != none {
 			result = append(result, t)
+			if t.is(",") {
+				s.skipValues()
+			}
 		}
 	}
 	return reading{result, s.disputed}

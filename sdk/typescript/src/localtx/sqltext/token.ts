@@ -22,6 +22,15 @@ type Rule = [kind: Token["kind"] | "skip", pattern: RegExp];
 const WORD: Rule = ["word", /[\w\u0080-\uffff][\w$\u0080-\uffff]*/y];
 const SYMBOL: Rule = ["symbol", /::|:=|./sy];
 
+const SPACE = "[ \\t\\n\\r]*";
+const VALUE = String.raw`${SPACE}(?:\?|\$\d+|-?\d+(?:\.\d+)?|'[^'\\]*'|null|true|false|default)${SPACE}`;
+
+/**
+ * Two or more values or rows in the middle of a list, which say nothing about a statement. A single one could be the
+ * second argument of set_config. The upper bounds limit the memory of a match.
+ */
+const VALUES = new RegExp(String.raw`(?:(?:${VALUE}|${SPACE}\(${VALUE}(?:,${VALUE}){0,100}\)${SPACE}),){2,50}`, "iy");
+
 function quoted(quote: string, escaping: Escaping, suffix = ""): RegExp {
   const plain = escaping.includes(quote) ? `[^${quote}\\\\]*` : `[^${quote}]*`;
   const escaped = escaping.includes(quote) ? `\\\\.|${quote}${quote}` : quote + quote;
@@ -87,11 +96,17 @@ export function tokenize(sql: string, syntax: Syntax, escaping: Escaping): Token
           : undefined;
         tokens.push({ kind, text: kind === "word" ? text.toLowerCase() : text, disputedQuote });
       }
-      position = pattern.lastIndex;
+      position = kind === "symbol" && text === "," ? endOfValues(sql, pattern.lastIndex) : pattern.lastIndex;
       break;
     }
   }
   return tokens;
+}
+
+function endOfValues(sql: string, start: number): number {
+  let end = start;
+  for (VALUES.lastIndex = start; VALUES.test(sql); ) end = VALUES.lastIndex;
+  return end;
 }
 
 function disputedQuoteOf(source: string, syntax: Syntax): string | undefined {

@@ -21,12 +21,26 @@ class Token(NamedTuple):
 
 
 _LETTER = r"(?:[A-Za-z_]|[^\x00-\x7f])"
+# A letter, a digit, _ or $. A repeated group would need memory for each character of a word.
+_WORD_PART = r"[^\x00-\x23%-/:-@\[-^`{-\x7f]"
+_PARAMETER = r"""%[sbt] | %\([^()'"]*\)[sbt] | \$[0-9]+"""
 _COMMON = rf"""
-    | (?P<parameter> %[sbt] | %\([^()'"]*\)[sbt] | \$[0-9]+ )
-    | (?P<word> (?:{_LETTER}|[0-9])(?:{_LETTER}|[0-9$])* )
+    | (?P<parameter> {_PARAMETER} )
+    | (?P<word> (?:{_LETTER}|[0-9]){_WORD_PART}* )
     | (?P<symbol> :: | := | %% | . )
 """
 _COMMENT_MARK = re.compile(r"/\*|\*/")
+
+# Two or more values or rows in the middle of a list, which say nothing about a statement. A single one could be the
+# second argument of set_config. The upper bounds limit the memory of a match.
+_SPACE = r"[ \t\n\r]*"
+_TYPE = r"""bigint|boolean|bytea|date|float|integer|jsonb?|smallint|text|uuid
+    |(?:numeric|varchar)(?:\([0-9, ]*\))?|timestamp[ ]with(?:out)?[ ]time[ ]zone"""
+_VALUE = rf"""{_SPACE} (?: {_PARAMETER} | -?[0-9]+(?:\.[0-9]+)? | '[^'\\]*' | (?ai:null|true|false|default) )
+    (?: ::(?ai:{_TYPE}) )? {_SPACE}"""
+_VALUES = re.compile(
+    rf"(?: (?: {_VALUE} | {_SPACE} \( {_VALUE} (?: ,{_VALUE} ){{0,100}} \) {_SPACE} ) , ){{2,50}}", re.VERBOSE
+)
 
 
 def _quoted(quote: str, escaping: str = "") -> str:
@@ -68,7 +82,8 @@ def tokenize(sql: str, postgres: bool, escaping: str) -> Iterator[Token]:
             position = _end_of_comment(sql, start)
         elif kind == "dollar":
             # A dollar-quoted string, such as $tag$...$tag$, runs until its opening delimiter appears again.
-            body = sql[position:].partition(text)[0]
+            end = sql.find(text, position)
+            body = sql[position:] if end < 0 else sql[position:end]
             position += len(body) + len(text)
             yield Token("literal", body, start)
         elif kind in ("literal", "name", "unclosed"):
@@ -77,6 +92,10 @@ def tokenize(sql: str, postgres: bool, escaping: str) -> Iterator[Token]:
             follows_mode = text[0] in ("'" if postgres else "'\"")
             is_disputed = follows_mode and "\\" in text and "\\" + quote in text.replace("\\\\", "")
             yield Token(kind, quoted[1:-1].replace(quote * 2, quote), start, quote if is_disputed else "")
+        elif text == ",":
+            yield Token(kind, text, start)
+            while values := _VALUES.match(sql, position):
+                position = values.end()
         elif kind != "space":
             yield Token(kind, text.lower() if kind == "word" else text, start)
 

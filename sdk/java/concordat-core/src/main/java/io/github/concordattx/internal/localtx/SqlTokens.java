@@ -174,6 +174,12 @@ final class SqlTokens {
         position += symbol.length();
         String value = symbol.equals("?") ? parameters.get(++placeholders) : null;
         tokens.add(value == null ? new Token(Kind.SYMBOL, symbol) : new Token(Kind.LITERAL, value));
+
+        if (symbol.equals(",")) {
+            SqlValues.Run values = SqlValues.after(sql, position);
+            position = values.end();
+            placeholders += values.placeholders();
+        }
     }
 
     private static boolean isWordPart(char c) {
