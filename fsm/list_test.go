@@ -31,7 +31,12 @@ func TestSnapshotListPages(t *testing.T) {
 		s := &Snapshot{state{txns: map[string]*Txn{}}}
 		var want []*Txn
 		onlyLive := rapid.Bool().Draw(t, "only live")
+		order := rapid.SampledFrom([]Order{ByID, OldestFirst, NewestFirst}).Draw(t, "order")
+		var sorted *SortedRecords
 		for _, id := range rapid.SliceOfDistinct(rapid.StringMatching(`[a-c.]{0,3}[a-c]`), rapid.ID[string]).Draw(t, "ids") {
+			if rapid.Bool().Draw(t, "sorts") {
+				sorted = s.Sort(order)
+			}
 			s.txns[id] = &Txn{ID: id, Refused: rapid.Bool().Draw(t, "refused"), BeginIndex: rapid.Uint64Range(1, 9).Draw(t, "index")}
 			txn := s.txns[id]
 			live := rapid.Bool().Draw(t, "live")
@@ -44,7 +49,11 @@ func TestSnapshotListPages(t *testing.T) {
 				want = append(want, txn)
 			}
 		}
-		order := rapid.SampledFrom([]Order{ByID, OldestFirst, NewestFirst}).Draw(t, "order")
+		for range rapid.IntRange(0, s.finished.records.len()).Draw(t, "dropped") {
+			id, _, _ := decodeHead(s.finished.records.at(s.finished.records.first).encoded)
+			want = slices.DeleteFunc(want, func(x *Txn) bool { return x.ID == id })
+			s.finished.records.drop()
+		}
 		slices.SortFunc(want, func(a, b *Txn) int {
 			byIndex := cmp.Compare(a.BeginIndex, b.BeginIndex)
 			switch order {
@@ -58,7 +67,7 @@ func TestSnapshotListPages(t *testing.T) {
 		limit := rapid.IntRange(1, 7).Draw(t, "limit")
 		var got []*Txn
 		for after, more := "", true; more; {
-			list, others, err := s.List(ListQuery{Order: order, After: after, Limit: limit, OnlyLive: onlyLive, Match: func(x *Txn) bool { return x.Refused }})
+			list, others, err := s.List(ListQuery{Order: order, After: after, Limit: limit, OnlyLive: onlyLive, Sorted: sorted, Match: func(x *Txn) bool { return x.Refused }})
 			if more = others; err != nil || len(list) > limit || more && len(list) < limit || more != (len(got)+len(list) < len(want)) {
 				t.Fatalf("a page of %d, more %v, %v", len(list), more, err)
 			}
@@ -82,6 +91,23 @@ func TestSnapshotListStopsEarly(t *testing.T) {
 	query := ListQuery{Order: NewestFirst, Limit: 5, Match: func(*Txn) bool { return true }}
 	if n := testing.AllocsPerRun(1, func() { _, _, _ = s.List(query) }); n > 1000 {
 		t.Errorf("%v allocations for a page of 5", n)
+	}
+}
+
+func TestSortedRecordsSpareAPageTheScan(t *testing.T) {
+	s := &Snapshot{}
+	for i := range uint64(10_000) {
+		s.finished.records.add(record{position: i + 1, encoded: encodeTxn(&Txn{ID: fmt.Sprint("t-", i), BeginIndex: i})})
+	}
+	for _, order := range []Order{ByID, OldestFirst, NewestFirst} {
+		after := order.Cursor(&Txn{ID: "t-5000", BeginIndex: 5000})
+		query := ListQuery{Order: order, After: after, Limit: 5, Sorted: s.Sort(order), Match: func(*Txn) bool { return true }}
+		if n := testing.AllocsPerRun(1, func() { _, _, _ = s.List(query) }); n > 1000 {
+			t.Errorf("order %d: %v allocations for a page of 5", order, n)
+		}
+	}
+	if !s.Sort(ByID).Suits(s) || new(Snapshot).Sort(ByID).Suits(s) {
+		t.Error("only a sort that has nearly all records should suit a snapshot")
 	}
 }
 

@@ -15,7 +15,7 @@ import (
 // pureImports cannot introduce clocks, randomness, goroutines or I/O. From package time, only pureTime is
 // allowed.
 var pureImports = []string{
-	"bufio", "bytes", "cmp", "crypto/sha256", "encoding/binary", "encoding/hex", "errors", "fmt", "hash/crc32", "io", "maps", "math", "slices", "strconv",
+	"bufio", "bytes", "cmp", "crypto/sha256", "encoding/binary", "encoding/hex", "errors", "fmt", "hash/crc32", "io", "maps", "math", "slices", "sort", "strconv",
 	"strings", "time", "google.golang.org/protobuf/encoding/protowire", "google.golang.org/protobuf/proto", "github.com/concordat-tx/concordat/fsm/fsmpb",
 }
 

@@ -44,6 +44,11 @@ type fakeNode struct {
 	pb.UnimplementedCoordinatorServer
 	pb.UnimplementedClusterServer
 	submit func(ctx context.Context, req *pb.SubmitRequest) (*pb.TransactionResponse, error)
+	pages  map[string]*pb.ListResponse // by cursor
+}
+
+func (l *fakeNode) List(_ context.Context, req *pb.ListRequest) (*pb.ListResponse, error) {
+	return l.pages[req.GetAfter()], nil
 }
 
 func (l *fakeNode) Status(context.Context, *pb.StatusRequest) (*pb.StatusResponse, error) {

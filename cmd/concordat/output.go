@@ -163,6 +163,14 @@ func (t *text) header(names ...any) *text {
 	return t
 }
 
+// withoutHeader returns the rows of a table.
+func (t *text) withoutHeader() *text {
+	rows := &text{columns: t.columns}
+	_, rest, _ := strings.Cut(t.content.String(), "\n")
+	rows.content.WriteString(rest)
+	return rows
+}
+
 // row adds a row. An empty cell becomes a dash. So does a missing one, because tabwriter ends a column at a short row.
 func (t *text) row(cells ...any) {
 	texts := slices.Repeat([]string{"-"}, max(t.columns, len(cells)))

@@ -109,7 +109,7 @@ acknowledged. A ! after the state marks a transaction that needs an operator: se
 			defer a.warnOfSplits(cmd.Context(), c, req.GetParticipant())
 		}
 		if *all {
-			return a.allPages(cmd.Context(), c, req)
+			return nil, a.printAllPages(cmd.Context(), c, req)
 		}
 		page, err := c.List(ctx, req)
 		out := pageOutput(page)
@@ -203,27 +203,6 @@ func parseStates(names []string, allowed string) ([]pb.State, error) {
 	}
 	slices.Sort(states)
 	return slices.Compact(states), nil
-}
-
-// allPages lists all matching transactions. With jsonl it prints each page as it arrives. Each page has its own
-// deadline, because a busy node pauses between lists.
-func (a *app) allPages(ctx context.Context, c *client.Client, req *pb.ListRequest) (*output, error) {
-	req.Limit = maxPage
-	var all []*pb.TransactionResponse
-	for {
-		pageCtx, cancel := context.WithTimeout(ctx, a.deadline)
-		page, err := c.List(pageCtx, req)
-		cancel()
-		if a.format == formatLines {
-			err = a.print(pageOutput(page), err)
-		} else {
-			all = append(all, page.GetTransactions()...)
-		}
-		if err != nil || page.GetNext() == "" || page.GetNext() == req.GetAfter() {
-			return pageOutput(&pb.ListResponse{Transactions: all, Index: page.GetIndex()}), err
-		}
-		req.After = page.GetNext()
-	}
 }
 
 func pageOutput(page *pb.ListResponse) *output {

@@ -64,6 +64,7 @@ type Server struct {
 	inquiries  *prometheus.CounterVec // answer
 	leader     leaderSession
 	scans      *limit.Throttle
+	sorted     sortedRecords
 	largeReads sync.Map // see proxyLarge
 	watchers   limit.Quota
 	backingUp  sync.Mutex  // held by Create

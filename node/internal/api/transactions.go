@@ -156,6 +156,9 @@ func (s *Server) scan(ctx context.Context, work func() error) error {
 func (s *Server) list(query fsm.ListQuery, out *pb.ListResponse) error {
 	var snapshot *fsm.Snapshot
 	s.Replica.View(func(m *fsm.Machine) { snapshot, out.Index = m.Snapshot(), fsm.Since(m.Generation(), m.Index()) })
+	if query.After != "" && !query.OnlyLive {
+		query.Sorted = s.sorted.of(snapshot, query.Order)
+	}
 	list, more, err := snapshot.List(query)
 	if err != nil {
 		return err
