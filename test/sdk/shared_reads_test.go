@@ -173,13 +173,13 @@ var subtransactionCases = []Case{
 			c.Script(Transaction(writes(64)...).With("name", name)).OK()
 		}
 
-		// The calls of a hold add up. This warning also shows that the log has all earlier ones.
-		c.Holding(onRoute("/required", writes(32)...), onRoute("/required", writes(32)...)).OK()
+		// The calls of a hold add up, and each has a savepoint of its own. This warning also shows that the log has all earlier ones.
+		c.Holding(onRoute("/required", writes(31)...), onRoute("/required", writes(31)...)).OK()
 		c.Eventually("the last warning is logged", func() bool { return warnings("/required") > 0 })
 
 		for route, want := range map[string]int{"/idle": 0, "/default": 1, name: 1} {
 			c.Check(warnings(route) == want, "%s: got %d warnings, want %d", route, warnings(route), want)
 		}
-		x.Is(100 + 65 + 5*64)
+		x.Is(100 + 65 + 4*64 + 62)
 	}},
 }

@@ -243,9 +243,9 @@ func (tx *Tx) rewind(to savepoint) {
 }
 
 // countWriter adds tx to the branch's count of local transactions that have written, unless tx is already counted. In
-// PostgreSQL, each such transaction is a subtransaction, and too many subtransactions slow down other sessions. When
-// the count reaches the number that PostgreSQL caches per session, countWriter sets a flag that makes the request log a
-// warning.
+// PostgreSQL, each such transaction is a subtransaction, and so is each call of a hold up to this one. Too many slow
+// down other sessions. When they reach the number that PostgreSQL caches per session, countWriter sets a flag that makes
+// the request log a warning.
 func (tx *Tx) countWriter() {
 	if tx.sentWrite {
 		return
@@ -253,7 +253,8 @@ func (tx *Tx) countWriter() {
 	tx.sentWrite = true
 
 	b := tx.branch
-	if b.writers++; b.writers == b.Dialect.CachedSubtransactions {
+	b.writers++
+	if cached := b.Dialect.CachedSubtransactions; cached > 0 && b.writers+b.Depth >= cached {
 		tx.scope.ManySubtransactions.Store(true)
 	}
 }

@@ -4,12 +4,13 @@
 import type { Statements } from "./statement.js";
 import type { LocalTransaction } from "./transaction.js";
 
-/** Counts a local transaction on its first write. Returns true if it is the one that fills the cache. */
+/** Counts a local transaction on its first write. Returns true if the cache is full, with the calls of a hold. */
 export function countSubtransaction(statements: Statements, transaction: LocalTransaction): boolean {
   if (transaction.isSubtransaction) return false;
 
   transaction.isSubtransaction = true;
-  return ++statements.subtransactions === statements.branch.dialect.cachedSubtransactions;
+  const { depth, dialect } = statements.branch;
+  return ++statements.subtransactions + depth >= (dialect.cachedSubtransactions ?? Number.POSITIVE_INFINITY);
 }
 
 /** The warning for a route or a transaction function that writes in many local transactions. */

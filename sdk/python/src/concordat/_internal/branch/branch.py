@@ -353,6 +353,11 @@ class Branch(ABC):
             self._lost()
             return True
 
+    @property
+    def open_calls(self) -> int:
+        """The number of a hold's calls whose savepoints enclose the next statement."""
+        return len(self._steps)
+
     def has_steps_from(self, step: int) -> bool:
         """Return whether the given step, or a later one, has used this branch."""
         return any(later >= step for later in self._steps)

@@ -282,7 +282,8 @@ class Scheduler:
         if "write" in statement.traits and not transaction.sent_write:
             transaction.sent_write = True
             self._history.subtransactions += 1
-            if self._history.subtransactions == self.branch.cached_subtransactions:
+            cached = self.branch.cached_subtransactions
+            if cached and self._history.subtransactions + self.branch.open_calls >= cached:
                 self._state.has_many_subtransactions = True
 
     def _note_session_lock(self, checkout: Checkout) -> None:

@@ -297,6 +297,10 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
 
     // Holds
 
+    public int callDepth() {
+        return callDepth;
+    }
+
     public void setCallDepth(int savepoints) {
         callDepth = savepoints;
     }

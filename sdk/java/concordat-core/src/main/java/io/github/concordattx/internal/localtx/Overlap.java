@@ -227,8 +227,9 @@ final class Overlap {
 
     private void countWriter() {
         writers++;
-        if (writers == CACHED_SUBTRANSACTIONS && branch.dialect().hasSubtransactions()) {
-            branch.run.warnOnce("wrote data in " + writers + " local transactions or single statements, which are"
+        Dialect dialect = branch.dialect();
+        if (dialect.hasSubtransactions() && writers + dialect.callDepth() >= CACHED_SUBTRANSACTIONS) {
+            branch.run.warnOnce("wrote data in 64 local transactions, single statements or calls, which are"
                     + " subtransactions in PostgreSQL. Exceeding that number slows down snapshots in other sessions,"
                     + " especially on standbys. Put one local transaction around the loop, or use a batch");
         }
