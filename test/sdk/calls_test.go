@@ -7,6 +7,7 @@ import (
 	"regexp"
 	"strings"
 	"sync/atomic"
+	"time"
 
 	"github.com/concordat-tx/concordat/test/support/eventually"
 )
@@ -172,6 +173,14 @@ var aloneCases = []Case{
 		run.Post("/idle", Fail(404)).Answers(404, "none")
 		run.Post("/idle", Fail(307)).Answers(307, "none")
 		c.Post("/idle", nil).OK()
+
+		// Nor does a timeout, whether it has rolled back the handler's write or prevented it.
+		late := Try(Sleep(*Short + time.Second))
+		handlers := [][]Step{{c.Row("a").Add(1), late}, {late, Try(c.Row("a").Add(1))}}
+		Concurrently(len(handlers), func(i int) {
+			r := c.NewRun().With(*Short, *Short).Post("/idle", handlers[i]...)
+			c.Check(r.Status >= 400, "the request has not timed out: %v", r.Message)
+		})
 
 		for range 2 {
 			send(c, "PUT", "/idle", run.HeaderFor("PUT")).Answers(200, "none")

@@ -74,7 +74,7 @@ func (in *Incoming) expectWork(status int) (missing bool) {
 		return false
 	}
 	if HasWrapped.Load() {
-		return true
+		return in.failure == nil && r.Remaining() > 0 // otherwise the handler's statements may have been refused
 	}
 	r.Failures.ForbidSuccess(wire.RollbackOnly("this service has not wrapped any pool or client, so the handler's work may have committed outside the "+
 		"transaction; use concordat.WrapDB, concordatpgx.Wrap or concordat.Transport", nil))

@@ -262,6 +262,8 @@ export class JoinedRequest implements IncomingRequest {
    */
   #checkDidWork(status: number): void {
     const { request, route, head } = this;
+    // After a failure or a timeout, the handler's statements may have been refused.
+    if (request.failure || request.signal.aborted) return;
 
     // Before the prepare, `exposed` means that the request has called another service.
     const didWork = request.usedPool || request.exposed;

@@ -263,9 +263,10 @@ class IncomingRequest:
         used = [branch for branch in request.branches if branch.connected]
 
         # If the handler was expected to write, but the library saw no statement or call, the handler may have used an
-        # unwrapped pool or client.
+        # unwrapped pool or client. A run that has failed or timed out shows nothing, because it has closed its branches
+        # and refused any later statements.
         has_no_work = not used and not request.called and status not in REDIRECTS_WITHOUT_EFFECT
-        if has_no_work and self._expects_work:
+        if has_no_work and self._expects_work and not request.state.failure and request.state.remaining() > 0:
             if has_wrapped.is_set():  # this may be legitimate, for example after a cache hit
                 self._warn(NO_WORK, self.pattern, request.id)
             else:

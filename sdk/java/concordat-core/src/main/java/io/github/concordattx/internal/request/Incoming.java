@@ -180,7 +180,9 @@ public final class Incoming implements Joined {
                             + " adapter described in docs/guides/java.md#redirects",
                     null);
         }
-        if (!request.hasWorked() && !Target.isRedirectWithoutWork(status)) {
+
+        // After a failure, such as a timeout, the handler's statements may have been refused.
+        if (request.run.failure() == null && !request.hasWorked() && !Target.isRedirectWithoutWork(status)) {
             onNoWork.run();
         }
     }
