@@ -497,7 +497,7 @@ var endCases = []Case{
 			return response
 		}, nil)
 		p.client.Nodes = []string{server.URL}
-		c.Script(p.with(Transaction(c.Then(server.Close), x.Add(1)).With("deadline", 3**Short))).Fails("cluster")
+		c.Script(p.with(Transaction(c.Then(server.Close), x.Add(1)).With("deadline", 3**Short))).Fails("cluster", "the commit request reached no node, so this call committed nothing")
 		c.Check(!x.Locked(), "the branch is still prepared")
 	}},
 	{Name: "cluster/a run that was refused, has expired or lost a conflict runs again", Once: true, Run: func(c *C) {

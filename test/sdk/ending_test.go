@@ -210,6 +210,17 @@ var timeoutCases = []Case{
 		const timeout = 300 * time.Millisecond
 		c.Script(Transaction(c.Call(y.Add(1)), x.Add(1), Try(Sleep(2*timeout))).With("timeout", timeout)).Fails(Any, "timeout").Ran(1)
 	}},
+	{Name: "L9/a timeout names the service that hung", Once: true, Run: func(c *C) {
+		const blame = "most of that time was spent in a call to "
+		ended := c.Event("the caller has ended")
+		hung := c.Listen(func(*Message) *Message { ended.Wait(); return nil })
+		c.Script(Transaction(c.Replies(200, "none;service=quick"), Call(hung)).With("timeout", *Short)).
+			Fails(Any, blame+strings.TrimPrefix(hung, "http://"))
+		ended.Set()
+
+		r := c.Script(Transaction(c.Replies(200, "none"), Sleep(*Short), c.Row("a").Add(1)).With("timeout", *Short)).Fails(Any, "took longer")
+		c.Check(!strings.Contains(r.Error.Message, blame), "a quick call is blamed: %v", r.Message)
+	}},
 	{Name: "L9/a handler that hangs loses its locks at the timeout, and does not prepare", Layer: DatabaseRule, Run: func(c *C) {
 		x := c.Row("a")
 		run := c.NewRun().With(*Short, *Short)

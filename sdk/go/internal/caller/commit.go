@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/concordat-tx/concordat/sdk/go/internal/branch"
@@ -75,7 +76,9 @@ func (t *transaction) commit(ctx context.Context, st *cluster.Status, r *request
 		return result, retry, aborted
 	case !submit.Sent: // the cluster never received the Submit, so it cannot commit
 		t.abandon(ctx, st, r)
-		return result, false, err.AsError(t.ID, nil)
+		unsent := err.AsError(t.ID, nil)
+		unsent.Message = strings.TrimSuffix("the commit request reached no node, so this call committed nothing: "+unsent.Message, ": ")
+		return result, false, unsent
 	}
 
 	// The Submit was sent, but returned an error. Even an explicit rejection does not prove that the run cannot commit,

@@ -211,6 +211,7 @@ func (t *transaction) work(ctx context.Context, r *request.Request, f func(conte
 
 	if r.Remaining() <= 0 && !over(ctx) { // the run's own timeout expired, not the application's context
 		message := fmt.Sprintf("the run took longer than its timeout of %v and was rolled back; raise it with WithTimeout, to at most 60s", cmp.Or(t.Timeout, defaultTimeout))
+		message += r.Calls.Log.AdviceAfterTimeout(cmp.Or(t.Timeout, defaultTimeout))
 		return false, (&wire.Error{ID: t.ID, Message: message}).Because(context.DeadlineExceeded).Because(own)
 	}
 	if own != nil {

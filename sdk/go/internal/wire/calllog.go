@@ -2,6 +2,7 @@ package wire
 
 import (
 	"cmp"
+	"fmt"
 	"slices"
 	"strings"
 	"sync"
@@ -64,6 +65,16 @@ func (l *CallLog) Calls() []LoggedCall {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return slices.Clone(l.calls)
+}
+
+// AdviceAfterTimeout returns a clause that names the service if one call used up most of the run's timeout, or else "".
+func (l *CallLog) AdviceAfterTimeout(timeout time.Duration) string {
+	for _, c := range l.Calls() {
+		if c.Duration() > timeout/2 {
+			return fmt.Sprintf("; most of that time was spent in a call to %s, so check that service first", c.Service())
+		}
+	}
+	return ""
 }
 
 // TimeInCalls returns for how long at least one of the calls was in progress. They must be in the order of Calls.

@@ -190,13 +190,13 @@ class ClusterDecision implements Decision {
 
   /** Handles a failed Submit. Returns if the run committed anyway, and throws otherwise. */
   async #recover(request: Request, body: Submission, failure: TryError, tries: Tries): Promise<Answer> {
-    const error = failure.as("cluster", this.id);
-
     // The Submit never reached the cluster, so the run cannot commit.
     if (!tries.sent) {
       await this.rollBack(request);
       this.plan.signal?.throwIfAborted();
-      throw error;
+      const { message, reason, participant } = failure.as("cluster", this.id);
+      const unsent = `the commit request reached no node, so this call committed nothing: ${message}`;
+      throw new ConcordatError("cluster", unsent, { id: this.id, reason, participant });
     }
 
     // Even if the cluster rejected our Submit, a proxy may have delivered a second copy that succeeds. Ask the cluster
@@ -208,7 +208,7 @@ class ClusterDecision implements Decision {
     else if (tries.unanswered) throw failure.as("unknown-outcome", this.id);
     else request.effects.callbacks = []; // run no callbacks: a duplicate of the Submit could still commit
 
-    if (failure.action !== "RETRY") throw error;
+    if (failure.action !== "RETRY") throw failure.as("cluster", this.id);
 
     // The cluster rejected this run but allows a retry. Discard the cached status, so that the next run fetches a fresh
     // one. One possible cause of the rejection is that a concurrent transaction committed with the same id. Check for

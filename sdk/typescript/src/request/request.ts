@@ -223,7 +223,7 @@ export class Request {
         ? "the caller's timeout option, and maxTimeout if this service sets it"
         : "the timeout option, to at most 60000, and the deadline option";
     const message = `the run took longer than its timeout of ${millis(this.#timeout)} ms and was rolled back; raise ${advice}`;
-    return new ConcordatError("timeout", message, { id: this.id });
+    return new ConcordatError("timeout", message + this.sender.log.adviceAfterTimeout(this.#timeout), { id: this.id });
   }
 
   /** Throws unless the request accepts new work. */

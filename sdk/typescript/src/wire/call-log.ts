@@ -45,6 +45,12 @@ export class CallLog {
     noteServiceName(call.host, receipts?.service);
   }
 
+  /** Returns a clause that names the service if one call used up most of the run's timeout, or else "". */
+  adviceAfterTimeout(timeout: number): string {
+    const slow = this.calls.find((call) => timeInCalls([call]) > timeout / 2);
+    return slow ? `; most of that time was spent in a call to ${serviceOf(slow)}, so check that service first` : "";
+  }
+
   /** Returns advice if the call failed with `second-call` and the log reveals the cause. */
   adviceAfterSecondCall(second: LoggedCall, own: OwnWork): string | undefined {
     const [, kind, participant = ""] = second.receipts?.words ?? [];

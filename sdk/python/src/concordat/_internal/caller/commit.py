@@ -115,7 +115,7 @@ class Committer:
             answer = await self._submit(id, body, tries, self._attempts.deadline)
         except ClusterError as error:
             # ``unanswered`` means that the Submit got no definite response at least once, so it may have committed.
-            raise (self._unknown(error) if tries.unanswered else self._failed(error)) from error.__cause__
+            raise (self._unknown(error) if tries.unanswered else self._failed(error, tries)) from error.__cause__
         return self._result(id, answer)
 
     async def end(self, run: Run, succeeded: bool) -> Result[None] | None:
@@ -242,12 +242,14 @@ class Committer:
             raise self._unknown(error)
         elif tries.sent:
             run.take_callbacks()  # discard the callbacks, because a duplicate of the Submit could still commit
-        raise self._failed(error)
+        raise self._failed(error, tries)
 
-    def _failed(self, error: ClusterError) -> Exception:
+    def _failed(self, error: ClusterError, tries: Tries) -> Exception:
         """Return the exception to raise for a Submit that definitely did not commit."""
         self._attempts.requested_commit = None
         self.report.is_logged = False
+        if not tries.sent:
+            error.args = (f"the commit request reached no node, so this call committed nothing: {error}",)
 
         # The action is RETRY if a new run may succeed, for example when this run was refused after a database failover.
         if error.details.get("action") != "RETRY":

@@ -335,6 +335,10 @@ class Transaction:
 
         self._record_failure(run, failure)
         error = _error_of(run, failure, raised)
+        if failure.kind is RunTimeoutError and (
+            advice := run.call_log.advice_after_timeout(run.header.timeout_ms / 1000)
+        ):
+            _extend_message(error, advice)
 
         if not self._is_retryable(run, failure):
             raise error

@@ -94,6 +94,11 @@ class CallLog:
             covered = max(covered, ended)
         return total
 
+    def advice_after_timeout(self, timeout: float) -> str:
+        """Name the service if one call used up most of the run's ``timeout``, in seconds. Otherwise, return ""."""
+        slow = next((call for call in self.calls if call.seconds > timeout / 2), None)
+        return f"most of that time was spent in a call to {slow.service}, so check that service first" if slow else ""
+
     def advice_after_second_call(
         self, second: LoggedCall, participant: str, *, in_caller: bool, asked_to_hold: bool, used_pool: bool
     ) -> str:

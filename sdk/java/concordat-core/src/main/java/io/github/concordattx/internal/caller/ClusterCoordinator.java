@@ -85,6 +85,8 @@ public final class ClusterCoordinator implements Coordinator {
         // may have committed, whatever error the last one returned.
         if (reply.outcome() == Outcome.UNDECIDED && tries.unanswered) {
             throw UnknownOutcomes.unanswered(id, reply.toException(id));
+        } else if (!tries.sent) {
+            throw reply.toUnsent(id);
         } else if (reply.outcome() != Outcome.COMMIT || reply.heuristic()) {
             throw reply.toException(id);
         }

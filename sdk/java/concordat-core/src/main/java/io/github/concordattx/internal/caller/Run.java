@@ -312,7 +312,7 @@ final class Run {
         // No request left this process, so the run cannot commit and it is safe to roll back.
         if (!tries.sent) {
             giveUp();
-            throw new Failed(error, false);
+            throw new Failed(reply.toUnsent(request.run.id), false);
         }
 
         return resolveError(tries, error);

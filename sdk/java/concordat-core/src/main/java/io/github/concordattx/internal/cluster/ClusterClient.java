@@ -202,6 +202,12 @@ public final class ClusterClient {
                     : new ConcordatException.ClusterError(id, reason(), text("/message"), cause);
         }
 
+        /** Returns the exception for a Submit of which no try was sent. */
+        public ConcordatException toUnsent(String id) {
+            String message = "the commit request reached no node, so this call committed nothing: " + text("/message");
+            return new ConcordatException.ClusterError(id, reason(), message, cause);
+        }
+
         /** Returns the exception for a Submit that the cluster has refused with the action RETRY. */
         public ConcordatException toConflict(String id) {
             return new ConcordatException.Conflict(

@@ -57,7 +57,7 @@ public final class Request {
 
     public final Branches branches;
     /** A record of the outgoing calls, used only for reports and error messages. */
-    public final CallLog calls = new CallLog();
+    public final CallLog calls;
 
     /** The context class loader of the thread that began the request, which may be null. */
     public final ClassLoader classLoader = Thread.currentThread().getContextClassLoader();
@@ -79,6 +79,7 @@ public final class Request {
 
     public Request(RunState.Role role, Terms terms, Keys keys, Isolation isolation, Tickets tickets, Trace trace) {
         run = new RunState(role, terms, tickets.holding);
+        calls = run.calls;
         sender = new Sender(run, keys, tickets, trace);
         confirmation = new Confirmation(run);
         omission = new Omission(run);

@@ -125,6 +125,16 @@ public final class CallLog {
         return List.copyOf(entries);
     }
 
+    /** Returns a clause that names the service if one call used up most of the run's timeout, or else "". */
+    String adviceAfterTimeout(long timeoutMillis) {
+        return all().stream()
+                .filter(call -> call.millis() > timeoutMillis / 2)
+                .findFirst()
+                .map(call -> "; most of that time was spent in a call to " + call.service()
+                        + ", so check that service first")
+                .orElse("");
+    }
+
     /** Returns for how long at least one call was in progress. */
     public long millisInCalls() {
         long total = 0;

@@ -46,6 +46,7 @@ public final class RunState {
     public final String id;
     public final Holding holding;
     public final Receipts receipts = new Receipts();
+    public final CallLog calls = new CallLog();
     /** Null unless this is a test request in a survey. */
     public volatile Survey survey;
 
@@ -167,6 +168,7 @@ public final class RunState {
             String advice = role == Role.SERVICE
                     ? "raise the caller's timeout, and the route's maxTimeout if that is lower"
                     : "raise the transaction's timeout (at most 60 s), and its deadline if that is sooner";
+            advice += calls.adviceAfterTimeout(terms.timeout());
             refuse("the run took longer than its timeout of " + terms.timeout() + " ms; " + advice);
         }
     }
