@@ -1,6 +1,6 @@
 module github.com/concordat-tx/concordat
 
-go 1.26.0
+go 1.27.0
 
 // Builds create and delete directories there, which must not disturb a concurrent ./...
 ignore (

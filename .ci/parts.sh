@@ -3,18 +3,14 @@
 
 minutes() { printf '%dm%02ds' $(($1 / 60)) $(($1 % 60)); }
 
-# use NAME makes the rest of the part run that version of a server or runtime, such as mysql-8.0 or java-newest.
+# use NAME makes the rest of the part run that version of a server, such as mysql-8.0.
 use() {
 	local bin
 	bin=$(.ci/deps "$1") || exit
 	echo "Using $1 from $bin."
 	PATH=$bin:$PATH
 
-	case $1 in
-	go-*) export GO=$bin/go GOROOT=${bin%/bin} GOTOOLCHAIN=local ;;
-	java-*) export JAVA_HOME=${bin%/bin} ;;
-	mysql-*) mysqld --version || exit ;; # the tests would fall back to another version
-	esac
+	[[ $1 != mysql-* ]] || mysqld --version || exit # the tests would fall back to another version
 }
 
 # show_failure PART repeats what has failed in a part, for readers who get only the end of the output: the first failed

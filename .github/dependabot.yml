@@ -15,8 +15,6 @@ updates:
     schedule: { interval: monthly }
     groups:
       maven: { update-types: [minor, patch] }
-    ignore:
-      - dependency-name: com.google.errorprone:error_prone_core # later versions do not run on Java 17
 
   - package-ecosystem: npm
     directories: [/sdk/typescript, /docs/site]
@@ -24,7 +22,7 @@ updates:
     groups:
       npm: { update-types: [minor, patch] }
     ignore:
-      - dependency-name: "@types/node" # follows the oldest supported Node
+      - dependency-name: "@types/node" # follows .ci/runtimes
         update-types: ["version-update:semver-major"]
 
   - package-ecosystem: uv

@@ -11,8 +11,6 @@ permissions:
 
 jobs:
   # A pull request that changes only pages, or only one library, runs the parts that it can break. A push runs all.
-  # The README's two commands run on each supported Go, and the TypeScript library on the oldest and the newest Node.
-  # The soak tests all four libraries at both ends of the ranges in .ci/runtimes.
   # Each part runs on Debian 12 and 13, which have different versions of PostgreSQL and MariaDB.
   parts:
     runs-on: ubuntu-latest
@@ -29,16 +27,11 @@ jobs:
         env:
           BASE: ${{ github.event.pull_request.base.sha }}
         run: |
-          list=$(make gate-parts | jq --raw-input --null-input --compact-output \
-            '[inputs
-              | if . == "test-typescript" then {part: ., node: (20, 26)}
-                elif . == "demo" or . == "test" then {part: ., go: ("1.26", "1.27")}
-                else {part: .} end
-              | .debian = ("bookworm", "trixie")]')
+          list=$(make gate-parts | jq --raw-input --null-input --compact-output '[inputs | {part: ., debian: ("bookworm", "trixie")}]')
           echo "list=$list" >>"$GITHUB_OUTPUT"
 
   part:
-    name: ${{ matrix.part }} ${{ matrix.debian }} ${{ matrix.node || matrix.go }}
+    name: ${{ matrix.part }} ${{ matrix.debian }}
     needs: parts
     strategy:
       fail-fast: false
@@ -47,7 +40,7 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 30
     container:
-      image: golang:${{ matrix.go || '1.26' }}-${{ matrix.debian }} # as root on Debian, the targets install what they need
+      image: golang:1.27-${{ matrix.debian }} # as root on Debian, the targets install what they need
       options: --init --shm-size 8g
     env: # the checkout belongs to another user than root
       GIT_CONFIG_COUNT: 1
@@ -58,13 +51,11 @@ jobs:
         with:
           persist-credentials: false
           fetch-depth: 0 # test-upgrade builds an earlier commit
-      - uses: actions/setup-node@v5 # Debian's is too old
-        with:
-          node-version: ${{ matrix.node || 20 }}
       - uses: mamba-org/setup-micromamba@v2
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
+      - run: .ci/deps runtimes >>"$GITHUB_PATH"
       - run: make SKIPPED= ${{ matrix.part }}
 
   macos:
@@ -78,7 +69,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-go@v6
         with:
-          go-version: "1.26"
+          go-version: "1.27"
       - run: make demo
 
   # The parts vary, so this is the job that a protected branch requires.

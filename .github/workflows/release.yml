@@ -24,7 +24,7 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 60
     container:
-      image: golang:1.26-bookworm # as root on Debian, the targets install what they need
+      image: golang:1.27-bookworm # as root on Debian, the targets install what they need
       options: --init --privileged # for Buildah
     env: # the checkout belongs to another user than root
       GIT_CONFIG_COUNT: 1
@@ -37,13 +37,11 @@ jobs:
         with:
           persist-credentials: false
           fetch-depth: 0 # the version counts the commits
-      - uses: actions/setup-node@v5
-        with:
-          node-version: 24
       - uses: mamba-org/setup-micromamba@v2
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
+      - run: .ci/deps runtimes >>"$GITHUB_PATH"
       - run: make release
       - id: upload
         uses: actions/upload-artifact@v4
@@ -144,7 +142,7 @@ jobs:
         with: { artifact-ids: "${{ needs.sign.outputs.artifact }}" }
       - uses: actions/setup-node@v5
         with:
-          node-version: 24
+          node-version: 26
       - run: |
           registry=$(npm config get registry)
           npm config set "${registry#https:}:_authToken" "$TOKEN"

@@ -41,7 +41,7 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 300
     container:
-      image: golang:1.26-bookworm # as root on Debian, the targets install what they need
+      image: golang:1.27-bookworm # as root on Debian, the targets install what they need
       # chaos needs network namespaces and loop devices, and kubernetes needs control groups of its own
       options: --init --shm-size 8g --privileged --volume /dev:/dev --cgroupns host
     env: # the checkout belongs to another user than root
@@ -53,13 +53,11 @@ jobs:
         with:
           persist-credentials: false
           fetch-depth: 0 # the part upgrade builds earlier commits
-      - uses: actions/setup-node@v5 # Debian's is too old
-        with:
-          node-version: 24
       - uses: mamba-org/setup-micromamba@v2
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
+      - run: .ci/deps runtimes >>"$GITHUB_PATH"
       - run: make soak PARTS=${{ matrix.part }} SEED="$GITHUB_RUN_NUMBER"
         env:
           SHORT: ${{ (github.event_name == 'schedule' || inputs.short) && '1' || '' }}
@@ -78,6 +76,6 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-go@v6
         with:
-          go-version: "1.26"
+          go-version: "1.27"
           check-latest: true
       - run: make vuln

@@ -1,6 +1,6 @@
 # docker build -f deploy/docker/Dockerfile --build-arg VERSION=v$(.ci/version) -t concordat .
 # Run this from the repository root.
-FROM golang:1.26.8-bookworm AS build
+FROM golang:1.27.5-bookworm AS build
 WORKDIR /src
 COPY go.mod go.sum ./
 RUN go mod download

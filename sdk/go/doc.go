@@ -192,8 +192,7 @@
 //
 // # Frameworks
 //
-// The library is tested on Go 1.23 and 1.27, and needs at least the former. The concordatotel module needs Go 1.25,
-// and concordatgrpc needs Go 1.26. The following frameworks are tested:
+// The library requires Go 1.27 or newer. The following frameworks are tested:
 //
 //	framework            version  what to add
 //	net/http                      Service.Middleware, Transport

@@ -1,3 +1,3 @@
 module github.com/concordat-tx/concordat/sdk/go
 
-go 1.23
+go 1.27.0

@@ -7,37 +7,38 @@ import (
 	"testing"
 )
 
-// The manual, the packages' metadata and the GitHub workflows give the range of runtimes that .ci/runtimes makes the
-// soak test.
+// The manual, the packages' metadata and the GitHub workflows name the runtimes of .ci/runtimes.
 func TestRuntimesAgree(t *testing.T) {
 	const versionsPage = "docs/reference/compatibility.md"
 	mentions := map[string][][2]string{
 		"go": {
-			{versionsPage, "(../../sdk/go/README.md) OLDEST to NEWEST"},
-			{"sdk/go/README.md", "requires Go OLDEST or newer"},
-			{"sdk/go/doc.go", "is tested on Go OLDEST and NEWEST"},
-			{"sdk/go/go.mod", "\ngo OLDEST"},
-			{".github/workflows/check.yml", `go: ("1.26", "NEWEST")`}, // the program needs a newer Go than the library
+			{versionsPage, "(../../sdk/go/README.md) VERSION"},
+			{"sdk/go/README.md", "requires Go VERSION or newer"},
+			{"sdk/go/doc.go", "requires Go VERSION"},
+			{"sdk/go/go.mod", "\ngo VERSION"},
+			{"go.mod", "\ngo VERSION"},
+			{"README.md", "Go VERSION or newer"},
+			{".github/workflows/check.yml", "golang:VERSION-"},
 		},
 		"java": {
-			{versionsPage, "(../../sdk/java/README.md) OLDEST to NEWEST"},
-			{"sdk/java/README.md", "requires Java OLDEST or newer"},
-			{"docs/start/java.md", "Java OLDEST or newer"},
-			{"sdk/java/pom.xml", "<maven.compiler.release>OLDEST<"},
+			{versionsPage, "(../../sdk/java/README.md) VERSION"},
+			{"sdk/java/README.md", "requires Java VERSION or newer"},
+			{"docs/start/java.md", "Java VERSION or newer"},
+			{"sdk/java/pom.xml", "<maven.compiler.release>VERSION<"},
 		},
 		"python": {
-			{versionsPage, "(../../sdk/python/README.md) OLDEST to NEWEST"},
-			{"sdk/python/README.md", "requires Python OLDEST or newer"},
-			{"docs/start/python.md", "Python OLDEST or newer"},
-			{"sdk/python/pyproject.toml", `requires-python = ">=OLDEST"`},
-			{"sdk/python/pyproject.toml", `"Programming Language :: Python :: NEWEST"`},
+			{versionsPage, "(../../sdk/python/README.md) VERSION"},
+			{"sdk/python/README.md", "requires Python VERSION or newer"},
+			{"docs/start/python.md", "Python VERSION or newer"},
+			{"sdk/python/pyproject.toml", `requires-python = ">=VERSION"`},
+			{"sdk/python/pyproject.toml", `"Programming Language :: Python :: VERSION"`},
 		},
 		"node": {
-			{versionsPage, "Node OLDEST to NEWEST"},
-			{"sdk/typescript/README.md", "requires Node OLDEST.3 or newer"},
-			{"docs/start/typescript.md", "Node OLDEST.3 or newer"},
-			{"sdk/typescript/package.json", `"node": ">=OLDEST.`},
-			{".github/workflows/check.yml", "node: (OLDEST, NEWEST)"},
+			{versionsPage, "Node VERSION"},
+			{"sdk/typescript/README.md", "requires Node VERSION or newer"},
+			{"docs/start/typescript.md", "Node VERSION or newer"},
+			{"sdk/typescript/package.json", `"node": ">=VERSION`},
+			{".github/workflows/release.yml", "node-version: VERSION"},
 		},
 	}
 
@@ -49,16 +50,14 @@ func TestRuntimesAgree(t *testing.T) {
 		return string(text)
 	}
 
-	const series = ` +(\d+(?:\.\d+)?)\S*` // without a patch release
 	for runtime, places := range mentions {
-		ends := regexp.MustCompile(`(?m)^` + runtime + series + series + `$`).FindStringSubmatch(read(".ci/runtimes"))
-		if ends == nil {
+		line := regexp.MustCompile(`(?m)^` + runtime + ` +(\S+)$`).FindStringSubmatch(read(".ci/runtimes"))
+		if line == nil {
 			t.Fatalf(".ci/runtimes has no line for %s", runtime)
 		}
 
-		versions := strings.NewReplacer("OLDEST", ends[1], "NEWEST", ends[2])
 		for _, place := range places {
-			if path, want := place[0], versions.Replace(place[1]); !strings.Contains(read(path), want) {
+			if path, want := place[0], strings.ReplaceAll(place[1], "VERSION", line[1]); !strings.Contains(read(path), want) {
 				t.Errorf("%s lacks %q", path, want)
 			}
 		}

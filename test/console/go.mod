@@ -1,6 +1,6 @@
 module github.com/concordat-tx/concordat/test/console
 
-go 1.26.0
+go 1.27.0
 
 require (
 	github.com/go-json-experiment/json v1.27.2 // indirect

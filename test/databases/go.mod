@@ -1,6 +1,6 @@
 module github.com/concordat-tx/concordat/test/databases
 
-go 1.26.0
+go 1.27.0
 
 require (
 	github.com/concordat-tx/concordat v0.0.0

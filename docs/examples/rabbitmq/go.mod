@@ -1,6 +1,6 @@
 module github.com/concordat-tx/concordat/docs/examples/rabbitmq
 
-go 1.26.0
+go 1.27.0
 
 require (
 	github.com/concordat-tx/concordat/sdk/go v0.1.0

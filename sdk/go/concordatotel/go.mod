@@ -1,6 +1,6 @@
 module github.com/concordat-tx/concordat/sdk/go/concordatotel
 
-go 1.25.0
+go 1.27.0
 
 require (
 	github.com/concordat-tx/concordat/sdk/go v0.0.0-20270105114225-c716fdcf6719

@@ -1,6 +1,6 @@
 module github.com/concordat-tx/concordat/sdk/go/concordatpgx
 
-go 1.23.0
+go 1.27.0
 
 // These are the minimum versions, so that adding this module upgrades little. test/sdk tests with a current pgx.
 require (

@@ -30,7 +30,7 @@ func (m *Missing) Error() string { return "the test needs " + m.What + ": " + m.
 
 // NeedsLinux returns the error for a feature that only Linux has.
 func NeedsLinux(what string) *Missing {
-	return &Missing{What: what, Advice: `on Linux: docker run --rm -v "$PWD:/src" -w /src golang:1.26 make test`}
+	return &Missing{What: what, Advice: `on Linux: docker run --rm -v "$PWD:/src" -w /src golang:1.27 make test`}
 }
 
 // NeedsRoot returns an error unless the process runs as root. why completes "root, to".
