@@ -29,11 +29,11 @@ dist: $(VENV)
 	$(UV) build -q
 
 pins: $(VENV)
-	$(UV) pip compile -q --universal --python-version 3.10 --no-header --no-annotate --upgrade -o requirements-dev.txt requirements-dev.in
+	$(UV) pip compile -q --universal --python-version 3.15 --no-header --no-annotate --upgrade -o requirements-dev.txt requirements-dev.in
 
 $(VENV):
 	$(PYTHON) -m venv --clear .venv
-	.venv/bin/pip install -q uv==0.13.15
+	.venv/bin/pip install -q uv==0.14.1
 	touch $@
 
 .venv/installed: requirements-dev.txt $(VENV)

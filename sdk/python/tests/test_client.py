@@ -71,7 +71,6 @@ class Leader(BaseHTTPRequestHandler):
         self.do_GET()
 
 
-@pytest.mark.skipif(sys.version_info < (3, 11), reason="exceptions have no notes")
 def test_the_traceback_of_the_applications_exception_names_the_transaction() -> None:
     def decline() -> None:
         raise LookupError(concordat.current_id())
@@ -206,6 +205,7 @@ def test_a_huey_task_is_enqueued_only_after_the_commit(tmp_path: Path) -> None:
                 concordat.Client().run(send)
         concordat.transaction(concordat.after_commit)(task)
         assert queue.pending_count() == 1
+        queue.storage.close()  # immediate mode replaces the storage
 
         queue.immediate = True  # the task then runs inside the transaction
         assert concordat.Client().run(task).value.get() is True

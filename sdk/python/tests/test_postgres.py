@@ -46,7 +46,7 @@ class Server(Database):
     def interrupter(self, connection: Any) -> None:
         return None
 
-    def cursor(self) -> "Server":
+    def cursor(self) -> Server:
         return self
 
     def execute(self, sql: str) -> None:
@@ -87,7 +87,7 @@ class Call:
         request = self.incoming._request
         return Connection(request, request.join(self._server, self._server.lease), autocommit)
 
-    def send(self, *statements: str) -> "Call":
+    def send(self, *statements: str) -> Call:
         for sql in statements:
             with suppress(ServerError):
                 self.connection.execute(sql)

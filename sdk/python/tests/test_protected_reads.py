@@ -36,7 +36,7 @@ class Shop(Database):
     def interrupter(self, connection: Any) -> None:
         return None
 
-    def cursor(self) -> "Shop":
+    def cursor(self) -> Shop:
         return self
 
     def execute(self, sql: str) -> None:

@@ -30,7 +30,7 @@ class Driver:
         self.prepared: set[int] | None = None
         self.depth = 0
 
-    def cursor(self) -> "Driver":
+    def cursor(self) -> Driver:
         return self
 
     def execute(self, sql: str) -> None:

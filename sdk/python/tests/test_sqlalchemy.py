@@ -187,7 +187,7 @@ class Member(Base):
     __tablename__ = "members"
     id: Mapped[int] = mapped_column(primary_key=True)
     miles: Mapped[int]
-    trips: Mapped[list["Trip"]] = relationship()
+    trips: Mapped[list[Trip]] = relationship()
 
 
 class Trip(Base):

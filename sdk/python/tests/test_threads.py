@@ -45,12 +45,7 @@ def test_a_worker_that_an_ordinary_request_started_does_not_hide_a_lost_context(
         executor.submit(lambda: engine.connect().close()).result()
 
 
-# Before Python 3.14, the variable has no effect, so the program sets the flag itself.
 IMPORT = """
-import os, sys, types
-if sys.version_info < (3, 14):
-    flags = {name: getattr(sys.flags, name) for name in sys.flags.__match_args__}
-    sys.flags = types.SimpleNamespace(**flags, thread_inherit_context=int(os.environ["PYTHON_THREAD_INHERIT_CONTEXT"]))
 try:
     import concordat
 except ImportError:

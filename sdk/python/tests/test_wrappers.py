@@ -5,7 +5,6 @@ import copy
 import functools
 import io
 import pickle
-import sys
 from collections.abc import Callable, Iterator
 from typing import Any
 from unittest.mock import Mock, patch
@@ -297,11 +296,10 @@ def test_a_procedure_takes_keyword_arguments(call: Call) -> None:
     assert call.connection.cursor().callproc("p", args=[1]) == ("p", [1])
 
 
-@pytest.mark.skipif(sys.version_info < (3, 14), reason="template strings need Python 3.14")
 def test_a_template_string_is_inspected(call: Call) -> None:
     cursor = dbapi.Cursor(call.connection, Mock(adapters=psycopg.adapters, connection=None))
     with pytest.raises(concordat.RollbackOnlyError, match="would split the transaction"):
-        cursor.execute(eval('t"SELECT {1}; COMMIT"'))
+        cursor.execute(t"SELECT {1}; COMMIT")
 
 
 # The members that a proxy leaves to the driver, because they neither write nor affect the transaction.

@@ -1,7 +1,5 @@
 """Test mode, for testing transactional code without a cluster, an agent or a signing key."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

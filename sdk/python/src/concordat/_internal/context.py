@@ -3,8 +3,6 @@
 ``request.context`` reads the variable. Lower layers only set it to OUTSIDE, to run code outside the transaction.
 """
 
-from __future__ import annotations
-
 import sys
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
@@ -12,7 +10,7 @@ from typing import Final
 
 # If threads inherited their context, a pool's worker would belong forever to the request that happened to start it, and
 # the writes of other requests would roll back with that one. Avoid ImportError, which applications often catch.
-if getattr(sys.flags, "thread_inherit_context", False):
+if sys.flags.thread_inherit_context:
     raise RuntimeError(
         "concordat cannot run while threads inherit their creator's context, because requests that share a thread pool "
         "could lose writes: set the environment variable PYTHON_THREAD_INHERIT_CONTEXT=0, or start Python with "

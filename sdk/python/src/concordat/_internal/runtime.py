@@ -5,8 +5,6 @@ suspends them as usual. The Threads runtime blocks instead of suspending, so ``d
 without an event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import functools
@@ -19,11 +17,10 @@ from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Coroutine
 from concurrent import futures
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
-T = TypeVar("T")
 # A coroutine that does all its waiting through a Runtime.
-Step = Coroutine[Any, Any, T]
+type Step[T] = Coroutine[Any, Any, T]
 Callback = Callable[[], object]
 
 # The longest delay between retries, in seconds. The Backoff class gives up rather than sleep past a deadline, so a
@@ -47,7 +44,7 @@ def _executor(process: int) -> ThreadPoolExecutor:
     return ThreadPoolExecutor(max_workers=4096, thread_name_prefix="concordat")
 
 
-def drive(step: Step[T]) -> T:
+def drive[T](step: Step[T]) -> T:
     """Run a coroutine that never suspends, and return its result."""
     try:
         step.send(None)
@@ -56,7 +53,7 @@ def drive(step: Step[T]) -> T:
     raise AssertionError("a blocking step has suspended")
 
 
-def _then_clean_up(function: Callable[[], T]) -> T:
+def _then_clean_up[T](function: Callable[[], T]) -> T:
     try:
         return function()
     finally:
@@ -64,7 +61,7 @@ def _then_clean_up(function: Callable[[], T]) -> T:
             cleanup()
 
 
-async def wait_for(awaitable: Awaitable[T]) -> T:
+async def wait_for[T](awaitable: Awaitable[T]) -> T:
     """Wrap any awaitable in a coroutine, for asyncio functions that accept only coroutines."""
     return await awaitable
 
@@ -109,7 +106,7 @@ class Threads:
     async def sleep(self, seconds: float) -> None:
         time.sleep(seconds)  # noqa: ASYNC251
 
-    async def block(self, function: Callable[[], T]) -> T:
+    async def block[T](self, function: Callable[[], T]) -> T:
         """Call a blocking function."""
         return function()
 
@@ -117,7 +114,7 @@ class Threads:
         """Wait at most ``seconds`` for the future to complete."""
         futures.wait([future], seconds)
 
-    async def delegate(self, other: Runtime, step: Step[T]) -> T:
+    async def delegate[T](self, other: Runtime, step: Step[T]) -> T:
         """Run a coroutine that was created for the runtime ``other``.
 
         For example, a synchronous handler may have called a service with an async HTTP client. The request that later
@@ -144,11 +141,11 @@ class Threads:
         if inspect.isawaitable(value := variables.run(callback)):
             variables.run(asyncio.run, wait_for(value))
 
-    async def shield(self, step: Step[T]) -> T:
+    async def shield[T](self, step: Step[T]) -> T:
         """Run a coroutine to completion, even if the code that awaits it is cancelled."""
         return await step
 
-    async def wait(self, step: Step[T], seconds: float) -> T | None:
+    async def wait[T](self, step: Step[T], seconds: float) -> T | None:
         """Wait at most ``seconds`` for a coroutine's result. On timeout, return None and leave it running."""
         results: list[T] = []
         run = contextvars.copy_context().run
@@ -178,7 +175,7 @@ class Asyncio:
     async def sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
 
-    async def block(self, function: Callable[[], T]) -> T:
+    async def block[T](self, function: Callable[[], T]) -> T:
         return await self.loop.run_in_executor(_executor(os.getpid()), contextvars.copy_context().run, function)
 
     def is_current(self) -> bool:
@@ -191,13 +188,13 @@ class Asyncio:
         if not future.done():
             await asyncio.wait([asyncio.wrap_future(future)], timeout=seconds)
 
-    async def delegate(self, other: Runtime, step: Step[T]) -> T:
+    async def delegate[T](self, other: Runtime, step: Step[T]) -> T:
         if isinstance(other, Asyncio) and other.is_current():
             return await step
         return await self.block(lambda: drive(Threads().delegate(other, step)))
 
     async def call(self, function: Callable[[], Any], timeout: float) -> Any:
-        # Avoid asyncio.wait_for: before Python 3.12 it can swallow a cancellation, letting a cancelled run commit.
+        # With asyncio.timeout or wait_for, a function that swallows its caller's cancellation would let the run commit.
         task = asyncio.ensure_future(function())
         try:
             done, _ = await asyncio.wait([task], timeout=timeout)
@@ -216,14 +213,14 @@ class Asyncio:
         if inspect.isawaitable(value):
             await variables.run(self.spawn, wait_for(value))
 
-    async def shield(self, step: Step[T]) -> T:
+    async def shield[T](self, step: Step[T]) -> T:
         return await asyncio.shield(self.spawn(step))
 
-    async def wait(self, step: Step[T], seconds: float) -> T | None:
+    async def wait[T](self, step: Step[T], seconds: float) -> T | None:
         done, _ = await asyncio.wait([self.spawn(step)], timeout=seconds)
         return done.pop().result() if done else None
 
-    def spawn(self, step: Step[T]) -> asyncio.Task[T]:
+    def spawn[T](self, step: Step[T]) -> asyncio.Task[T]:
         task = self.loop.create_task(step)
         _tasks.add(task)
         task.add_done_callback(_tasks.discard)

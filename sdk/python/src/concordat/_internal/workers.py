@@ -7,8 +7,6 @@ ThreadPoolExecutor is unsuitable because it queues work. It also acquires shared
 exception raised by a signal handler can leave them locked. Here, such an exception can at worst leak one thread.
 """
 
-from __future__ import annotations
-
 import contextvars
 import functools
 import itertools

@@ -6,12 +6,10 @@ prepared. If the caller asked for a *hold*, the work instead stays open for furt
 it. The ``request`` package implements this protocol, and this module adapts it to ASGI.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Awaitable, Callable, Iterable, MutableMapping
-from typing import TYPE_CHECKING, Any
+from typing import Any, Unpack
 
 from ..request.arrival import Arrival, hide_header
 from ..request.context import outside
@@ -20,10 +18,6 @@ from ..request.route import ServiceOptions
 from ..request.service import Service
 from ..wire.reply import Reply
 from . import versions
-
-if TYPE_CHECKING:
-    from typing_extensions import Unpack
-
 
 Message = MutableMapping[str, Any]
 Headers = Iterable[tuple[str, str]]

@@ -1,7 +1,5 @@
 """Finds the line of the application that a refusal should name."""
 
-from __future__ import annotations
-
 import inspect
 import sys
 

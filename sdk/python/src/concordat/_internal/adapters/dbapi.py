@@ -6,8 +6,6 @@ statement, and reject SQL that would end the branch or prevent it from being pre
 real connection, so each statement waits until the Scheduler lets it run.
 """
 
-from __future__ import annotations
-
 import functools
 import re
 import sys

@@ -4,8 +4,6 @@ Reads are allowed, as they are on a replica. The drivers offer no hook, so this 
 The cursors of psycopg2 and asyncmy are compiled, and cannot be patched.
 """
 
-from __future__ import annotations
-
 import functools
 import inspect
 from collections.abc import Callable

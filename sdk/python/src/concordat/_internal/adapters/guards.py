@@ -4,8 +4,6 @@ For example, a statement on an unwrapped SQLAlchemy engine would commit immediat
 distributed transaction rolled back. The guards turn such mistakes into errors.
 """
 
-from __future__ import annotations
-
 import importlib
 import sys
 from contextlib import suppress

@@ -7,12 +7,10 @@ the library also uses the transport to resend requests that reach the wrong repl
 OPTIONS request.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import AsyncIterator, Iterator
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any, TypeVar
+from typing import Any
 
 from ..hold.exchange import Answer, Transmission
 from ..request.call import OutgoingCall, register_client
@@ -22,10 +20,8 @@ from ..wire.errors import Error
 from ..wire.signing import RECEIPTS_HEADER, TRANSACTION_HEADER
 from .overrides import overridden, override
 
-ClientT = TypeVar("ClientT")
 
-
-def wrap(client: ClientT) -> ClientT:
+def wrap[ClientT](client: ClientT) -> ClientT:
     """Make a Client or AsyncClient propagate the active transaction, and return the same client.
 
     The client keeps its configuration. In a transaction, a call's timeouts are capped at the run's remaining time, and

@@ -1,7 +1,5 @@
 """Applies guards to optional packages once the application has imported them, even if it does so in a request."""
 
-from __future__ import annotations
-
 import importlib
 import sys
 import threading

@@ -1,7 +1,5 @@
 """Support for adapters that override a method on one of the application's objects."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

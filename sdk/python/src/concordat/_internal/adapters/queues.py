@@ -6,8 +6,6 @@ Both libraries ignore exceptions from signal handlers, so a signal cannot block 
 the public methods through which every task leaves the process.
 """
 
-from __future__ import annotations
-
 import functools
 from typing import Any
 

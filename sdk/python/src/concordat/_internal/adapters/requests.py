@@ -6,11 +6,9 @@ Later requests may then have to be resent until they reach the replica that has 
 To end a hold, the library sends an OPTIONS request through the transport adapter that made the original call.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
-from typing import Any, TypeVar
+from typing import Any
 
 import requests
 from requests.adapters import BaseAdapter
@@ -24,10 +22,8 @@ from ..request.handover import check_handover
 from ..wire.signing import RECEIPTS_HEADER, TRANSACTION_HEADER
 from .overrides import overridden, override
 
-SessionT = TypeVar("SessionT", bound=requests.Session)
 
-
-def wrap(session: SessionT) -> SessionT:
+def wrap[SessionT: requests.Session](session: SessionT) -> SessionT:
     """Make a session propagate the active transaction, and return the same session.
 
     The session's transport adapters keep working, including any that are mounted later. In a transaction, a call's

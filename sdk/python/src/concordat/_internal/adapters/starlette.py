@@ -7,8 +7,6 @@ Starlette has no hook for either, so this module patches ``__call__`` on its pub
 outside a transaction.
 """
 
-from __future__ import annotations
-
 import copy
 import functools
 import sys

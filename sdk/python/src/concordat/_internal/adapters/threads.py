@@ -5,8 +5,6 @@ which ``Executor.map`` and ``run_in_executor`` call. It does not pass the reques
 whether the request will wait for the work.
 """
 
-from __future__ import annotations
-
 import functools
 import threading
 from collections.abc import Callable

@@ -4,8 +4,6 @@ Each adapter checks the minimum version before importing from its framework, bec
 the user what to do. A newer version is rejected only if it lacks an internal API that the adapter needs.
 """
 
-from __future__ import annotations
-
 import importlib
 import re
 

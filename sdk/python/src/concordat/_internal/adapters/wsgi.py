@@ -6,15 +6,13 @@ which keeps the work open for further calls. Each hold reserves a server thread 
 declare the server's thread count in the ``threads`` option.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sized
 from contextlib import AbstractContextManager
 from http.client import responses
-from typing import TYPE_CHECKING, Any
+from typing import Any, Unpack
 
 from ..request.arrival import Arrival, hide_header
 from ..request.context import outside
@@ -22,10 +20,6 @@ from ..request.incoming import IncomingRequest, must_send, report_exception
 from ..request.route import ServiceOptions
 from ..request.service import Service
 from ..wire.reply import Reply
-
-if TYPE_CHECKING:
-    from typing_extensions import Unpack
-
 
 # The environ key for the URL rule that Flask matched. The library uses the rule to log each warning only once per
 # route.

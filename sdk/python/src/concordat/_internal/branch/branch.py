@@ -15,8 +15,6 @@ a SELECT can write by calling one of the application's stored functions. The ter
 procedures and functions that Concordat installs in the database.
 """
 
-from __future__ import annotations
-
 import copy
 import enum
 import functools
@@ -25,7 +23,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from ..context import OUTSIDE, Bound
 from ..log import logger
@@ -51,8 +49,6 @@ from .sqlerror import (
 )
 from .state import InvalidSql, RunState
 from .statement import Statement
-
-T = TypeVar("T")
 
 MARKER_LIFE = 60  # a watched branch's commit marker is kept for this many seconds after the run's timeout
 
@@ -160,7 +156,7 @@ class Branch(ABC):
         # so a write in a later call could overwrite a concurrent update.
         self.rolled_back_locking_read = False
 
-    async def run(self, method: Callable[..., T], *args: object) -> T:
+    async def run[T](self, method: Callable[..., T], *args: object) -> T:
         """Call a blocking method in a way that suits the driver: directly, on another thread, or in a greenlet."""
         return await self.database.run(self.state.runtime, functools.partial(method, *args))
 

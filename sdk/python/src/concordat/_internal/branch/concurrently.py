@@ -5,8 +5,6 @@ asyncio drivers run as tasks. Branches with blocking drivers are offered to work
 handles any that no worker has started.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Iterable, Sequence

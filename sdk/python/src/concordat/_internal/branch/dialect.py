@@ -4,8 +4,6 @@ The SQL that begins and prepares a branch is in the subclasses of Branch, becaus
 same database.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 

@@ -6,8 +6,6 @@ statements such as SAVEPOINT and PREPARE TRANSACTION, without going through the 
 All operations here block. SQLAlchemy's asyncio drivers provide the same blocking interface inside a greenlet.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from dataclasses import dataclass

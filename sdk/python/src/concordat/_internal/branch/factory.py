@@ -1,7 +1,5 @@
 """Selects the Branch subclass for a database."""
 
-from __future__ import annotations
-
 from .branch import Branch
 from .dialect import Dialect
 from .mysql import MYSQL, MySQLBranch

@@ -1,7 +1,5 @@
 """Isolation levels."""
 
-from __future__ import annotations
-
 import re
 from typing import Literal, get_args
 

@@ -11,8 +11,6 @@ Where the two products need different SQL, the queries use executable comments: 
 MySQL runs /*!80000 ... */.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from contextlib import suppress

@@ -5,14 +5,12 @@ and to wait in a way that suits the driver, whether blocking or asyncio. The obj
 it also caches facts that would otherwise cost each branch a round trip.
 """
 
-from __future__ import annotations
-
 import re
 import threading
 from collections.abc import Callable
 from concurrent import futures
 from contextlib import AbstractContextManager
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakKeyDictionary
 
 from ..context import OUTSIDE, Bound
@@ -21,8 +19,6 @@ from ..wire.names import PARTICIPANT
 from .dialect import Dialect
 from .driver import Lease, query
 from .state import RunState
-
-T = TypeVar("T")
 
 
 class Database:
@@ -99,7 +95,7 @@ class Database:
         """Return a function that cancels the statement about to run, or None if the driver cannot cancel."""
         return self.dialect.interrupter(connection)
 
-    async def run(self, runtime: Runtime, function: Callable[[], T]) -> T:
+    async def run[T](self, runtime: Runtime, function: Callable[[], T]) -> T:
         """Call ``function``, which uses a connection, on a thread or task that suits the driver."""
         return await runtime.block(function)
 

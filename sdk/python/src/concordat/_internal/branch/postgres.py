@@ -11,8 +11,6 @@ connection before the transaction, the connection is *borrowed*, and may hold lo
 are *exempt*: the library leaves them alone.
 """
 
-from __future__ import annotations
-
 import hashlib
 import secrets
 from collections.abc import Callable

@@ -5,8 +5,6 @@ would commit by themselves in the new session. The application may hold the driv
 overridden on that object rather than on a proxy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

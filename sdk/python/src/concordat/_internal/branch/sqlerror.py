@@ -4,8 +4,6 @@ The main distinction is between conflicts, such as deadlocks, after which the wh
 errors that a retry would not fix. SQLSTATEs that start with YC are raised by Concordat's own stored routines.
 """
 
-from __future__ import annotations
-
 from ..wire.failure import LOCK_TIMEOUT
 
 # The errors after which a retry may succeed, mapped to the kind of conflict. 1613, an XA timeout, has no specific kind.

@@ -6,8 +6,6 @@ application may catch it. Every failure is therefore also recorded here, where t
 further work and before the request *votes* (gives its final answer on whether it can commit).
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Sequence

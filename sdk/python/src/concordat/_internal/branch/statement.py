@@ -4,8 +4,6 @@ The library uses them to reject SQL that cannot run in a distributed transaction
 settings.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Final, Literal
 

@@ -4,8 +4,6 @@ Test mode lets applications test their code without a cluster. If the test frame
 as Django's TestCase does, the branch is a savepoint inside it, so the test's rollback still cleans up.
 """
 
-from __future__ import annotations
-
 from .branch import Branch
 from .isolation import Isolation
 

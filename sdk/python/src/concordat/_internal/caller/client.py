@@ -5,13 +5,11 @@
 *payload*).
 """
 
-from __future__ import annotations
-
 import functools
 import inspect
 import os
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Any, ParamSpec, TypeVar, overload
+from typing import Any, overload
 
 from ..branch.isolation import Isolation, strictest
 from ..cluster.client import Cluster
@@ -32,9 +30,6 @@ from .options import Options, Outcome, Result
 from .retry import Transaction
 from .run import Attempts
 from .testmode import CommitterInTestMode
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 class Client:
@@ -85,7 +80,7 @@ class Client:
             node.close()
         self._cluster.outage.end()
 
-    def run(
+    def run[T](
         self,
         function: Callable[[], T],
         *,
@@ -156,7 +151,7 @@ class Client:
         )
         return _run(self, options, function)
 
-    async def arun(
+    async def arun[T](
         self,
         function: Callable[[], Awaitable[T]],
         *,
@@ -217,9 +212,9 @@ def default_client() -> Client:
 
 
 @overload
-def transaction(function: Callable[P, T], /) -> Callable[P, T]: ...
+def transaction[**P, T](function: Callable[P, T], /) -> Callable[P, T]: ...
 @overload
-def transaction(
+def transaction[**P, T](
     *,
     client: Client | None = None,
     name: str | None = None,

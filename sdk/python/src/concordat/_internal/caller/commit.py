@@ -8,8 +8,6 @@ may have taken effect anyway, so the caller must not roll back until the cluster
 when a rollback is certain.
 """
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 
@@ -137,7 +135,7 @@ class Committer:
                 await self._roll_back(run)
                 rolled_back = True
                 return None
-        except (Error, RetryError):
+        except Error, RetryError:
             rolled_back = not self._attempts.requested_commit
             raise
         except BaseException:  # raised by a signal handler; release the locks now, rather than at the timeout

@@ -4,8 +4,6 @@ The concurrency limit rejects some, and others succeed without the cluster. A re
 the counts travel in the client's next report.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 

@@ -5,8 +5,6 @@ too much. Once that happens, the client limits the number of concurrent runs wit
 before it takes any locks. See docs/design/libraries/caller.md for the reasons behind each adjustment of the limit.
 """
 
-from __future__ import annotations
-
 import math
 import sys
 import threading

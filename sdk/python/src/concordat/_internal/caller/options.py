@@ -1,17 +1,13 @@
 """The options and result types of a transaction."""
 
-from __future__ import annotations
-
 import enum
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from ..branch.isolation import Isolation, check_level
 from ..wire.names import ID, MAX_TIMEOUT
-
-T = TypeVar("T")
 
 DEFAULT_DEADLINE = 30
 
@@ -25,7 +21,7 @@ class Outcome(enum.Enum):
 
 
 @dataclass(frozen=True)
-class Result(Generic[T]):
+class Result[T]:
     """The result of a committed transaction."""
 
     value: T

@@ -5,8 +5,6 @@ commit request. A transaction that rolls back before requesting a commit sends i
 that of a slow transaction, also has the most recent calls and says where the time went.
 """
 
-from __future__ import annotations
-
 import time
 
 from ..branch.state import RunState

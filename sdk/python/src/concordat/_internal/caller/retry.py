@@ -5,16 +5,13 @@ backoff, the tracing span, and the choice of exception to raise. In particular, 
 a commit, the application must learn that the transaction may have committed.
 """
 
-from __future__ import annotations
-
 import functools
 import random
-import sys
 import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 from ..context import Bound, context
 from ..log import logger
@@ -41,8 +38,6 @@ from .lock_timeout import Deadlocks
 from .options import DEFAULT_DEADLINE, Outcome, Result
 from .run import Attempts, RetryError, Run, payload_branch
 
-T = TypeVar("T")
-
 # How many times to retry after a proxy appears to have delivered a call twice. See ``_is_repeated_call``.
 _MAX_REPEATED_CALLS = 3
 
@@ -54,9 +49,8 @@ preconditions: list[Callable[[], object]] = []
 
 def _add_note(error: Exception, note: str) -> None:
     """Add a line to the traceback of the application's exception, without changing its type or message."""
-    if sys.version_info >= (3, 11):
-        with suppress(AttributeError):  # the exception may be a frozen dataclass
-            error.add_note(note)
+    with suppress(AttributeError):  # the exception may be a frozen dataclass
+        error.add_note(note)
 
 
 def _extend_message(error: Error, text: str) -> None:
@@ -108,7 +102,7 @@ class Transaction:
         self._last_error: Error | None = None
         self._run: Run | None = None  # the run that has the current permit
 
-    def complete(self, step: Step[T]) -> T:
+    def complete[T](self, step: Step[T]) -> T:
         """Execute the coroutine from ``run`` or ``submit`` on this thread, and report an interrupted commit.
 
         Suppose a task queue's time limit raises an exception from a signal handler just after the commit. The
@@ -123,7 +117,7 @@ class Transaction:
             self._disclose_commit(error)
             raise
 
-    async def acomplete(self, step: Step[T]) -> T:
+    async def acomplete[T](self, step: Step[T]) -> T:
         """The asyncio version of ``complete``."""
         try:
             return await step
@@ -183,7 +177,7 @@ class Transaction:
                 id, failure = self._report.last_id, report.get("failure", "")
                 span.end(failed, name=report["name"], id=id, retries=report["retries"], failure=failure)
 
-    async def _retry(self, name: str, once: Callable[[str, str], Awaitable[Result[T]]]) -> Result[T]:
+    async def _retry[T](self, name: str, once: Callable[[str, str], Awaitable[Result[T]]]) -> Result[T]:
         """Call ``once(id, since)`` until it stops raising RetryError, or no retries or time are left."""
         while True:
             try:
@@ -217,7 +211,7 @@ class Transaction:
             _extend_message(error, advice)
         raise error
 
-    async def _attempt(self, name: str, once: Callable[[str, str], Awaitable[Result[T]]]) -> Result[T]:
+    async def _attempt[T](self, name: str, once: Callable[[str, str], Awaitable[Result[T]]]) -> Result[T]:
         """Call ``once(id, since)`` within the name's concurrency limit."""
         permit = await self._acquire_permit(name)
         try:

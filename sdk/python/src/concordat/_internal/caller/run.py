@@ -8,8 +8,6 @@ the caller allows it, a run that used only one database commits there directly, 
 commit*).
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Sequence

@@ -5,8 +5,6 @@ recorded for the test to inspect, instead of being sent to participants. Committ
 idempotency keys still work.
 """
 
-from __future__ import annotations
-
 from ..branch.testmode import OrdinaryBranch
 from ..cluster.client import Cluster, Tries
 from ..cluster.nodes import Json

@@ -7,8 +7,6 @@ seconds, or until a request to that node fails.
 Each transmission of a request is called a *try*. A failed try is *unanswered* if it may still have taken effect.
 """
 
-from __future__ import annotations
-
 import functools
 import json
 import math

@@ -1,7 +1,5 @@
 """Connects to a server with TLS, and verifies that the server is a node of the client's cluster."""
 
-from __future__ import annotations
-
 import base64
 import codecs
 import http.client

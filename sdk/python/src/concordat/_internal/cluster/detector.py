@@ -9,8 +9,6 @@ The request is abandoned if another node has become the leader, or if the node t
 others respond. The client can then resend it elsewhere.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 import threading

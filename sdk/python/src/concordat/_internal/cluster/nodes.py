@@ -5,8 +5,6 @@ whether to resend. A commit request can take effect even if its response is lost
 request may have reached the node.
 """
 
-from __future__ import annotations
-
 import contextvars
 import http.client
 import json
@@ -18,7 +16,7 @@ import time
 from collections.abc import Callable
 from concurrent.futures import Future
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import urlsplit
 
 from .. import workers
@@ -26,7 +24,6 @@ from ..wire.secret import Secret
 from ..wire.trace import missing_trace_headers
 from .credentials import StrPath, connect_securely
 
-T = TypeVar("T")
 Json = dict[str, Any]
 
 STATUS_TIMEOUT = 1.0
@@ -158,7 +155,7 @@ class Node:
 
         try:
             answer = dict(json.loads(content))
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             answer = None
         if response.status == 200 and answer is not None:
             return answer
@@ -188,7 +185,7 @@ class Node:
         return connection
 
 
-def in_background(send: Callable[[], T]) -> Future[T]:
+def in_background[T](send: Callable[[], T]) -> Future[T]:
     """Send a request on another thread, so that the caller can stop waiting: http.client cannot be interrupted."""
     future: Future[T] = Future()
 

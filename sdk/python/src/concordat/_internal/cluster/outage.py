@@ -5,8 +5,6 @@ once when the outage has outlasted any election. After a search has failed, the 
 background. It thus notices the cluster's return, and never takes two elections for one outage.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 import time

@@ -6,15 +6,13 @@ responds with status 421, which counts as a *miss*. A replica that is stopping o
 No handler has run in either case, so it is safe to resend the request.
 """
 
-from __future__ import annotations
-
 import random
 import re
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from ..branch.state import RunState
 from ..runtime import Runtime, resolve
@@ -25,8 +23,6 @@ from ..wire.reason import printable
 from ..wire.response import ReceiptsHeader
 from ..wire.signing import RUN_HEADER, TRANSACTION_HEADER, TransactionHeader
 from ..wire.trace import missing_trace_headers
-
-R = TypeVar("R")
 
 # After this many misses, the hold is considered lost.
 _MAX_MISSES = 256
@@ -49,7 +45,7 @@ class Transmission:
 
 
 @dataclass(frozen=True)
-class Answer(Generic[R]):
+class Answer[R]:
     """The response to a Transmission. Its body must not have been read yet."""
 
     response: R

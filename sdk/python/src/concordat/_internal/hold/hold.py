@@ -19,8 +19,6 @@ between the hold and a request (``hand_over``) creates new objects and disables 
 cursors left over from an earlier handler cannot reach the connection.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field

@@ -6,8 +6,6 @@ the registry finds the hold. The registry also tracks the service's background c
 can wait for them.
 """
 
-from __future__ import annotations
-
 import atexit
 import functools
 import os

@@ -5,8 +5,6 @@ all that time, and it needs a free server thread for its next call. Without limi
 deadlock with the requests that wait for their locks.
 """
 
-from __future__ import annotations
-
 import functools
 import threading
 import time

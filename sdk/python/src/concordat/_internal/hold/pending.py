@@ -4,8 +4,6 @@ A request collects the callbacks that its handler registers. If the service keep
 *hold*), the hold stores them until that work is prepared or rolled back.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 

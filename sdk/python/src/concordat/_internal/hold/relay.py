@@ -16,8 +16,6 @@ can thus check cheaply whether that worker may still have a hold. If so, they ke
 it.
 """
 
-from __future__ import annotations
-
 import hashlib
 import marshal
 import os
@@ -177,7 +175,7 @@ def _serve(connection: socket.socket, worker: Worker) -> None:
     with connection, connection.makefile("rb") as stream:
         try:
             request, body = marshal.load(stream)
-        except (OSError, EOFError):  # for example, a probe from _remove_dead_sockets
+        except OSError, EOFError:  # for example, a probe from _remove_dead_sockets
             return
 
         try:

@@ -11,8 +11,6 @@ be in a new transaction, and could overwrite a concurrent update unnoticed. The 
 databases with protected reads, and the run fails if it writes to one of them.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Callable

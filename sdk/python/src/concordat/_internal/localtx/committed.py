@@ -5,8 +5,6 @@ caller must know whether that discards a write. The database alone cannot tell, 
 writes that were rolled back. This module therefore follows each statement until its local transaction commits.
 """
 
-from __future__ import annotations
-
 from ..branch.branch import Branch
 from ..branch.statement import Statement
 from ..wire import survey

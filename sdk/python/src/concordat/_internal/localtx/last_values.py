@@ -5,8 +5,6 @@ statement, such as ROW_COUNT(). The application expects each connection to have 
 be overwritten by the request's other connections, and the diagnostics also by the library's own SQL.
 """
 
-from __future__ import annotations
-
 from ..branch.branch import Branch
 from ..branch.statement import Statement
 from .transaction import Checkout, LastValue

@@ -18,8 +18,6 @@ inside B's savepoint, where it sees B's uncommitted update. This is called readi
 has made a dirty read, so the run cannot commit. Only reads can run beside B; a write would fail the run.
 """
 
-from __future__ import annotations
-
 import itertools
 import time
 from collections.abc import Callable, Iterator

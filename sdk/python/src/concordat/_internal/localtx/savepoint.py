@@ -10,8 +10,6 @@ inside it are concordat_1, concordat_2 and so on. An autocommit statement is tre
 None. Most commands are only queued, with ``branch.defer``, and are sent before the next statement.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 

@@ -5,8 +5,6 @@ cannot undo the service's write, so the whole distributed transaction must fail.
 that was registered inside the local transaction must not run.
 """
 
-from __future__ import annotations
-
 from contextvars import ContextVar
 
 # The scopes that enclose the running thread or task. In contrast, a request's ``open_scopes`` covers all its threads.

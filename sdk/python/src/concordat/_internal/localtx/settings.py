@@ -13,8 +13,6 @@ functions can also change settings, which the SQL text does not reveal. Concorda
 for settings that an administrator has registered.
 """
 
-from __future__ import annotations
-
 from ..branch.branch import Branch
 from ..branch.statement import UNKNOWN, Statement
 from .transaction import Checkout, LocalTransaction, forbid_overlap

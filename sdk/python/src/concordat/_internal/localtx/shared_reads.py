@@ -11,8 +11,6 @@ the run if it has. An earlier, unrelated write would also trigger this check, so
 the branch is known to have written.
 """
 
-from __future__ import annotations
-
 import enum
 from contextlib import suppress
 

@@ -9,8 +9,6 @@ level, the first statement therefore decides:
 - In a local transaction, it leaves the level as it is. Only that transaction may then read from the snapshot.
 """
 
-from __future__ import annotations
-
 from ..branch.branch import Branch
 from ..branch.isolation import Isolation
 from ..branch.statement import Access, Statement

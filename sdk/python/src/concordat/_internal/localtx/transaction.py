@@ -6,8 +6,6 @@ order to detect when they would interfere. A transaction that has not written ma
 savepoints while another transaction uses the connection.
 """
 
-from __future__ import annotations
-
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 from typing import Final, Literal

@@ -10,8 +10,6 @@ ASGI reveals which middleware has run, so the call stack is inspected. If forwar
 request until it reaches the right worker.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import inspect

@@ -9,14 +9,12 @@ The library reports most problems with ``state.forbid``, which marks the run as 
 commit, even if the application catches the exception.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from concurrent.futures import Future
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 from urllib.parse import urlsplit
 
 from ..hold.exchange import Answer, Exchange, Transmission, UndeliverableError, discard
@@ -32,8 +30,6 @@ from .context import current, require_request
 from .declined import note_omission
 from .request import has_wrapped
 from .serializable import check_confirmation, forbid_success
-
-R = TypeVar("R")
 
 # These statuses mean that the request was not processed and must be sent to another URL, so the response needs no
 # receipts. In contrast, a handler often sends 302 or 303 after writing to its database.
@@ -159,7 +155,7 @@ class OutgoingCall:
         """Whether the last response was a redirect, so that the next ``send`` follows it."""
         return self._redirected_by is not None
 
-    def send(
+    def send[R](
         self,
         method: str,
         url: str,
@@ -188,7 +184,7 @@ class OutgoingCall:
         exchange = Exchange(Threads(), method, url, headers, transmit, repeatable, is_connect_error)
         return cast(R, drive(self._send(exchange)))
 
-    async def asend(
+    async def asend[R](
         self,
         method: str,
         url: str,

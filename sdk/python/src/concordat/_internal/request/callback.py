@@ -5,8 +5,6 @@ be undone until then. The same code may also run without a distributed transacti
 the ORM's ordinary transaction. A *run* is one execution of the caller's transaction function.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import Awaitable, Callable

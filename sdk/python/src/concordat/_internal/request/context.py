@@ -4,8 +4,6 @@ The functions find the request through a context variable, so they work both in 
 service's handler. A *run* is one execution of the transaction function; every retry is a new run.
 """
 
-from __future__ import annotations
-
 from contextlib import AbstractContextManager
 
 from ..context import ENCLOSED, OUTSIDE, Bound, context

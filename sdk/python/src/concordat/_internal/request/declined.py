@@ -5,8 +5,6 @@ is rolled back with the request. The service reports what it has discarded. The 
 only the caller fails, because only the caller knows whether the run is meant to commit.
 """
 
-from __future__ import annotations
-
 from ..wire.response import ReceiptsHeader
 from .request import Request
 

@@ -4,8 +4,6 @@
 Work that no request handed over, such as a migration or a scheduler's job, has no mark.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from contextvars import ContextVar

@@ -9,8 +9,6 @@ A service is never told the outcome. If the handler registered callbacks, the se
 of one prepared branch, the *watched* branch.
 """
 
-from __future__ import annotations
-
 import math
 import sys
 import time

@@ -4,8 +4,6 @@ A call that has lost its transaction gets status 400, and callers rarely show th
 requests, so the log is bounded.
 """
 
-from __future__ import annotations
-
 import math
 import time
 

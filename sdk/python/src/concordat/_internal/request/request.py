@@ -12,8 +12,6 @@ A hold that is no longer wanted is *dropped*, which rolls it back. Problems are 
 marks the run as rollback-only.
 """
 
-from __future__ import annotations
-
 import functools
 import os
 import threading

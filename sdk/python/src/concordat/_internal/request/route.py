@@ -4,8 +4,6 @@ Joining a transaction lets the caller decide whether a route's writes commit, so
 Several options concern *holds*, in which the service keeps its database transaction open between calls.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Literal, TypedDict
 

@@ -19,8 +19,6 @@ commit. This also catches responses from gateways, and from libraries that do no
 See rule L17 in docs/design/serializable.md.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from ..wire.response import ReceiptsHeader

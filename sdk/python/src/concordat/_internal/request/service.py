@@ -13,8 +13,6 @@ would be left to serve the call that releases the lock. ``holder.budget`` theref
 request that would take the last one gets status 429. The sender then resends it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import itertools
@@ -27,7 +25,7 @@ from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from fnmatch import translate
-from typing import TYPE_CHECKING
+from typing import Unpack
 
 from ..branch.isolation import strictest
 from ..hold.holder import Holder
@@ -47,9 +45,6 @@ from .request import Request
 from .route import Route, RouteEntry, ServiceOptions, check_options, has_dot_segment, normalize
 from .serializable import check_route
 from .surveyed import SurveyedRequest
-
-if TYPE_CHECKING:
-    from typing_extensions import Unpack
 
 # Numbers the Service objects in a process, so that a forwarded call reaches the right one even if two have the same
 # name. All worker processes create their services in the same order, and therefore assign the same numbers.

@@ -4,8 +4,6 @@ The request follows the rules of a service, but its branches are the ordinary tr
 soon as the handler has succeeded, as if the caller had committed at once.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

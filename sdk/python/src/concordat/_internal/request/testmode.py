@@ -1,7 +1,5 @@
 """The process-wide state of test mode, which ``concordat.testing`` enables."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass, field
 from typing import Any

@@ -1,7 +1,5 @@
 """Warnings about code that works, but probably not as intended."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from ..log import logger

@@ -5,8 +5,6 @@ on the cause. Two calls to one service need the ``hold`` option, which makes the
 help if two services share a database, or if a proxy repeated a call. The log often shows which case applies.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager

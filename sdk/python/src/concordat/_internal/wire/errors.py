@@ -1,7 +1,5 @@
 """The exceptions that the library raises to the application."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 # Appended to every error message that a background job can receive.

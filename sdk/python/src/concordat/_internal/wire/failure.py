@@ -5,8 +5,6 @@ for the caller, or a code in the report to the cluster. If a run fails in severa
 that a permanent problem is not retried as if it were a transient conflict.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The syntax of names, and the limits shared by the libraries for all languages."""
 
-from __future__ import annotations
-
 import math
 import os
 import secrets

@@ -3,8 +3,6 @@
 For example, the library responds when a transaction header is invalid, or when a handler's work could not be prepared.
 """
 
-from __future__ import annotations
-
 from concurrent.futures import Future
 from dataclasses import dataclass
 

@@ -5,8 +5,6 @@ followed by the receipts of the prepared branches. Optional parameters follow, s
 conflict deadlock;participant=orders``.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 A service that is down or hangs cannot send its name. With this memory, reports call it the same in every failure.
 """
 
-from __future__ import annotations
-
 _MAX_HOSTS = 1000
 
 # The name is "" if several services have answered at the host, as behind a gateway.

@@ -6,8 +6,6 @@ Signatures are HMAC-SHA256, with a key that callers and services share. A reques
 an expiry time.
 """
 
-from __future__ import annotations
-
 import hmac
 import os
 import re

@@ -1,7 +1,5 @@
 """Records what one test request shows, for the report of ``concordat survey`` (L13)."""
 
-from __future__ import annotations
-
 import inspect
 import json
 import sys

@@ -6,8 +6,6 @@ random id for the process with the open connection, and STEP is a random id for 
 the service is waiting for one of its own calls, and NAME@done that it has prepared its work.
 """
 
-from __future__ import annotations
-
 import re
 
 from .names import BUSY, DONE, SERVICE_NAME, Tickets

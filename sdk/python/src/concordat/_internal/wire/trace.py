@@ -1,7 +1,5 @@
 """OpenTelemetry tracing (L15). Everything here is a no-op if OpenTelemetry is not installed."""
 
-from __future__ import annotations
-
 import importlib.util
 from collections.abc import Mapping
 from contextlib import AbstractContextManager, nullcontext

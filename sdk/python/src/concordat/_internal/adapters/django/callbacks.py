@@ -4,8 +4,6 @@ In a service, ``after_commit`` callbacks run once the distributed transaction ha
 A callback that renders an email still expects the request's language, time zone and URL configuration.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Awaitable, Iterator
 from contextlib import contextmanager

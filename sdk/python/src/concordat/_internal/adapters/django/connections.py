@@ -22,8 +22,6 @@ Django's only supported way to customize a wrapper is to name a custom backend i
 such as django-tenants already use that setting. The library instead adds a mixin to each wrapper's class.
 """
 
-from __future__ import annotations
-
 import functools
 import inspect
 import threading

@@ -6,8 +6,6 @@ reaches the wrong worker process, it is forwarded to the worker that owns the ho
 that Django turns into responses, so that a failed view's writes never commit.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import importlib.util

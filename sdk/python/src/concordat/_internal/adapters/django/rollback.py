@@ -5,8 +5,6 @@ instead. Django has no rollback hooks, so the library records the callbacks here
 observes.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass

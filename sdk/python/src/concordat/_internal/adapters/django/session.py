@@ -9,8 +9,6 @@ To prevent that, SessionChanges records which settings are changed outside trans
 the held connection, FirstSession copies those settings from the call's own connection to the held one.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, field
 from typing import Any

@@ -9,8 +9,6 @@ SQLAlchemy's events can observe a checkout but cannot replace it. The library th
 subclass that relies on SQLAlchemy internals.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 from collections.abc import Callable, Iterator
@@ -19,7 +17,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import Context, ContextVar, copy_context
 from dataclasses import dataclass
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import sqlalchemy.pool
 from sqlalchemy import Engine, NullPool, Pool, PoolResetState, QueuePool, exc, util
@@ -49,8 +47,6 @@ from . import survey
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine
 
-T = TypeVar("T")
-EngineT = TypeVar("EngineT", "Engine", "AsyncEngine")
 
 # The supported drivers. The library depends on how each one reports errors and manages transactions.
 _DRIVERS: dict[str, Dialect] = {
@@ -68,7 +64,7 @@ _DRIVERS: dict[str, Dialect] = {
 _pool_wait: ContextVar[float] = ContextVar("concordat_pool_wait", default=float("inf"))
 
 
-def wrap(
+def wrap[EngineT: (Engine, AsyncEngine)](
     engine: EngineT, *, participant: str | None = None, strict: bool = False, delay_commit_listeners: bool | None = None
 ) -> EngineT:
     """Make an engine participate in transactions, and return it. Outside a transaction, it works as before.
@@ -226,7 +222,7 @@ class _AsyncEngine(_Engine):
         task = asyncio.current_task()
         return task.cancel if task else None
 
-    async def run(self, runtime: Runtime, function: Callable[[], T]) -> T:
+    async def run[T](self, runtime: Runtime, function: Callable[[], T]) -> T:
         return await util.greenlet_spawn(function)
 
 

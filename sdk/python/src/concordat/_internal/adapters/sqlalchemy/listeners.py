@@ -9,8 +9,6 @@ This module therefore saves the state that the listeners would have seen. It can
 session, so the application must declare that its listeners keep all their data on the session.
 """
 
-from __future__ import annotations
-
 import copy
 import functools
 from collections.abc import Callable, Iterable

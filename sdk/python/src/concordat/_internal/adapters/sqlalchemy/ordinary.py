@@ -13,8 +13,6 @@ Callbacks wait only inside an explicit ``begin()`` or ``begin_nested()``. They d
 SQLAlchemy begins automatically, because even a read starts such a transaction, and most end without a commit.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable
 from contextvars import ContextVar

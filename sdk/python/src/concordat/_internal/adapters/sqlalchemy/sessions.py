@@ -6,8 +6,6 @@ They also reset the sessions after each run (one execution of the transaction fu
 objects whose rows were rolled back.
 """
 
-from __future__ import annotations
-
 import functools
 import weakref
 from typing import Any

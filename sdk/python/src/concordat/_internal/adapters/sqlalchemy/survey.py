@@ -5,8 +5,6 @@ transaction. In production, each request starts with a new session. The survey t
 each request, unless that would commit the test's writes.
 """
 
-from __future__ import annotations
-
 import functools
 import threading
 from weakref import WeakKeyDictionary

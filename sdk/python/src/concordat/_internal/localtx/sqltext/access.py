@@ -1,7 +1,5 @@
 """Finds how a statement of MariaDB or MySQL reaches rows, as specified by sdk/testdata/accesses.json."""
 
-from __future__ import annotations
-
 import re
 
 from ...branch.statement import Access

@@ -4,8 +4,6 @@ The text itself usually tells, because it is valid SQL in only one mode. Otherwi
 "Statement scanning" in docs/design/libraries/localtx.md.
 """
 
-from __future__ import annotations
-
 import enum
 import itertools
 

@@ -11,8 +11,6 @@ be more cautious, but never to conclude that a statement is safe to undo.
 Each statement is labeled with *traits*, such as "write" or "session". They are defined in ``branch.statement``.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 import re
@@ -362,6 +360,6 @@ def _bind(token: Token, sql: str, parameters: Any) -> Token:
 
     try:
         value = parameters[key]
-    except (LookupError, TypeError):  # leave it to the driver to report the missing parameter
+    except LookupError, TypeError:  # leave it to the driver to report the missing parameter
         return token
     return Token("literal", str(value), token.position) if type(value) in (str, bool, int) else token

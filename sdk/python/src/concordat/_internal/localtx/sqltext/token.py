@@ -1,7 +1,5 @@
 """Splits SQL into statements and tokens, so that text in a literal or a comment is never mistaken for a keyword."""
 
-from __future__ import annotations
-
 import functools
 import re
 from collections.abc import Iterator
