@@ -65,3 +65,20 @@ def test_threads_that_inherit_their_context_are_refused_with_advice_that_works()
     assert refused.returncode == 1
     assert "PYTHON_THREAD_INHERIT_CONTEXT=0" in refused.stderr
     assert (advised.returncode, advised.stderr) == (0, "")
+
+
+LOST_CONTEXT = """
+from concurrent.futures import ThreadPoolExecutor
+import concordat, concordat.testing
+
+with concordat.testing.enable(), ThreadPoolExecutor() as executor:
+    inner = concordat.transaction(lambda: None)
+    concordat.Client().run(lambda: executor.submit(inner).result())
+"""
+
+
+@pytest.mark.parametrize("imports", ["normal", "all"])
+def test_a_lost_context_is_noticed_even_if_imports_are_lazy(imports: str) -> None:
+    command = [sys.executable, "-X", f"lazy_imports={imports}", "-c", LOST_CONTEXT]
+    result = subprocess.run(command, cwd=Path(concordat.__file__).parents[1], capture_output=True, text=True)
+    assert "RollbackOnlyError" in result.stderr

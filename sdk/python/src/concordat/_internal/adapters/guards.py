@@ -9,12 +9,13 @@ import sys
 from contextlib import suppress
 
 from ..wire.errors import Error
-from . import drivers, queues
-from . import threads as threads  # installed at once, because an application may keep a reference to ``submit``
+from . import drivers, queues, threads
 from .imports import PendingGuards
 
 _SQLALCHEMY = f"{__package__}.sqlalchemy.sessions"
 _pending = PendingGuards({**drivers.GUARDS, **queues.GUARDS})
+
+threads.install()  # at once, because an application may keep a reference to ``submit``
 
 
 def install_guards() -> None:

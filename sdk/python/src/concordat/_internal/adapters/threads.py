@@ -59,5 +59,6 @@ def _submit_marked(executor: ThreadPoolExecutor, function: Callable[..., Any], /
         _is_submitting.reset(token)
 
 
-threading.Thread.start = _start_marked  # type: ignore[method-assign, assignment]
-ThreadPoolExecutor.submit = _submit_marked  # type: ignore[method-assign, assignment]
+def install() -> None:
+    threading.Thread.start = _start_marked  # type: ignore[method-assign, assignment]
+    ThreadPoolExecutor.submit = _submit_marked  # type: ignore[method-assign, assignment]
