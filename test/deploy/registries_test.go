@@ -17,7 +17,7 @@ func TestReleaseForPyPI(t *testing.T) {
 
 	shell(t, t.TempDir(), `
 		python3 -m venv venv
-		venv/bin/pip install --quiet --no-compile 'twine==6.*'
+		venv/bin/pip install --quiet --no-compile 'twine==7.*'
 		venv/bin/twine check --strict $RELEASE/concordat_tx-*`, "RELEASE="+*release)
 }
 
