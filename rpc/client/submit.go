@@ -4,8 +4,8 @@ import (
 	"context"
 	"encoding/hex"
 	"fmt"
+	"uuid"
 
-	"github.com/google/uuid"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/concordat-tx/concordat/fsm"
@@ -97,7 +97,7 @@ func (c *Client) completeRequest(ctx context.Context, in *pb.SubmitRequest) (*pb
 			return nil, err
 		}
 		prefix, _ := c.idPrefix.Load().(string)
-		id := uuid.Must(uuid.NewV7()) // ordered by time; crypto/rand never fails
+		id := uuid.NewV7() // ordered by time
 		req.Id = new(prefix + hex.EncodeToString(id[:]))
 	}
 	if err := fsm.CheckID("id", req.GetId()); err != nil {

@@ -60,7 +60,7 @@ func WithParticipant(name string) DBOption { return func(p *branch.Pool) { p.Par
 // Inside a run, a request's statements share one connection and one database transaction, and execute one at a time.
 // BeginTx sets a savepoint, and Commit keeps the work for the global commit. If a statement starts while an earlier
 // result set is still open, that result set's rows are buffered in memory. Buffered rows support only the conversions
-// of [sql.Rows.Scan], and not those that a driver adds since Go 1.27. If a statement's context is cancelled during
+// of [sql.Rows.Scan], and not those that a driver adds. If a statement's context is cancelled during
 // execution, most drivers close the connection, and the request cannot commit.
 //
 // The real connections still belong to db, so call Stats, SetMaxOpenConns and the other limit setters on db. Limits on

@@ -5,7 +5,6 @@ import (
 	"database/sql"
 	"log"
 	"net/http"
-	"runtime/debug"
 	"strings"
 	"testing"
 	"time"
@@ -43,11 +42,7 @@ func TestLenientPoolLogsEachPlaceWithoutAContextOnce(t *testing.T) {
 		must(t, w.write(background))
 	}
 	equal(t, "places", strings.Count(logged.matching(`pool_test\.go:\d+`), "pool_test.go"), 2)
-
-	// A test binary of Go 1.23 does not name its module, so the log cannot tell the dependencies from the application.
-	if info, _ := debug.ReadBuildInfo(); info.Main.Path != "" {
-		equal(t, "calls of dependencies", logged.matching("database/sql"), "")
-	}
+	equal(t, "calls of dependencies", logged.matching("database/sql"), "")
 }
 
 // This test pins down the limitation that the documentation of Lenient describes.

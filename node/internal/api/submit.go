@@ -5,8 +5,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"uuid"
 
-	"github.com/google/uuid"
 	"google.golang.org/grpc/metadata"
 
 	"github.com/concordat-tx/concordat/fsm"
@@ -37,7 +37,7 @@ func (s *Server) Submit(ctx context.Context, req *pb.SubmitRequest) (*pb.Transac
 		var cancel context.CancelFunc
 		ctx, cancel = rpc.BeforeDeadline(ctx)
 		defer cancel()
-		req.Id = new(access.CallerOf(ctx).IDPrefix() + uuid.Must(uuid.NewV7()).String())
+		req.Id = new(access.CallerOf(ctx).IDPrefix() + uuid.NewV7().String())
 		req.Since = cmp.Or(req.Since, new(s.Since()))
 	}
 

@@ -13,8 +13,8 @@ import (
 	"strings"
 	"time"
 	"unicode/utf8"
+	"uuid"
 
-	"github.com/google/uuid"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
 
@@ -175,7 +175,7 @@ func (g *Gateway) identify(c *call, h http.Header, idPrefix string) error {
 		m.Id = cmp.Or(id, m.Id)
 		if m.Id == nil && m.GetRun() == "" { // a run is valid only with its own id
 			c.generatedID = true
-			m.Id = new(idPrefix + uuid.Must(uuid.NewV7()).String())
+			m.Id = new(idPrefix + uuid.NewV7().String())
 			m.Since = cmp.Or(m.Since, new(g.cfg.Index()))
 		}
 		c.id = m.GetId()

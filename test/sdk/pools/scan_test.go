@@ -23,7 +23,7 @@ type (
 	point  struct{ X, Y int }
 )
 
-// observeScans scans each of several types of column into each of several types of destination. Since Go 1.27, pgx
+// observeScans scans each of several types of column into each of several types of destination. The driver pgx
 // accepts many more of these pairs than database/sql does. each is called before a row is scanned.
 func observeScans(ctx context.Context, t *testing.T, db *sql.DB, driver string, each func()) string {
 	columns := []string{"NULL", "7", "1.50", "'red'", `'{"X": 1}'`}

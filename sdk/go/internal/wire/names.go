@@ -68,9 +68,7 @@ func Random(n int) string {
 	const alphabet = "abcdefghijklmnopqrstuvwxyz234567"
 
 	text := make([]byte, n)
-	if _, err := rand.Read(text); err != nil {
-		panic(err) // as crypto/rand itself does since Go 1.24
-	}
+	rand.Read(text) // never fails
 	for i := range text {
 		text[i] = alphabet[text[i]%32]
 	}

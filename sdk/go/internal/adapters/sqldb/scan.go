@@ -1,5 +1,3 @@
-//go:build go1.27
-
 package sqldb
 
 import (
@@ -12,7 +10,7 @@ import (
 	"time"
 )
 
-// Since Go 1.27, a driver can scan into the application's destination itself. pgx uses this for arrays, JSON and
+// A driver can scan into the application's destination itself. pgx uses this for arrays, JSON and
 // ranges, which database/sql cannot convert from a driver.Value.
 //
 // database/sql asks for one column at a time, but the real rows can only be scanned as a whole. Asking them for each
