@@ -301,12 +301,10 @@ func TestNoRunStartsWhileASubmitIsUnanswered(t *testing.T) {
 	var group sync.WaitGroup
 	defer group.Wait()
 	start := func() {
-		group.Add(1)
-		go func() {
-			defer group.Done()
+		group.Go(func() {
 			_, err := w.Transaction(background, w.write)
 			is(t, err, nil)
-		}()
+		})
 	}
 	tries := func(n int) {
 		eventually(t, "the Submit is repeated", func() bool { return strings.Count(w.matching("^submit"), "submit") >= n })

@@ -70,9 +70,7 @@ func (h *Remote) ending(from *Sender, tickets wire.Tickets, end string) Exchange
 func DropAll(holds []*Remote, maxWait time.Duration) {
 	var group sync.WaitGroup
 	for _, h := range holds {
-		group.Add(1)
-		go func() {
-			defer group.Done()
+		group.Go(func() {
 			ctx, cancel := context.WithTimeout(context.WithoutCancel(h.begunBy.Ctx), max(maxWait, dropTimeout))
 			defer cancel()
 
@@ -84,7 +82,7 @@ func DropAll(holds []*Remote, maxWait time.Duration) {
 			default: // the reads are unknown, so any later write could lose an update
 				h.begunBy.Reads.MarkUnknown()
 			}
-		}()
+		})
 	}
 	group.Wait()
 }

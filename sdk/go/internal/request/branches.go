@@ -282,11 +282,9 @@ func (bs *Branches) each(timeout time.Duration, f func(*localtx.Branch, context.
 	errs := make([]error, len(open))
 	var group sync.WaitGroup
 	for i := 1; i < len(open); i++ {
-		group.Add(1)
-		go func() {
-			defer group.Done()
+		group.Go(func() {
 			errs[i] = f(open[i], ctx)
-		}()
+		})
 	}
 	errs[0] = f(open[0], ctx)
 	group.Wait()
