@@ -30,6 +30,7 @@ import java.util.concurrent.FutureTask;
 import java.util.concurrent.LinkedBlockingQueue;
 import java.util.concurrent.ScheduledExecutorService;
 import java.util.concurrent.ThreadPoolExecutor;
+import java.util.concurrent.TimeUnit;
 import java.util.concurrent.atomic.AtomicLong;
 import java.util.logging.LogRecord;
 import java.util.logging.Logger;
@@ -199,7 +200,7 @@ class ThreadsTest {
 
     private void assertFailsAlthoughCaught(Action<Exception> handOver) {
         Action<Exception> swallowing = () -> {
-            Throwable unused = catchThrowable(handOver::run);
+            Throwable _ = catchThrowable(handOver::run);
         };
         assertThatThrownBy(() -> run(swallowing))
                 .isInstanceOf(ConcordatException.RollbackOnly.class)
@@ -227,6 +228,11 @@ class ThreadsTest {
         assertFailsAlthoughCaught(() -> context.getBean("springPool", ThreadPoolTaskExecutor.class)
                 .submitCompletable(write)
                 .get());
+
+        ForkJoinPool forkJoin = context.getBean("forkJoin", ForkJoinPool.class);
+        assertFailsAlthoughCaught(() -> forkJoin.invokeAllUninterruptibly(List.of(write)));
+        assertFailsAlthoughCaught(
+                () -> forkJoin.submitWithTimeout(write, 1, TimeUnit.HOURS, null).get());
     }
 
     @Test

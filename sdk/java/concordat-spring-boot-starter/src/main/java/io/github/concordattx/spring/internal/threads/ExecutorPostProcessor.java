@@ -28,8 +28,15 @@ import org.springframework.util.ClassUtils;
  * are left alone, because they are meant to outlive the run.
  */
 public final class ExecutorPostProcessor implements BeanPostProcessor {
-    private static final Set<String> SUBMITTING =
-            Set.of("execute", "submit", "submitCompletable", "submitListenable", "invokeAll", "invokeAny");
+    private static final Set<String> SUBMITTING = Set.of(
+            "execute",
+            "submit",
+            "submitCompletable",
+            "submitListenable",
+            "submitWithTimeout",
+            "invokeAll",
+            "invokeAllUninterruptibly",
+            "invokeAny");
 
     // Spring cannot generate a subclass in one of the JDK's packages, so those proxies extend the following classes.
     // No constructor is ever called.
