@@ -40,7 +40,7 @@
     <maven.compiler.parameters>true</maven.compiler.parameters>
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
     <spring-boot.version>4.2.1</spring-boot.version>
-    <dubbo.version>3.3.7</dubbo.version>
+    <dubbo.version>3.3.8</dubbo.version>
   </properties>
 
   <dependencyManagement>
@@ -85,7 +85,7 @@
         </plugin>
         <plugin>
           <artifactId>maven-surefire-plugin</artifactId>
-          <version>3.6.1</version>
+          <version>3.7.0</version>
           <configuration>
             <argLine>-XX:TieredStopAtLevel=1 -XX:+UseSerialGC</argLine>
           </configuration>
@@ -106,10 +106,6 @@
           <version>3.12.0</version>
           <configuration>
             <excludePackageNames>*.internal:*.internal.*</excludePackageNames>
-            <sourceFileExcludes>
-              <!-- Its annotation names an internal record, which crashes the javadoc of Java 17. -->
-              <sourceFileExclude>**/ConcordatAutoConfiguration.java</sourceFileExclude>
-            </sourceFileExcludes>
             <doclint>all,-missing</doclint>
           </configuration>
         </plugin>
@@ -138,7 +134,7 @@
       <plugin>
         <groupId>org.codehaus.mojo</groupId>
         <artifactId>buildnumber-maven-plugin</artifactId>
-        <version>3.3.1</version>
+        <version>3.5.0</version>
         <executions>
           <execution>
             <goals>
@@ -162,7 +158,7 @@
         <plugins>
           <plugin>
             <artifactId>maven-source-plugin</artifactId>
-            <version>3.4.0</version>
+            <version>3.5.0</version>
             <executions>
               <execution>
                 <goals>
@@ -216,8 +212,7 @@
                 <path>
                   <groupId>com.google.errorprone</groupId>
                   <artifactId>error_prone_core</artifactId>
-                  <!-- The last version that runs on Java 17. -->
-                  <version>2.42.0</version>
+                  <version>2.54.0</version>
                 </path>
               </annotationProcessorPaths>
             </configuration>

@@ -16,6 +16,7 @@
     <dependency>
       <groupId>tools.jackson.core</groupId>
       <artifactId>jackson-core</artifactId>
+      <version>3.3.1</version>
       <!-- The jar has its own copy: see below. -->
       <optional>true</optional>
     </dependency>
@@ -59,7 +60,7 @@
     <dependency>
       <groupId>io.agroal</groupId>
       <artifactId>agroal-pool</artifactId>
-      <version>2.8</version>
+      <version>3.3</version>
       <scope>test</scope>
     </dependency>
   </dependencies>
@@ -76,7 +77,7 @@
       <!-- Any dependency on Jackson could change the application's version: upwards in Gradle, and either way in Maven. -->
       <plugin>
         <artifactId>maven-shade-plugin</artifactId>
-        <version>3.6.1</version>
+        <version>3.6.2</version>
         <executions>
           <execution>
             <goals>

@@ -52,7 +52,7 @@
     <dependency>
       <groupId>io.github.openfeign</groupId>
       <artifactId>feign-core</artifactId>
-      <version>13.6</version>
+      <version>13.20</version>
       <optional>true</optional>
     </dependency>
     <dependency>
@@ -69,13 +69,13 @@
     <dependency>
       <groupId>org.mybatis</groupId>
       <artifactId>mybatis</artifactId>
-      <version>3.5.19</version>
+      <version>3.6.0</version>
       <optional>true</optional>
     </dependency>
     <dependency>
       <groupId>com.baomidou</groupId>
       <artifactId>dynamic-datasource-spring</artifactId>
-      <version>4.5.0</version>
+      <version>4.6.0</version>
       <optional>true</optional>
     </dependency>
     <dependency>

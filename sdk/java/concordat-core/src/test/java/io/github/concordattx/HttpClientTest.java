@@ -10,9 +10,6 @@ import java.net.http.HttpClient;
 import java.net.http.HttpRequest;
 import java.net.http.HttpResponse.BodyHandlers;
 import java.time.Duration;
-import org.junit.jupiter.api.Test;
-import org.junit.jupiter.api.condition.EnabledForJreRange;
-import org.junit.jupiter.api.condition.JRE;
 import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.ValueSource;
 
@@ -23,14 +20,13 @@ class HttpClientTest {
 
     @ParameterizedTest
     @ValueSource(strings = {"shutdown", "shutdownNow", "close"})
-    @EnabledForJreRange(min = JRE.JAVA_21)
     void stoppingTheWrapperStopsTheClient(String method) throws Exception {
         assertThat(wrapper.awaitTermination(Duration.ZERO)).isFalse();
         HttpClient.class.getMethod(method).invoke(wrapper);
 
         assertThat(wrapper.awaitTermination(Duration.ofMinutes(1))).isTrue();
         assertThat(wrapper.isTerminated()).isTrue();
-        assertThat(HttpClient.class.getMethod("isTerminated").invoke(original)).isEqualTo(true);
+        assertThat(original.isTerminated()).isTrue();
 
         HttpRequest request =
                 HttpRequest.newBuilder(URI.create("http://127.0.0.1:1/")).build();
@@ -38,13 +34,5 @@ class HttpClientTest {
         handler.run(() -> assertThatThrownBy(() -> wrapper.send(request, BodyHandlers.discarding()))
                 .isExactlyInstanceOf(IOException.class));
         Fixtures.requestOf(handler).close();
-    }
-
-    @Test
-    @EnabledForJreRange(max = JRE.JAVA_20)
-    void anOlderClientCannotBeStopped() throws InterruptedException {
-        wrapper.close();
-        assertThat(wrapper.isTerminated()).isFalse();
-        assertThat(wrapper.awaitTermination(Duration.ZERO)).isTrue();
     }
 }

@@ -4,7 +4,6 @@ import io.github.concordattx.ConcordatException;
 import io.github.concordattx.OutgoingCall;
 import java.io.IOException;
 import java.io.InterruptedIOException;
-import java.lang.invoke.MethodHandles;
 import java.net.Authenticator;
 import java.net.CookieHandler;
 import java.net.ProxySelector;
@@ -15,12 +14,12 @@ import java.net.http.HttpResponse.BodyHandler;
 import java.net.http.HttpResponse.PushPromiseHandler;
 import java.net.http.WebSocket;
 import java.time.Duration;
-import java.util.Arrays;
 import java.util.List;
 import java.util.Objects;
 import java.util.Optional;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.Executor;
+import java.util.function.Consumer;
 import javax.net.ssl.SSLContext;
 import javax.net.ssl.SSLParameters;
 
@@ -34,8 +33,6 @@ import javax.net.ssl.SSLParameters;
  * client does not reveal its {@code localAddress} or {@code priority}, so a copy has the defaults.
  */
 public final class ConcordatHttpClient extends HttpClient {
-    private static final boolean HAS_LIFECYCLE = AutoCloseable.class.isAssignableFrom(HttpClient.class);
-
     private final HttpClient client;
     private final SpareClients<HttpClient> spares = new SpareClients<>(this::copy);
     /** A copy of the client with redirects disabled, or null until one is needed. */
@@ -214,78 +211,45 @@ public final class ConcordatHttpClient extends HttpClient {
         return client.newWebSocketBuilder();
     }
 
-    // Java 21 added the following methods to HttpClient. This class is compiled for Java 17, so it overrides them
-    // without the annotation, and forwards them by reflection.
-
-    /** Shuts down the underlying client. This does nothing before Java 21. */
+    @Override
     public void shutdown() {
-        stop("shutdown");
+        stop(HttpClient::shutdown);
     }
 
-    /** Shuts down the underlying client, and interrupts its requests. This does nothing before Java 21. */
+    @Override
     public void shutdownNow() {
-        stop("shutdownNow");
+        stop(HttpClient::shutdownNow);
     }
 
-    /** Shuts down the underlying client, and waits for its requests. This does nothing before Java 21. */
+    @Override
     public void close() {
-        stop("close");
+        stop(HttpClient::close);
     }
 
-    /** Returns whether the underlying client has terminated, which is never the case before Java 21. */
+    @Override
     public boolean isTerminated() {
-        return HAS_LIFECYCLE && clients().stream().allMatch(each -> (Boolean) invoke(each, "isTerminated"));
+        return clients().stream().allMatch(HttpClient::isTerminated);
     }
 
-    /** Waits for the underlying client to terminate. Before Java 21, this returns true at once. */
+    @Override
     public boolean awaitTermination(Duration duration) throws InterruptedException {
-        if (!HAS_LIFECYCLE) {
-            return true;
-        }
-
         long start = System.nanoTime();
         for (HttpClient each : clients()) {
-            Duration left = duration.minusNanos(System.nanoTime() - start);
-            if (!(Boolean) invokeInterruptibly(each, "awaitTermination", left)) {
+            if (!each.awaitTermination(duration.minusNanos(System.nanoTime() - start))) {
                 return false;
             }
         }
         return true;
     }
 
-    private void stop(String method) {
-        if (HAS_LIFECYCLE) {
-            synchronized (this) {
-                isShutDown = true;
-            }
-            clients().forEach(each -> invoke(each, method));
+    private void stop(Consumer<HttpClient> how) {
+        synchronized (this) {
+            isShutDown = true;
         }
+        clients().forEach(how);
     }
 
     private synchronized List<HttpClient> clients() {
         return twin == null ? List.of(client) : List.of(client, twin);
-    }
-
-    private static Object invoke(HttpClient target, String method) {
-        try {
-            return invokeInterruptibly(target, method);
-        } catch (InterruptedException e) {
-            throw new AssertionError(e);
-        }
-    }
-
-    private static Object invokeInterruptibly(HttpClient target, String method, Object... args)
-            throws InterruptedException {
-        try {
-            Class<?>[] types = Arrays.stream(args).map(Object::getClass).toArray(Class<?>[]::new);
-            return MethodHandles.publicLookup()
-                    .unreflect(HttpClient.class.getMethod(method, types))
-                    .bindTo(target)
-                    .invokeWithArguments(args);
-        } catch (InterruptedException | RuntimeException | Error e) {
-            throw e;
-        } catch (Throwable e) {
-            throw new AssertionError(e);
-        }
     }
 }

@@ -174,12 +174,12 @@ class ConcordatAutoConfigurationTest {
     }
 
     @Test
-    void virtualThreadsHaveNoLimitWhereJavaHasThem() {
-        MockEnvironment environment = new MockEnvironment()
-                .withProperty("server.tomcat.threads.max", "4")
-                .withProperty("spring.threads.virtual.enabled", "true");
-        assertThat(ServerThreads.count(environment, 17)).isEqualTo(4);
-        assertThat(ServerThreads.count(environment, 21)).isEqualTo(Integer.MAX_VALUE);
+    void virtualThreadsHaveNoLimit() {
+        MockEnvironment environment = new MockEnvironment().withProperty("server.tomcat.threads.max", "4");
+        assertThat(ServerThreads.count(environment)).isEqualTo(4);
+
+        environment.setProperty("spring.threads.virtual.enabled", "true");
+        assertThat(ServerThreads.count(environment)).isEqualTo(Integer.MAX_VALUE);
     }
 
     record Migration(DataSource source) implements InitializingBean {

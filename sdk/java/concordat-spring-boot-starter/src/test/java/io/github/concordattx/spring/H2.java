@@ -8,6 +8,7 @@ import org.springframework.jdbc.datasource.DriverManagerDataSource;
 
 /** A fresh in-memory database that contains one table, {@code t}. */
 public class H2 extends DriverManagerDataSource {
+    @SuppressWarnings("this-escape") // The class cannot be final, because the starter proxies it.
     public H2() {
         super("jdbc:h2:mem:" + UUID.randomUUID() + ";DB_CLOSE_DELAY=-1");
         new JdbcTemplate(this).execute("CREATE TABLE t (v varchar(40) PRIMARY KEY)");

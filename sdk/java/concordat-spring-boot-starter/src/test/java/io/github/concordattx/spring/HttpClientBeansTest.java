@@ -185,18 +185,16 @@ class HttpClientBeansTest {
 
     private void post(Object client, String path) {
         Object upload = new InputStreamResource(new ByteArrayInputStream(new byte[100]));
-        if (client instanceof RestTemplate template) {
-            template.postForLocation(url + path, upload);
-        } else if (client instanceof RestClient rest) {
-            rest.post().uri(url + path).body(upload).retrieve().toBodilessEntity();
-        } else if (client instanceof RestClient.Builder builder) {
-            post(builder.defaultHeader("Tenant", "ann").build(), path);
-        } else if (client instanceof WebClient web) {
-            web.post().uri(url + path).retrieve().toBodilessEntity().block();
-        } else if (client instanceof WebClient.Builder builder) {
-            post(builder.build(), path);
-        } else {
-            ((Orders) client).post(URI.create(url + path), "order");
+        switch (client) {
+            case RestTemplate template -> template.postForLocation(url + path, upload);
+            case RestClient rest ->
+                rest.post().uri(url + path).body(upload).retrieve().toBodilessEntity();
+            case RestClient.Builder builder ->
+                post(builder.defaultHeader("Tenant", "ann").build(), path);
+            case WebClient web ->
+                web.post().uri(url + path).retrieve().toBodilessEntity().block();
+            case WebClient.Builder builder -> post(builder.build(), path);
+            default -> ((Orders) client).post(URI.create(url + path), "order");
         }
     }
 

@@ -124,7 +124,7 @@ public final class Holder {
 
     /** Returns the semaphore that limits a pool's held branches, so that ordinary requests still get connections. */
     Semaphore placesIn(DataSource pool, RunState run) {
-        return permitsByPool.computeIfAbsent(pool, unused -> {
+        return permitsByPool.computeIfAbsent(pool, _ -> {
             int size = KnownPools.size(pool);
             if (size == 1) {
                 throw run.refuse(cannotHold("its pool has only one connection. Raise the size of the pool, such as"

@@ -91,18 +91,19 @@ public record Json(Object value) {
     }
 
     private static void write(JsonGenerator out, Object value) {
-        if (value instanceof Map<?, ?> fields) {
-            out.writeStartObject();
-            fields.forEach((name, field) -> write(out.writeName((String) name), field));
-            out.writeEndObject();
-        } else if (value instanceof List<?> elements) {
-            out.writeStartArray();
-            elements.forEach(element -> write(out, element));
-            out.writeEndArray();
-        } else if (value instanceof String text) {
-            out.writeString(text);
-        } else {
-            out.writeRawValue(String.valueOf(value));
+        switch (value) {
+            case Map<?, ?> fields -> {
+                out.writeStartObject();
+                fields.forEach((name, field) -> write(out.writeName((String) name), field));
+                out.writeEndObject();
+            }
+            case List<?> elements -> {
+                out.writeStartArray();
+                elements.forEach(element -> write(out, element));
+                out.writeEndArray();
+            }
+            case String text -> out.writeString(text);
+            case null, default -> out.writeRawValue(String.valueOf(value));
         }
     }
 }

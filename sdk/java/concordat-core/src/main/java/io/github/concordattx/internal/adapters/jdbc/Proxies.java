@@ -50,14 +50,12 @@ final class Proxies {
         try {
             return method.invoke(target, args);
         } catch (InvocationTargetException e) {
-            if (e.getCause() instanceof SQLException cause) {
-                throw cause;
-            } else if (e.getCause() instanceof Error cause) {
-                throw cause;
-            } else if (e.getCause() instanceof RuntimeException cause) {
-                throw cause;
+            switch (e.getCause()) {
+                case SQLException cause -> throw cause;
+                case Error cause -> throw cause;
+                case RuntimeException cause -> throw cause;
+                case null, default -> throw new SQLException(e.getCause());
             }
-            throw new SQLException(e.getCause());
         } catch (IllegalAccessException e) {
             throw new LinkageError("JDBC methods are public", e);
         }

@@ -56,7 +56,7 @@ final class RpcConfiguration {
         }
     }
 
-    private record DubboLifecycle(ConfigurableListableBeanFactory beans, ConcordatProperties properties)
+    record DubboLifecycle(ConfigurableListableBeanFactory beans, ConcordatProperties properties)
             implements SmartInitializingSingleton, ApplicationListener<ContextClosedEvent>, Ordered {
 
         /** Configures the filters before Dubbo exports its providers at the end of the context refresh. */

@@ -10,15 +10,12 @@ import org.springframework.core.env.Environment;
  */
 public final class ServerThreads {
     private static final int DEFAULT = 200;
-    private static final int FIRST_JAVA_WITH_VIRTUAL_THREADS = 21;
 
     private ServerThreads() {}
 
-    public static int count(Environment environment, int javaVersion) {
+    public static int count(Environment environment) {
         Binder binder = Binder.get(environment);
-        boolean virtual =
-                binder.bind("spring.threads.virtual.enabled", Boolean.class).orElse(false);
-        if (virtual && javaVersion >= FIRST_JAVA_WITH_VIRTUAL_THREADS) {
+        if (binder.bind("spring.threads.virtual.enabled", Boolean.class).orElse(false)) {
             return Integer.MAX_VALUE;
         }
 

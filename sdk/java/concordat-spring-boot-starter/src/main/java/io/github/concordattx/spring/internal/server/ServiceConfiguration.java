@@ -37,11 +37,7 @@ public final class ServiceConfiguration {
                 .testMode(TestModeConfiguration.isOn(beans))
                 .tracing(tracing)
                 .name(StringUtils.hasText(options.name()) ? options.name() : applicationName(environment))
-                .threads(
-                        options.threads() != null
-                                ? options.threads()
-                                : ServerThreads.count(
-                                        environment, Runtime.version().feature()));
+                .threads(options.threads() != null ? options.threads() : ServerThreads.count(environment));
         if (options.maxHolds() != null) {
             service.maxHolds(options.maxHolds());
         }
