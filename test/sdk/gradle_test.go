@@ -9,7 +9,7 @@ import (
 	"testing"
 )
 
-var gradle = flag.String("gradle", "", "the program for TestGradle, version 8 or newer; empty skips that test")
+var gradle = flag.String("gradle", "", "the program for TestGradle, version 9.1 or newer; empty skips that test")
 
 // gradleBuild resolves an application's dependencies without and with the line of the library's page.
 const gradleBuild = `plugins { id 'java' }
@@ -23,7 +23,7 @@ def resolve = { list ->
     configuration.incoming.resolutionResult.allDependencies.collect { it.selected.id.displayName }.toSet()
 }
 
-for (boot in ['3.4.0', '3.5.7', '4.0.0']) {
+for (boot in ['3.4.4', '3.5.16', '4.0.0']) {
     def application = [
         dependencies.platform("org.springframework.boot:spring-boot-dependencies:$boot"),
         dependencies.create('org.springframework.boot:spring-boot-starter-web'),

@@ -14,7 +14,8 @@
   <version>0</version>
 
   <properties>
-    <agroal.version>3.2.1</agroal.version>
+    <java.version>25</java.version>
+    <agroal.version>3.3</agroal.version>
   </properties>
 
   <dependencies>

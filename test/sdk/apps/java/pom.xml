@@ -8,10 +8,9 @@
   <version>0</version>
 
   <properties>
-    <maven.compiler.release>17</maven.compiler.release>
+    <maven.compiler.release>25</maven.compiler.release>
     <maven.compiler.parameters>true</maven.compiler.parameters>
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
-    <grpc.version>1.84.1</grpc.version>
   </properties>
 
   <profiles>
@@ -22,7 +21,7 @@
       </activation>
       <properties>
         <spring-boot.version>4.2.1</spring-boot.version>
-        <spring-cloud.version>5.0.0</spring-cloud.version>
+        <spring-cloud.version>5.1.1</spring-cloud.version>
       </properties>
       <dependencies>
         <dependency>
@@ -38,21 +37,21 @@
     <profile>
       <id>boot3</id>
       <properties>
-        <spring-boot.version>3.5.7</spring-boot.version>
-        <spring-cloud.version>4.3.0</spring-cloud.version>
+        <spring-boot.version>3.5.16</spring-boot.version>
+        <spring-cloud.version>4.3.3</spring-cloud.version>
       </properties>
       <dependencies>
         <dependency>
           <groupId>org.springframework.cloud</groupId>
           <artifactId>spring-cloud-starter-circuitbreaker-resilience4j</artifactId>
-          <version>3.3.0</version>
+          <version>3.3.3</version>
         </dependency>
       </dependencies>
     </profile>
     <profile>
       <id>oldest</id>
       <properties>
-        <spring-boot.version>3.4.0</spring-boot.version>
+        <spring-boot.version>3.4.4</spring-boot.version>
         <spring-cloud.version>4.2.0</spring-cloud.version>
       </properties>
       <dependencies>
@@ -87,6 +86,13 @@
 
   <dependencyManagement>
     <dependencies>
+      <dependency>
+        <groupId>io.grpc</groupId>
+        <artifactId>grpc-bom</artifactId>
+        <version>1.86.0</version>
+        <type>pom</type>
+        <scope>import</scope>
+      </dependency>
       <dependency>
         <groupId>org.springframework.boot</groupId>
         <artifactId>spring-boot-dependencies</artifactId>
@@ -154,17 +160,15 @@
     <dependency>
       <groupId>org.apache.dubbo</groupId>
       <artifactId>dubbo</artifactId>
-      <version>3.3.7</version>
+      <version>3.3.8</version>
     </dependency>
     <dependency>
       <groupId>io.grpc</groupId>
       <artifactId>grpc-netty-shaded</artifactId>
-      <version>${grpc.version}</version>
     </dependency>
     <dependency>
       <groupId>io.grpc</groupId>
       <artifactId>grpc-stub</artifactId>
-      <version>${grpc.version}</version>
     </dependency>
     <dependency>
       <groupId>com.github.kagkarlsson</groupId>
@@ -174,7 +178,7 @@
     <dependency>
       <groupId>com.alibaba</groupId>
       <artifactId>druid</artifactId>
-      <version>1.2.27</version>
+      <version>1.2.28</version>
     </dependency>
     <dependency>
       <groupId>org.postgresql</groupId>
@@ -202,7 +206,7 @@
       </plugin>
       <plugin>
         <artifactId>maven-dependency-plugin</artifactId>
-        <version>3.8.1</version>
+        <version>3.11.0</version>
       </plugin>
       <plugin>
         <groupId>com.diffplug.spotless</groupId>

@@ -57,13 +57,13 @@ final class HttpClientConfiguration {
     static final class Customizers implements ImportBeanDefinitionRegistrar {
         @Override
         public void registerBeanDefinitions(AnnotationMetadata metadata, BeanDefinitionRegistry registry) {
-            // Reject unsupported Spring Boot versions. Versions before 3.4 lack request attributes and the request
-            // factory builder, both of which the library needs. A future major version might rename the types below. No
-            // customizer would then be registered, and calls would silently bypass the transaction.
+            // A future major version of Spring Boot might rename the types below. No customizer would then be
+            // registered, and calls would silently bypass the transaction. Versions before 3.4.4 fail earlier, because
+            // they cannot read the class files of Java 25.
             String version = SpringBootVersion.getVersion();
             Assert.state(
                     Stream.of("3.4.", "3.5.", "4.").anyMatch(version::startsWith),
-                    "Concordat needs Spring Boot 3.4, 3.5 or 4, not " + version);
+                    "Concordat needs Spring Boot 3.4.4 to 4.x, not " + version);
 
             if (REST_CLIENT) {
                 for (String place : List.of("web.client.", "restclient.")) {
