@@ -116,7 +116,7 @@ export class Cluster {
    */
   async ready(signal: AbortSignal, id: string | undefined, outwait: boolean): Promise<Status> {
     let last: TryError | undefined;
-    for (let n = 0; ; ) {
+    for (let n = 0; ;) {
       const outage = !outwait && this.#outage.check();
       if (outage) throw outage.as("cluster", id);
 

@@ -105,7 +105,7 @@ export function tokenize(sql: string, syntax: Syntax, escaping: Escaping): Token
 
 function endOfValues(sql: string, start: number): number {
   let end = start;
-  for (VALUES.lastIndex = start; VALUES.test(sql); ) end = VALUES.lastIndex;
+  for (VALUES.lastIndex = start; VALUES.test(sql);) end = VALUES.lastIndex;
   return end;
 }
 
