@@ -30,5 +30,5 @@ fmt: $(INSTALLED)
 	npm run --silent format
 
 $(INSTALLED): package-lock.json
-	@node -e 'process.exit(parseInt(process.versions.node) < 20 ? 1 : 0)' || { echo "Node 20 or newer is needed, got $$(node -v)"; exit 1; }
+	@node -e 'process.exit(parseInt(process.versions.node) < 26 ? 1 : 0)' || { echo "Node.js 26 or newer is needed, got $$(node -v)"; exit 1; }
 	npm ci --prefer-offline

@@ -24,7 +24,7 @@ import (
 const (
 	// chromium is Debian's build without the browser's own user interface.
 	chromium   = "chromium-headless-shell"
-	axePackage = "axe-core@4.14.1"
+	axePackage = "axe-core@4.14.2"
 )
 
 func TestMain(m *testing.M) {

@@ -1,8 +1,8 @@
 // Measures the overhead of the middleware and a wrapped pool, for non-transactional requests that run one query. The
 // PG* variables must point to a database that has an agent. `make bench PARTS=overhead` starts one.
 //
-// The control has only an AsyncLocalStorage, which any propagation of a context needs. Before Node 24, that alone slows
-// down every promise. The program fails if the library loses LIMIT or more of the control's throughput.
+// The control has only an AsyncLocalStorage, which any propagation of a context needs. The program fails if the library
+// loses LIMIT or more of the control's throughput.
 
 import assert from "node:assert/strict";
 import { AsyncLocalStorage } from "node:async_hooks";

@@ -586,10 +586,11 @@ test("what depends only on the configuration fails at the start", async (t) => {
   middleware(keyless("accept"));
 });
 
-test("Drizzle on postgres.js is refused with the import that works", () => {
+test("Drizzle on postgres.js is refused with the import that works", async () => {
   const url = "postgres://localhost/shop";
   const refusal = /postgres\.js, cannot take part.* drizzle-orm\/node-postgres/;
-  assert.throws(() => wrap(require("drizzle-orm/postgres-js").drizzle(url).$client), refusal);
+  const { drizzle } = await import("drizzle-orm/postgres-js");
+  assert.throws(() => wrap(drizzle(url).$client as never), refusal);
 
   wrap(require("drizzle-orm/node-postgres").drizzle(url).$client);
 });

@@ -60,6 +60,7 @@ test("a bundler needs no driver that the application does not import", async (t)
     join(directory, ENTRY_POINTS[name]),
   );
   const { errors, warnings } = await build({
+    absWorkingDir: directory,
     entryPoints,
     outdir: "out",
     bundle: true,

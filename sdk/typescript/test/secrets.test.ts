@@ -24,20 +24,17 @@ const OPTIONS = { ...ALL_ROUTES, signingKeys: [KEY] };
 const printed = (...values: unknown[]) =>
   inspect(values, { depth: null, showHidden: true, maxArrayLength: null, maxStringLength: null });
 
-/** Prints the values and a promise, to which Node 20 attaches the state of the current request. */
-const printedHere = (...values: unknown[]) => printed(...values, Promise.resolve());
-
 const servers: Record<string, () => Promise<RequestListener>> = {
   async "node:http"() {
     const service = new Service(OPTIONS);
-    return (req, res) => serve(service, req, res, () => res.end(printedHere(service, req, res)));
+    return (req, res) => serve(service, req, res, () => res.end(printed(service, req, res)));
   },
   async Express() {
-    return express().use(middleware(OPTIONS), (req, res) => res.send(printedHere(req, res)));
+    return express().use(middleware(OPTIONS), (req, res) => res.send(printed(req, res)));
   },
   async Fastify() {
     const app = fastify().register(plugin, OPTIONS);
-    await app.get("/", async (request, reply) => printedHere(request, reply)).ready();
+    await app.get("/", async (request, reply) => printed(request, reply)).ready();
     return app.routing;
   },
 };
@@ -54,13 +51,9 @@ for (const [name, start] of Object.entries(servers)) {
 
 test("a run does not show the signing key", async (t) => {
   const { client } = await coordinator(t);
-  let text = "";
+  const result = await client.transaction(async () => {});
 
-  const result = await client.transaction(async () => {
-    text = printedHere();
-  });
-
-  assert.ok(!(text + printed(client, result)).includes(KEY));
+  assert.ok(!printed(client, result).includes(KEY));
 });
 
 /** Returns the path of a file with a new certificate and its private key. */

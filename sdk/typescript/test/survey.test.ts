@@ -81,12 +81,10 @@ test("a survey records a refusal that the handler hides, and a statement after t
   assert.match(String(found[0]), /^refusal .* await pool.query\("COMMIT PREPARED/);
   assert.match(String(found.at(-1)), /^end .* 200 \| true \| ./);
 
-  let release = () => {};
+  const { promise: released, resolve: release } = Promise.withResolvers<void>();
   let late: Promise<unknown> | undefined;
   const forgets = await serve(t, () => {
-    late = new Promise<void>((resolve) => {
-      release = resolve;
-    }).then(() => pool.query("DELETE FROM late"));
+    late = released.then(() => pool.query("DELETE FROM late"));
   });
   assert.equal(await forgets(200), 200);
   release();

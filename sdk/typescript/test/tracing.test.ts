@@ -1,12 +1,18 @@
 import assert from "node:assert/strict";
 import { subscribe } from "node:diagnostics_channel";
 import { test } from "node:test";
-import { InMemorySpanExporter, NodeTracerProvider, SimpleSpanProcessor } from "@opentelemetry/sdk-trace-node";
+import { startNodeSdk } from "@opentelemetry/sdk-node";
+import { InMemorySpanExporter, SimpleSpanProcessor } from "@opentelemetry/sdk-trace";
 import * as concordat from "concordat";
 import { coordinator, listenAsService } from "./support.js";
 
 const exporter = new InMemorySpanExporter();
-new NodeTracerProvider({ spanProcessors: [new SimpleSpanProcessor(exporter)] }).register();
+startNodeSdk({
+  spanProcessors: [new SimpleSpanProcessor({ exporter })],
+  metricReaders: [],
+  logRecordProcessors: [],
+  resourceDetectors: [], // their results would delay the export
+});
 
 test("a call carries one traceparent, also when fetch is instrumented", async (t) => {
   const { client } = await coordinator(t);

@@ -212,8 +212,7 @@ function countingDispatcher() {
   const dispatcher = {
     dispatch(options: { method: string; path: string }, handler: unknown) {
       sent.push(`${options.method} ${options.path}`);
-      const agentOf = (version: number) => Reflect.get(globalThis, Symbol.for(`undici.globalDispatcher.${version}`));
-      return (agentOf(2) ?? agentOf(1)).dispatch(options, handler);
+      return Reflect.get(globalThis, Symbol.for("undici.globalDispatcher.2")).dispatch(options, handler);
     },
   };
   return { sent, dispatcher: dispatcher as never };

@@ -188,10 +188,8 @@ export class Branch implements BranchState {
     const { scope, pool } = this;
     const limit = scope.poolTimeout;
     const waitingSince = performance.now();
-    let timer: NodeJS.Timeout | undefined;
-    const exhaustion = new Promise<never>((_, reject) => {
-      if (mayDeadlock) timer = setInterval(() => pool.exhausted() && reject(EXHAUSTED), limit);
-    });
+    const { promise: exhaustion, reject } = Promise.withResolvers<never>();
+    const timer = mayDeadlock ? setInterval(() => pool.exhausted() && reject(EXHAUSTED), limit) : undefined;
 
     try {
       await this.acquire(MAX_TIMEOUT, scope.signal, exhaustion);

@@ -61,8 +61,7 @@ export class Limiter {
 
   /** Resolves to a permit. Rejects with `overloaded` after `maxWait`, or with the signal's reason. */
   async acquire(name: string, { id, leaderWait, maxWait, signal }: AcquireOptions): Promise<Permit> {
-    const limit = this.#limits.get(name) ?? new Limit(name);
-    this.#limits.set(name, limit);
+    const limit = this.#limits.getOrInsertComputed(name, () => new Limit(name));
 
     // The runs that arrived during an outage must not all begin at once.
     const now = performance.now();

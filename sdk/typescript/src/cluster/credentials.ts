@@ -48,7 +48,10 @@ export function tlsOptions({ credentials, token, ca }: ClusterOptions): tls.Conn
   }
   if (ca) authorities = readCertificates(ca);
 
-  if (authorities.length > 0) options.ca = trustedAmong(authorities).map(asTrustAnchor);
+  if (authorities.length > 0) {
+    options.ca = trustedAmong(authorities).map(String);
+    options.allowPartialTrustChain = true; // a trusted CA need not be a root
+  }
   options.checkServerIdentity = (host, server) => verifyNode(server, domain) ?? tls.checkServerIdentity(host, server);
   return options;
 }
@@ -82,19 +85,6 @@ function readCertificates(path: string): X509Certificate[] {
 function trustedAmong(certificates: X509Certificate[]): X509Certificate[] {
   const own = certificates.filter(({ ca, subjectAltName }) => ca && spiffeIds(subjectAltName).length > 0);
   return own.length > 0 ? own : certificates;
-}
-
-/** What `openssl x509 -addtrust serverAuth` appends to a certificate. */
-const TRUSTED_FOR_SERVERS = Buffer.from("300c300a06082b06010505070301", "hex");
-
-/**
- * Marks a certificate as trusted, because OpenSSL otherwise accepts only a chain that ends in a root. The option
- * `allowPartialTrustChain` has the same effect, but needs Node 20.18.
- */
-function asTrustAnchor(certificate: X509Certificate): string {
-  const base64 = Buffer.concat([certificate.raw, TRUSTED_FOR_SERVERS]).toString("base64");
-  const lines = base64.replace(/.{1,64}/g, "$&\n");
-  return `-----BEGIN TRUSTED CERTIFICATE-----\n${lines}-----END TRUSTED CERTIFICATE-----\n`;
 }
 
 function spiffeIds(subjectAltName = ""): string[] {

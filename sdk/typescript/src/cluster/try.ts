@@ -133,10 +133,9 @@ export class Transport {
     const options = { method: body ? "POST" : "GET", agent: this.#agents[protocol], headers };
     let request: http.ClientRequest | undefined;
     let sent = false;
-    let abandon!: Try<T>["abandon"];
+    const { promise: received, resolve, reject } = Promise.withResolvers<[status: number, content: string]>();
 
-    const exchange = (resolve: (response: [status: number, content: string]) => void, reject: typeof abandon) => {
-      abandon = reject;
+    const exchange = () => {
       signal?.throwIfAborted();
       request = (protocol === "http:" ? http : https).request(url, options, (response) => {
         const chunks: Buffer[] = [];
@@ -149,14 +148,14 @@ export class Transport {
       request.on("error", reject).end(body);
     };
 
-    const received = withoutContext(() => new Promise(exchange));
+    Promise.try(withoutContext, exchange).catch(reject);
     const answer = race(received, signal, timeout)
       .then(([status, content]) => parse<T>(url, status, content))
       .catch((error) => {
         request?.destroy(); // a request that is still waiting for its socket must never be sent
         return new TryError(`${url}: ${messageOf(error)}`, 0, { code: String(Object(error).code) }, sent);
       });
-    return { answer, abandon };
+    return { answer, abandon: reject };
   }
 }
 
@@ -164,6 +163,6 @@ async function parse<T>(url: string, status: number, content: string): Promise<T
   if (status === 200) return Object(JSON.parse(content));
 
   // A node's errors are JSON, but a proxy's may be anything.
-  const { message, details } = await (async () => Object(JSON.parse(content)))().catch(() => ({}));
+  const { message, details } = await Promise.try(() => Object(JSON.parse(content))).catch(() => ({}));
   return new TryError(message || `${url}: ${status}: ${content.slice(0, 200)}`, status, details ?? {});
 }

@@ -66,7 +66,7 @@ export class Hold<Callback> {
   /** The request that is using the hold, and the function that releases its lock on `#mutex`. */
   #current?: { work: HeldWork; unlock(): void };
   /** Unregisters the hold, and resolves `finished`. */
-  #finish = () => {};
+  readonly #finish: () => void;
 
   constructor(
     private readonly holder: Registry<Callback>,
@@ -79,13 +79,13 @@ export class Hold<Callback> {
     // Roll back the hold when it expires. There is no need to interrupt a running call: it has the same deadline, and
     // reports the timeout itself.
     const timer = setTimeout(() => this.#mutex.run(() => this.#rollBack()), timeout).unref();
-    this.finished = new Promise((resolve) => {
-      this.#finish = () => {
-        clearTimeout(timer);
-        holder.holds.delete(this);
-        resolve();
-      };
-    });
+    const { promise, resolve } = Promise.withResolvers<void>();
+    this.finished = promise;
+    this.#finish = () => {
+      clearTimeout(timer);
+      holder.holds.delete(this);
+      resolve();
+    };
   }
 
   get remaining(): number {

@@ -30,6 +30,6 @@ const otherRuntime = ["Bun", "Deno"].find((name) => name.toLowerCase() in proces
 if (otherRuntime) {
   throw new Error(
     `concordat cannot run on ${otherRuntime}, where a repeated call could commit twice; ` +
-      "run the application with Node.js 20.3 or newer",
+      "run the application with Node.js 26 or newer",
   );
 }

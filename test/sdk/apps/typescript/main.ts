@@ -45,10 +45,9 @@ const isUnauthorized = ({ url, method, headers }: IncomingMessage) =>
   url === "/guarded" && (method === "OPTIONS" || headers.authorization !== "Bearer secret");
 
 if (OTEL_EXPORTER_OTLP_ENDPOINT) {
-  const { BatchSpanProcessor, NodeTracerProvider } = await import("@opentelemetry/sdk-trace-node");
-  const { OTLPTraceExporter } = await import("@opentelemetry/exporter-trace-otlp-proto");
-  const processor = new BatchSpanProcessor(new OTLPTraceExporter(), { scheduledDelayMillis: 50 });
-  new NodeTracerProvider({ spanProcessors: [processor] }).register();
+  const { startNodeSdk } = await import("@opentelemetry/sdk-node");
+  process.env.OTEL_BSP_SCHEDULE_DELAY = "50";
+  startNodeSdk({ metricReaders: [], logRecordProcessors: [] });
 }
 
 for (const [name, config] of Object.entries(configs)) {

@@ -2,7 +2,7 @@
 
 import { wrap } from "concordat/pg";
 import pg from "pg";
-import PgBoss from "pg-boss";
+import { PgBoss } from "pg-boss";
 import { configs } from "./script.js";
 
 const { host, port, user, password, database, participant } = configs.a;

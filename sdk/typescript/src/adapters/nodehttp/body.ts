@@ -7,7 +7,7 @@
 import { errorMonitor } from "node:events";
 import { isErrored, Readable } from "node:stream";
 
-/** The methods of a Response that read its body. Not every version of Node has all of them. */
+/** The methods of a Response that read its body. */
 const READERS = ["arrayBuffer", "blob", "bytes", "formData", "json", "text", "textStream"];
 
 /** Returns a function that reports whether reading the body has failed. Closing the body early does not count. */
@@ -25,7 +25,7 @@ function watchResponse(response: Response): () => boolean {
   let wasRead = false;
 
   // After a timeout, these methods may reject without marking the stream as disturbed, so record their use here.
-  for (const name of READERS.filter((name) => name in response)) {
+  for (const name of READERS) {
     const read = Reflect.get(response, name);
     const value = () => {
       wasRead = true;

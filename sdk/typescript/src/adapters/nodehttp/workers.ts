@@ -30,7 +30,7 @@ const listening = new Set<string>();
 const relayed = new WeakSet<IncomingMessage>();
 let warned = false;
 
-const serverOf = (req: IncomingMessage) => (req.socket as { server?: Server }).server;
+const serverOf = (req: IncomingMessage) => req.socket.server as Server | null | undefined;
 
 /** Returns a directory private to this user, so that others cannot read or forge requests. Returns "" on failure. */
 function privateDirectory(): string {

@@ -1,2 +1,2 @@
 npm init -y && npm pkg set type=module
-npm install "$CLONE/sdk/typescript/concordat.tgz" express@5.3.0 pg@8.23.1 supertest@7.3.2 vite@6.4.6 vitest@3.2.4
+npm install "$CLONE/sdk/typescript/concordat.tgz" express@5.3.0 pg@8.23.1 supertest@7.3.2 vite@8.4.6 vitest@5.1.2
