@@ -3,7 +3,9 @@
 
 import assert from "node:assert/strict";
 import { once } from "node:events";
+import { type AddressInfo, createServer } from "node:net";
 import { test } from "node:test";
+import { statusAt } from "../dist/cluster/nodes.js";
 import { Transport, TryError } from "../dist/cluster/try.js";
 import { listen } from "./support.js";
 
@@ -49,4 +51,17 @@ test("a response that is cut off counts as no response", async (t) => {
 
   assert.ok(error instanceof TryError && error.sent);
   assert.equal(error.action, "RESEND");
+});
+
+test("a server that speaks before the request is sent may be a gRPC port", async (t) => {
+  const emptySettingsFrame = Buffer.from("000000040000000000", "hex");
+  const server = createServer((socket) => socket.on("error", () => {}).end(emptySettingsFrame)).listen(0, "127.0.0.1");
+  t.after(() => server.close());
+  await once(server, "listening");
+  const node = `http://127.0.0.1:${(server.address() as AddressInfo).port}`;
+
+  const error = await statusAt(new Transport({ nodes: [node] }), node);
+
+  assert.ok(error instanceof TryError);
+  assert.match(error.message, /may be a node's gRPC port/);
 });

@@ -23,13 +23,15 @@ export interface Status {
 
 /** A gRPC server accepts the connection, and then closes it or responds in HTTP/2. */
 function withAdviceOnPort(node: string, error: TryError): TryError {
-  const hungUp = error.sent && /^(ECONNRESET|EPIPE|HPE_|ERR_SSL_)/.test(error.details.code ?? "");
+  // If the server is quick, Node resets the connection without sending the request.
+  const { code = "" } = error.details;
+  const hungUp = code === "ECONNRESET" || (error.sent && /^(EPIPE|HPE_|ERR_SSL_)/.test(code));
   if (!hungUp) return error;
 
   const message =
     `${node} sent no HTTP response, so it may be a node's gRPC port; use the HTTP port, which is 7201 by default: ` +
     error.message;
-  return new TryError(message, error.status, error.details);
+  return new TryError(message, error.status, error.details, error.sent);
 }
 
 /** Fetches the Status from one URL. Returns an error unless the node is the leader or can forward requests to one. */
