@@ -312,6 +312,23 @@ class ThreadsTest {
         assertThat(H2.rows(source)).hasSize(2);
     }
 
+    /** The callbacks of CompletableFuture.orTimeout run on such a thread too, which serves the whole process. */
+    @Test
+    @SuppressWarnings("FutureReturnValueIgnored")
+    void aTimeoutThreadThatARunStartsServesOthersEvenDuringThatRun() throws Exception {
+        try (ForkJoinPool pool = new ForkJoinPool(1)) {
+            Executor onTimeout = task -> {
+                FutureTask<Void> afterTimeout = new FutureTask<>(task, null);
+                pool.submitWithTimeout(afterTimeout::get, 1, TimeUnit.MILLISECONDS, _ -> afterTimeout.run());
+            };
+            run(() -> {
+                on(onTimeout, () -> {});
+                Concordat.outside(() -> on(onTimeout, this::write));
+            });
+        }
+        assertThat(H2.rows(source)).hasSize(1);
+    }
+
     @Test
     void aWorkerOrScheduledJobThatARunStartsWorksAfterwards() throws Exception {
         BlockingQueue<Runnable> queue = new LinkedBlockingQueue<>();

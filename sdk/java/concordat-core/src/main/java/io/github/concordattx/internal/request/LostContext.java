@@ -49,6 +49,7 @@ public final class LostContext {
                 || StackWalker.getInstance()
                         .walk(frames -> frames.map(StackWalker.StackFrame::getClassName)
                                 .anyMatch(name -> name.endsWith("ThreadPoolExecutor$Worker")
+                                        || name.equals("java.util.concurrent.DelayScheduler")
                                         || name.equals("java.util.TimerThread")));
     }
 
