@@ -64,6 +64,12 @@
       <!-- The application reads its scripts with methods of Jackson 2.19. The library does not use Jackson 2. -->
       <dependencyManagement>
         <dependencies>
+          <!-- Older drivers cannot abort a connection on Java 25. -->
+          <dependency>
+            <groupId>org.postgresql</groupId>
+            <artifactId>postgresql</artifactId>
+            <version>42.7.6</version>
+          </dependency>
           <dependency>
             <groupId>com.fasterxml.jackson.core</groupId>
             <artifactId>jackson-annotations</artifactId>
