@@ -142,12 +142,12 @@ esac`
 	}
 
 	soak := exec.Command(root + "/.ci/soak")
-	soak.Env = []string{"PATH=" + os.Getenv("PATH"), "GO=" + dir + "/go", "LOGS=" + dir, "TEST_SEED=7", "SLOW=none", "PARTS=fuzz upgrade"}
+	soak.Env = []string{"PATH=" + os.Getenv("PATH"), "GO=" + dir + "/go", "LOGS=" + dir, "TEST_SEED=7", "SLOW=none", "PARTS=fuzz fuzz-http"}
 	out, err := soak.CombinedOutput()
 	if err == nil {
 		t.Error("the soak reports success")
 	}
-	for _, want := range []string{`passed: .*internal/kvop`, `FAIL +fuzz +\d+m\d+s .*/fuzz.log`, `ok +upgrade`, `SEED=7 PARTS='fuzz'`} {
+	for _, want := range []string{`passed: .*internal/kvop`, `FAIL +fuzz +\d+m\d+s .*/fuzz.log`, `ok +fuzz-http`, `SEED=7 PARTS='fuzz'`} {
 		if !regexp.MustCompile(want).Match(out) {
 			t.Errorf("the output lacks %q:\n%s", want, out)
 		}
