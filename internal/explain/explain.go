@@ -484,7 +484,7 @@ func (e *Explanation) adviseFinished(t *pb.TransactionResponse) {
 	case Caveat(t) != "":
 		for _, name := range doubtful(t) {
 			e.advise(shell.Command("concordat participants prepared", name),
-				"The acknowledgement changed no data. If nobody has done so, check that the data of %s matches the decision %s. To see whether its branch is still prepared:",
+				"The acknowledgement changed no data. Check that the data of %s matches the decision %s, and repair it if not. To see whether its branch is still prepared:",
 				name, OutcomeName(t.GetOutcome()))
 		}
 	case t.GetState() == pb.State_STATE_COMMITTED:
