@@ -17,15 +17,15 @@ import (
 
 // The systems of branchCost; their names begin with that of the server.
 const (
-	branchByHand, plainBranch, branchWithSetting = "-branch-by-hand", "-branch", "-branch, one listed setting"
-	localRead, readOnlyBranch                    = "-local-read", "-branch, read-only"
+	branchByHand, plainBranch, branchWithSetting = ", by hand", ", one UPDATE", ", one UPDATE and a listed setting"
+	localRead, readOnlyBranch                    = ", local read", ", one SELECT"
 )
 
 // The machine's speed changes within a second. So the systems of branchCost take turns in many short rounds, and each
 // is compared with its reference in the same round.
 const (
 	branchRoundLength = 50 * time.Millisecond
-	maxBranchRounds   = 100
+	branchRoundsEach  = 5 // of -rounds
 )
 
 // branchCost measures the database's processor time for a branch with one UPDATE, as sdk/go sends it, against two-phase
@@ -43,7 +43,7 @@ func branchCost(ctx context.Context, b *bench, db *server) {
 			return err
 		}}
 	}
-	byHand := &system{name: db.name + branchByHand, do: func(ctx context.Context, _ int, number uint64) error {
+	handWritten := &system{name: db.name + branchByHand, do: func(ctx context.Context, _ int, number uint64) error {
 		return db.commitByHand(ctx, pools[:1], number, onlyFirst, func(i int, conn *sql.Conn) error { return db.update(ctx, conn, i, number) })
 	}}
 	wrapped := concordat.WrapDB(pools[0])
@@ -60,25 +60,25 @@ func branchCost(ctx context.Context, b *bench, db *server) {
 		check(db.listSetting(ctx, dsns[1]))
 		branches = append(branches, branchIn(branchWithSetting, concordat.WrapDB(pools[1])))
 	}
-	systems := append([]*system{byHand, readLocally}, branches...)
+	systems := append([]*system{handWritten, readLocally}, branches...)
 
 	for _, s := range systems {
-		b.warmUp(ctx, s, usualCallers, 2*b.Warmup)
+		b.warmUp(ctx, s, usualCallers, 4*b.Warmup)
 	}
-	for round := range min(10*b.Rounds, maxBranchRounds) {
+	for round := range branchRoundsEach * b.Rounds {
 		b.turn(round)
 		processes := db.processes()
 		cpu := map[*system]float64{}
 		for _, i := range rand.Perm(len(systems)) {
-			cpu[systems[i]] = cpuOfOperations(ctx, systems[i], processes, min(b.Duration, branchRoundLength), 1)
+			cpu[systems[i]] = cpuOfOperations(ctx, systems[i], processes, min(b.Duration, branchRoundLength))
 		}
 
 		for _, s := range branches {
-			reference := byHand
+			reference := handWritten
 			if s == readOnly {
 				reference = readLocally
 			}
-			b.add(s.name, withoutCluster, branchCPU, cpu[s])
+			b.add(s.name, withoutCluster, otherCPU, cpu[s])
 			b.add(s.name, withoutCluster, timesReference, cpu[s]/cpu[reference])
 		}
 	}
@@ -99,14 +99,14 @@ func (bed *testbed) clientWithoutCluster() *concordat.Client {
 	return client
 }
 
-// cpuOfOperations runs a closed loop for at least d and n operations, and returns the processor time of the processes for
+// cpuOfOperations runs a closed loop for at least d, and returns the processor time of the processes for
 // one, in microseconds. It reads their clocks while no operation is in flight, so that even a short loop is measured exactly.
-func cpuOfOperations(ctx context.Context, s *system, processes []int, d time.Duration, n int) float64 {
+func cpuOfOperations(ctx context.Context, s *system, processes []int, d time.Duration) float64 {
 	before := processorTime(processes)
 	l := startLoad(ctx, s, usualCallers, 0)
 	defer l.stop()
 	sleep(ctx, d)
-	until(ctx, "the callers get their answers", func(context.Context) (bool, error) { return l.answered(0, n), nil })
+	until(ctx, "the callers get their answers", func(context.Context) (bool, error) { return l.answered(0, 1), nil })
 	l.stop()
 	check(l.err)
 
@@ -120,11 +120,11 @@ func (r *results) branchTable() (table string) {
 			continue
 		}
 		ratios := r.values(f.System, withoutCluster, timesReference)
-		cpu := median(r.values(f.System, withoutCluster, branchCPU))
+		cpu := median(r.values(f.System, withoutCluster, otherCPU))
 		table += fmt.Sprintf("| %s | %s | %s |\n", f.System, number(cpu), withConfidence(ratios))
 	}
 	if table == "" {
 		return ""
 	}
-	return fmt.Sprintf("| system | %s | %s (95 %% confidence) |\n|---|---:|---:|\n%s", branchCPU, timesReference, table)
+	return fmt.Sprintf("| system | %s | %s (95 %% confidence) |\n|---|---:|---:|\n%s", otherCPU, timesReference, table)
 }

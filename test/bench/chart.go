@@ -3,16 +3,15 @@ package main
 import (
 	"fmt"
 	"math"
-	"slices"
 	"strings"
 )
 
 // chart is a bar chart of the medians of one figure.
 type chart struct {
-	file, experiments string
-	title, subtitle   string
-	figure            string
-	groups            []barGroup
+	file            string
+	title, subtitle string
+	figure          string
+	groups          []barGroup
 }
 
 type barGroup struct {
@@ -24,27 +23,26 @@ type barGroup struct {
 type bar struct{ label, system string }
 
 var (
-	springBars   = []bar{{"Concordat", withConcordat}, {"Narayana, file store", withFileStore}, {"Narayana, JDBC store", withJDBCStore}}
-	networkBars  = []bar{{"Concordat", withConcordat}, {"Narayana, replicated", withReplicatedStore}, {"Narayana, JDBC, tuned", withTunedJDBCStore}, {"Narayana, JDBC", withJDBCStore}, {"Narayana, file, tuned", withTunedFileStore}}
-	databaseBars = []bar{{"PostgreSQL", "postgres"}, {"MariaDB", "mariadb"}, {"MySQL", "mysql"}}
+	springBars   = []bar{{"Concordat", withJava}, {withReplicatedLog, withReplicatedLog}, {withDatabaseLog, withDatabaseLog}, {withFileLog, withFileLog}}
+	databaseBars = []bar{{"PostgreSQL", "PostgreSQL"}, {"MariaDB", "MariaDB"}, {"MySQL", "MySQL"}}
 )
 
 var charts = []chart{
 	{
-		file: "images/performance-latency.svg", experiments: "network", figure: p50,
-		title: "Latency over a network, two databases", subtitle: "Milliseconds, one client. Lower is better.",
-		groups: []barGroup{{"1 ms round trip", nearTwoDatabases, "", networkBars}, {"5 ms round trip", farTwoDatabases, "", networkBars}},
-	},
-	{
-		file: "images/performance-throughput.svg", experiments: "spring", figure: perSecond,
-		title: "CPU-bound throughput, no network", subtitle: "Commits per second, 16 clients. Higher is better.",
+		file: "docs/images/performance-latency.svg", figure: p50,
+		title: "Latency of a checkout over a network", subtitle: "Milliseconds, 4 clients. Lower is better.",
 		groups: []barGroup{
-			{"Two databases", clients(usualCallers), "", springBars},
-			{"With ten reads in each", clients(usualCallers), withReads, springBars},
+			{"1 ms round trip", over(string(checkout), roundTrips[0]), "", springBars},
+			{"5 ms round trip", over(string(checkout), roundTrips[1]), "", springBars},
 		},
 	},
 	{
-		file: "images/performance-branch.svg", experiments: "branch", figure: timesReference,
+		file: "docs/images/performance-throughput.svg", figure: perSecond,
+		title: "CPU-bound throughput, no network", subtitle: "Commits per second, 16 clients. Higher is better.",
+		groups: []barGroup{{"Checkout", string(checkout), "", springBars}, {"Transfer", string(transfer), "", springBars}},
+	},
+	{
+		file: "docs/images/performance-branch.svg", figure: timesReference,
 		title: "Database CPU per branch", subtitle: "As a multiple of the alternative. Lower is better.",
 		groups: []barGroup{
 			{"One UPDATE, against hand-written 2PC", withoutCluster, plainBranch, databaseBars},
@@ -68,7 +66,7 @@ text { fill: #1f2328 } .card { fill: #ffffff; stroke: #8c959f } .concordat { fil
 
 // draw returns the chart as SVG. All its bars have one scale, which starts at zero.
 func (c chart) draw(r *results) string {
-	const top, groupHeight, rowHeight, left, longestBar = 70, 120, 20, 150, 142
+	const top, groupHeight, rowHeight, left, longestBar = 70, 120, 20, 156, 132
 	value := func(g barGroup, b bar) float64 { return median(r.values(b.system+g.suffix, g.condition, c.figure)) }
 
 	highest := 0.0
@@ -88,7 +86,7 @@ func (c chart) draw(r *results) string {
 			class := "concordat"
 			length := 0
 			text := "not measured"
-			if strings.Contains(b.system, "narayana") {
+			if strings.Contains(b.system, "Narayana") {
 				class = "other"
 			}
 			if v := value(g, b); !math.IsNaN(v) {
@@ -103,41 +101,4 @@ func (c chart) draw(r *results) string {
 		}
 	}
 	return fmt.Sprintf(chartFrame, c.title, c.subtitle, svg.String())
-}
-
-const overloadChart = "images/performance-overload.svg"
-
-// drawOverload returns a line chart of the committed against the offered load. Both axes start at zero.
-func drawOverload(r *results) string {
-	const left, bottom, width, height = 24, 232, 284, 150
-	lines := []struct{ label, system, class, color string }{
-		{"Concordat", withConcordat, "concordat", "#3b82f6"}, {"Narayana, JDBC store", withJDBCStore, "other", "#8c959f"},
-	}
-	committed := func(system string, factor float64) float64 {
-		return median(r.values(system, timesCapacity(factor), commitRate))
-	}
-	xOf := func(factor float64) float64 { return left + width*factor/slices.Max(offeredLoads) }
-
-	var svg strings.Builder
-	highest := 0.0
-	for _, factor := range offeredLoads {
-		highest = max(highest, committed(withConcordat, factor), committed(withJDBCStore, factor))
-		fmt.Fprintf(&svg, `<text x="%.0f" y="%d" text-anchor="middle">%g</text>`+"\n", xOf(factor), bottom+16, factor)
-	}
-	fmt.Fprintf(&svg, `<path d="M%d %dV%dh%d" fill="none" stroke="#8c959f"/>`+"\n", left, bottom-height, bottom, width)
-	fmt.Fprintf(&svg, `<text x="168" y="%d" text-anchor="middle">Offered load, in multiples of each system's capacity</text>`+"\n", bottom+34)
-
-	for i, line := range lines {
-		points := ""
-		for _, factor := range offeredLoads {
-			value := committed(line.system, factor)
-			x, y := xOf(factor), bottom-height*value/highest
-			points += fmt.Sprintf("%.0f,%.0f ", x, y)
-			fmt.Fprintf(&svg, `<circle class="%s" cx="%.0f" cy="%.0f" r="3"/>`, line.class, x, y)
-			fmt.Fprintf(&svg, `<text x="%.0f" y="%.0f" text-anchor="end">%s</text>`+"\n", x, y-7, number(value))
-		}
-		fmt.Fprintf(&svg, `<polyline points="%s" fill="none" stroke="%s" stroke-width="2"/>`+"\n", points, line.color)
-		fmt.Fprintf(&svg, `<circle class="%s" cx="%d" cy="285" r="4"/><text x="%d" y="289">%s</text>`+"\n", line.class, 56+100*i, 66+100*i, line.label)
-	}
-	return fmt.Sprintf(chartFrame, "Throughput under overload", "Commits per second, CPU-bound. Higher is better.", svg.String())
 }

@@ -2,85 +2,113 @@ package main
 
 import (
 	"context"
+	"errors"
 	"fmt"
-	"io"
-	"net/http"
-	"strings"
-	"sync"
+	"net"
+	"os/exec"
+	"syscall"
 	"time"
 
-	"github.com/concordat-tx/concordat/internal/localcluster"
-	"github.com/concordat-tx/concordat/rpc/client"
+	concordat "github.com/concordat-tx/concordat/sdk/go"
+	"github.com/concordat-tx/concordat/test/support/skip"
 )
 
 const (
-	killRate = 500 // operations a second while a leader is killed
-	inFlight = 256 // callers that wait when a leader is killed
+	// The conditions of failover.
+	afterKill, afterPartition = "leader killed", "leader cut off"
+
+	// transferRate is the number of transfers a second while a leader is lost. It is far below what the databases can do.
+	transferRate = 100
+	// boundedPool is the size of the application's pools. It is the default of HikariCP.
+	boundedPool = 10
+	// firstGroup is the group id of the first node's process. Each node has its own, by which iptables knows its packets.
+	firstGroup = 61000
 	// caughtUpLag is how many log entries a restarted node may be behind.
 	caughtUpLag = 64
 )
 
-// victim is a system whose leader is killed.
-type victim struct {
-	*system
-	leader func() *localcluster.Process
-	// restarted waits until a node that was killed and started again has caught up.
-	restarted func(context.Context)
-}
-
-// failover kills the leaders of Concordat and etcd under load.
+// failover measures the pause in interactive transfers after the leader is killed, and after it is cut off.
 func failover(ctx context.Context, b *bench) {
-	c := b.newTestbed("concordat").startCluster(ctx, localcluster.Config{})
-	c.startNoops(ctx, noopPair...)
-	clients := c.bed.connect(c.Addresses())
-	concordat := victim{
-		system: c.system("concordat", func() []*client.Client { return clients }, pids(), noopBranches(noopPair, payloadBytes)),
-		leader: func() *localcluster.Process { return c.nodes[c.leader] }, restarted: c.awaitCaughtUp,
+	check(errors.Join(skip.NeedsProgram("ip", "iproute2"), skip.NeedsProgram("iptables", "iptables")))
+	must(output(ctx, "/", "sh", "-ec", `
+		test "$(ip -o link show up)" = "" # the namespace is new
+		ip link set lo up`))
+
+	db := b.postgres()
+	c, dsns := b.newTestbed("failover").startLedgers(ctx, db)
+	c.assignGroups(ctx)
+
+	var client *concordat.Client
+	pools, s, _ := c.interactive(db, dsns, func() *concordat.Client { return client })
+	for _, pool := range pools {
+		pool.SetMaxOpenConns(boundedPool)
 	}
-	for round := range 2 * b.Rounds { // the election's timeouts are random
+
+	measure := func(round int, condition string, inject fault) {
 		b.turn(round)
-		b.killUnderLoad(ctx, concordat)
+		client = c.library() // an old client may still use a follower, which would spare it the fault
+		defer client.Close()
+		b.warmUp(ctx, s, boundedPool, b.Warmup) // so that the application's own logins are not part of the pause
+		c.loseLeader(ctx, s, condition, inject)
 	}
 	for round := range b.Rounds {
-		b.turn(round)
-		b.killInFlight(ctx, concordat)
+		measure(round, afterKill, c.killLeader)
+		measure(round, afterPartition, c.cutOffLeader)
 	}
-	if b.Brief {
-		return
-	}
-	b.turn(0)
-	e := b.newTestbed("etcd").startEtcd(ctx)
-	for range b.Rounds {
-		b.killUnderLoad(ctx, victim{
-			system: &system{name: "etcd", do: e.putAnywhere, findLeader: e.findLeader},
-			leader: func() *localcluster.Process { return e.members[e.leader] },
-			restarted: func(ctx context.Context) {
-				until(ctx, "the member of etcd accepts puts again", func(ctx context.Context) (bool, error) { return true, e.putAtLeader(ctx, 0, 0) })
-			},
-		})
-	}
+	transferred(ctx, pools)
 }
 
-// kill starts a load, kills the leader, calls after, and restarts the killed node.
-func (b *bench) kill(ctx context.Context, v victim, callers int, rate float64, after func(l *load, killed time.Time)) {
-	v.findLeader(ctx)
-	l := startLoad(ctx, v.system, callers, rate)
+// assignGroups restarts each node in a group of its own.
+func (c *cluster) assignGroups(ctx context.Context) {
+	for i, n := range c.Nodes {
+		n.Configure = func(cmd *exec.Cmd) { cmd.SysProcAttr.Credential = &syscall.Credential{Gid: uint32(firstGroup + i)} }
+		check(errors.Join(n.Kill(), n.Start()))
+	}
+	c.awaitHealthy(ctx)
+}
+
+// fault takes the leader away, and returns when that began and how to bring it back.
+type fault func(context.Context) (began time.Time, repair func())
+
+// loseLeader measures the time from a fault to the first commit of a transfer that was due after it, and the
+// longest call.
+func (c *cluster) loseLeader(ctx context.Context, s *system, condition string, inject fault) {
+	c.findLeader(ctx)
+	c.bed.warmUp(ctx, s, 2, 3*c.bed.Warmup) // so that the start of the load leaves no backlog
+	l := startLoad(ctx, s, sessions, transferRate)
 	defer l.stop()
-	sleep(ctx, 2*b.Warmup)
-	leader := v.leader()
-	killed := time.Now()
-	check(leader.Kill())
-	after(l, killed)
-	check(leader.Start())
-	v.restarted(ctx)
+	sleep(ctx, c.bed.Duration)
+
+	began, repair := inject(ctx)
+	c.bed.addTime(s.name, condition, untilCommit, l.pauseAfter(ctx, began))
+
+	sleep(ctx, c.bed.Duration) // the backlog drains while new transfers arrive
+	l.stop()                   // before the repair, so that every caller must find the new leader
+	c.bed.addTime(s.name, condition, longestCall, l.longestCall())
+	c.bed.add(s.name, condition, failedCalls, float64(l.failures))
+
+	repair()
+	c.awaitHealthy(ctx)
+	s.drain(ctx)
 }
 
-// killUnderLoad measures the time from the kill to the first response to a request that was due
-// after the kill.
-func (b *bench) killUnderLoad(ctx context.Context, v victim) {
-	b.kill(ctx, v, connections*callersPerConnection, killRate, func(l *load, killed time.Time) {
-		b.addTime(v.name, afterKill, untilAnswer, l.pauseAfter(ctx, killed))
-	})
+func (c *cluster) killLeader(context.Context) (time.Time, func()) {
+	leader := c.Nodes[c.leader]
+	began := time.Now()
+	check(leader.Kill())
+	return began, func() { check(leader.Start()) }
+}
+
+// cutOffLeader drops the packets that the leader sends, also to the databases, and those for its ports.
+func (c *cluster) cutOffLeader(ctx context.Context) (time.Time, func()) {
+	leader := c.Nodes[c.leader]
+	rules := fmt.Sprintf("*filter\n-A OUTPUT -m owner --gid-owner %d -j DROP\n", firstGroup+c.leader)
+	for _, address := range []string{leader.RPC, leader.Raft, leader.HTTP} {
+		_, port, _ := net.SplitHostPort(address)
+		rules += "-A INPUT -p tcp --dport " + port + " -j DROP\n"
+	}
+	must(output(ctx, "/", "sh", "-c", `echo "$0" | iptables-restore`, rules+"COMMIT"))
+	return time.Now(), func() { must(output(ctx, "/", "iptables", "--flush")) }
 }
 
 // pauseAfter returns the time from a fault to the first response to a request that was due after it.
@@ -99,14 +127,20 @@ func (l *load) pauseAfter(ctx context.Context, fault time.Time) (took time.Durat
 	return took
 }
 
-// killInFlight measures the time from the kill until every waiting caller is answered and
-// nothing is unfinished. The callers send nothing after the kill.
-func (b *bench) killInFlight(ctx context.Context, v victim) {
-	b.kill(ctx, v, inFlight, 0, func(l *load, killed time.Time) {
-		l.stop()
-		check(l.err)
-		v.drain(ctx)
-		b.addTime(v.name, callersWait, untilSettled, time.Since(killed))
+// awaitHealthy waits until all nodes have caught up, and the leader can use every agent.
+func (c *cluster) awaitHealthy(ctx context.Context) {
+	c.findLeader(ctx)
+	c.awaitCaughtUp(ctx)
+	until(ctx, "all agents answer", func(ctx context.Context) (bool, error) {
+		list, err := c.atLeader()[0].ListParticipants(ctx)
+		for _, p := range list {
+			for _, e := range p.GetEndpointStates() {
+				if e.GetProblem() != "" {
+					return false, errors.New(e.GetProblem())
+				}
+			}
+		}
+		return true, err
 	})
 }
 
@@ -125,41 +159,4 @@ func (c *cluster) awaitCaughtUp(ctx context.Context) {
 		}
 		return high-low <= caughtUpLag, nil
 	})
-}
-
-func request(ctx context.Context, method, url, body string) ([]byte, error) {
-	req, err := http.NewRequestWithContext(ctx, method, url, strings.NewReader(body))
-	if err != nil {
-		return nil, err
-	}
-	resp, err := http.DefaultClient.Do(req)
-	if err != nil {
-		return nil, err
-	}
-	defer resp.Body.Close()
-	text, err := io.ReadAll(resp.Body)
-	if err == nil && resp.StatusCode != http.StatusOK {
-		err = fmt.Errorf("%s: %s", url, resp.Status)
-	}
-	return text, err
-}
-
-// repeat calls do for each number below n, from so many goroutines. Each tolerates three errors: a leader may change.
-func repeat(ctx context.Context, n, goroutines int, do func(caller, number int) error) {
-	ctx, fail := context.WithCancelCause(ctx)
-	defer fail(nil)
-	var callers sync.WaitGroup
-	for caller := range goroutines {
-		callers.Go(func() {
-			for number, failures := caller, 0; number < n && ctx.Err() == nil; {
-				if err := do(caller, number); err == nil {
-					number += goroutines
-				} else if failures++; failures > 3 {
-					fail(err)
-				}
-			}
-		})
-	}
-	callers.Wait()
-	check(context.Cause(ctx))
 }

@@ -8,8 +8,6 @@ require (
 	github.com/jackc/pgx/v5 v5.14.1
 	github.com/prometheus/procfs v0.23.0
 	golang.org/x/sys v0.51.0
-	google.golang.org/grpc v1.86.0
-	google.golang.org/protobuf v1.36.12
 )
 
 require (
@@ -46,6 +44,8 @@ require (
 	golang.org/x/text v0.45.0 // indirect
 	golang.org/x/time v0.16.0 // indirect
 	google.golang.org/genproto/googleapis/rpc v0.0.0-20261221170044-6871568f69e5 // indirect
+	google.golang.org/grpc v1.86.0 // indirect
+	google.golang.org/protobuf v1.36.12 // indirect
 )
 
 replace github.com/concordat-tx/concordat => ../..

@@ -16,37 +16,31 @@ import (
 	concordat "github.com/concordat-tx/concordat/sdk/go"
 )
 
-// The systems of interactiveCost; their names begin with that of the server.
+// The systems of interactiveCost.
 const (
-	inSteps, ownDatabases, twoServices = "-by-hand-in-steps", "-interactive", "-interactive-services"
-	localOnly, onePhase, twoPhases     = "-local", "-one-database, one phase", "-one-database, two phases"
+	localOnly, onePhase, twoPhases    = "one database, local transaction", "one database, one-phase commit", "one database, Concordat"
+	byHand, ownDatabases, twoServices = "two databases, by hand", "two databases, Concordat", "two services, Concordat"
 )
-
-// A request of a real application reads much more than it writes. A system whose name ends in withReads reads this many
-// accounts in each database before it changes one.
-const readsOfRequest, withReads = 10, ", ten reads"
 
 // usualCallers is enough to keep a small machine busy.
 const usualCallers = 16
 
 // interactiveCost compares interactive transactions through sdk/go with the same statements without Concordat: in one
-// database with a local transaction, and in two with two-phase commit by hand. It does so for each number of callers.
-func interactiveCost(ctx context.Context, b *bench, db *server, callers ...int) {
+// database with a local transaction, and in two with two-phase commit by hand.
+func interactiveCost(ctx context.Context, b *bench) {
+	db := b.postgres()
 	c, dsns := b.newTestbed("interactive").startLedgers(ctx, db)
-	client := c.keepLibrary()
-	pools, own, services := c.interactive(db, dsns, client)
-	byHand := db.byHandInSteps(pools)
-	readingByHand, reading := c.requests(db, pools, client())
+	client := c.library()
+	pools, own, services := c.interactive(db, dsns, func() *concordat.Client { return client })
 	var withdrawn atomic.Int64
-	local, inOnePhase, inTwoPhases := c.withdrawals(db, pools[0], client(), &withdrawn)
+	local, inOnePhase, inTwoPhases := c.withdrawals(db, pools[0], client, &withdrawn)
 
 	var rows []row
-	for _, n := range callers {
-		rows = append(rows, row{local, n, false}, row{inOnePhase, n, n == usualCallers}, row{inTwoPhases, n, false}, row{byHand, n, false}, row{own, n, true})
+	for _, n := range []int{1, usualCallers} {
+		rows = append(rows, row{local, n, false}, row{inOnePhase, n, n == usualCallers}, row{inTwoPhases, n, false},
+			row{db.byHand(pools), n, false}, row{own, n, true}, row{services, n, n == usualCallers})
 	}
-	rows = append(rows, row{readingByHand, usualCallers, false}, row{reading, usualCallers, true},
-		row{byHand, sessions, false}, row{own, sessions, true}, row{services, sessions, false})
-	b.measureRows(ctx, rows...)
+	b.measureRows(ctx, append(rows, row{own, sessions, true})...)
 
 	// The databases balance again only if each withdrawal has really committed.
 	must(pools[0].ExecContext(ctx, fmt.Sprintf("UPDATE acct SET balance = balance + %d WHERE id = 0", withdrawn.Load())))
@@ -66,15 +60,15 @@ func (c *cluster) withdrawals(db *server, pool *sql.DB, client *concordat.Client
 		return s
 	}
 
-	local = counted(&system{name: db.name + localOnly, nodes: pids(), others: db.processes}, func(ctx context.Context, number uint64) error {
+	local = counted(&system{name: localOnly, nodes: pids(), others: db.processes}, func(ctx context.Context, number uint64) error {
 		return inLocalTransaction(ctx, pool, func(tx *sql.Tx) error { return db.update(ctx, tx, 0, number) })
 	})
 
 	wrapped := concordat.WrapDB(pool)
-	inOnePhase = counted(c.system(db.name+onePhase, nil, db.processes, nil), func(ctx context.Context, number uint64) error {
+	inOnePhase = counted(c.system(onePhase, db.processes), func(ctx context.Context, number uint64) error {
 		return commitInOnePhase(ctx, client, func(ctx context.Context) error { return db.update(ctx, wrapped, 0, number) })
 	})
-	inTwoPhases = counted(c.system(db.name+twoPhases, nil, db.processes, nil), func(ctx context.Context, number uint64) error {
+	inTwoPhases = counted(c.system(twoPhases, db.processes), func(ctx context.Context, number uint64) error {
 		_, err := client.Transaction(ctx, func(ctx context.Context) error { return db.update(ctx, wrapped, 0, number) })
 		return err
 	})
@@ -90,23 +84,6 @@ func inLocalTransaction(ctx context.Context, pool *sql.DB, work func(*sql.Tx) er
 		return errors.Join(err, tx.Rollback())
 	}
 	return tx.Commit()
-}
-
-// requests returns transfers with the reads of a request, by hand and through sdk/go.
-func (c *cluster) requests(db *server, pools [2]*sql.DB, client *concordat.Client) (byHand, library *system) {
-	byHand = &system{name: db.name + inSteps + withReads, nodes: pids(), others: db.processes, do: func(ctx context.Context, _ int, number uint64) error {
-		return db.commitByHand(ctx, pools[:], number, both, func(i int, conn *sql.Conn) error { return db.readAndUpdate(ctx, conn, i, number) })
-	}}
-
-	wrapped := [2]*sql.DB{concordat.WrapDB(pools[0]), concordat.WrapDB(pools[1])}
-	library = c.system(db.name+ownDatabases+withReads, nil, db.processes, nil)
-	library.do = func(ctx context.Context, _ int, number uint64) error {
-		_, err := client.Transaction(ctx, func(ctx context.Context) error {
-			return inOrder(func(i int) error { return db.readAndUpdate(ctx, wrapped[i], i, number) })
-		})
-		return err
-	}
-	return byHand, library
 }
 
 // queryer is a pool, a connection or a local transaction.
@@ -126,22 +103,6 @@ func (db *server) read(ctx context.Context, q queryer, number uint64) error {
 	return q.QueryRowContext(ctx, "SELECT balance FROM acct WHERE id = "+db.parameter, number%accounts).Scan(new(int64))
 }
 
-// readAndUpdate is the work of a request in database i.
-func (db *server) readAndUpdate(ctx context.Context, q queryer, i int, number uint64) error {
-	for offset := range uint64(readsOfRequest) {
-		if err := db.read(ctx, q, number+offset); err != nil {
-			return err
-		}
-	}
-	return db.update(ctx, q, i, number)
-}
-
-// keepLibrary returns a function that always returns the same client.
-func (c *cluster) keepLibrary() func() *concordat.Client {
-	client := c.library(c.Nodes...)
-	return func() *concordat.Client { return client }
-}
-
 // interactive returns transfers over the caller's own pools, and through two services with the same pools.
 func (c *cluster) interactive(db *server, dsns [2]string, client func() *concordat.Client) (pools [2]*sql.DB, own, services *system) {
 	b := c.bed
@@ -152,8 +113,8 @@ func (c *cluster) interactive(db *server, dsns [2]string, client func() *concord
 		updates[i] = func(ctx context.Context, account uint64) error { return db.update(ctx, wrapped, i, account) }
 		calls[i] = b.serve(updates[i])
 	}
-	transfer := func(name string, steps [2]step) *system {
-		s := c.system(db.name+name, nil, db.processes, nil)
+	through := func(name string, steps [2]step) *system {
+		s := c.system(name, db.processes)
 		s.do = func(ctx context.Context, _ int, number uint64) error {
 			_, err := client().Transaction(ctx, func(ctx context.Context) error {
 				if err := steps[0](ctx, number%accounts); err != nil {
@@ -165,7 +126,7 @@ func (c *cluster) interactive(db *server, dsns [2]string, client func() *concord
 		}
 		return s
 	}
-	return pools, transfer(ownDatabases, updates), transfer(twoServices, calls)
+	return pools, through(ownDatabases, updates), through(twoServices, calls)
 }
 
 // openPool returns a pool that keeps a connection for each caller.
@@ -216,12 +177,8 @@ func (b *bench) serveAt(level sql.IsolationLevel, work step) step {
 		}
 	})))
 	b.atEnd(func() error { service.Close(); return nil })
-	client := newServiceClient()
+	client := &http.Client{Transport: concordat.Transport(&http.Transport{MaxIdleConnsPerHost: sessions})}
 	return func(ctx context.Context, account uint64) error { return callService(ctx, client, service.URL, account) }
-}
-
-func newServiceClient() *http.Client {
-	return &http.Client{Transport: concordat.Transport(&http.Transport{MaxIdleConnsPerHost: sessions})}
 }
 
 // callService posts to a service, with a row's id as the query.
@@ -242,15 +199,15 @@ func callService(ctx context.Context, client *http.Client, url string, id uint64
 	return err
 }
 
-// byHandInSteps returns a system that sends each statement by itself, as an application does. It does the work in one
+// byHand returns a system that sends each statement by itself, as an application does. It does the work in one
 // database after the other, and then prepares and commits in both concurrently. It has no crash recovery.
-func (db *server) byHandInSteps(pools [2]*sql.DB) *system {
-	return &system{name: db.name + inSteps, nodes: pids(), others: db.processes, do: func(ctx context.Context, _ int, number uint64) error {
+func (db *server) byHand(pools [2]*sql.DB) *system {
+	return &system{name: byHand, nodes: pids(), others: db.processes, do: func(ctx context.Context, _ int, number uint64) error {
 		return db.commitByHand(ctx, pools[:], number, both, func(i int, conn *sql.Conn) error { return db.update(ctx, conn, i, number) })
 	}}
 }
 
-// commitByHand runs one transaction with a unique number. phase prepares and then commits it: both or inOrder for two
+// commitByHand runs one transaction with a unique number. phase prepares and then commits it: both for two
 // pools, and onlyFirst for one.
 func (db *server) commitByHand(ctx context.Context, pools []*sql.DB, number uint64,
 	phase func(func(i int) error) error, update func(i int, conn *sql.Conn) error,

@@ -3,6 +3,7 @@ package main
 import (
 	"context"
 	"errors"
+	"fmt"
 	"os"
 	"path/filepath"
 	"slices"
@@ -30,23 +31,12 @@ func TestMain(m *testing.M) {
 }
 
 func readPage(page string) string {
-	return string(must(os.ReadFile(filepath.Join("../../docs", page))))
-}
-
-// emptyDocs returns a documentation directory with empty pages.
-func emptyDocs(t *testing.T) string {
-	t.Helper()
-	docs := t.TempDir()
-	check(errors.Join(os.Mkdir(filepath.Join(docs, "images"), 0o700), os.Mkdir(filepath.Join(docs, "reference"), 0o700)))
-	for _, page := range pages {
-		check(os.WriteFile(filepath.Join(docs, page), nil, 0o600))
-	}
-	return docs
+	return string(must(os.ReadFile(filepath.Join("../..", page))))
 }
 
 // TestQuickRun briefly runs every experiment but those for Java, Python or Node, which take minutes to build for.
 // Each of their figures on the pages must be measured.
-// The base, for which this tree stands in, runs four experiments.
+// The base, for which this tree stands in, runs two experiments.
 func TestQuickRun(t *testing.T) {
 	dir := must(os.MkdirTemp("", "concordat-quick-run-"))
 	t.Cleanup(func() {
@@ -60,22 +50,19 @@ func TestQuickRun(t *testing.T) {
 	var all results
 	var mu sync.Mutex
 	t.Run("experiment", func(t *testing.T) {
-		for _, e := range experimentsNamed(usualParts + ",retention") {
+		for _, e := range experimentsNamed(published + ",targets") {
 			if len(e.builds) > 0 {
 				continue
 			}
 			t.Run(e.name, func(t *testing.T) {
-				// Its transactions have 64 branches each. With a third of two processors, their votes take longer than the timeout.
-				if e.name != "scale" {
-					t.Parallel()
-				}
+				t.Parallel()
 
 				figures := filepath.Join(dir, e.name+".json")
 				args := []string{
-					"-binary", binary, "-dir", dir, "-json", figures, "-only", e.name, "-docs", emptyDocs(t),
-					"-rounds", "1", "-warmup", "10ms", "-duration", "20ms", "-in-doubt", "200", "-outcomes", "500", "-databases", "2",
+					"-binary", binary, "-dir", dir, "-json", figures, "-only", e.name,
+					"-rounds", "1", "-warmup", "10ms", "-duration", "20ms", "-outcomes", "500",
 				}
-				if slices.Contains([]string{"submit", "idle", "backlog", "branch-postgres"}, e.name) {
+				if slices.Contains([]string{"interactive", "branch-postgres"}, e.name) {
 					args = append(args, "-base", base)
 				}
 				var r results
@@ -98,43 +85,24 @@ func TestQuickRun(t *testing.T) {
 			t.Errorf("something was not measured: %s", line)
 		}
 	}
-	for _, q := range all.quotients() {
-		if len(q.values) == 0 && !strings.HasPrefix(q.what, withConcordat) {
-			t.Errorf("not measured: %s", q.what)
-		}
-	}
 	if left, err := filepath.Glob(filepath.Join(dir, "concordat-bench-*")); err != nil || len(left) > 0 {
 		t.Errorf("left behind: %v, %v", left, err)
 	}
 }
 
-// Comparisons divide by the processor time of idle nodes, so it must not be zero, however short the round.
-func TestShortIdleRounds(t *testing.T) {
-	dir := t.TempDir()
-	figures := filepath.Join(dir, "idle.json")
-	args := []string{"-binary", binary, "-dir", dir, "-json", figures, "-only", "idle", "-rounds", "30", "-warmup", "10ms", "-duration", "1ms"}
-	var r results
-	if err := errors.Join(run(t.Context(), args), r.read(figures)); err != nil {
-		t.Fatal(err)
-	}
-	if values := r.values("concordat", "idle", idleCPU); slices.Min(values) <= 0 {
-		t.Errorf("a round measured nothing: %v", values)
-	}
-}
-
 func (r *results) addRounds(tree, system, condition, name string, values ...float64) {
 	for _, v := range values {
-		r.Figures = append(r.Figures, figure{"submit", tree, system, condition, name, v})
+		r.Figures = append(r.Figures, figure{"interactive", tree, system, condition, name, v})
 	}
 }
 
 // Ratios are made within a round: a machine that is slow for a round slows both systems.
 func TestRatiosCompareFiguresOfOneRound(t *testing.T) {
 	var r results
-	r.addRounds(here, withoutTLS, clients(64), perSecond, 50, 200, 10)
-	r.addRounds(here, withTLS, clients(64), perSecond, 100, 300, 20)
-	if want := "| with TLS / without TLS, 64 clients | 2 (1.50–2) |"; !strings.Contains(r.quotientTable(), want) {
-		t.Errorf("the table lacks %q:\n%s", want, r.quotientTable())
+	r.addRounds(here, byHand, clients(64), perSecond, 50, 200, 10)
+	r.addRounds(here, ownDatabases, clients(64), perSecond, 100, 300, 20)
+	if got := spread(r.rates(ownDatabases, byHand, clients(64))); got != "2 (1.50–2)" {
+		t.Errorf("the ratio is %s", got)
 	}
 }
 
@@ -148,8 +116,8 @@ func TestComparisonTellsDifferencesFromNoise(t *testing.T) {
 		{perSecond, "within noise", []float64{.5, .5, .5, .5, .5}},
 		{perSecond, "worse by less than 5 %", []float64{.97, .97, .97, .97, .97, .97}},
 		{perSecond, "better", []float64{2, 2, 2, 2, 2, 2}},
-		{untilAnswer, "**worse**", []float64{2, 2, 2, 2, 2, 2}},
-		{untilAnswer, "better", []float64{.5, .5, .5, .5, .5, .5}},
+		{untilCommit, "**worse**", []float64{2, 2, 2, 2, 2, 2}},
+		{untilCommit, "better", []float64{.5, .5, .5, .5, .5, .5}},
 	} {
 		var r results
 		for round, ratio := range c.ratios { // the machine's speed differs more than the trees do
@@ -162,32 +130,7 @@ func TestComparisonTellsDifferencesFromNoise(t *testing.T) {
 	}
 }
 
-// measured returns results with a figure of each experiment.
-func measured(origin string, experiments ...experiment) (all results) {
-	for _, e := range experiments {
-		all.replace(e.name, results{
-			Origins: map[string]string{e.name: origin},
-			Figures: []figure{{e.name, here, "concordat", clients(1), perSecond, 123}},
-		})
-	}
-	return all
-}
-
-// A run renews a block only if it has figures for all of it, and leaves the rest of the page alone.
-func TestPageKeepsWhatWasNotMeasured(t *testing.T) {
-	const page = `before
-<!-- generated: origin from tls,scale -->incomplete<!--end-->
-<!-- generated: origin from tls -->outdated<!--end-->
-between
-<!-- generated: origin from idle -->not measured<!--end-->
-`
-	r := measured("today", experimentsNamed("tls")...)
-	if got, want := r.renew(page), strings.Replace(page, "outdated", "\n\n*Measured today.*\n\n", 1); got != want {
-		t.Errorf("the page is:\n%s", got)
-	}
-}
-
-// Otherwise a mistake in a block's first line would show only after an hour of measuring.
+// Otherwise a mistake in a block's first line would show only after the whole run.
 func TestPagesNameTemplatesAndExperimentsThatExist(t *testing.T) {
 	var shown []string
 	for _, page := range pages {
@@ -203,18 +146,84 @@ func TestPagesNameTemplatesAndExperimentsThatExist(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	for _, e := range experimentsNamed(usualParts) {
+	for _, e := range experimentsNamed(published) {
 		if !slices.ContainsFunc(o.only, func(other experiment) bool { return other.name == e.name }) {
 			t.Errorf("no page shows the experiment %s", e.name)
 		}
 	}
 }
 
-func TestPageNamesTheRunOfARepeatedExperiment(t *testing.T) {
-	r := measured("at commit a", experimentsNamed("failover,backlog")...)
-	r.replace("failover", measured("at commit b", experimentsNamed("failover")...))
-
-	if block := r.render("failover"); !strings.Contains(block, "at commit a (backlog)") || !strings.Contains(block, "at commit b (failover)") {
-		t.Errorf("the block does not tell the runs apart:\n%s", block)
+// measured returns results with a figure of each experiment.
+func measured(from origin, experiments string) (all results) {
+	for _, e := range experimentsNamed(experiments) {
+		all.replace(e.name, results{
+			Origins: map[string]origin{e.name: from},
+			Figures: []figure{{e.name, here, "concordat", clients(1), perSecond, 123}},
+		})
 	}
+	return all
+}
+
+func TestPagesDescribeOneProductOnOneMachine(t *testing.T) {
+	const page = "<!-- generated: machine from spring -->outdated<!--end--> and <!-- generated: shapes -->kept<!--end-->"
+	usual := origin{Product: "new", Machine: "this machine"}
+	repeated := func(from origin) results {
+		r := measured(usual, published)
+		r.replace("failover", measured(from, "failover"))
+		return r
+	}
+
+	for name, c := range map[string]struct {
+		results results
+		renewed bool
+	}{
+		"one run":               {measured(usual, published), true},
+		"a repeated experiment": {repeated(usual), true},
+		"a missing experiment":  {measured(usual, "narayana,cost"), false},
+		"another product":       {repeated(origin{Product: "old", Machine: usual.Machine}), false},
+		"another machine":       {repeated(origin{Product: usual.Product, Machine: "that machine"}), false},
+	} {
+		root := t.TempDir()
+		for _, dir := range []string{"docs/images", "docs/reference", "docs/operate"} {
+			check(os.MkdirAll(filepath.Join(root, dir), 0o700))
+		}
+		for _, path := range pages {
+			check(os.WriteFile(filepath.Join(root, path), []byte(page), 0o600))
+		}
+
+		check(c.results.writePages(root))
+		for _, path := range pages {
+			got := string(must(os.ReadFile(filepath.Join(root, path))))
+			if strings.Contains(got, usual.Machine) != c.renewed || !strings.Contains(got, "kept") {
+				t.Errorf("%s: %s is %q", name, path, got)
+			}
+		}
+	}
+}
+
+func TestAuditOfCheckouts(t *testing.T) {
+	b := new(bench)
+	b.Dir = t.TempDir()
+	check(b.experiment(func() {
+		ctx, db := t.Context(), b.postgres()
+		pools := b.openPools(db, [2]string{db.createLedger(ctx, 1), db.createLedger(ctx, 1)})
+		createShop(ctx, pools)
+		a := &application{system: &system{name: "shop"}, ledgers: pools, counts: map[transaction]*counts{checkout: {}}}
+
+		expect := func(want string) {
+			t.Helper()
+			if got := fmt.Sprint(try(func() { auditCheckouts(ctx, a) })); !strings.Contains(got, want) {
+				t.Errorf("got %s, want %s", got, want)
+			}
+		}
+		must(pools[0].ExecContext(ctx, "INSERT INTO purchase (id, total) VALUES (gen_random_uuid(), 6)"))
+		expect("do not match their lines")
+		must(pools[0].ExecContext(ctx, "INSERT INTO line SELECT gen_random_uuid(), id, n, '', 1, 3 FROM purchase, generate_series(1, 2) AS n"))
+		expect("0 of 0 requests")
+		a.counts[checkout].tried.Add(1)
+		a.counts[checkout].committed.Add(1)
+		expect("the warehouse has sold")
+		must(pools[1].ExecContext(ctx, "UPDATE stock SET sold = 1 WHERE product IN (1, 2)"))
+		expect("<nil>")
+	}))
 }

@@ -163,13 +163,9 @@ func (b *bench) measureOnce(ctx context.Context, s *system, condition string, ca
 	s.drain(ctx)
 	check(errors.Join(l.err, ctx.Err()))
 	var latencies []time.Duration
-	gap := time.Duration(0)
-	last := from
 	for _, a := range l.answers {
 		if a.ended >= from && a.ended <= to {
 			latencies = append(latencies, a.ended-a.due)
-			gap = max(gap, a.ended-last)
-			last = a.ended
 		}
 	}
 	slices.Sort(latencies)
@@ -179,11 +175,15 @@ func (b *bench) measureOnce(ctx context.Context, s *system, condition string, ca
 	for name, share := range map[string]float64{p50: 0.5, p99: 0.99, longest: 1} {
 		add(name, milliseconds(latencies[min(int(n*share), len(latencies)-1)]))
 	}
-	add(longestGap, milliseconds(gap))
-	add(nodeCPU, 1e6*(after.nodes-before.nodes).Seconds()/n)
-	add(otherCPU, 1e6*(after.others-before.others).Seconds()/n)
-	add(diskWritten, (after.written-before.written)/1024/n/nodes)
-	add(memory, after.memory/mebibyte)
+	perOperation := func(d time.Duration) float64 { return 1e6 * d.Seconds() / n }
+	add(applicationCPU, perOperation(after.application-before.application))
+	add(nodeCPU, perOperation(after.nodes-before.nodes))
+	add(otherCPU, perOperation(after.others-before.others))
+	busiest := time.Duration(0)
+	for pid, used := range after.byNode {
+		busiest = max(busiest, used-before.byNode[pid])
+	}
+	add(leaderCPU, perOperation(busiest))
 	logf("%s: %s, %s: %.0f/s, p50 %.2f ms, CPU of nodes %.0f us", b.Tree, s.name, condition, n/(to-from).Seconds(),
 		milliseconds(latencies[len(latencies)/2]), 1e6*(after.nodes-before.nodes).Seconds()/n)
 }
@@ -194,15 +194,19 @@ const mebibyte = 1 << 20
 
 // usage is the resource usage of a system.
 type usage struct {
-	nodes, others time.Duration // processor time
-	written       float64       // bytes that the nodes wrote to disk
-	memory        float64       // bytes of the largest node, without file-backed pages
+	application, nodes, others time.Duration         // processor time
+	byNode                     map[int]time.Duration // by process id
+	memory                     float64               // bytes of the largest node, without file-backed pages
 }
 
 func usageOf(s *system) usage {
-	u := usage{nodes: processorTime(s.nodes()), others: processorTime(s.others())}
+	u := usage{others: processorTime(s.others()), byNode: map[int]time.Duration{}}
+	if s.application != 0 {
+		u.application = processorTime([]int{s.application})
+	}
 	for _, pid := range s.nodes() {
-		u.written += procField(pid, "io", "write_bytes:")
+		u.byNode[pid] = processorTime([]int{pid})
+		u.nodes += u.byNode[pid]
 		u.memory = max(u.memory, 1024*procField(pid, "status", "RssAnon:"))
 	}
 	return u

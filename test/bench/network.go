@@ -5,203 +5,117 @@ import (
 	"database/sql"
 	"errors"
 	"fmt"
+	"io"
 	"math/rand/v2"
+	"net"
 	"slices"
-	"strings"
 	"sync/atomic"
 	"time"
-
-	"github.com/concordat-tx/concordat/internal/localcluster"
-	concordat "github.com/concordat-tx/concordat/sdk/go"
-	"github.com/concordat-tx/concordat/test/support/dbserver"
 )
 
-const (
-	networkDatabases, hotRowCallers = 4, 4
+// networkCallers is the number of clients in the loads with contention.
+const networkCallers = 4
 
-	withGo = "go-concordat"
-
-	// The conditions of network that the chart shows.
-	nearTwoDatabases = "1 ms, 1 client, 2 databases"
-	farTwoDatabases  = "5 ms, 1 client, 2 databases"
-)
-
-// networkLoad is a closed loop of transfers, each with one UPDATE in each of the first databases.
+// networkLoad is a closed loop of one kind of transaction.
 type networkLoad struct {
-	name               string
-	roundTrip          time.Duration
-	callers, databases int
-	accounts           uint64 // used in turn
+	name         string
+	transaction  transaction
+	callers      int
+	accounts     uint64 // used in turn
+	length       int    // of a round, in multiples of -duration
+	allLanguages bool   // otherwise only Java runs it
 }
 
-var networkLoads = []networkLoad{
-	{name: nearTwoDatabases, roundTrip: time.Millisecond, callers: 1, databases: 2, accounts: accounts},
-	{name: "1 ms, 1 client, 4 databases", roundTrip: time.Millisecond, callers: 1, databases: 4, accounts: accounts},
-	{name: "1 ms, 4 clients, hot row", roundTrip: time.Millisecond, callers: hotRowCallers, databases: 2, accounts: 1},
-	{name: farTwoDatabases, roundTrip: 5 * time.Millisecond, callers: 1, databases: 2, accounts: accounts},
-	{name: "5 ms, 4 clients, hot row", roundTrip: 5 * time.Millisecond, callers: hotRowCallers, databases: 2, accounts: 1},
-}
+const hotRow = "hot row"
 
-// networkClient is an application that can run a networkLoad.
-type networkClient struct {
-	name     string
-	transfer func(ctx context.Context, caller int, t transferRequest) error
-}
+var (
+	roundTrips   = []time.Duration{time.Millisecond, 5 * time.Millisecond}
+	networkLoads = []networkLoad{
+		{name: string(checkout), transaction: checkout, callers: networkCallers, accounts: accounts, length: 2},
+		{name: string(transfer), transaction: transfer, callers: 1, accounts: accounts, length: 1, allLanguages: true},
+		{name: hotRow, transaction: transfer, callers: networkCallers, accounts: 1, length: 1},
+	}
+)
 
-// networkLedgers are the databases that all systems of network share. Each has a server of its own, so that
-// concurrent prepares do not wait for the same write-ahead log.
-type networkLedgers struct {
-	*cluster
-	servers []*server
-	dsns    []string
-	pools   []*sql.DB
-	commits [networkDatabases]atomic.Int64 // that the applications have reported, by database
+// over is the condition of a networkLoad.
+func over(load string, roundTrip time.Duration) string {
+	return fmt.Sprintf("%s, %d ms", load, roundTrip.Milliseconds())
 }
 
 // network compares Concordat with Narayana while a round trip between any two processes takes 1 ms or 5 ms. The
 // loads are light, so that round trips and syncs decide rather than the processors.
 func network(ctx context.Context, b *bench) {
 	delay := delayLoopback(ctx)
-	roundTrip := b.startEcho()
-	l := b.startNetworkLedgers(ctx)
-	clients := l.startClients(ctx)
-	for _, client := range clients {
-		l.warmUp(ctx, client)
+	echo := b.startEcho()
+	java, others := b.startNetworkApplications(ctx)
+	all := slices.Concat(java, others)
+
+	for _, a := range all {
+		b.warmUpByCount(ctx, a, transfer)
+	}
+	for _, a := range java {
+		b.warmUpByCount(ctx, a, checkout)
 	}
 
-	// The machine's speed drifts, so the rounds are short and many.
-	for round := range 2 * b.Rounds {
-		for _, load := range networkLoads {
+	for round := range b.Rounds {
+		for _, roundTrip := range roundTrips {
 			b.turn(round)
-			b.calibrate(delay, roundTrip, load.roundTrip)
-			for _, i := range rand.Perm(len(clients)) {
-				l.measureRound(ctx, load, clients[i], b.Duration/3)
-			}
-		}
-	}
-	l.audit(ctx)
-}
-
-func (b *bench) startNetworkLedgers(ctx context.Context) *networkLedgers {
-	l := new(networkLedgers)
-	cfg := localcluster.Config{Databases: map[string]localcluster.Database{}}
-	for i := range networkDatabases {
-		db := b.postgres()
-		name := fmt.Sprint("ledger-", i+1)
-		dsn := db.createLedger(ctx)
-		l.servers = append(l.servers, db)
-		l.dsns = append(l.dsns, dsn)
-		l.pools = append(l.pools, b.openPool(db, dsn))
-
-		cfg.Participants = append(cfg.Participants, name)
-		cfg.Databases[name] = localcluster.Database{Kind: db.agent, DSN: dsn}
-	}
-
-	l.cluster = b.newTestbed("network").startCluster(ctx, cfg)
-	return l
-}
-
-// startClients starts the applications. A base has only those with Concordat.
-func (l *networkLedgers) startClients(ctx context.Context) []networkClient {
-	clients := []networkClient{l.goClient()}
-	start := func(name string, command []string) {
-		a := l.bed.startApplication(ctx, &system{name: name}, [2]*sql.DB(l.pools), hotRowCallers, command, l.environment())
-		clients = append(clients, networkClient{name, a.transfer})
-	}
-	start(withPython, append(l.bed.pythonCommand(ctx, "transfer.py"), l.dsns...))
-	start(withTypeScript, append(l.bed.typeScriptCommand(ctx, "transfer.mjs"), l.dsns...))
-
-	spring := l.bed.newSpring(ctx, hotRowCallers)
-	start(withConcordat, spring.command(l.dsns, quickStart(concordatProfile)...))
-	if l.bed.Tree != here {
-		return clients
-	}
-
-	newStore := func() string { return jdbcStore(must(l.servers[0].create(ctx))) }
-	start(withJDBCStore, spring.command(l.dsns, spring.narayana(withJDBCStore, quickStart(newStore())...)...))
-	start(withTunedJDBCStore, spring.tunedNarayana(withTunedJDBCStore, l.dsns, quickStart(newStore())...))
-	start(withReplicatedStore, spring.tunedNarayana(withReplicatedStore, l.dsns, quickStart(jdbcStore(l.bed.replicatedDatabase(ctx)))...))
-	start(withTunedFileStore, spring.tunedNarayana(withTunedFileStore, l.dsns, quickStart()...))
-	return clients
-}
-
-// replicatedDatabase returns the DSN of a database on a new server, whose commits wait for a synchronous standby.
-func (b *bench) replicatedDatabase(ctx context.Context) string {
-	primary := must(dbserver.StartPostgres(nil))
-	b.atEnd(primary.Close)
-	name := must(primary.NewEmptyDatabase(ctx))
-	b.atEnd(must(primary.Standby(ctx)).Close)
-
-	admin := must(sql.Open("pgx", primary.AdminDSN(name)))
-	defer admin.Close()
-	// CHECKPOINT returns when the checkpointer, which turns the waiting on, has read the setting.
-	for _, statement := range []string{"ALTER SYSTEM SET synchronous_standby_names = '*'", "SELECT pg_reload_conf()", "CHECKPOINT"} {
-		must(admin.ExecContext(ctx, statement))
-	}
-	until(ctx, "the standby is synchronous", func(ctx context.Context) (synchronous bool, err error) {
-		err = admin.QueryRowContext(ctx, "SELECT sync_state = 'sync' FROM pg_stat_replication").Scan(&synchronous)
-		return synchronous, err
-	})
-	return primary.DSN(name, name)
-}
-
-func (l *networkLedgers) goClient() networkClient {
-	client := l.library(l.Nodes...)
-	var wrapped []*sql.DB
-	for _, pool := range l.pools {
-		wrapped = append(wrapped, concordat.WrapDB(pool))
-	}
-
-	return networkClient{withGo, func(ctx context.Context, _ int, t transferRequest) error {
-		_, err := client.Transaction(ctx, func(ctx context.Context) error {
-			for i, pool := range wrapped[:t.databases] {
-				if err := l.servers[i].update(ctx, pool, i%2, t.account); err != nil {
-					return err
+			b.calibrate(delay, echo, roundTrip)
+			for _, load := range networkLoads {
+				apps := java
+				if load.allLanguages {
+					apps = all
+				}
+				for _, i := range rand.Perm(len(apps)) {
+					b.measureLatency(ctx, apps[i], load, over(load.name, roundTrip))
 				}
 			}
-			return nil
-		}, withRetries)
-		return err
-	}}
-}
-
-// under returns the system in which a client runs a load. It counts the commits for the audit.
-func (l *networkLedgers) under(load networkLoad, client networkClient) *system {
-	return &system{name: client.name, unfinished: l.unfinished, do: func(ctx context.Context, caller int, number uint64) error {
-		if err := client.transfer(ctx, caller, transferRequest{account: number % load.accounts, databases: load.databases}); err != nil {
-			return fmt.Errorf("%s: %w", client.name, err)
 		}
-		for i := range load.databases {
-			l.commits[i].Add(1)
-		}
-		return nil
-	}}
-}
-
-// warmUp opens all connections of a client. It counts transfers rather than time, because a JIT compiler does too.
-func (l *networkLedgers) warmUp(ctx context.Context, client networkClient) {
-	transfers := 500
-	if client.name == withGo || client.name == withPython {
-		transfers = 50
 	}
 
-	load := networkLoad{callers: hotRowCallers, databases: networkDatabases, accounts: accounts}
-	running := startLoad(ctx, l.under(load, client), load.callers, 0)
-	defer running.stop()
-	until(ctx, client.name+" is warm", func(context.Context) (bool, error) { return running.answered(0, transfers), nil })
-	running.stop()
-	check(running.err)
-	logf("%s: %s is warm", l.bed.Tree, client.name)
+	delay.Store(0)
+	auditTransfers(ctx, all...)
+	auditCheckouts(ctx, java...)
 }
 
-// measureRound adds the figures of one round to the results. They include the transfers that end after d, which on a
-// hot row have waited longest.
-func (l *networkLedgers) measureRound(ctx context.Context, load networkLoad, client networkClient, d time.Duration) {
-	s := l.under(load, client)
+// startNetworkApplications starts applications that share two databases. Each database has a server of its own, so that
+// concurrent prepares do not wait for the same write-ahead log. A base has only the applications with Concordat.
+func (b *bench) startNetworkApplications(ctx context.Context) (java, others []*application) {
+	servers := [2]*server{b.postgres(), b.postgres()}
+	c, dsns := b.newTestbed("network").startLedgersOn(ctx, servers, accounts)
+	pools := [2]*sql.DB{b.openPool(servers[0], dsns[0]), b.openPool(servers[1], dsns[1])}
+	createShop(ctx, pools)
+
+	// With the optimizing compiler, each JVM would need a minute of warm-up.
+	spring := b.newSpring(ctx, networkCallers, "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Xmn128m")
+	java = append(java, spring.startWithConcordat(ctx, c, pids(), dsns, pools))
+	if b.Tree == here {
+		for _, log := range b.narayanaLogs(ctx, servers[0]) {
+			java = append(java, spring.startWithNarayana(ctx, log, pids(), dsns, pools, prepareConcurrently))
+		}
+	}
+	return java, c.startLibraries(ctx, pids(), dsns, pools, networkCallers)
+}
+
+// warmUpByCount opens all connections of an application. It counts transactions rather than time, as a JIT compiler does.
+func (b *bench) warmUpByCount(ctx context.Context, a *application, kind transaction) {
+	const transactions = 500
+	running := startLoad(ctx, a.running(kind, accounts), networkCallers, 0)
+	defer running.stop()
+	until(ctx, a.name+" is warm", func(context.Context) (bool, error) { return running.answered(0, transactions), nil })
+	running.stop()
+	check(running.err)
+	logf("%s: %s is warm for the %s", b.Tree, a.name, kind)
+}
+
+// measureLatency adds the figures of one round to the results. They include the transactions that end after the round,
+// which on a hot row have waited longest.
+func (b *bench) measureLatency(ctx context.Context, a *application, load networkLoad, condition string) {
+	s := a.running(load.transaction, load.accounts)
 	running := startLoad(ctx, s, load.callers, 0)
 	defer running.stop()
-	sleep(ctx, d)
-	until(ctx, "two transfers have committed", func(context.Context) (bool, error) { return running.answered(0, 2), nil })
+	sleep(ctx, time.Duration(load.length)*b.Duration)
+	until(ctx, "two transactions have committed", func(context.Context) (bool, error) { return running.answered(0, 2), nil })
 	running.stop()
 	check(errors.Join(running.err, ctx.Err()))
 	s.drain(ctx)
@@ -210,60 +124,78 @@ func (l *networkLedgers) measureRound(ctx context.Context, load networkLoad, cli
 	for _, a := range running.answers {
 		latencies = append(latencies, milliseconds(a.ended-a.due))
 	}
-	l.bed.add(s.name, load.name, p50, median(latencies))
-	l.bed.add(s.name, load.name, longest, slices.Max(latencies))
+	b.add(a.name, condition, p50, median(latencies))
+	b.add(a.name, condition, longest, slices.Max(latencies))
 
-	// A round has few commits, so the time between them is more exact than their number within d.
-	gaps := len(running.answers) - 1
-	l.bed.add(s.name, load.name, commitRate, float64(gaps)/(running.answers[gaps].ended-running.answers[0].ended).Seconds())
-}
-
-// audit checks that each database has exactly the transfers that the applications have reported.
-func (l *networkLedgers) audit(ctx context.Context) {
-	for i, pool := range l.pools {
-		var moved int64
-		check(pool.QueryRowContext(ctx, "SELECT abs(sum(balance)) FROM acct").Scan(&moved))
-		if reported := l.commits[i].Load(); moved != reported {
-			check(fmt.Errorf("database %d has %d transfers, but the applications have reported %d", i+1, moved, reported))
-		}
+	// A round has few commits, so the time between them is more exact than their number.
+	if load.name == hotRow {
+		gaps := len(running.answers) - 1
+		b.add(a.name, condition, commitRate, float64(gaps)/(running.answers[gaps].ended-running.answers[0].ended).Seconds())
 	}
-	logf("%s: the databases have exactly the %d reported transfers", l.bed.Tree, l.commits[0].Load())
 }
 
-// speedups returns, for each round, how many times as fast as Narayana's tuned JDBC store a system was.
-func (r *results) speedups(system, load string) []float64 {
-	return r.speedupsOver(withTunedJDBCStore, system, load)
-}
-
-// speedupsOver is speedups for any reference. It compares throughput on the hot row, and otherwise median latency.
-func (r *results) speedupsOver(reference, system, load string) []float64 {
-	if strings.HasSuffix(load, "hot row") {
-		return ratio(r.values(system, load, commitRate), r.values(reference, load, commitRate))
+// speedups returns, for each round, how many times as fast as Narayana's replicated log a system was. It compares
+// throughput if the load has that figure, and otherwise median latency.
+func (r *results) speedups(system, condition string) []float64 {
+	if rates := r.values(system, condition, commitRate); len(rates) > 0 {
+		return ratio(rates, r.values(withReplicatedLog, condition, commitRate))
 	}
-	return ratio(r.values(reference, load, p50), r.values(system, load, p50))
+	return ratio(r.values(withReplicatedLog, condition, p50), r.values(system, condition, p50))
 }
 
 // networkTable shows the results of network in this tree.
-func (r *results) networkTable() string {
-	if len(r.speedups(withConcordat, nearTwoDatabases)) == 0 {
+func (r *results) networkTable() (table string) {
+	for _, load := range networkLoads {
+		for _, roundTrip := range roundTrips {
+			condition := over(load.name, roundTrip)
+			group := "**" + condition + "** "
+			for _, system := range []string{withReplicatedLog, withDatabaseLog, withFileLog, withJava, withGo, withPython, withTypeScript} {
+				latencies, speedups := r.values(system, condition, p50), r.speedups(system, condition)
+				if len(speedups) == 0 {
+					continue
+				}
+				speed := "1"
+				if system != withReplicatedLog {
+					speed = withConfidence(speedups)
+				}
+				table += fmt.Sprintf("| %s| %s | %s | %s | %s |\n", group, system, number(median(latencies)), number(worst(r.values(system, condition, longest))), speed)
+				group = ""
+			}
+		}
+	}
+	if table == "" {
 		return ""
 	}
 
-	table := "| load | system | p50 ms | worst ms | commits per second | speed relative to the tuned JDBC store (95 % confidence) |\n|---|---|---:|---:|---:|---:|\n"
-	for _, load := range networkLoads {
-		group := "**" + load.name + "** "
-		for _, system := range []string{withTunedJDBCStore, withReplicatedStore, withJDBCStore, withTunedFileStore, withConcordat, withGo, withPython, withTypeScript} {
-			values := func(name string) []float64 { return r.values(system, load.name, name) }
-			speed := "1"
-			if system != withTunedJDBCStore {
-				speed = withConfidence(r.speedups(system, load.name))
-			}
+	measured := func(i int) string { return spread(r.values("echo", roundTrips[i].String(), roundTripTime)) }
+	return "| load | system | p50 ms | worst ms | speed relative to the replicated log (95 % confidence) |\n|---|---|---:|---:|---:|\n" + table +
+		fmt.Sprintf("\nThe measured round trips were %s ms and %s ms.\n", measured(0), measured(1))
+}
 
-			table += fmt.Sprintf("| %s| %s | %s | %s | %s | %s |\n", group, system,
-				number(median(values(p50))), number(worst(values(longest))), number(median(values(commitRate))), speed)
-			group = ""
-		}
+// calibrate adjusts the delay of each packet so that a round trip takes the wanted time, and records how long one then takes.
+func (b *bench) calibrate(delay *atomic.Int64, roundTrip func(n int) time.Duration, wanted time.Duration) {
+	for range 3 { // the kernel and the processes need a part of that time
+		delay.Store(max(0, delay.Load()+int64(wanted-roundTrip(15))/2))
 	}
-	measured := func(wanted time.Duration) string { return spread(r.values("echo", wanted.String(), roundTripTime)) }
-	return table + fmt.Sprintf("\nThe measured round trips were %s ms and %s ms.\n", measured(time.Millisecond), measured(5*time.Millisecond))
+	b.add("echo", wanted.String(), roundTripTime, milliseconds(roundTrip(25)))
+}
+
+// startEcho returns a function that measures the median of n round trips over TCP.
+func (b *bench) startEcho() func(n int) time.Duration {
+	listener := must(net.Listen("tcp", "127.0.0.1:0"))
+	defer listener.Close()
+	client := must(net.Dial("tcp", listener.Addr().String()))
+	server := must(listener.Accept())
+	b.atEnd(client.Close)
+	go func() { _, _ = io.Copy(server, server) }()
+	return func(n int) time.Duration {
+		var times []float64
+		for message := []byte{0}; len(times) < n; {
+			start := time.Now()
+			must(client.Write(message))
+			must(client.Read(message))
+			times = append(times, float64(time.Since(start)))
+		}
+		return time.Duration(median(times))
+	}
 }

@@ -3,7 +3,6 @@ package main
 import (
 	"context"
 	"database/sql"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"math/rand/v2"
@@ -13,7 +12,7 @@ import (
 	concordat "github.com/concordat-tx/concordat/sdk/go"
 )
 
-// A closed loop cannot overload a system, because its clients wait for each response. These experiments use an open
+// A closed loop cannot overload a system, because its clients wait for each response. This experiment uses an open
 // loop. Its rate is a multiple of the system's capacity, which is its throughput in a closed loop just before.
 //
 // A backlog takes time to build up, so each figure comes from one long measurement instead of several short rounds.
@@ -30,11 +29,6 @@ const (
 	// A system has recovered once this share of the new transactions commits within this time.
 	recoveredShare, promptCommit = 0.8, 2 * time.Second
 )
-
-// offeredLoads are the points of the chart, as multiples of the capacity.
-var offeredLoads = []float64{0.5, 1, 2, 4}
-
-func timesCapacity(factor float64) string { return fmt.Sprintf("%g times the capacity", factor) }
 
 // overloaded is a cluster with two services, each of which has a bounded pool.
 type overloaded struct {
@@ -56,48 +50,28 @@ func (b *bench) startOverloaded(ctx context.Context, db *server) *overloaded {
 	return o
 }
 
-// A workload runs one transfer.
-type workload func(ctx context.Context, o *overloaded, client *concordat.Client, account uint64) (concordat.Result, error)
-
-func throughServices(ctx context.Context, o *overloaded, client *concordat.Client, account uint64) (concordat.Result, error) {
-	return client.Transaction(ctx, func(ctx context.Context) error {
-		return inOrder(func(i int) error { return o.calls[i](ctx, account) })
-	}, withRetries)
+// overload measures transfers through two services, during a long spike and after a lost quorum. It fails unless the
+// system recovers from each within a minute.
+func overload(ctx context.Context, b *bench) {
+	o := b.startOverloaded(ctx, b.postgresWithSlots(recommendedSlots))
+	o.measureIncidents(ctx, o.transfers("one caller", 1))
+	o.measureIncidents(ctx, o.transfers("twenty callers", 20))
 }
 
-func asPayloads(ctx context.Context, o *overloaded, client *concordat.Client, account uint64) (concordat.Result, error) {
-	var branches []concordat.Branch
-	for i, ledger := range ledgers {
-		branches = append(branches, concordat.Branch{Participant: ledger, Payload: json.RawMessage(o.db.payload(i, account))})
-	}
-	return client.Submit(ctx, branches)
-}
-
-// overloadOf measures a workload on PostgreSQL, during a long spike and after a lost quorum.
-func overloadOf(name string, transfer workload, replicas int) func(context.Context, *bench) {
-	return func(ctx context.Context, b *bench) {
-		o := b.startOverloaded(ctx, b.postgresWithSlots(recommendedSlots))
-		o.measureIncidents(ctx, o.transfers(name, transfer, replicas))
-	}
-}
-
-func overloadOfMySQL(ctx context.Context, b *bench) {
-	o := b.startOverloaded(ctx, b.mySQL(ctx))
-	o.measureSpike(ctx, o.transfers("one caller, MySQL", throughServices, 1), 10*b.Duration)
-	transferred(ctx, o.pools)
-}
-
-// transfers returns a system that spreads a workload over several clients, as over the replicas of an application.
-func (o *overloaded) transfers(name string, transfer workload, replicas int) *system {
+// transfers returns a system that spreads transfers over several clients, as over the replicas of an application.
+func (o *overloaded) transfers(name string, replicas int) *system {
 	var clients []*concordat.Client
 	for range replicas {
-		clients = append(clients, o.library(o.Nodes...))
+		clients = append(clients, o.library())
 	}
 
 	var started atomic.Uint64 // shared by concurrent loads, so that they too use the accounts in turn
-	s := o.system(name, nil, o.db.processes, nil)
+	s := o.system(name, o.db.processes)
 	s.do = func(ctx context.Context, _ int, _ uint64) error {
-		_, err := transfer(ctx, o, clients[rand.N(replicas)], started.Add(1)%accounts)
+		account := started.Add(1) % accounts
+		_, err := clients[rand.N(replicas)].Transaction(ctx, func(ctx context.Context) error {
+			return inOrder(func(i int) error { return o.calls[i](ctx, account) })
+		}, withRetries)
 		if errors.Is(err, concordat.ErrUnknownOutcome) {
 			o.unknown.Add(1)
 		}
@@ -107,9 +81,9 @@ func (o *overloaded) transfers(name string, transfer workload, replicas int) *sy
 }
 
 func (o *overloaded) measureIncidents(ctx context.Context, s *system) {
-	o.measureSpike(ctx, s, 60*o.bed.Duration)
+	o.measureSpike(ctx, s, 120*o.bed.Duration)
 
-	outage := 20 * o.bed.Duration
+	outage := 40 * o.bed.Duration
 	o.measureRecovery(ctx, s, fmt.Sprintf("no quorum for %g s", outage.Seconds()), func(float64) []*load {
 		first, second := o.Nodes[o.leader], o.Nodes[(o.leader+1)%nodes]
 		check(errors.Join(first.Kill(), second.Kill()))
@@ -204,63 +178,4 @@ func (l *load) count(matches func(answer) bool) (n float64) {
 		}
 	}
 	return n
-}
-
-// manyThreads is ten times Tomcat's default. With few threads, the server would limit the concurrency by itself.
-const manyThreads = 2000
-
-// overloadOfSpring measures the committed against the offered load, with Concordat and with Narayana's JDBC store.
-func overloadOfSpring(ctx context.Context, b *bench) {
-	spring := b.newSpring(ctx, manyThreads)
-	spring.poolSize = usualCallers
-	b.measureOfferedLoads(ctx, spring.startWithConcordat(ctx, b.postgresWithSlots(recommendedSlots)))
-
-	db := b.postgresWithSlots(recommendedSlots)
-	b.measureOfferedLoads(ctx, spring.startWithNarayana(ctx, db, withJDBCStore, jdbcStore(must(db.create(ctx)))))
-}
-
-func (b *bench) measureOfferedLoads(ctx context.Context, a *application) {
-	b.warmUpCompiler(ctx, a)
-	server := a.onAnyThread()
-
-	for _, factor := range offeredLoads {
-		capacity := b.capacityOf(ctx, a.system)
-		length := 15 * b.Duration
-		if factor == 2 { // as long as the spikes of the Go library
-			length = 60 * b.Duration
-		}
-		l := startLoad(ctx, server, openEnded, factor*capacity)
-		sleep(ctx, length)
-		committed := l.rateBetween(l.began, time.Now())
-		l.stop()
-
-		b.add(a.name, timesCapacity(factor), commitRate, committed)
-		b.add(a.name, timesCapacity(factor), shareOfCapacity, committed/capacity)
-		b.add(a.name, timesCapacity(factor), longest, milliseconds(l.longestCall()))
-	}
-
-	a.drain(ctx)
-	a.checkTransfers(ctx)
-	check(a.process.Kill())
-}
-
-// onAnyThread returns a system that passes each transfer to a free thread, and rejects it if there is none.
-func (a *application) onAnyThread() *system {
-	free := make(chan int, len(a.connections))
-	for thread := range a.connections {
-		free <- thread
-	}
-
-	var started atomic.Uint64
-	server := *a.system
-	server.do = func(ctx context.Context, _ int, _ uint64) error {
-		select {
-		case thread := <-free:
-			defer func() { free <- thread }()
-			return a.do(context.WithoutCancel(ctx), thread, started.Add(1)) // a timeout would close the connection
-		default:
-			return errors.New("no thread is free")
-		}
-	}
-	return &server
 }

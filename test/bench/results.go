@@ -7,13 +7,14 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"maps"
 	"math"
 	"os"
-	"os/exec"
 	"runtime"
 	"slices"
 	"strconv"
 	"strings"
+	"time"
 )
 
 // Names of figures and conditions. page.tmpl uses them too.
@@ -22,43 +23,21 @@ const (
 	p50, p99       = "p50 ms", "p99 ms"
 	longest        = "longest ms"
 	longestGap     = "longest gap ms"
+	applicationCPU = "application CPU µs"
 	nodeCPU        = "node CPU µs"
-	otherCPU       = "participant CPU µs"
-	branchCPU      = "database CPU µs"
+	leaderCPU      = "leader CPU µs"
+	otherCPU       = "database CPU µs"
 	timesReference = "times the reference"
-	idleCPU        = "% of a core, three nodes"
-	diskWritten    = "KiB written per node"
-	memory         = "MiB per node"
 	untilCommit    = "ms until a commit"
 	longestCall    = "ms of the longest call"
 	failedCalls    = "failed calls"
-	newSessions    = "new sessions"
-	untilAnswer    = "ms until an answer"
-	untilSettled   = "ms until all is settled"
-	untilDrained   = "ms until the backlog is finished"
 	untilRestarted = "s until a killed node has caught up"
 	peakUnderLoad  = "MiB at most, under load"
 	peakAtRestart  = "MiB at most, at a restart"
 	roundTripTime  = "ms for a round trip"
-	syncs          = "syncs"
-	preparedAtKill = "prepared branches"
-	untilUnlocked  = "s until no row is locked"
-	stillLocked    = "rows that stay locked"
+	commitRate     = "commits per second" // under contention
 
-	openConnections = "connections" // of idle databases
-	statementRate   = "statements per second"
-	writeRate       = "writes per second"
-	nodesShare      = "% of a core, all nodes"
-
-	commitRate         = "commits per second" // under contention
-	failedTransactions = "failed"
-
-	apart                = "1 ms apart"
-	withoutCluster       = "no cluster"
-	afterPartition       = "leader cut off"
-	afterKill            = "leader killed"
-	callersWait          = "256 callers wait at the kill"
-	afterApplicationKill = "application killed"
+	withoutCluster = "no cluster"
 )
 
 // figure is one measured value. The rounds of a figure follow each other.
@@ -71,9 +50,17 @@ type figure struct {
 	Value      float64 `json:"value"`
 }
 
+// origin says what an experiment has measured, where and how. The pages show only figures that have the same one.
+type origin struct {
+	Product  string        `json:"product"` // identifies the source of the program and the libraries
+	Machine  string        `json:"machine"`
+	Rounds   int           `json:"rounds"`
+	Duration time.Duration `json:"duration"`
+}
+
 // results are all figures of a run, in the order in which they were measured.
 type results struct {
-	Origins  map[string]string `json:"origins"` // by experiment: when, with which commit, where and how it was measured
+	Origins  map[string]origin `json:"origins"` // by experiment
 	Programs []string          `json:"programs"`
 	Figures  []figure          `json:"figures"`
 }
@@ -86,7 +73,10 @@ func (r *results) replace(experiment string, with results) {
 			with.Origins[other] = origin
 		}
 	}
-	with.Programs = slices.Compact(slices.Sorted(slices.Values(append(with.Programs, r.Programs...))))
+	if slices.Contains(slices.Collect(maps.Values(r.Origins)), with.Origins[experiment]) {
+		with.Programs = append(with.Programs, r.Programs...)
+	}
+	with.Programs = slices.Compact(slices.Sorted(slices.Values(with.Programs)))
 	*r = with
 }
 
@@ -145,24 +135,16 @@ func (r *results) describe(ctx context.Context, experiment string, s settings) {
 		version, _, _ := strings.Cut(strings.TrimSpace(string(release)), "-")
 		kernel = "Linux " + version
 	}
-	machine := fmt.Sprintf("%d CPUs (%s)", runtime.NumCPU(), cpu)
-	commit := must(output(ctx, ".", "git", "rev-parse", "--short", "HEAD"))
-	if must(output(ctx, repository(ctx), "git", "diff", "--name-only", "HEAD", "--", ":!docs")) != "" { // an earlier run may have changed the pages
-		commit += " with changes"
-	}
-	r.Origins = map[string]string{experiment: fmt.Sprintf("at commit %s with `-rounds=%d -duration=%s` on %s", commit, s.Rounds, s.Duration, machine)}
+	machine := fmt.Sprintf("%d CPUs (%s) with %s", runtime.NumCPU(), cpu, kernel)
 
-	r.Programs = []string{kernel, runtime.Version()}
-	for _, command := range [][]string{{"etcd", "--version"}, {"psql", "--version"}} {
-		if out, err := exec.Command(command[0], command[1:]...).Output(); err == nil {
-			first, _, _ := strings.Cut(string(out), "\n")
-			r.Programs = append(r.Programs, first)
-		}
-	}
+	// The last commit of the product, and any changes since. Tests and pages do not count.
+	const product = `set -- . ':!test' ':!docs' ':!.ci' ':!*.md'; { git log -1 --format=%H -- "$@"; git diff HEAD -- "$@"; } | git hash-object --stdin`
+	r.Origins = map[string]origin{experiment: {must(output(ctx, repository(ctx), "sh", "-c", product)), machine, s.Rounds, s.Duration}}
+	r.Programs = []string{"Go " + strings.TrimPrefix(runtime.Version(), "go")}
 }
 
 // withoutSpread are the figures of which a table shows only the median. They vary with the throughput beside them.
-var withoutSpread = []string{p50, p99, nodeCPU, otherCPU, diskWritten, memory}
+var withoutSpread = []string{p50, p99, applicationCPU, nodeCPU, leaderCPU, otherCPU}
 
 // table has a row for each system and condition under which the first figure was measured in this tree.
 func (r *results) table(names ...string) string {
@@ -190,8 +172,8 @@ func (r *results) table(names ...string) string {
 
 // comparison returns a table of each base beside this tree. It marks what is worse by more than 5 %, beyond noise.
 func (r *results) comparison() (table string) {
-	for _, f := range r.conditions(perSecond, commitRate, p50, nodeCPU, otherCPU, branchCPU, warmCPU, timesReference, idleCPU, untilAnswer, untilCommit, longestCall, newSessions, untilSettled, untilDrained) {
-		if f.Tree == here || f.Name == p50 && !strings.Contains(f.Condition, clients(1)) {
+	for _, f := range r.conditions(perSecond, commitRate, p50, applicationCPU, nodeCPU, otherCPU, timesReference, untilCommit, longestCall) {
+		if f.Tree == here || slices.Max(r.valuesOf(f.Tree, f.System, f.Condition, f.Name)) == 0 { // a process that the system lacks
 			continue
 		}
 		base := r.valuesOf(f.Tree, f.System, f.Condition, f.Name)
@@ -253,6 +235,13 @@ func worst(values []float64) float64 {
 		return math.NaN()
 	}
 	return slices.Max(values)
+}
+
+func sum(values []float64) (total float64) {
+	for _, v := range values {
+		total += v
+	}
+	return total
 }
 
 // withConfidence shows the median of ratios, and its confidence interval.

@@ -8,6 +8,7 @@ import (
 	"path/filepath"
 	"runtime/debug"
 	"strconv"
+	"strings"
 	"sync"
 	"time"
 
@@ -15,6 +16,8 @@ import (
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/fsm/fsmpb"
 	"github.com/concordat-tx/concordat/internal/localcluster"
+	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/test/bench/noop"
 )
 
 // maxMemory is what a node may need at full retention, in MiB.
@@ -38,12 +41,12 @@ func retention(ctx context.Context, b *bench) {
 	}
 	c.awaitCaughtUp(ctx)
 	logf("the nodes have %d outcomes", b.Outcomes)
-	s := c.system("concordat", c.atLeader, pids(c.startNoopPair(ctx)...), noopBranches(noopPair, payloadBytes))
+	s := c.submittingToNoops(ctx)
 	b.warmUp(ctx, s, 1, b.Warmup)
 	condition := fmt.Sprintf("%d outcomes kept", b.Outcomes)
 	peak := peakMemory(ctx, c.nodes, func() {
 		repeat(ctx, min(b.Outcomes, fsm.DefaultRetentionCount), 256, func(caller, number int) error { return s.do(ctx, caller, uint64(number)) })
-		b.measure(ctx, s, condition, 64, 3*b.Duration)
+		b.measure(ctx, s, condition, 64, 6*b.Duration)
 	})
 	b.add(s.name, condition, peakUnderLoad, peak)
 	for range min(3, b.Rounds) {
@@ -55,7 +58,7 @@ func retention(ctx context.Context, b *bench) {
 			check(follower.Start())
 			c.awaitCaughtUp(ctx)
 			b.add(s.name, condition, untilRestarted, time.Since(killed).Seconds())
-			b.warmUp(ctx, s, 64, 3*b.Duration)
+			b.warmUp(ctx, s, 64, 6*b.Duration)
 		})
 		b.add(s.name, condition, peakAtRestart, restart)
 		peak = max(peak, restart)
@@ -95,4 +98,44 @@ func peakMemory(ctx context.Context, processes []*localcluster.Process, f func()
 	})
 	f()
 	return // the sampler sets peak
+}
+
+// repeat calls do for each number below n, from so many goroutines. Each tolerates three errors: a leader may change.
+func repeat(ctx context.Context, n, goroutines int, do func(caller, number int) error) {
+	ctx, fail := context.WithCancelCause(ctx)
+	defer fail(nil)
+	var callers sync.WaitGroup
+	for caller := range goroutines {
+		callers.Go(func() {
+			for number, failures := caller, 0; number < n && ctx.Err() == nil; {
+				if err := do(caller, number); err == nil {
+					number += goroutines
+				} else if failures++; failures > 3 {
+					fail(err)
+				}
+			}
+		})
+	}
+	callers.Wait()
+	check(context.Cause(ctx))
+}
+
+// submittingToNoops starts two participants that do nothing, and returns a system that submits transactions for them.
+func (c *cluster) submittingToNoops(ctx context.Context) *system {
+	names := []string{"noop-1", "noop-2"}
+	p := c.bed.start("noops", must(os.Executable()), noop.Role, "-listen", strings.Join(c.bed.freeAddresses(len(names)), ","),
+		"-name", strings.Join(names, ","), "-dir", c.bed.dir, "-nodes", strings.Join(c.Addresses(), ","))
+	c.awaitReachable(ctx, names...)
+
+	payload := []byte(`"` + strings.Repeat("x", 62) + `"`)
+	branches := []*pb.Branch{{Participant: names[0], Payload: payload}, {Participant: names[1], Payload: payload}}
+	s := c.system("concordat", pids(p))
+	s.do = func(ctx context.Context, caller int, _ uint64) error {
+		r, err := c.atLeader()[caller/callersPerConnection%connections].Submit(ctx, &pb.SubmitRequest{Branches: branches})
+		if err == nil && r.GetOutcome() != pb.Outcome_COMMIT {
+			err = fmt.Errorf("%v: %v", r.GetOutcome(), r.GetReason())
+		}
+		return err
+	}
+	return s
 }

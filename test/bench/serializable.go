@@ -5,12 +5,12 @@ import (
 	"database/sql"
 	"errors"
 	"fmt"
+	"math"
 	"math/rand/v2"
 	"slices"
 	"sync/atomic"
 	"time"
 
-	"github.com/concordat-tx/concordat/internal/localcluster"
 	concordat "github.com/concordat-tx/concordat/sdk/go"
 )
 
@@ -28,15 +28,16 @@ const (
 
 	abortShare = "% of runs retried"
 
-	// The condition of checkoutCost, and how long each of its transactions waits after the payment.
-	checkouts    = "checkouts on postgres"
-	checkoutWait = 100 * time.Millisecond
+	// The condition of orderCost, and how long each of its transactions waits after the payment.
+	newOrders = "new orders"
+	orderWait = 100 * time.Millisecond
 )
 
-// among is the condition of a measurement whose second database is on the named server.
-func among(second string, rows int) string {
-	return fmt.Sprintf("postgres and %s, %d rows", second, rows)
-}
+// withRetries is for the transactions that compete for rows or connections.
+var withRetries = concordat.WithMaxRetries(math.MaxInt)
+
+// among is a condition of serializableCost.
+func among(rows int) string { return fmt.Sprint(rows, " rows") }
 
 // serializableLedgers are two databases, with transfers that have the level SERIALIZABLE in each.
 type serializableLedgers struct {
@@ -44,31 +45,30 @@ type serializableLedgers struct {
 	cluster *cluster
 	// One client serves all rounds, as in an application: what it remembers of lock timeouts decides how long a run waits.
 	client         *concordat.Client
-	servers        [2]*server
+	db             *server
 	pools, wrapped [2]*sql.DB
 	runs, commits  atomic.Int64 // since the experiment began
 }
 
 // serializableCost compares transactions whose caller asks for SERIALIZABLE with the same ones whose caller does not.
-// Both write in both databases, so they prepare the same branches. The two servers may be the same.
-func serializableCost(ctx context.Context, b *bench, first, second *server) {
-	l := b.startSerializableLedgers(ctx, [2]*server{first, second})
+// Both write in both databases, so they prepare the same branches.
+func serializableCost(ctx context.Context, b *bench) {
+	l := b.startSerializableLedgers(ctx)
 
 	for _, rows := range []int{manyRows, fewRows} {
 		length := b.Duration
 		if rows == fewRows {
 			length *= contendedRounds
 		}
-		l.compare(ctx, among(second.name, rows), length, l.checkBalances,
+		l.compare(ctx, among(rows), length, l.checkBalances,
 			l.transfers(unvalidated, rows), l.transfers(validated, rows, concordat.WithIsolation(sql.LevelSerializable)))
 	}
 }
 
-// checkoutCost is like serializableCost for a load with inserts and a service. Its transactions share no row, but new
+// orderCost is like serializableCost for a load with inserts and a service. Its transactions share no row, but new
 // orders share the last page of their index, and PostgreSQL tracks the reads of an index by page.
-func checkoutCost(ctx context.Context, b *bench) {
-	db := b.postgres()
-	l := b.startSerializableLedgers(ctx, [2]*server{db, db})
+func orderCost(ctx context.Context, b *bench) {
+	l := b.startSerializableLedgers(ctx)
 	must(l.pools[0].ExecContext(ctx, `CREATE TABLE orders (id serial PRIMARY KEY, payments int NOT NULL DEFAULT 0);
 		INSERT INTO orders (payments) SELECT 0 FROM generate_series(1, 100000); ANALYZE orders`))
 
@@ -76,8 +76,8 @@ func checkoutCost(ctx context.Context, b *bench) {
 		_, err := l.wrapped[0].ExecContext(ctx, "UPDATE orders SET payments = payments + 1 WHERE id = $1", order)
 		return err
 	})
-	l.compare(ctx, checkouts, contendedRounds*b.Duration, l.checkPayments,
-		l.checkouts(unvalidated, pay), l.checkouts(validated, pay, concordat.WithIsolation(sql.LevelSerializable)))
+	l.compare(ctx, newOrders, contendedRounds*b.Duration, l.checkPayments,
+		l.orders(unvalidated, pay), l.orders(validated, pay, concordat.WithIsolation(sql.LevelSerializable)))
 }
 
 // compare measures the systems in turns, and checks the data after each round.
@@ -95,32 +95,22 @@ func (l *serializableLedgers) compare(ctx context.Context, condition string, len
 	}
 }
 
-func (b *bench) startSerializableLedgers(ctx context.Context, servers [2]*server) *serializableLedgers {
-	l := &serializableLedgers{bench: b, servers: servers}
-	cfg := localcluster.Config{Participants: ledgers[:], Databases: map[string]localcluster.Database{}}
-	for i, db := range servers {
-		dsn := db.createLedgerOf(ctx, manyRows)
-		cfg.Databases[ledgers[i]] = localcluster.Database{Kind: db.agent, DSN: dsn}
-		l.pools[i] = b.openPool(db, dsn)
-		l.wrapped[i] = concordat.WrapDB(l.pools[i])
-		must(l.pools[i].ExecContext(ctx, db.analyze+" acct"))
+func (b *bench) startSerializableLedgers(ctx context.Context) *serializableLedgers {
+	db := b.postgres()
+	c, dsns := b.newTestbed("serializable").startLedgersOn(ctx, [2]*server{db, db}, manyRows)
+	l := &serializableLedgers{bench: b, cluster: c, client: c.library(), db: db, pools: b.openPools(db, dsns)}
+	for i, pool := range l.pools {
+		l.wrapped[i] = concordat.WrapDB(pool)
+		must(pool.ExecContext(ctx, "ANALYZE acct"))
 	}
-
-	l.cluster = b.newTestbed("serializable").startCluster(ctx, cfg)
-	l.client = l.cluster.library(l.cluster.Nodes...)
 	return l
-}
-
-// processes returns those of the database servers, each once.
-func (l *serializableLedgers) processes() []int {
-	return slices.Compact(slices.Sorted(slices.Values(append(l.servers[0].processes(), l.servers[1].processes()...))))
 }
 
 // transfers returns a system whose transactions read one random row and change another, in each database.
 func (l *serializableLedgers) transfers(name string, rows int, options ...concordat.Option) *system {
 	options = append(options, withRetries, concordat.WithName(fmt.Sprint(name, ", ", rows))) // so that no system learns from another's lock timeouts
 
-	s := l.cluster.system(name, nil, l.processes, nil)
+	s := l.cluster.system(name, l.db.processes)
 	s.do = func(ctx context.Context, _ int, _ uint64) error {
 		read := [2]int{rand.N(rows), rand.N(rows)}
 		changed := [2]int{rand.N(rows), rand.N(rows)}
@@ -143,7 +133,7 @@ func (l *serializableLedgers) readAndChange(ctx context.Context, i, read, change
 		return err
 	}
 
-	parameter := l.servers[i].parameter
+	parameter := l.db.parameter
 	if err = tx.QueryRowContext(ctx, "SELECT balance FROM acct WHERE id = "+parameter, read).Scan(new(int64)); err == nil {
 		_, err = tx.ExecContext(ctx, work[i]+parameter, changed)
 	}
@@ -153,11 +143,11 @@ func (l *serializableLedgers) readAndChange(ctx context.Context, i, read, change
 	return tx.Commit()
 }
 
-// checkouts returns a system that inserts an order locally. A transaction then pays it, and waits as if for another service.
-func (l *serializableLedgers) checkouts(name string, pay step, options ...concordat.Option) *system {
+// orders returns a system that inserts an order locally. A transaction then pays it, and waits as if for another service.
+func (l *serializableLedgers) orders(name string, pay step, options ...concordat.Option) *system {
 	options = append(options, withRetries, concordat.WithName(name))
 
-	s := l.cluster.system(name, nil, l.processes, nil)
+	s := l.cluster.system(name, l.db.processes)
 	s.do = func(ctx context.Context, _ int, _ uint64) error {
 		order, err := l.insertOrder(ctx)
 		if err != nil {
@@ -169,7 +159,7 @@ func (l *serializableLedgers) checkouts(name string, pay step, options ...concor
 			if err := pay(ctx, order); err != nil {
 				return err
 			}
-			time.Sleep(checkoutWait)
+			time.Sleep(orderWait)
 			return nil
 		}, options...)
 		if err == nil {
@@ -202,7 +192,7 @@ func (l *serializableLedgers) checkPayments(ctx context.Context) {
 	var payments int64
 	check(l.pools[0].QueryRowContext(ctx, "SELECT sum(payments) FROM orders").Scan(&payments))
 	if commits := l.commits.Load(); payments != commits {
-		check(fmt.Errorf("after %d checkouts, there are %d payments", commits, payments))
+		check(fmt.Errorf("after %d orders, there are %d payments", commits, payments))
 	}
 }
 
@@ -246,7 +236,7 @@ func (l *serializableLedgers) measureRound(ctx context.Context, s *system, condi
 	add := func(name string, value float64) { l.add(s.name, condition, name, value) }
 	add(commitRate, inTime/(to-from).Seconds())
 	add(abortShare, 100*(runs-commits)/runs)
-	add(branchCPU, 1e6*cpu.Seconds()/commits)
+	add(otherCPU, 1e6*cpu.Seconds()/commits)
 	add(p50, milliseconds(latencies[len(latencies)/2]))
 	add(p99, milliseconds(latencies[len(latencies)*99/100]))
 	add(longestGap, milliseconds(gap))
@@ -274,11 +264,11 @@ func (r *results) serializableTable() (table string) {
 
 		group := "**" + f.Condition + "** "
 		rate := typical(commitRate)
-		cpu := typical(branchCPU)
+		cpu := typical(otherCPU)
 		if f.System == validated {
 			group = ""
 			rate += fmt.Sprintf(" (%.2f)", median(r.toUnvalidated(f.Condition, commitRate)))
-			cpu += fmt.Sprintf(" (%.2f)", median(r.toUnvalidated(f.Condition, branchCPU)))
+			cpu += fmt.Sprintf(" (%.2f)", median(r.toUnvalidated(f.Condition, otherCPU)))
 		}
 
 		table += fmt.Sprintf("| %s| %s | %s | %s | %s | %s | %s | %s | %s |\n",

@@ -6,15 +6,15 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 	"time"
 
 	"github.com/concordat-tx/concordat/internal/localcluster"
-	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
 const (
-	nodes = 3 // in every replicated system
-	// Every system is called over the same number of connections.
+	nodes = 3
+	// Calls over gRPC are spread over several connections.
 	connections, callersPerConnection = 4, 64
 
 	startTimeout = 60 * time.Second
@@ -25,11 +25,12 @@ const (
 // system is a system under test.
 type system struct {
 	name string
-	wait pb.Wait // of a Submit over gRPC
 	// do runs one operation. Each operation has a unique number.
 	do func(ctx context.Context, caller int, number uint64) error
 	// nodes are the replicas; others are the processes that they need: participants, databases.
 	nodes, others func() []int
+	// application is the process that runs the operations, or 0 for this one.
+	application int
 	// findLeader is called before each measurement, since calls go to the leader; may be nil.
 	findLeader func(context.Context)
 	// unfinished returns the number of transactions that are still in phase 2; may be nil.
@@ -80,9 +81,7 @@ func try(f func()) (err error) {
 // testbed is a directory for the processes of one cluster.
 type testbed struct {
 	*bench
-	dir           string
-	insecure      bool // Concordat runs without TLS and access control
-	agentsInNodes bool
+	dir string
 }
 
 func (b *bench) newTestbed(name string) *testbed {
@@ -126,20 +125,6 @@ func until(ctx context.Context, what string, ok func(context.Context) (bool, err
 	}
 }
 
-// findLeader waits until a node of a system leads, and returns its index.
-func findLeader(ctx context.Context, system string, leads func(ctx context.Context, node int) (bool, error)) int {
-	node := 0
-	until(ctx, "a node of "+system+" leads", func(ctx context.Context) (ok bool, err error) {
-		for node = range nodes {
-			if ok, err = leads(ctx, node); ok {
-				break
-			}
-		}
-		return ok, err
-	})
-	return node
-}
-
 // sleep waits for d or until ctx ends.
 func sleep(ctx context.Context, d time.Duration) {
 	select {
@@ -156,4 +141,9 @@ func pids(list ...*localcluster.Process) func() []int {
 		}
 		return ids
 	}
+}
+
+// joinPIDs returns the process ids of two groups.
+func joinPIDs(first, second func() []int) func() []int {
+	return func() []int { return slices.Concat(first(), second()) }
 }

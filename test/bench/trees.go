@@ -24,8 +24,8 @@ const (
 	workerRole = "worker"
 )
 
-// tree is a version of the source. Its benchmark program has its clients, its Go library, its setup of a database and
-// no-op participants. The other libraries are built from its source.
+// tree is a version of the source. Its benchmark program has its clients, its Go library and its setup of a database.
+// The other libraries are built from its source.
 type tree struct{ name, concordat, bench, source string }
 
 // buildBase builds the program of a commit, and this benchmark with that commit's packages. Those include its test
@@ -190,3 +190,6 @@ func (b *bench) addTime(system, condition, name string, d time.Duration) {
 	b.add(system, condition, name, milliseconds(d))
 	logf("%s: %s, %s: %s %s", b.Tree, system, condition, number(milliseconds(d)), name)
 }
+
+// noteProgram records the name and version of a program that the experiment uses.
+func (b *bench) noteProgram(program string) { b.results.Programs = append(b.results.Programs, program) }

@@ -31,7 +31,6 @@ func Run(ctx context.Context, args []string) error {
 	flags.StringVar(&listen, "listen", "", "where nodes are served, for each name")
 	flags.StringVar(&nodes, "nodes", "", "addresses of the cluster")
 	flags.StringVar(&dir, "dir", "", "where each participant keeps its identity")
-	insecure := flags.Bool("insecure", false, "turn TLS off")
 	if err := flags.Parse(args); err != nil {
 		return err
 	}
@@ -52,7 +51,7 @@ func Run(ctx context.Context, args []string) error {
 			}
 			errs[i] = agent.Serve(ctx, agent.Service{
 				Config: agent.Config{Name: name[i], ResourceManager: m},
-				Nodes:  strings.Split(nodes, ","), Listen: at[i], Insecure: *insecure, NoRegister: m.restarted,
+				Nodes:  strings.Split(nodes, ","), Listen: at[i], NoRegister: m.restarted,
 			})
 		})
 	}

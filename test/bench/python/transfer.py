@@ -1,32 +1,49 @@
-"""Transfers between databases, with SQLAlchemy and a thread for each client. As a service, it uses FastAPI.
+"""Transfers between two databases, with SQLAlchemy and a thread for each client. See application.go.
 
-Usage: transfer.py DATABASE_URL...
+Usage: transfer.py DATABASE_URL DATABASE_URL
 """
 
-from application import DEPOSIT, WITHDRAW, open_ledgers, serve
-from fastapi import FastAPI, Request, Response
+import os
+import socket
+import sys
+import threading
+
+from sqlalchemy import create_engine, make_url, text
 
 import concordat
-import concordat.asgi
 import concordat.sqlalchemy
 
-ledgers = [concordat.sqlalchemy.wrap(engine) for engine in open_ledgers()]
-service = FastAPI()
-service.add_middleware(concordat.asgi.Middleware, routes={"POST /deposit": {"incoming": "accept"}})
+CLIENTS = int(os.environ["BENCH_CLIENTS"])
+WITHDRAW = text("UPDATE acct SET balance = balance - 1 WHERE id = :account")
+DEPOSIT = text("UPDATE acct SET balance = balance + 1 WHERE id = :account")
+
+urls = [make_url(url).set(drivername="postgresql+psycopg") for url in sys.argv[1:]]
+ledgers = [concordat.sqlalchemy.wrap(create_engine(url, pool_size=CLIENTS)) for url in urls]
 
 
 @concordat.transaction
-def transfer(account: int, databases: int) -> None:
-    for i, ledger in enumerate(ledgers[:databases]):
+def transfer(account: int) -> None:
+    for ledger, update in zip(ledgers, (WITHDRAW, DEPOSIT), strict=True):
         with ledger.begin() as connection:
-            connection.execute(DEPOSIT if i % 2 else WITHDRAW, {"account": account})
+            connection.execute(update, {"account": account})
 
 
-@service.post("/deposit")
-def deposit(request: Request) -> Response:
-    with ledgers[1].begin() as connection:
-        connection.execute(DEPOSIT, {"account": int(request.url.query)})
-    return Response()
+def answer(request: str) -> str:
+    try:
+        transfer(int(request.split()[1]))
+    except Exception as error:
+        return repr(error).replace("\n", " ")
+    return "committed"
 
 
-serve(transfer, service)
+def serve_client() -> None:
+    with socket.create_connection(("127.0.0.2", int(os.environ["BENCH_PORT"]))) as benchmark:
+        for request in benchmark.makefile():
+            benchmark.sendall(f"{answer(request)}\n".encode())
+
+
+clients = [threading.Thread(target=serve_client) for _ in range(CLIENTS)]
+for client in clients:
+    client.start()
+for client in clients:
+    client.join()

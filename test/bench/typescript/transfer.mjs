@@ -1,31 +1,44 @@
-// Transfers between databases, with the driver pg. As a service, it uses Express.
+// Transfers between two databases, with the driver pg. See application.go.
 //
-// Usage: transfer.mjs LIBRARY_DIRECTORY DATABASE_URL...
+// Usage: transfer.mjs LIBRARY_DIRECTORY DATABASE_URL DATABASE_URL
 
-import { accountOf, DEPOSIT, ledgers, require, serve, WITHDRAW } from "./application.mjs";
+import { createRequire } from "node:module";
+import { connect } from "node:net";
+import { createInterface } from "node:readline";
 
+const [library, ...urls] = process.argv.slice(2);
+const clients = Number(process.env.BENCH_CLIENTS);
+
+// Loads the library that is measured, and the packages that are installed beside it.
+const require = createRequire(`${library}/package.json`);
+const { Pool } = require("pg");
 const { Client } = require("concordat");
 const { wrap } = require("concordat/pg");
 
 const concordat = new Client();
-const pools = ledgers.map((pool) => wrap(pool));
+const [source, target] = urls.map((url) =>
+  wrap(new Pool({ connectionString: url, max: clients, idleTimeoutMillis: 0 })),
+);
 
-function transfer(account, databases) {
-  return concordat.transaction(async function transfer() {
-    for (let i = 0; i < databases; i++) {
-      await pools[i].query(i % 2 ? DEPOSIT : WITHDRAW, [account]);
-    }
-  });
+async function answer(request) {
+  const account = Number(request.split(" ")[1]);
+  try {
+    await concordat.transaction(async function transfer() {
+      await source.query("UPDATE acct SET balance = balance - 1 WHERE id = $1", [account]);
+      await target.query("UPDATE acct SET balance = balance + 1 WHERE id = $1", [account]);
+    });
+    return "committed";
+  } catch (error) {
+    return String(error).replaceAll("\n", " ");
+  }
 }
 
-function createService() {
-  const app = require("express")();
-  app.use(require("concordat/express").middleware({ routes: { "POST /deposit": { incoming: "accept" } } }));
-  app.post("/deposit", async (req, res) => {
-    await pools[1].query(DEPOSIT, [accountOf(req)]);
-    res.end();
-  });
-  return app;
+async function serveClient() {
+  const benchmark = connect(Number(process.env.BENCH_PORT), "127.0.0.2");
+  for await (const request of createInterface({ input: benchmark })) {
+    benchmark.write(`${await answer(request)}\n`);
+  }
 }
 
-await serve(transfer, createService);
+await Promise.all(Array.from({ length: clients }, serveClient));
+process.exit(1); // the benchmark has gone

@@ -7,9 +7,6 @@ import com.zaxxer.hikari.HikariDataSource;
 import io.agroal.api.AgroalDataSource;
 import io.agroal.api.configuration.supplier.AgroalDataSourceConfigurationSupplier;
 import io.agroal.narayana.NarayanaTransactionIntegration;
-import io.github.concordattx.spring.ConcordatTransaction;
-import jakarta.servlet.http.HttpServletRequest;
-import jakarta.servlet.http.HttpServletResponse;
 import java.io.BufferedReader;
 import java.io.IOException;
 import java.io.InputStreamReader;
@@ -17,27 +14,20 @@ import java.lang.management.ManagementFactory;
 import java.net.Socket;
 import java.nio.charset.StandardCharsets;
 import java.sql.SQLException;
-import java.util.List;
 import java.util.Map;
-import java.util.TreeMap;
+import java.util.function.IntConsumer;
 import javax.sql.DataSource;
 import org.jboss.tm.XAResourceRecoveryRegistry;
 import org.postgresql.xa.PGXADataSource;
 import org.springframework.beans.factory.annotation.Value;
 import org.springframework.boot.ApplicationRunner;
 import org.springframework.boot.SpringApplication;
-import org.springframework.boot.WebApplicationType;
 import org.springframework.boot.autoconfigure.SpringBootApplication;
-import org.springframework.boot.autoconfigure.condition.ConditionalOnProperty;
 import org.springframework.context.annotation.Bean;
 import org.springframework.context.annotation.Profile;
-import org.springframework.jdbc.core.JdbcTemplate;
-import org.springframework.transaction.annotation.Transactional;
 import org.springframework.transaction.jta.JtaTransactionManager;
-import org.springframework.web.bind.annotation.PostMapping;
-import org.springframework.web.bind.annotation.RestController;
 
-/** Transfers between databases, with the profile concordat, narayana or floor. See spring.go and application.go. */
+/** Runs transfers and checkouts, with the profile concordat or narayana. See spring.go and application.go. */
 @SpringBootApplication
 public class Application {
     private static final int POOL_SIZE = Integer.getInteger("bench.connections");
@@ -51,10 +41,7 @@ public class Application {
             useJdbcStore(store);
         }
 
-        SpringApplication application = new SpringApplication(Application.class);
-        boolean isService = System.getenv("BENCH_SERVICE_PORT") != null;
-        application.setWebApplicationType(isService ? WebApplicationType.SERVLET : WebApplicationType.NONE);
-        application.run(args);
+        SpringApplication.run(Application.class, args);
     }
 
     /** Makes Narayana keep its log in a database, where it survives the loss of the application's machine. */
@@ -70,55 +57,13 @@ public class Application {
         store.setJdbcDataSource(pool);
     }
 
-    /** What the application does for a request of the benchmark. */
-    interface Transfers {
-        String WITHDRAW = "UPDATE acct SET balance = balance - 1 WHERE id = ?";
-        String DEPOSIT = "UPDATE acct SET balance = balance + 1 WHERE id = ?";
-
-        void transfer(int account, int databases, int reads) throws Exception;
-    }
-
-    @RestController
-    @Profile("!floor")
-    public static class Bank implements Transfers {
-        private final List<JdbcTemplate> ledgers;
-
-        Bank(Map<String, DataSource> poolsByName) {
-            ledgers = new TreeMap<>(poolsByName)
-                    .values().stream().map(JdbcTemplate::new).toList();
-        }
-
-        /** In each profile, only one of the annotations has an effect. */
-        @Override
-        @ConcordatTransaction
-        @Transactional
-        public void transfer(int account, int databases, int reads) {
-            for (int i = 0; i < databases; i++) {
-                read(ledgers.get(i), account, reads);
-                ledgers.get(i).update(i % 2 == 0 ? WITHDRAW : DEPOSIT, account);
-            }
-        }
-
-        /** The parameter response tells Spring that the empty response is complete. */
-        @PostMapping("/deposit")
-        public void deposit(HttpServletRequest request, HttpServletResponse response) {
-            ledgers.get(1).update(DEPOSIT, Integer.parseInt(request.getQueryString()));
-        }
-
-        private static void read(JdbcTemplate ledger, int firstAccount, int count) {
-            for (int i = 0; i < count; i++) {
-                ledger.queryForList("SELECT balance FROM acct WHERE id = ?", Long.class, firstAccount + i);
-            }
-        }
-    }
-
     /** Creates the pool of a database. */
     interface Pools {
         DataSource of(String name, String url) throws SQLException;
     }
 
     @Bean
-    @Profile("!narayana")
+    @Profile("concordat")
     Pools hikari() {
         return (name, url) -> {
             HikariDataSource pool = new HikariDataSource();
@@ -157,32 +102,21 @@ public class Application {
     }
 
     @Bean
-    @ConditionalOnProperty("bench.ledger3")
-    DataSource ledger3(Pools pools, @Value("${bench.ledger3}") String url) throws SQLException {
-        return pools.of("ledger3", url);
-    }
-
-    @Bean
-    @ConditionalOnProperty("bench.ledger4")
-    DataSource ledger4(Pools pools, @Value("${bench.ledger4}") String url) throws SQLException {
-        return pools.of("ledger4", url);
-    }
-
-    @Bean
-    ApplicationRunner workers(Transfers bank, @Value("${bench.port}") int port) {
+    ApplicationRunner workers(Bank bank, Shop shop, @Value("${bench.port}") int port) {
+        Map<String, IntConsumer> transactions = Map.of("transfer", bank::transfer, "checkout", shop::checkout);
         return args -> {
             for (int i = 0; i < threads; i++) {
-                new Thread(() -> work(bank, port), "worker").start();
+                new Thread(() -> work(transactions, port), "worker").start();
             }
         };
     }
 
     /** Answers each line of the benchmark with a line, and ends the process when the benchmark has gone. */
-    private static void work(Transfers bank, int port) {
+    private static void work(Map<String, IntConsumer> transactions, int port) {
         try (Socket socket = new Socket("127.0.0.2", port)) {
             var requests = new BufferedReader(new InputStreamReader(socket.getInputStream(), StandardCharsets.UTF_8));
             for (String request; (request = requests.readLine()) != null; ) {
-                socket.getOutputStream().write((answer(bank, request) + "\n").getBytes(StandardCharsets.UTF_8));
+                socket.getOutputStream().write((answer(transactions, request) + "\n").getBytes(StandardCharsets.UTF_8));
             }
         } catch (IOException e) {
             e.printStackTrace();
@@ -190,13 +124,13 @@ public class Application {
         Runtime.getRuntime().halt(1);
     }
 
-    private static String answer(Transfers bank, String request) {
+    private static String answer(Map<String, IntConsumer> transactions, String request) {
         if (request.equals("jit")) {
             return ManagementFactory.getCompilationMXBean().getTotalCompilationTime() + "ms";
         }
         try {
-            String[] numbers = request.split(" ");
-            bank.transfer(Integer.parseInt(numbers[0]), Integer.parseInt(numbers[1]), Integer.parseInt(numbers[2]));
+            String[] words = request.split(" ");
+            transactions.get(words[0]).accept(Integer.parseInt(words[1]));
             return "committed";
         } catch (Exception e) {
             e.printStackTrace();
