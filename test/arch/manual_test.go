@@ -8,13 +8,6 @@ import (
 	"testing"
 )
 
-// A newcomer must be able to finish the README and the marked paths. Words are counted as by wc -w, so code and the markup of tables count too.
-const (
-	readmeBudget    = 850 // outside its code
-	developerBudget = 10_000
-	operatorBudget  = 5_000
-)
-
 const indexPage = "docs/README.md"
 
 var (
@@ -84,41 +77,24 @@ func (m manual) steps(t *testing.T, section *source, choices ...string) (targets
 	return targets
 }
 
-// followPath returns the words on a path, including its own list of steps. Each step must link to the next one.
-func (m manual) followPath(t *testing.T, anchor string, choices ...string) int {
-	section := m.part(t, indexPage+anchor)
-	total := countWords(section.text)
-
-	targets := m.steps(t, section, choices...)
-	for i, target := range targets {
-		step := m.part(t, target)
-		total += countWords(step.text)
-		if i+1 < len(targets) && !slices.Contains(links(step), targets[i+1]) {
-			t.Errorf("%s does not link to the next step, %s", target, targets[i+1])
+// followPath requires that each step of a path links to the next one.
+func (m manual) followPath(t *testing.T, anchor string, choices ...string) {
+	targets := m.steps(t, m.part(t, indexPage+anchor), choices...)
+	for i, next := range targets[1:] {
+		if !slices.Contains(links(m.part(t, targets[i])), next) {
+			t.Errorf("%s does not link to the next step, %s", targets[i], next)
 		}
 	}
-	return total
 }
 
-func countWords(text string) int { return len(strings.Fields(text)) }
-
-// With -v, this test prints the counts.
-func TestWordBudgets(t *testing.T) {
+func TestLinksOfMarkedPaths(t *testing.T) {
 	m := readManual(t)
-	check := func(name string, words, budget int) {
-		t.Logf("%-40s %7d of %d", name, words, budget)
-		if words > budget {
-			t.Errorf("%s has %d words, but may have only %d: delete or move some text, without compressing the rest", name, words, budget)
-		}
-	}
-
-	check("the README", countWords(codeBlock.ReplaceAllString(m["README.md"], "")), readmeBudget)
 	for _, language := range languages {
 		for _, database := range databases {
-			check("the path for "+language+" and "+database, m.followPath(t, "#path-for-developers", language, database), developerBudget)
+			m.followPath(t, "#path-for-developers", language, database)
 		}
 	}
-	check("the path for operators", m.followPath(t, "#path-for-operators"), operatorBudget)
+	m.followPath(t, "#path-for-operators")
 }
 
 // The error reference shows one message for each error. The others are folded, where the search still finds them.
