@@ -11,9 +11,14 @@ import (
 	"github.com/concordat-tx/concordat/test/support/document"
 )
 
-var recipeSections = map[string]string{"go": "Go", "java": "JUnit with Spring Boot", "python": "pytest with Django", "typescript": "Vitest"}
+var recipePages = map[string]string{
+	"go":         "docs/guides/testing-go.md",
+	"java":       "docs/guides/testing-java.md",
+	"python":     "docs/guides/testing-python.md",
+	"typescript": "docs/guides/testing-typescript.md",
+}
 
-// TestRecipes runs each recipe of the guide to testing on a small application in testdata/recipes.
+// TestRecipes runs each language's recipe for testing on a small application in testdata/recipes.
 func TestRecipes(t *testing.T) {
 	if !*all || !selected(Postgres) {
 		t.Skip("runs with -all, on PostgreSQL")
@@ -44,7 +49,7 @@ func followRecipe(t *testing.T, language string) {
 		concordat() { command concordat "$1" --data-dir dev "${@:2}"; } # keeps it out of the home directory
 		createdb shop && psql shop -qc "CREATE TABLE bookings (id serial)" && . ./install.sh`), nil)
 
-	for _, b := range document.Blocks(t, Root(), nil, "docs/guides/testing.md: "+recipeSections[language]) {
+	for _, b := range document.Blocks(t, Root(), nil, recipePages[language]) {
 		terminal.Run(b, nil)
 	}
 }
