@@ -40,7 +40,7 @@ const referenceHead = `# The command line
 This page lists the commands and their flags. It is generated; do not edit.
 **For what a command does in detail, and for examples, run ` + "`concordat COMMAND --help`" + `.**
 
-Results go to stdout, everything else to stderr. Tables are for people and may change; the [fields](json.md) of JSON are stable.
+Results go to stdout, everything else to stderr. Tables are for people and may change; the [fields](json.md) of JSON change only with an upgrade step in the changelog.
 A flag that has an environment variable can also be set in a [configuration file](../operate/configuration.md).
 
 | exit status | meaning |
@@ -50,6 +50,8 @@ A flag that has an environment variable can also be set in a [configuration file
 | 2 | bad usage: nothing was changed |
 | 3 | the transaction aborted |
 | 4 | the cluster is unavailable, a wait timed out, or the outcome is unknown (the transaction id is printed) |
+| 5 | survey has findings, or database check has only warnings |
+| 6 | database check has found something that setup would refuse |
 
 `
 
