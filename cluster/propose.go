@@ -65,7 +65,7 @@ type proposal struct {
 
 // proposer packs commands into log entries. It writes one entry at a time. Commands that
 // arrive meanwhile share the next entry, so batches grow with the load, and a single caller
-// does not wait for others. ADR 0023 explains why there is no pipelining.
+// does not wait for others. P2 explains why there is no pipelining.
 type proposer struct {
 	// submit passes an entry to Raft and waits for its results.
 	submit func(entry []byte) ([]fsm.Result, error)

@@ -7,7 +7,7 @@ import (
 	"github.com/concordat-tx/concordat/fsm/fsmpb"
 )
 
-// Quarantine records a claim of lost history that did not start a new generation (ADR 0028). It is immutable once stored.
+// Quarantine records a claim of lost history that did not start a new generation (P14). It is immutable once stored.
 type Quarantine struct {
 	// Claim describes what the participant reported.
 	Claim string

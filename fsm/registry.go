@@ -79,7 +79,7 @@ func (p *Participant) Open() bool { return p.State == ParticipantActive }
 func (p *Participant) Detached() bool { return len(p.Endpoints) == 0 }
 
 // DetachParticipants drops all endpoints, so that a cluster that starts from this state calls no participant until it
-// registers again (ADR 0040). It is not a command: call it only on a state that no replica is using.
+// registers again (P14). It is not a command: call it only on a state that no replica is using.
 func (m *Machine) DetachParticipants() {
 	for _, p := range m.Participants() {
 		detached := *p

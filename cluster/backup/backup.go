@@ -1,4 +1,4 @@
-// Package backup reads and writes backup files (ADR 0040).
+// Package backup reads and writes backup files (P14).
 // It is not public: its API may change in any release.
 //
 // A backup is a snapshot of the state machine, compressed with gzip. The gzip header holds the time of the backup

@@ -22,7 +22,7 @@ func TestOneRow(t *testing.T) {
 		"postgres and mariadb": {account[pg], account[maria]},
 	} {
 		t.Run(name, func(t *testing.T) {
-			// Rows at two participants can deadlock until the database's lock wait ends (ADR 0029).
+			// Rows at two participants can deadlock until the database's lock wait ends (P12).
 			deadlock := time.Duration(len(branches)-1) * 2 * time.Second
 			cluster.Contend(t, w.Nodes, 50, deadlock, branches...)
 		})

@@ -164,7 +164,7 @@ func TestFenceOfAnEarlierLeader(t *testing.T) {
 	})
 }
 
-// Two restores of one backup choose the same generation. Only one of them has called the participant (ADR 0040).
+// Two restores of one backup choose the same generation. Only one of them has called the participant (P14).
 func TestFenceOfAnotherRestore(t *testing.T) {
 	t.Parallel()
 	inVirtualTime(t, func(t *testing.T) {

@@ -308,7 +308,7 @@ func TestGivingUpAParticipantLeavesOthersAlone(t *testing.T) {
 }
 
 // After a second claim, the lost history may have decided a transaction that this leader has resumed. Its timeout must
-// not abort it (ADR 0028).
+// not abort it (P14).
 func TestQuarantineStopsResumedTransactions(t *testing.T) {
 	t.Parallel()
 	inVirtualTime(t, func(t *testing.T) {

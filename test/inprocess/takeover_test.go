@@ -119,7 +119,7 @@ func TestNewLeaderDefersIdleDatabases(t *testing.T) {
 }
 
 // A rehearsal of a restore starts with the configuration of a real node. Its agents must not take the real databases
-// from the original cluster (ADR 0040).
+// from the original cluster (P14).
 func TestAgentInANodeDoesNotAttachToARestoredCluster(t *testing.T) {
 	t.Parallel()
 	inVirtualTime(t, func(t *testing.T) {

@@ -11,7 +11,7 @@ import (
 )
 
 // If participants vote within 20 ms, each transaction of a single client needs one log entry: its Begin, and the
-// Finish of an earlier transaction, share the entry of its Decide (ADR 0023).
+// Finish of an earlier transaction, share the entry of its Decide (P2).
 func TestOneEntryPerTransaction(t *testing.T) {
 	t.Parallel()
 	const transactions = 20

@@ -11,7 +11,7 @@ import (
 
 // A certificate proves only a node's name. A removed node, a restored copy and a node of another cluster may all
 // have a valid one. This file decides what a peer that is not a member may do, and remembers the refusals for the alert
-// "stranger" (ADR 0040).
+// "stranger" (P14).
 
 func (l *streamLayer) isMember(id string) bool { return slices.Contains(l.Members(), id) }
 

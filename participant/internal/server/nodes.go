@@ -93,7 +93,7 @@ func (s *Server) askLeader(ctx context.Context, timeout time.Duration, req *pb.A
 const cutOffAfter = 5 * time.Second
 
 // followOffers keeps the participant working after its configured nodes have moved or left, until ctx ends. It
-// follows only the cluster and generation in the binding, so a restored copy cannot attract it (ADR 0040).
+// follows only the cluster and generation in the binding, so a restored copy cannot attract it (P14).
 func (s *Server) followOffers(ctx context.Context) {
 	var first time.Time // of the offers
 	for retry.Sleep(ctx, time.Second) == nil {

@@ -1,7 +1,7 @@
 // Package sqlbranch holds the logic that the PostgreSQL and MySQL participants share, none of which does I/O.
 //
 // A database stores the state of a transaction id in three places. Merge combines them into the
-// resource.JournalEntry to which rules P5 and P6 apply (ADR 0013).
+// resource.JournalEntry to which rules P5 and P6 apply.
 //
 //   - The entry row holds everything except the prepared branch. A branch locks this row first and, in its own
 //     transaction, writes the entry as it will be after the commit (AfterCommit). Seeing that version therefore

@@ -1,6 +1,6 @@
 // Package mux multiplexes unary gRPC calls over one stream, Calls.Carry. An HTTP/2 stream per call would be
 // most of the cost of a small call, which takes 44 µs of CPU time on its own stream and about 5 µs when multiplexed.
-// For the effect on whole transactions, see docs/adr/tried-and-removed.md. A multiplexed call returns the same result
+// That matters for submitted transactions at high concurrency. A multiplexed call returns the same result
 // as a unary call. Package rpc installs both ends, and tests them together.
 //
 // The stream is below the generated clients and above the interceptors, so it serves every hop. A special protocol

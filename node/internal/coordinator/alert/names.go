@@ -14,7 +14,7 @@ const (
 	Preparing        = "preparing"         // a transaction is undecided for longer than AlertAfter
 	NeedsOperator    = "needs_operator"    // heuristic or given-up branches are not acknowledged
 	StaleEndpoint    = "stale_endpoint"    // another process has answered at an endpoint for longer than AlertAfter
-	LostDecision     = "lost_decision"     // the decision of a transaction may have been lost with the history (ADR 0028)
+	LostDecision     = "lost_decision"     // the decision of a transaction may have been lost with the history (P14)
 	HistoryLost      = "history_lost"      // a participant has recorded more than the log has, and no operator has acknowledged it
 	Quarantined      = "quarantined"       // a participant has claimed that a second time
 	Split            = "split"             // a marker contradicts the log, and no operator has acknowledged it

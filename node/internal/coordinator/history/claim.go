@@ -22,7 +22,7 @@ const proposeAgainAfter = 100 * time.Millisecond
 
 // logClaim logs that a participant's fence is ahead of the log, and returns the error for the call that found it.
 // A first claim starts a generation: new attempts then sort above all that participants have seen, and branches of
-// older generations are left to an operator. A second claim quarantines the participant (ADR 0028).
+// older generations are left to an operator. A second claim quarantines the participant (P14).
 func (h *Checker) logClaim(participant string, d *pb.DescribeResponse) error {
 	claim := fmt.Sprintf("generation %d, term %d, attempts below %s", d.GetGeneration(), d.GetTerm(), rpc.AttemptFrom(d.GetFloor()))
 	r, err := h.proposeGeneration(&fsmpb.Command{Kind: &fsmpb.Command_Claim{Claim: &fsmpb.Claim{

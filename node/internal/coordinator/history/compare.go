@@ -74,7 +74,7 @@ func (h *Checker) logIsOlderThan(d *pb.DescribeResponse, first bool) bool {
 	case d.GetGeneration() != h.State.Generation:
 		return d.GetGeneration() > h.State.Generation
 	case h.State.Generation > 1 && !h.hasRegistered(d):
-		return true // another restore chose the same generation number (ADR 0040)
+		return true // another restore chose the same generation number (P14)
 	case d.GetTerm() > h.State.Term, d.GetTerm() == h.State.Term && first && !h.State.Continued:
 		return true // the participant has seen another leader in this term or a later one
 	case floor.Generation != h.State.Generation:

@@ -21,7 +21,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// This file settles the prepared branches whose outcome the log does not know (ADR 0028). The leader settles them for
+// This file settles the prepared branches whose outcome the log does not know (P14). The leader settles them for
 // the operator, and logs the decision first. If the operator called each participant, nothing would keep two of them
 // from getting opposite decisions.
 

@@ -25,7 +25,7 @@ func movedTo(e participants.Endpoint, announced string) bool {
 // checkAttach keeps the agent inside a node from attaching its database to a restored cluster.
 //
 // An operator who rehearses a restore starts the copy with the configuration of a real node, which lists the real
-// databases. If they registered, the copy's higher generation would fence off the original cluster (ADR 0040). A
+// databases. If they registered, the copy's higher generation would fence off the original cluster (P14). A
 // separate agent needs no such check: it reaches the copy only if an operator changes its --nodes.
 func (reg *Registry) checkAttach(ctx context.Context, req *pb.AddParticipantRequest, address string, d *pb.DescribeResponse) error {
 	byAgent := req.GetJoin() && access.CallerOf(ctx).Role != auth.Operator

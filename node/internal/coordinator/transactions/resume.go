@@ -79,7 +79,7 @@ func ageOf(rec *fsm.Txn, now time.Time) time.Duration {
 }
 
 // startResumed starts to deliver the backlog, and starts the drivers of resumed transactions. Undecided transactions of
-// an older generation are left to an operator (ADR 0028).
+// an older generation are left to an operator (P14).
 func (rn *Runner) startResumed(resumed []*transaction) {
 	var deliveries sync.WaitGroup
 	defer deliveries.Wait()

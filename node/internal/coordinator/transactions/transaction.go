@@ -12,7 +12,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// shareDelay is how long a Begin or a Finish waits to share a log entry with a decision (ADR 0023).
+// shareDelay is how long a Begin or a Finish waits to share a log entry with a decision (P2).
 const shareDelay = 20 * time.Millisecond
 
 // transaction is an unfinished transaction at the leader. It feeds events to its twophase.Driver, executes the

@@ -24,7 +24,7 @@ import java.util.Set;
 import java.util.stream.Collectors;
 import org.junit.jupiter.api.Test;
 
-/** Enforces the library's layering, as defined in ADR 0083. */
+/** Enforces the library's layering, as defined in docs/design/libraries/README.md. */
 class PartsTest {
     private static final String ROOT = "io.github.concordattx";
     private static final List<String> PARTS =
