@@ -111,7 +111,7 @@ func TestGateWaitsForThoseInside(t *testing.T) {
 	})
 }
 
-// Regression test: a new leader that started 77,000 transactions together starved Raft and lost its leadership.
+// A new leader that starts its whole backlog at once would starve Raft and lose its leadership.
 func TestResumedTransactionsStartInChunks(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		rn := newTestRunner(t.Context())
