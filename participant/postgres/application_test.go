@@ -40,7 +40,7 @@ func (b *fixture) newApp(granted bool) (_ app, role string) {
 func newRun() string { return "t:" + rand.Text()[:15] }
 
 func sqlBegin(run string, independent bool) string {
-	return fmt.Sprintf("CALL concordat.begin_branch('%s', 60000, 2500, %t, NULL, 4)", run, independent)
+	return fmt.Sprintf("CALL concordat.begin_branch('%s', 60000, 2500, %t, NULL, 5)", run, independent)
 }
 
 func sqlAdd(key string) string {

@@ -97,6 +97,44 @@ func TestSavepointHasWrittenAtADepth(t *testing.T) {
 	}
 }
 
+func TestSharedReadsHaveWritten(t *testing.T) {
+	t.Parallel()
+	b, _ := openStore(t, Options{})
+	a, _ := b.newApp(true)
+	const read = "SELECT * FROM counts"
+	write := sqlAdd("k")
+
+	for _, c := range []struct {
+		before string
+		depth  int
+	}{
+		{read, 0},
+		{write, 0},
+		{write + "; CALL concordat.begin_shared_reads(0)", 0},
+		{"SAVEPOINT a; " + write + "; ROLLBACK TO a; RELEASE a", 0},
+		{"SAVEPOINT call_1; " + write + "; CALL concordat.begin_shared_reads(1); " + write + "; SAVEPOINT call_2", 2},
+		{"SAVEPOINT call_1; " + write + "; SAVEPOINT call_2; " + write, 2},
+	} {
+		for shared, want := range map[string]string{read: "false", write: "true"} {
+			a.do("BEGIN", sqlBegin(newRun(), false), c.before)
+			callHasWritten := fmt.Sprintf("SELECT concordat.savepoint_has_written(%d)::text", c.depth)
+			before := a.text(callHasWritten)
+
+			a.do(fmt.Sprintf("CALL concordat.begin_shared_reads(%d)", c.depth), "SAVEPOINT tx", read, shared)
+			a.do("ROLLBACK TO tx", "RELEASE tx")
+			a.want(fmt.Sprintf("SELECT concordat.shared_reads_have_written(%d)::text -- %s after %s", c.depth, shared, c.before), want)
+			if want == "false" {
+				a.want(callHasWritten, before)
+			}
+			a.do("ROLLBACK")
+		}
+	}
+
+	// A read-only transaction can have an id, but cannot insert a row.
+	a.do("BEGIN READ ONLY", sqlBegin(newRun(), false), "SELECT pg_current_xact_id()", "CALL concordat.begin_shared_reads(0)")
+	a.want("SELECT concordat.shared_reads_have_written(0)::text", "false")
+}
+
 // The next call of a held branch may be for another tenant.
 func TestEndCallRestoresSettingsOfBothScopes(t *testing.T) {
 	t.Parallel()

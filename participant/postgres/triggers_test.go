@@ -92,6 +92,26 @@ func TestDeferredTriggersOfPartitionsAndOfOtherTriggers(t *testing.T) {
 		WHERE pid IS NULL AND relkind = 'r' AND relnamespace = 'pg_catalog'::regnamespace AND database = `+sqlThisDatabase, "")
 }
 
+// The search skips the copies of a trigger, and must still find whatever follows them.
+func TestSearchForDeferrableTriggersSkipsPartitions(t *testing.T) {
+	t.Parallel()
+	a, _ := withTriggers(t, "CREATE TABLE events (n int) PARTITION BY LIST (n)",
+		"DO 'BEGIN FOR i IN 1..200 LOOP EXECUTE format(''CREATE TABLE events_%s PARTITION OF events FOR VALUES IN (%s)'', i, i); END LOOP; END'",
+		"CREATE TRIGGER ordinary AFTER INSERT ON events FOR EACH ROW EXECUTE FUNCTION log()",
+		"CREATE TABLE keys (n int PRIMARY KEY DEFERRABLE)",
+		"CREATE CONSTRAINT TRIGGER immediate AFTER INSERT ON keys FOR EACH ROW EXECUTE FUNCTION log()")
+	const rowsRead = "pg_stat_get_xact_tuples_returned('pg_depend_reference_index'::regclass)"
+
+	a.do("BEGIN")
+	before := a.text("SELECT " + rowsRead + "::text")
+	a.do("SELECT concordat.pending_triggers()")
+	a.want("SELECT ("+rowsRead+" - "+before+" BETWEEN 1 AND 20)::text", "true")
+	a.want("SELECT concordat.has_deferrable_triggers()::text", "false")
+
+	a.do(logged("late", "late", "DEFERRED"), "INSERT INTO late VALUES (1)")
+	a.want("SELECT (concordat.pending_triggers()).names::text", "{public.late}")
+}
+
 func TestDeferredTriggersWithOneName(t *testing.T) {
 	t.Parallel()
 	a, _ := withTriggers(t, logged("one", "twins", "DEFERRED"), logged("two", "twins", "DEFERRED"), logged("a.elsewhere", "twins", "IMMEDIATE"),
@@ -187,7 +207,7 @@ func TestDeferredTriggersWaitWhileNoSettingAffectsThem(t *testing.T) {
 	a.want("SELECT count(*)::text FROM concordat.boundary", "0")
 
 	// A library before version 4 does not announce every change.
-	a.do("BEGIN", "CALL concordat.remember_settings()", strings.Replace(sqlBegin(newRun(), false), "4)", "3)", 1), tracked(insert(4)))
+	a.do("BEGIN", "CALL concordat.remember_settings()", strings.Replace(sqlBegin(newRun(), false), "5)", "3)", 1), tracked(insert(4)))
 	a.wantLog("late:4::public")
 }
 

@@ -51,7 +51,8 @@ func play(ctx context.Context, db *sql.DB, script string) {
 //	!NAME  release it
 //	-NAME  roll back to it
 //	?      ask whether the savepoint has written
-//	ever?  ask whether the branch has ever written
+//	share  take a baseline for shared reads
+//	wrote? ask whether they have written
 func TestRoundTrips(t *testing.T) {
 	for _, c := range []struct {
 		script, want string
@@ -83,14 +84,14 @@ func TestRoundTrips(t *testing.T) {
 		{"SELECT; notify a", "BEGIN; +tx | ROLLBACK", ErrRollbackOnly},
 		{"LISTEN a", "BEGIN; +tx | ROLLBACK", ErrRollbackOnly},
 		{"SELECT pg_catalog.PG_NOTIFY($1,$2)", "BEGIN; +tx | ROLLBACK", ErrRollbackOnly},
-		{"SELECT, SELECT, SELECT, UPDATE, SELECT, SELECT", "BEGIN; +tx | SELECT | SELECT | SELECT | !tx; end-shared; +tx | UPDATE | !tx; restore; +tx | SELECT | !tx; restore; +tx | SELECT", nil},
-		{"SELECT f(), SELECT, SELECT, SELECT", "BEGIN; +tx | SELECT f() | !tx; restore; +tx | SELECT | ever? | SELECT | SELECT", nil},
+		{"SELECT, SELECT, SELECT, UPDATE, SELECT, SELECT, SELECT", "BEGIN; +tx | SELECT | SELECT | SELECT | !tx; end-shared; +tx | UPDATE | !tx; restore; +tx | SELECT | !tx; restore; share; +tx | SELECT | SELECT", nil},
+		{"SELECT f(), SELECT, SELECT, SELECT", "BEGIN; +tx | SELECT f() | !tx; restore; +tx | SELECT | !tx; restore; share; +tx | SELECT | SELECT", nil},
 		{"SELECT, SELECT, a+, a: SELECT, a: SELECT, a!, SELECT", "BEGIN; +tx | SELECT | SELECT | !tx; end-shared; +tx | SELECT | SELECT | !tx; restore; +tx | SELECT", nil},
-		{"a+, a: TABLE writes, a!, SELECT, TABLE fail", "BEGIN; +tx | TABLE writes | !tx; restore; +tx | SELECT | ever? | !tx; restore; +tx | TABLE fail | -tx", nil},
-		{"SELECT, TABLE fail, SELECT, SELECT", "BEGIN; +tx | SELECT | TABLE fail | -tx | ever? | !tx; +tx | SELECT | SELECT", nil},
-		{"TABLE fail, SELECT, SELECT", "BEGIN; +tx | TABLE fail | -tx | !tx; +tx | SELECT | ever? | SELECT", nil},
-		{"TABLE writes, TABLE fail", "BEGIN; +tx | TABLE writes | TABLE fail | -tx | ever? | ROLLBACK", ErrRollbackOnly},
-		{"TABLE writes, SHOW a, SELECT, TABLE fail", "BEGIN; +tx | TABLE writes | !tx; restore; +tx | SHOW a | !tx; restore; +tx | SELECT | ever? | !tx; restore; +tx | TABLE fail | -tx", nil},
+		{"a+, a: TABLE writes, a!, SELECT, TABLE fail", "BEGIN; +tx | TABLE writes | !tx; restore; +tx | SELECT | !tx; restore; share; +tx | TABLE fail | -tx", nil},
+		{"SELECT, TABLE fail, SELECT, SELECT", "BEGIN; +tx | SELECT | TABLE fail | -tx | wrote? | !tx; +tx | SELECT | !tx; restore; share; +tx | SELECT", nil},
+		{"TABLE fail, SELECT, SELECT", "BEGIN; +tx | TABLE fail | -tx | !tx; +tx | SELECT | !tx; restore; share; +tx | SELECT", nil},
+		{"TABLE writes, TABLE fail", "BEGIN; +tx | TABLE writes | TABLE fail | -tx | wrote? | ROLLBACK", ErrRollbackOnly},
+		{"TABLE writes, SHOW a, SELECT, TABLE fail", "BEGIN; +tx | TABLE writes | !tx; restore; +tx | SHOW a | !tx; restore; +tx | SELECT | !tx; restore; share; +tx | TABLE fail | -tx", nil},
 		{"a+, b+, a: UPDATE, b: SELECT, b!, a!", "BEGIN; +tx | UPDATE | +read; suspend; no-writes | SELECT | suspend | check; -read; !read", nil},
 		{"UPDATE notify", "BEGIN; +tx | UPDATE notify", nil},
 		{"a+, a: UPDATE; COMMIT, a!", "BEGIN; +tx | ROLLBACK", ErrRollbackOnly},
@@ -107,7 +108,7 @@ func TestRoundTrips(t *testing.T) {
 // If the database lists no settings, a branch saves and restores only the settings that its statements name.
 func TestRoundTripsWithoutListedSettings(t *testing.T) {
 	for script, want := range map[string]string{
-		"UPDATE, SELECT, SELECT, UPDATE":                 "BEGIN; +tx | UPDATE | !tx; +tx | SELECT | !tx; +tx | SELECT | !tx; +tx | UPDATE",
+		"UPDATE, SELECT, SELECT, UPDATE":                 "BEGIN; +tx | UPDATE | !tx; +tx | SELECT | !tx; share; +tx | SELECT | !tx; +tx | UPDATE",
 		"SELECT, SELECT, UPDATE":                         "BEGIN; +tx | SELECT | SELECT | !tx; +tx | UPDATE",
 		"a+, a: SELECT, UPDATE, a-":                      "BEGIN; +tx | SELECT | ? | !tx; +tx | UPDATE",
 		"a+, a: UPDATE, SELECT, a!":                      "BEGIN; +tx | UPDATE | +read; no-writes | SELECT | check; -read; !read",
@@ -136,7 +137,8 @@ func roundTrips(t *testing.T, script string, listsSettings bool) (string, error)
 	got = strings.NewReplacer("ROLLBACK TO SAVEPOINT concordat_", "-", "RELEASE SAVEPOINT concordat_", "!", "SAVEPOINT concordat_", "+",
 		"SELECT concordat.savepoint_has_written(1)::pg_catalog.text", "?", "SET LOCAL transaction_read_only = on", "read-only",
 		"CALL concordat.forbid_writes()", "no-writes", "CALL concordat.check_no_writes()", "check",
-		"SELECT concordat.savepoint_has_written(0)::pg_catalog.text", "ever?", "CALL concordat.end_shared_reads()", "end-shared").Replace(got)
+		"CALL concordat.begin_shared_reads(0)", "share", "SELECT concordat.shared_reads_have_written(0)::pg_catalog.text", "wrote?",
+		"CALL concordat.end_shared_reads()", "end-shared").Replace(got)
 	return regexp.MustCompile(`\w+ concordat\.(\w+)_settings\(.*?\)`).ReplaceAllString(got, "$1"), err
 }
 

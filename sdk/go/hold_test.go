@@ -283,8 +283,7 @@ func TestBranchOfAForgottenStepStaysOpen(t *testing.T) {
 		"BEGIN | UPDATE | ROLLBACK TO SAVEPOINT concordat_call_1 | UPDATE | ROLLBACK TO SAVEPOINT concordat_call_2 | UPDATE")
 }
 
-// The database reports only whether the branch has ever written. An earlier call's write must not be attributed to a
-// later shared read.
+// An earlier call's write must not be attributed to a later shared read.
 func TestFailingReadIsOrdinaryAfterAnEarlierCallHasWrittenThroughAView(t *testing.T) {
 	for _, status := range []int{http.StatusOK, http.StatusNotFound} {
 		w := newWorld(t)

@@ -147,7 +147,7 @@ func sharesSavepoint(words string) []overlay.Edit {
 }
 
 // staysOpen lets the next plain reads into the current savepoint, whatever it holds.
-const staysOpen = "b.shared, b.history = sharedReads{count: " + unasked + ", open: true}, hasNotWritten"
+const staysOpen = "b.shared = sharedReads{count: " + unasked + ", open: true, checkable: true}"
 
 // silently is the symptom of a run that has succeeded, although it differs.
 const silently = "with a global transaction: status 200"
@@ -168,7 +168,7 @@ var differences = []fault{
 	{name: "a failing read undoes an advisory lock", foundBy: "sequential", symptom: "failed on purpose", edits: sharesSavepoint("pg_advisory_xact_lock")},
 	{name: "a failing read undoes a cursor", foundBy: "sequential", symptom: `cursor \"`, edits: sharesSavepoint("DECLARE")},
 	{name: "a failing read undoes a function's write", foundBy: "sequential", symptom: silently, edits: sharesSavepoint("credit(")},
-	{name: "a failing read undoes a view's write", foundBy: "sequential", symptom: silently, edits: unless(sharedReadsFile, "b.history == hasWritten")},
+	{name: "a failing read undoes a view's write", foundBy: "sequential", symptom: silently, edits: unless(sharedReadsFile, `b.LoseAfter(err) == nil && wrote != "false"`)},
 	{name: "a failing read undoes a local commit", foundBy: "sequential", symptom: silently,
 		edits: before(txFile, "tx.endSettings()", "if !tx.implicit { defer func() { "+staysOpen+" }() }")},
 	{name: "a failing read undoes a view's write in a held call", foundBy: "held", symptom: silently,

@@ -6,7 +6,7 @@ import (
 	"testing"
 )
 
-// In PostgreSQL, consecutive plain reads share a savepoint until the branch's first write. If one of them fails, the
+// In PostgreSQL, consecutive plain reads share a savepoint. If one of them fails, the
 // rollback undoes whatever else the library has let into that savepoint. So these parts come first in a handler: they
 // do something that a rollback would undo, catch a failing read, and look whether it is still there.
 
@@ -128,11 +128,12 @@ func (g *generator) afterFunctionWrite() part { return g.afterWrite(g.writingFun
 
 func (g *generator) afterViewWrite() part {
 	view := g.throughView(g.views.credit)
-	if g.oneIn(3) { // the settings are no plain read, so the library must ask before it shares again
+	if g.oneIn(3) { // the settings are no plain read, so they end the view's savepoint
 		return g.afterWrite(view, g.settings())
 	}
 
-	p := g.afterWrite(view)
+	// After a write, the library needs a baseline to detect that of the view.
+	p := g.afterWrite(oneOf(g, []Step{view}, []Step{Begin(g.pool, g.write()), g.read(), view})...)
 	if inOneCall := !slices.ContainsFunc(p.steps, isNextCall); inOneCall {
 		p.feature = viewWrite
 	}

@@ -22,6 +22,16 @@ func creditThroughView(c *C, r *Row, n int64) Step {
 	return Query(r.pool, "SELECT done FROM "+view)
 }
 
+// hiddenEffects returns plain reads that write or lock a row. One's function would swallow the error of a read-only savepoint.
+func hiddenEffects(c *C, r *Row) []Step {
+	quiet, locking := Unique("quiet"), Unique("locking")
+	r.db.Define(c,
+		fmt.Sprintf("CREATE FUNCTION %s() RETURNS int LANGUAGE plpgsql AS 'BEGIN RETURN credit(%d, 1); EXCEPTION WHEN read_only_sql_transaction THEN RETURN 0; END'", quiet, r.ID),
+		fmt.Sprintf("CREATE VIEW %s AS SELECT %[1]s() AS done", quiet),
+		fmt.Sprintf("CREATE VIEW %s AS SELECT 1 AS done FROM accounts WHERE id = %d FOR UPDATE", locking, c.Row(r.pool).ID))
+	return []Step{creditThroughView(c, r, 1), Query(r.pool, "SELECT done FROM "+quiet), Query(r.pool, "SELECT done FROM "+locking)}
+}
+
 // A survivor is something that a caught failing read must not undo.
 type survivor struct {
 	// around returns a script that does it, runs steps, and then looks whether it is still there.
@@ -72,7 +82,7 @@ func undoesNothing(c *C, run func(steps ...Step) Result) {
 	failing := failingReads("b")
 
 	for i, s := range slices.Concat(sessions, writes) {
-		run(s.around(plainRead(y), plainRead(y), Try(failing[i%len(failing)]))...).OK(s.results...)
+		run(s.around(plainRead(y), plainRead(y), plainRead(y), Try(failing[i%len(failing)]))...).OK(s.results...)
 	}
 	y.Is(100 + int64(len(writes)))
 }
@@ -125,6 +135,42 @@ var sharedReadCases = []Case{
 			c.Request(view, Try(failing)).Fails("rollback-only", "a read had a side effect")
 			c.Request(read, view, read, Try(failing)).Fails("rollback-only", "a read had a side effect")
 		}
+	}},
+	{Name: "L1/shared reads: a view that writes or locks after a write fails the run if a later read fails", Layer: DatabaseRule, On: onPostgres, BothRoles: true, Run: func(c *C) {
+		y := c.Row("b")
+		read, write := plainRead(y), y.Exec(1)
+
+		for i, view := range hiddenEffects(c, y) {
+			failing := Try(failingReads("b")[i%2])
+			c.Request(write, read, view, failing).Fails("rollback-only", "a read had a side effect")
+			c.Request(write, read, read, failing, read, read, view, read, failing).Fails("rollback-only", "a read had a side effect")
+		}
+		y.Is(100)
+	}},
+	{Name: "L1/shared reads: after a write, a view's write commits unless its own savepoint fails", Layer: DatabaseRule, On: onPostgres, BothRoles: true, Run: func(c *C) {
+		y := c.Row("b")
+		read, write, view := plainRead(y), y.Exec(1), creditThroughView(c, y, 1)
+		failing := Try(failingReads("b")[1])
+
+		c.Request(write, read, read, view, read).OK("101", "101", "1", "102")
+		c.Request(write, view, read, read, failing, read, read, failing, read).OK("other", "104")
+		c.Request(write, read, view, write, read, read, failing).OK("other")
+		c.Request(write, Exec("b", "SET CONSTRAINTS ALL IMMEDIATE"), read, read, failing).OK("other")
+		y.Is(108)
+	}},
+	{Name: "L1/shared reads: a view that writes fails only its own held call", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {
+		y := c.Row("b")
+		read, write, view := plainRead(y), y.Exec(1), creditThroughView(c, y, 1)
+		failing, other := Try(failingReads("b")[0]), Query("b", "SHOW timezone")
+		first := c.Call(write, read, read, read, write)
+
+		for _, before := range [][]Step{{}, {other, read}, {write, read}} {
+			c.Holding(first, c.Call(append(before, view, failing)...)).Fails("rollback-only", "a read had a side effect")
+		}
+
+		// A call that only reads may decline, so neither its baseline nor its check must count as a write.
+		c.Holding(first, Try(c.Call(read, read, failing, other, read, read, failing, Fail(404))), c.Call(write, read, read, failing)).OK("other")
+		y.Is(103)
 	}},
 	{Name: "L1/shared reads: a view that changes a setting fails the run", Layer: DatabaseRule, On: onPostgres, BothRoles: true, Declares: true, Run: func(c *C) {
 		x := c.Row("a")

@@ -20,7 +20,7 @@ from concordat.adapters import Arrival, IncomingRequest, Service
 READ, FAILING_READ, WRITING_READ, WRITE = "SELECT 1", "SELECT 1 / 0", "TABLE writing_view", "UPDATE t SET n = 1"
 SAVEPOINT, RELEASE = "SAVEPOINT concordat_0", "RELEASE SAVEPOINT concordat_0"
 RESTORE, END_SHARED = "SELECT concordat.restore_settings()", "CALL concordat.end_shared_reads()"
-QUESTION = "SELECT concordat.savepoint_has_written(0)"
+BASELINE, QUESTION = "CALL concordat.begin_shared_reads(0)", "SELECT concordat.shared_reads_have_written(0)"
 REMEMBER = "CALL concordat.remember_settings()"
 
 
@@ -57,7 +57,7 @@ class Server(Database):
             raise ServerError("YC006")
 
     def fetchall(self) -> list[tuple[object]]:
-        if "savepoint_has_written" in self.sent[-1]:
+        if "_written(" in self.sent[-1]:
             return [(WRITE in self.sent or WRITING_READ in self.sent,)]
         if "name_branch" in self.sent[-1] and WRITE in self.sent:
             return [("shop=id:Run45678:owner:1:q",)]
@@ -179,23 +179,20 @@ def test_a_pool_learns_once_that_its_database_lists_settings(service: Service, s
     assert server.routines() == ["remember_settings", "begin_branch", "restore_settings", "mark_branch"]
 
 
-def test_plain_reads_share_a_savepoint_until_the_first_write(service: Service, server: Server) -> None:
-    Call(service, server).send(READ, READ, READ, WRITE, READ, READ).end()
-    assert server.since(SAVEPOINT)[:18] == [
+def test_plain_reads_share_a_savepoint_before_and_after_a_write(service: Service, server: Server) -> None:
+    Call(service, server).send(READ, READ, READ, WRITE, READ, READ, READ).end()
+    assert server.since(SAVEPOINT)[:20] == [
         *(SAVEPOINT, READ, READ, READ, RELEASE, END_SHARED),
         *(SAVEPOINT, WRITE, RELEASE, RESTORE),
-        *(SAVEPOINT, READ, RELEASE, RESTORE) * 2,
+        *(SAVEPOINT, READ, RELEASE, RESTORE),
+        *(BASELINE, SAVEPOINT, READ, READ, RELEASE, END_SHARED),
     ]
 
 
-@pytest.mark.parametrize("doubt", ["SELECT debit(1)", FAILING_READ])
-@pytest.mark.parametrize(("first", "savepoints"), [(READ, 2), (WRITING_READ, 4)])
-def test_the_database_is_asked_once_after_a_statement_that_may_have_written(
-    service: Service, server: Server, doubt: str, first: str, savepoints: int
-) -> None:
-    Call(service, server).send(doubt, first, READ, READ).end()
-    assert server.sent.count(QUESTION) == 1
-    assert server.sent.count(SAVEPOINT) == savepoints
+@pytest.mark.parametrize("first", ["SELECT debit(1)", FAILING_READ])
+def test_reads_take_one_baseline_after_any_other_statement(service: Service, server: Server, first: str) -> None:
+    Call(service, server).send(first, READ, READ, READ, READ).end()
+    assert (server.sent.count(BASELINE), server.sent.count(SAVEPOINT)) == (1, 3)
 
 
 def test_a_failed_read_is_an_ordinary_error_unless_an_earlier_one_has_written(service: Service) -> None:
@@ -247,21 +244,20 @@ def test_a_local_transaction_and_a_read_only_connection_get_their_own_savepoints
     assert server.sent.count(SAVEPOINT) == 4
 
 
-def test_calls_share_no_savepoint_but_remember_a_write(service: Service, server: Server) -> None:
+def test_calls_share_no_savepoint(service: Service, server: Server) -> None:
     tickets = Call(service, server, {}).send(READ, READ).end()
     assert server.since(RELEASE)[:2] == [RELEASE, END_SHARED]
 
     tickets = Call(service, server, tickets).send(READ, WRITE).end()
     Call(service, server, tickets).send(READ, READ).end()
-    assert server.sent.count(SAVEPOINT) == 5
+    assert server.sent.count(SAVEPOINT) == 4
 
 
 @pytest.mark.parametrize("status", [200, 404])
-def test_the_view_of_an_earlier_call_is_not_blamed_on_shared_reads(
-    service: Service, server: Server, status: int
-) -> None:
-    tickets = Call(service, server, {}).send(WRITING_READ).end(status)
+def test_a_failed_read_asks_only_about_its_own_call(service: Service, server: Server, status: int) -> None:
+    tickets = Call(service, server, {}).send(READ).end(status)
     Call(service, server, tickets).send(READ, FAILING_READ).end()
+    assert "SELECT concordat.shared_reads_have_written(2)" in server.sent
 
 
 def test_many_subtransactions_are_counted_over_calls_and_logged_once(

@@ -7,7 +7,7 @@ import { coordinator, database, serve, signed } from "./support.js";
 const READ = "SELECT 1";
 const FAILING_READ = "SELECT 1 / 0";
 const SLOW_READ = "SELECT * FROM huge";
-const QUESTION = "SELECT concordat.savepoint_has_written(0)::pg_catalog.text";
+const QUESTION = "SELECT concordat.shared_reads_have_written(0)::pg_catalog.text";
 
 /** Fails as begin_branch does in a database that lists settings. */
 function requireRememberedSettings(text: string): void {
@@ -92,25 +92,25 @@ test("without a list, a branch restores settings only from the first statement t
   }
 });
 
-test("only consecutive plain reads share a savepoint, and only before the first write", async (t) => {
-  const cases: [statements: string[], hasWritten: boolean, savepoints: number, questions: number, shared: number][] = [
-    [[READ], false, 1, 0, 0],
-    [[READ, READ], false, 1, 0, 1],
-    [["UPDATE t", READ, READ], true, 3, 0, 0],
-    [[READ, "SELECT f()", READ], false, 3, 0, 0],
-    [["SELECT f()", READ, READ, READ], false, 2, 1, 1],
-    [["SELECT f()", READ, READ, READ], true, 4, 1, 0],
-    [[READ, "BEGIN", READ, READ, "COMMIT", READ, READ], false, 3, 1, 1],
-    [["BEGIN", READ, "COMMIT", READ, FAILING_READ], true, 3, 1, 0],
-    [[FAILING_READ], false, 1, 0, 0],
-    [[FAILING_READ, READ, READ], false, 2, 1, 1],
-    [[SLOW_READ, READ], false, 2, 0, 0],
-    [[READ, FAILING_READ, READ, READ], false, 2, 1, 1],
+test("only consecutive plain reads share a savepoint, which needs a baseline unless it is the first", async (t) => {
+  const cases: [statements: string[], savepoints: number, baselines: number, questions: number, shared: number][] = [
+    [[READ], 1, 0, 0, 0],
+    [[READ, READ], 1, 0, 0, 1],
+    [["UPDATE t", READ, "UPDATE t", READ], 4, 0, 0, 0],
+    [["UPDATE t", READ, READ, READ, READ], 3, 1, 0, 1],
+    [[READ, "SELECT f()", READ], 3, 0, 0, 0],
+    [["SELECT f()", READ, READ, READ], 3, 1, 0, 1],
+    [[READ, "BEGIN", READ, READ, "COMMIT", READ, READ], 4, 1, 0, 0],
+    [["BEGIN", READ, "COMMIT", READ, FAILING_READ], 3, 1, 0, 0],
+    [["UPDATE t", READ, READ, FAILING_READ], 3, 1, 1, 0],
+    [[FAILING_READ], 1, 0, 0, 0],
+    [[SLOW_READ, READ], 2, 0, 0, 0],
+    [[READ, FAILING_READ, READ, READ, READ], 3, 1, 1, 1],
   ];
 
-  for (const [statements, hasWritten, ...expected] of cases) {
-    const { error, count } = await run(t, statements, { hasWritten, listsSettings: true });
-    const actual = [count("SAVEPOINT"), count(QUESTION), count("CALL concordat.end_shared_reads")];
+  for (const [statements, ...expected] of cases) {
+    const { error, count } = await run(t, statements, { listsSettings: true });
+    const actual = ["SAVEPOINT", "CALL concordat.begin_shared", QUESTION, "CALL concordat.end_shared"].map(count);
     assert.deepEqual([error, actual, count("RELEASE")], [undefined, expected, expected[0]], statements.join("; "));
   }
 });

@@ -121,7 +121,7 @@ CREATE OR REPLACE PROCEDURE concordat.begin_branch(run text, timeout integer, lo
 	key bigint DEFAULT NULL, caller_path text DEFAULT pg_catalog.current_setting('search_path'))
 SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 DECLARE
-	schema_version CONSTANT integer := 4;
+	schema_version CONSTANT integer := 5;
 	unused integer; -- an assignment is much cheaper than PERFORM, which runs a query
 BEGIN
 	IF version IS DISTINCT FROM schema_version THEN

@@ -23,6 +23,24 @@ BEGIN
 END
 $$;
 
+-- Whether the application has a deferrable constraint trigger. pg_depend has the only index that finds one. Each copy of
+-- any trigger on a partition has a row there too, so this skips from one referenced trigger to the next.
+-- It needs the planner settings of pending_triggers.
+CREATE OR REPLACE FUNCTION concordat.has_deferrable_triggers()
+RETURNS boolean SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
+BEGIN
+	RETURN EXISTS (
+		WITH RECURSIVE referenced (id) AS (
+			VALUES (0::oid)
+			UNION ALL
+			SELECT (SELECT min(refobjid) FROM pg_depend WHERE refclassid = 'pg_trigger'::regclass AND refobjid > id) FROM referenced WHERE id IS NOT NULL
+		)
+		SELECT FROM referenced
+		WHERE (SELECT tgdeferrable AND NOT tgisinternal AND tgrelid <> 'concordat.boundary'::regclass FROM pg_trigger WHERE oid = id)
+	);
+END
+$$;
+
 -- Finds the deferrable constraint triggers that may be pending. PostgreSQL does not list them, so these are the triggers
 -- of all tables that this transaction has locked for writing, unless a table is unchanged since its triggers last ran.
 --
@@ -31,18 +49,13 @@ $$;
 --   tables    their tables, in the form of concordat.trigger_tables
 --   blocked   "NAME: REASON" for one of the others, or NULL
 --
--- A database without such triggers does not pay for reading pg_locks. pg_depend has the only index that finds them, and
--- all other lookups use an index too, so the number of schemas does not matter. The block is rolled back, so that the
--- prepared branch keeps no lock on the catalogs.
+-- A database without such triggers does not pay for reading pg_locks. All lookups use an index, so the number of schemas
+-- does not matter. The block is rolled back, so that the prepared branch keeps no lock on the catalogs.
 CREATE OR REPLACE FUNCTION concordat.pending_triggers(OUT names text[], OUT deferred text[], OUT tables jsonb, OUT blocked text)
 SET search_path = pg_catalog, pg_temp SET enable_seqscan = off SET enable_bitmapscan = off SET enable_hashjoin = off SET enable_mergejoin = off
 SET jit = off SET plan_cache_mode = force_generic_plan LANGUAGE plpgsql AS $$
 BEGIN
-	IF EXISTS (
-		SELECT FROM pg_depend
-		WHERE refclassid = 'pg_trigger'::regclass AND classid = 'pg_constraint'::regclass
-			AND (SELECT tgdeferrable AND tgrelid <> 'concordat.boundary'::regclass FROM pg_trigger WHERE oid = refobjid)
-	) THEN
+	IF concordat.has_deferrable_triggers() THEN
 		WITH written AS MATERIALIZED (
 			SELECT DISTINCT relation FROM pg_locks WHERE pid = pg_backend_pid() AND mode = 'RowExclusiveLock' AND relation <> 'concordat.boundary'::regclass
 		), triggers AS MATERIALIZED (

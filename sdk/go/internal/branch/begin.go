@@ -129,7 +129,7 @@ func (b *Branch) connect(ctx context.Context, options Options) (err error) {
 
 // The versions of Concordat's schema that this library requires.
 const (
-	postgresSchemaVersion = 4
+	postgresSchemaVersion = 5
 	mysqlSchemaVersion    = 4
 )
 

@@ -47,7 +47,10 @@ type Dialect struct {
 	// per transaction. Exceeding this number slows down other sessions. Zero means no limit.
 	CachedSubtransactions int
 
-	SelectHasEverWritten  string // returns "false" if the branch has never written; rolled-back writes count too
+	// BeginSharedReads precedes a savepoint that reads will share. After its rollback, SelectSharedWrites returns
+	// "false" if none of them wrote. Both are formats for the branch's Depth, and empty if reads cannot share.
+	BeginSharedReads, SelectSharedWrites string
+
 	SetReadOnly           string // makes the current savepoint read-only
 	ApplyReadOnlyDefault  string // like SetReadOnly, but only if the session is read-only by default
 	ForbidWrites          string // like SetReadOnly, for a query that the application has not declared read-only

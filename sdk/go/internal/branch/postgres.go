@@ -28,10 +28,12 @@ var postgresDialect = Dialect{
 
 	CachedSubtransactions: 64,
 
-	SelectHasEverWritten: "SELECT concordat.savepoint_has_written(0)::pg_catalog.text",
-	SetReadOnly:          "SET LOCAL transaction_read_only = on",
-	ForbidWrites:         "CALL concordat.forbid_writes()",
-	CheckNoWrites:        "CALL concordat.check_no_writes()",
+	BeginSharedReads:   "CALL concordat.begin_shared_reads(%d)",
+	SelectSharedWrites: "SELECT concordat.shared_reads_have_written(%d)::pg_catalog.text",
+
+	SetReadOnly:   "SET LOCAL transaction_read_only = on",
+	ForbidWrites:  "CALL concordat.forbid_writes()",
+	CheckNoWrites: "CALL concordat.check_no_writes()",
 	ApplyReadOnlyDefault: "SELECT pg_catalog.set_config('transaction_read_only', 'on', true)" +
 		" WHERE pg_catalog.current_setting('default_transaction_read_only')::pg_catalog.bool",
 

@@ -20,7 +20,7 @@ func testDialect(postgres bool) *Dialect {
 	// Turn off every feature that needs a stored routine or depends on the behavior of a particular server.
 	d.Settings = nil
 	d.Locks = nil
-	d.SelectHasEverWritten = ""
+	d.BeginSharedReads, d.SelectSharedWrites = "", ""
 	d.selectParticipant = ""
 	d.SharesSnapshot = false
 	d.CountsWrites = false

@@ -66,7 +66,6 @@ type Branch struct {
 	session   sessionState   // the application's changes to the session; see session.go
 	locks     advisoryLocks  // the advisory locks to keep until the commit; see advisory.go
 	shared    sharedReads    // the queries that share the open savepoint; see sharedreads.go
-	history   writeHistory   // whether the branch has written in any call
 	writers   int            // the number of local transactions that have sent a write
 	snapshot  snapshot       // who may have taken the branch's snapshot; see snapshot.go
 

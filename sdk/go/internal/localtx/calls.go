@@ -47,16 +47,6 @@ func (b *Branch) BeginCall() error {
 // EndCall restores the branch's original settings, such as its tenant or role. It reports whether the call released row
 // locks that the caller may believe are still held; see checkReleasedLocks for an example.
 func (b *Branch) EndCall() (lostLocks bool, _ error) {
-	// Later calls need to know that this call wrote. Writes.Wrote is reset for each call, so use b.history instead.
-	//
-	// As long as a branch has not written, consecutive queries share one savepoint (see sharedreads.go). If one of them
-	// fails, the library rolls them all back, and asks PostgreSQL whether the branch has ever written. If it has, the
-	// library concludes that the rollback undid a write, and fails the run. Recording this call's write prevents a
-	// false alarm in a later call.
-	if b.Writes.Wrote {
-		b.history = max(b.history, mayHaveWritten)
-	}
-
 	// In PostgreSQL, the SQL that restores the settings is queued and sent with the next statement. In MariaDB and
 	// MySQL, user variables are restored immediately.
 	if b.TracksSettings {
@@ -100,9 +90,6 @@ func (b *Branch) rollbackToCall(ctx context.Context, depth int, then ...string) 
 	b.deferred = nil
 	b.shared = sharedReads{}
 
-	// The call may have written through a function or view. If so, the database will report that the branch has
-	// written, even after the rollback.
-	b.history = max(b.history, mayHaveWritten)
 	if b.Dialect.RollbackUndoesSettings {
 		b.session.unrestorable = false
 	}

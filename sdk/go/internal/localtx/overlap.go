@@ -111,7 +111,8 @@ func (s *Statement) canRunBeside() bool { return !s.traits.Write && !s.traits.Se
 // becomeCurrent makes tx the current transaction, and suspends the previous one, which must not have written. It
 // returns the SQL that sets the savepoint for tx. If tx was suspended, that SQL also restores its SET LOCAL values and
 // nested savepoints.
-func (tx *Tx) becomeCurrent() (statements []string, err error) {
+// In PostgreSQL, the SQL in before directly precedes a new savepoint.
+func (tx *Tx) becomeCurrent(before ...string) (statements []string, err error) {
 	b := tx.branch
 	if b.current != nil {
 		if err := b.current.suspend(); err != nil {
@@ -129,7 +130,7 @@ func (tx *Tx) becomeCurrent() (statements []string, err error) {
 	case b.savepoint != unused:
 		// In PostgreSQL, savepoints with the same name pile up, so release the previous one first. No SQL is needed if
 		// the existing savepoint is unused, meaning that no statement has run in it yet.
-		statements = append(b.releaseTxSavepoint(), "SAVEPOINT "+txSavepoint)
+		statements = slices.Concat(b.releaseTxSavepoint(), before, []string{"SAVEPOINT " + txSavepoint})
 	}
 	b.savepoint = used
 

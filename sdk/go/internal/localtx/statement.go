@@ -275,7 +275,6 @@ func (s *Statement) record() error {
 	b.session.readOnlyMayDiffer = b.session.readOnlyMayDiffer || mayChangeReadOnlyDefault(traits)
 	b.Queried = b.Queried || traits.NonDML
 	tx.read = tx.read || traits.Read
-	s.noteInHistory()
 
 	if traits.Write {
 		// The scanner classifies a statement such as CALL as a write, even though the procedure might only read. Such a
@@ -370,7 +369,6 @@ func (b *Branch) CompleteStatement() {
 		// another transaction's savepoint, which endBeside checks separately.
 		tx.Wrote = !s.beside
 		b.statementFailed = true
-		b.history = max(b.history, mayHaveWritten)
 		s.assessError()
 	default:
 		b.RanDML = b.RanDML || s.traits.DML

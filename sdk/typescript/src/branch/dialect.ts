@@ -193,8 +193,10 @@ export interface SavepointRoutines {
 
 /** The operations that let consecutive simple SELECTs share one savepoint, which saves round trips. */
 export interface SharedSavepoints {
-  /** Reports whether the branch has written or locked a row, including in savepoints that were rolled back. */
-  branchHasWritten(): Promise<boolean>;
+  /** Queues the baseline for `readsHaveWritten`, directly before a savepoint that is not the first of its call. */
+  beginReads(): void;
+  /** Reports whether the SELECTs in a savepoint that was just rolled back had written or locked a row. */
+  readsHaveWritten(): Promise<boolean>;
   /**
    * Returns the cleanup statements to run after the SELECTs. Cleanup is needed because even a SELECT can change a
    * setting, for example through a view. If a setting has changed, there are two cases:

@@ -37,21 +37,25 @@ export class PostgresSavepoints implements SavepointRoutines, SharedSavepoints {
   // Detecting writes. Depth 0 is the whole branch. Each call in a hold adds one level of savepoints, and the current
   // local transaction adds one more.
 
-  branchHasWritten(): Promise<boolean> {
-    return this.#hasWrittenAt(0);
-  }
-
   callHasWritten(): Promise<boolean> {
-    return this.#hasWrittenAt(this.branch.depth);
+    return this.#ask(`savepoint_has_written(${this.branch.depth})`);
   }
 
   hasWritten(): Promise<boolean> {
-    return this.#hasWrittenAt(this.branch.depth + 1);
+    return this.#ask(`savepoint_has_written(${this.branch.depth + 1})`);
   }
 
-  async #hasWrittenAt(depth: number): Promise<boolean> {
+  beginReads(): void {
+    this.branch.defer(`CALL concordat.begin_shared_reads(${this.branch.depth})`);
+  }
+
+  readsHaveWritten(): Promise<boolean> {
+    return this.#ask(`shared_reads_have_written(${this.branch.depth})`);
+  }
+
+  async #ask(call: string): Promise<boolean> {
     // Cast the result to text, because the application may have installed its own parser for booleans.
-    const result = await this.branch.step(`SELECT concordat.savepoint_has_written(${depth})::pg_catalog.text`);
+    const result = await this.branch.step(`SELECT concordat.${call}::pg_catalog.text`);
     return result === "true";
   }
 

@@ -17,7 +17,7 @@ import { timeLeft } from "./scope.js";
 import { isListingSettings, isOutdatedReceipt } from "./sql-error.js";
 
 /** The version of Concordat's schema that this library requires. */
-const SCHEMA_VERSION = 4;
+const SCHEMA_VERSION = 5;
 
 const BEGIN_BRANCH = "CALL concordat.begin_branch";
 const REMEMBER_SETTINGS = "CALL concordat.remember_settings()";

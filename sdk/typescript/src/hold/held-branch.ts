@@ -74,13 +74,6 @@ export class HeldBranch {
     if (this.#lostLocksAt !== undefined && (await branch.protocol.callHasWritten?.())) throw this.#failLostLocks();
     await branch.noteHiddenWrites();
 
-    // Record this call's writes, so that localtx/shared-reads.ts does not attribute them to a later call's SELECTs.
-    //
-    // Consecutive SELECTs share a savepoint. If one of them writes and the next one fails, the rollback silently undoes
-    // the write. After a failed SELECT, shared-reads.ts therefore fails the run if the database reports a write that
-    // the library has not recorded.
-    if (branch.seemsWritten) this.#statements.noteMayHaveWritten();
-
     // Released locks matter only at READ COMMITTED or below. At stricter levels, PostgreSQL prevents the lost update.
     const lostLocks = this.local.savepoints.releasedLocks && !isStricter(await branch.isolation(), "read committed");
     if (lostLocks) this.#lostLocksAt ??= branch.depth;
@@ -102,10 +95,6 @@ export class HeldBranch {
   async rollBackCall(): Promise<void> {
     const { branch } = this;
     if (this.#lostLocksAt === branch.depth) this.#lostLocksAt = undefined;
-
-    // The database reports that the branch has written even after the write is rolled back. Record the possible write,
-    // as `endCall` does, so that it is not attributed to a later call's SELECTs.
-    this.#statements.noteMayHaveWritten();
 
     try {
       if (branch.state === "new") await branch.ensureRunning();

@@ -57,7 +57,7 @@ export class Savepoints {
     this.commits = new CommitLog(this.branch);
 
     const shared = this.#routines?.shared;
-    if (shared) this.#sharedReads = new SharedReads(statements, shared);
+    if (shared) this.#sharedReads = new SharedReads(this.branch, shared);
   }
 
   /**
@@ -97,7 +97,7 @@ export class Savepoints {
     const { dialect } = branch;
     const { transaction } = scope;
     const { singleStatement, mode } = transaction;
-    const sharesSavepoint = await this.#sharedReads?.join(statement, singleStatement);
+    const sharesSavepoint = this.#sharedReads?.join(statement, singleStatement);
     if (this.#savepoints.length === 0) this.settings.beforeSavepoint(statement);
     this.#current = transaction;
 
@@ -155,7 +155,7 @@ export class Savepoints {
    * function, and the application believes that this write has been committed.
    */
   async #checkUndoneReads(cause: unknown): Promise<void> {
-    if (!(await this.#sharedReads?.hasWritten())) return;
+    if (!(await this.#routines?.shared?.readsHaveWritten())) return;
 
     throw this.turns.failures.fail(
       "rollback-only",

@@ -7,13 +7,15 @@
 //
 // Sharing carries a risk. Suppose that the first read selects from a view whose function inserts an audit row, and the
 // second read fails. Rolling back the shared savepoint also removes the audit row, which the application believes is
-// committed. After such a rollback, the library therefore asks the database whether the branch has ever written, and
-// fails the run if it has. That check cannot tell which statement wrote, so reads stop sharing savepoints once the
-// branch is known to have written.
+// committed. After such a rollback, the library therefore asks the database whether the reads had written, and fails
+// the run if they had.
+//
+// The database can tell that for the first savepoint of a call. Any other needs a baseline, which a single read should
+// not pay for. The second read in a row therefore takes the baseline, and sets the savepoint that later ones share.
 
+import type { Branch } from "../branch/branch.js";
 import type { SharedSavepoints } from "../branch/dialect.js";
 import type { Statement } from "./sqltext/sqltext.js";
-import type { Statements } from "./statement.js";
 
 /** Tracks the savepoint shared by a request's most recent plain reads. */
 export class SharedReads {
@@ -22,9 +24,13 @@ export class SharedReads {
   /** Cancels the queued release of the savepoint. Returns false if another statement has been issued since. */
   #reopen?: () => boolean;
   #hasFailed = false;
+  /** Whether the database can tell, after a rollback, whether the reads in the open savepoint wrote. */
+  #isCheckable = false;
+  /** Whether the request has sent no statement yet. */
+  #isFirst = true;
 
   constructor(
-    private readonly statements: Statements,
+    private readonly branch: Branch,
     private readonly database: SharedSavepoints,
   ) {}
 
@@ -33,37 +39,24 @@ export class SharedReads {
     return this.#reads > 0;
   }
 
-  /** Whether the current statement runs in a savepoint that an earlier read has used. */
-  get isShared(): boolean {
-    return this.#reads > 1;
-  }
-
   /**
    * Called before each statement that needs a savepoint. Returns whether the previous read's savepoint is reused.
    * `isAutocommit` means that the statement is outside a local transaction.
    */
-  async join(statement: Statement, isAutocommit: boolean): Promise<boolean> {
-    const { statements } = this;
+  join(statement: Statement, isAutocommit: boolean): boolean {
     const mayShare = isAutocommit && statement.isPlainRead;
-    const reopen = this.#reopen;
+    const reopen = mayShare ? this.#reopen : undefined;
     this.#reopen = undefined;
     this.#hasFailed = false;
 
-    // Even a SELECT can write, for example through a view, and users are advised to run such a SELECT in a local
-    // transaction. Every local transaction therefore counts as a possible write. Otherwise the library could blame the
-    // write on the plain reads that follow.
-    if (!isAutocommit) statements.noteMayHaveWritten();
-
-    // Reuse the savepoint if its RELEASE can still be cancelled and the branch has not written. If `writes` is
-    // "unknown", ask the database, and queue the RELEASE again if there was a write.
-    if (mayShare && statements.writes !== "some" && reopen?.()) {
-      if (statements.writes === "none" || !(await this.hasWritten())) {
-        this.#reads++;
-        return true;
-      }
-      this.#deferEnd();
+    if (this.#isCheckable && reopen?.()) {
+      this.#reads++;
+      return true;
     }
 
+    if (reopen) this.database.beginReads();
+    this.#isCheckable = this.#isFirst || reopen !== undefined;
+    this.#isFirst = false;
     this.#reads = mayShare ? 1 : 0;
     return false;
   }
@@ -73,27 +66,13 @@ export class SharedReads {
     this.#hasFailed = true;
   }
 
-  /** Queues the savepoint's release after a plain read that was not rolled back. The next `join` may cancel it. */
-  leave(): void {
-    const reopen = this.#deferEnd();
-    if (!this.#hasFailed) this.#reopen = reopen;
-  }
-
   /**
-   * Queues the RELEASE, preceded by any SQL needed to detect or undo a setting that the reads changed through a
-   * function. Returns a function that removes these statements from the queue.
+   * Follows a plain read that was not rolled back. Queues the RELEASE, preceded by any SQL needed to detect or undo a
+   * setting that the reads changed through a function. The next `join` may cancel these statements.
    */
-  #deferEnd(): () => boolean {
-    return this.statements.branch.deferRevocably(
-      ...this.database.endOfReads(this.isShared),
-      "RELEASE SAVEPOINT concordat_0",
-    );
-  }
-
-  /** Asks the database whether the branch has written, including in savepoints that were rolled back. */
-  async hasWritten(): Promise<boolean> {
-    const hasWritten = await this.database.branchHasWritten();
-    this.statements.writes = hasWritten ? "some" : "none";
-    return hasWritten;
+  leave(): void {
+    const cleanup = this.database.endOfReads(this.#reads > 1);
+    const reopen = this.branch.deferRevocably(...cleanup, "RELEASE SAVEPOINT concordat_0");
+    if (!this.#hasFailed) this.#reopen = reopen;
   }
 }

@@ -11,15 +11,6 @@ import { type Statement, UNKNOWN_SETTING } from "./sqltext/sqltext.js";
 export class Statements {
   /** Detects a local transaction that would inherit an outdated snapshot in MariaDB or MySQL. */
   readonly snapshot: Snapshot;
-  /**
-   * Whether the branch has written. Consecutive SELECTs may share a savepoint only before the first write (see
-   * shared-reads.ts).
-   *
-   * - `none`: as far as the library knows, it has not.
-   * - `unknown`: something may have written, such as a function call, so the database must be asked.
-   * - `some`: a statement looked like a write, or the database has reported one.
-   */
-  writes: "none" | "unknown" | "some" = "none";
   /** The number of local transactions and autocommit statements that appeared to write. */
   subtransactions = 0;
   /** Whether the session's read-only default may have changed since the branch began. */
@@ -34,10 +25,6 @@ export class Statements {
 
   constructor(readonly branch: Branch) {
     this.snapshot = new Snapshot(branch);
-  }
-
-  noteMayHaveWritten(): void {
-    if (this.writes === "none") this.writes = "unknown";
   }
 
   /** Sends an application statement. Conflicts are recorded here, before an ORM can wrap or swallow the error. */
@@ -63,8 +50,6 @@ export class Statements {
     // Record reads and writes before sending, because even a statement that fails may have had an effect.
     branch.mayHaveRead ||= !statement.onlyModifiesRows;
     if (traits.has("write")) branch.writeStatements++;
-    if (traits.has("write")) this.writes = "some";
-    else if (!statement.isPlainRead) this.noteMayHaveWritten();
     branch.seemsWritten ||= traits.has("write");
     branch.dirtySession ||= traits.has("session");
     branch.ownLockTimeout ||= traits.has("own-wait") && (traits.has("session") || localSettings.length > 0);
@@ -81,7 +66,6 @@ export class Statements {
       return result;
     } catch (cause) {
       branch.seemsWritten = true;
-      this.noteMayHaveWritten();
 
       branch.invalidSql = isInvalidSql(cause) ? {} : undefined;
       branch.scope.failures.invalidSql = branch.invalidSql;

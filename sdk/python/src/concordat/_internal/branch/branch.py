@@ -582,8 +582,12 @@ class Branch(ABC):
         """Queue a check for changed settings. Called after releasing a savepoint that several SELECTs shared."""
         return None
 
-    def has_ever_written(self) -> bool:
-        """Ask the database whether the branch has written, including writes that were rolled back."""
+    def begin_shared_reads(self) -> None:
+        """Queue the baseline for ``shared_reads_have_written``. Called directly before the savepoint is set."""
+        return None
+
+    def shared_reads_have_written(self) -> bool:
+        """Ask the database whether a shared savepoint that was just rolled back contained a write."""
         return True
 
     def is_read_only_by_default(self) -> bool:

@@ -27,7 +27,7 @@ from .isolation import Isolation, parse_level
 from .sqlerror import LISTS_SETTINGS, NOT_SUPPORTED, error_code, is_outdated_receipt
 from .statement import UNKNOWN, Statement
 
-_SCHEMA_VERSION = 4  # the version of Concordat's schema that this library requires
+_SCHEMA_VERSION = 5  # the version of Concordat's schema that this library requires
 
 _SUSPEND_SETTINGS = "SELECT concordat.suspend_settings()"
 _WRITE_WITHOUT_LOCK = (
@@ -201,8 +201,11 @@ class PostgresBranch(Branch):
         if self.tracks_settings:
             self.defer(sql)
 
-    def has_ever_written(self) -> bool:
-        return self._savepoint_has_written(0)
+    def begin_shared_reads(self) -> None:
+        self.defer(f"CALL concordat.begin_shared_reads({len(self._steps)})")
+
+    def shared_reads_have_written(self) -> bool:
+        return bool(self.query(f"SELECT concordat.shared_reads_have_written({len(self._steps)})")[0][0])
 
     def has_written(self, counters: object) -> bool:
         return self._savepoint_has_written(len(self._steps) + 1)

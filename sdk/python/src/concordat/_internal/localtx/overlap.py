@@ -75,6 +75,7 @@ class Scheduler:
 
     def hand_over(self, state: RunState, step: int | None = None) -> Scheduler:
         """Return a new scheduler that takes over the held branch. See ``Branch.hand_over``."""
+        self._history.shared_reads.begin_call()
         return Scheduler(self.branch.hand_over(state, step), self._history)
 
     def note_exposed_driver(self) -> None:
@@ -127,7 +128,6 @@ class Scheduler:
                 self._note_session_lock(transaction.checkout)
 
             self._record_statement(transaction, statement)
-            self._history.shared_reads.note_statement(statement, in_local_transaction=transaction.scope is not None)
             if writer:
                 savepoint = self._beside(writer, transaction, statement)
             else:
@@ -140,7 +140,6 @@ class Scheduler:
                 self.savepoints.commits.count(transaction, statement, rows())
             except Exception:
                 self.savepoints.commits.failed = True
-                self._history.shared_reads.note_possible_write()
                 raise
             finally:
                 if not transaction.scope:
@@ -174,17 +173,7 @@ class Scheduler:
 
     def end_call(self, succeeded: bool) -> bool:
         """Leave a held branch ready for the next call, and return whether this call wrote."""
-        wrote = self.branch.end_call(self.ending_transactions(succeeded), succeeded)
-
-        # Consecutive SELECTs share a savepoint, so rolling back a failed SELECT also undoes any side effects of the
-        # earlier ones. SharedReads detects such side effects by asking the database whether the branch has ever
-        # written.
-        #
-        # This call's writes would cause a false alarm in a later call, so tell SharedReads about them. Do so for a
-        # failed call too, because the database also counts writes that were rolled back.
-        if wrote or not succeeded:
-            self._history.shared_reads.note_possible_write()
-        return wrote
+        return self.branch.end_call(self.ending_transactions(succeeded), succeeded)
 
     # Waiting for the connection.
 

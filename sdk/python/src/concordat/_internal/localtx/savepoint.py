@@ -194,10 +194,9 @@ class Savepoints:
 
     def _resume(self, transaction: LocalTransaction, statement: Statement) -> None:
         """Make a new or suspended transaction current, and set up its savepoints, access mode and settings."""
-        if transaction.shares_savepoint and self._shared.can_reuse(self._branch):
+        if self._shared.join(self._branch, transaction.shares_savepoint):
             self.current = transaction
             return
-        self._shared.release(self._branch)
         self._settings.before_savepoint(statement)
 
         # In MariaDB and MySQL, the library detects writes by comparing the session's row counters. Reading them costs a

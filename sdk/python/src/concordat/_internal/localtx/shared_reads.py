@@ -1,4 +1,4 @@
-"""Lets consecutive autocommit reads share one PostgreSQL savepoint, until the branch first writes.
+"""Lets consecutive autocommit reads share one PostgreSQL savepoint.
 
 Every autocommit statement needs a savepoint, because an error would otherwise abort the whole branch. Each savepoint
 costs a round trip, so *plain reads* share one. A plain read is a query that takes no row locks and calls only
@@ -6,64 +6,42 @@ well-known built-in functions.
 
 Sharing carries a risk. Suppose that the first read selects from a view whose function inserts an audit row, and the
 second read fails. Rolling back the shared savepoint also removes the audit row, which the application believes is
-committed. After such a rollback, the library therefore asks the database whether the branch has ever written, and fails
-the run if it has. An earlier, unrelated write would also trigger this check, so reads no longer share a savepoint once
-the branch is known to have written.
+committed. After such a rollback, the library therefore asks the database whether the reads had written, and fails the
+run if they had.
+
+The database can tell that for the first savepoint of a call. Any other needs a baseline, which a single read should not
+pay for. The second read in a row therefore takes the baseline, and sets the savepoint that later ones share.
 """
 
-import enum
 from contextlib import suppress
 
 from ..branch.branch import Branch
-from ..branch.statement import Statement
-
-
-class Written(enum.Enum):
-    """Whether a branch has written, in any of its calls."""
-
-    # The branch has made no writes, unless a plain read wrote as a side effect.
-    NO = enum.auto()
-
-    # The branch may have written, for example because a query called a stored function. The library must ask the
-    # database before it shares a savepoint again.
-    UNKNOWN = enum.auto()
-    YES = enum.auto()
 
 
 class SharedReads:
     """Keeps the savepoint concordat_0 open between plain reads. One instance serves all calls on a branch."""
 
     def __init__(self) -> None:
-        self._written = Written.NO
         self._reads = 0  # the number of successful reads in the open savepoint; 0 if none is open
+        self._is_checkable = False  # after a rollback, the database can tell whether those reads wrote
+        self._is_first = True  # the call has set no savepoint yet
         self.is_driver_exposed = False  # the application has the raw connection, and could write undetected
 
-    def note_statement(self, statement: Statement, in_local_transaction: bool) -> None:
-        """Record any definite or possible write by a statement, because sharing ends with the first write."""
-        if "write" in statement.traits:
-            self._written = Written.YES
-        elif in_local_transaction or not statement.is_plain_read:
-            # Inside a local transaction, even a plain read counts as a possible write, because that is where users are
-            # told to put reads with side effects (see the error in check_rollback).
-            #
-            # Suppose that such a read inserts an audit row through a view. If we ignored it, later autocommit reads
-            # would still share a savepoint. If one of them failed, check_rollback would find that the branch had
-            # written, and would fail the run even though the audit row was intact.
-            self.note_possible_write()
+    def begin_call(self) -> None:
+        """Record that a hold's next call has taken over the branch."""
+        self._is_first = True
 
-    def note_possible_write(self) -> None:
-        """Record that the branch may have written, because a statement failed or may have called a function."""
-        if self._written is Written.NO:
-            self._written = Written.UNKNOWN
+    def join(self, branch: Branch, is_plain_read: bool) -> bool:
+        """Return whether a statement may run in the open savepoint. If not, prepare for a new one."""
+        follows_read = is_plain_read and self._reads > 0 and not self.is_driver_exposed
+        if follows_read and self._is_checkable:
+            return True
 
-    def can_reuse(self, branch: Branch) -> bool:
-        """Return whether the next plain read may run in the open savepoint."""
-        if not self._reads or self.is_driver_exposed:
-            return False
-
-        if self._written is Written.UNKNOWN:
-            self._ask(branch)
-        return self._written is Written.NO
+        self.release(branch)
+        if follows_read:
+            branch.begin_shared_reads()
+        self._is_checkable, self._is_first = follows_read or self._is_first, False
+        return False
 
     def keep_open(self) -> None:
         """Count a successful plain read, and leave its savepoint open for the next one."""
@@ -90,16 +68,12 @@ class SharedReads:
         if not earlier_reads or not branch.running:
             return
 
-        with suppress(Exception):  # an error marks the branch as broken, so it cannot commit
-            self._ask(branch)
-        if self._written is Written.YES:
+        have_written = False
+        # An error marks the branch as broken, so it cannot commit.
+        with suppress(Exception), branch.breaking_on_error():
+            have_written = branch.shared_reads_have_written()
+        if have_written:
             raise branch.state.forbid(
                 "a read had a side effect, such as a write through a view, which was undone when a later read failed "
                 "in the savepoint that they shared: run the read with the side effect in its own local transaction"
             )
-
-    def _ask(self, branch: Branch) -> None:
-        """Ask the database whether the branch has written. If the query fails, the branch is marked as broken."""
-        with branch.breaking_on_error():
-            has_written = branch.has_ever_written()
-        self._written = Written.YES if has_written else Written.NO

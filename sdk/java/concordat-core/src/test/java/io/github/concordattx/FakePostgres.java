@@ -92,7 +92,7 @@ public final class FakePostgres {
                 result(
                         switch (lastStatement()) {
                             case "protected_reads" -> "";
-                            case "savepoint_has_written" -> String.valueOf(hasWritten);
+                            case "savepoint_has_written", "shared_reads_have_written" -> String.valueOf(hasWritten);
                             case "branch_outcome" -> "committed";
                             default -> "shop=id:Run45678:q";
                         });

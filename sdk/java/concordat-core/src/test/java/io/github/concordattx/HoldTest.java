@@ -248,11 +248,13 @@ class HoldTest {
         first.run(() -> execute(source, "TABLE a_view"));
         tickets = ResponseHeader.parse(first.finish(status).receipts()).tickets();
 
+        database.hasWritten = false; // the questions about the second call
         IncomingRequest.Reply reply = call(service, () -> {
             execute(source, "SELECT 1");
             assertThatThrownBy(() -> execute(source, "TABLE missing")).hasMessage("no such table");
         });
         assertThat(reply.status()).isEqualTo(200);
+        assertThat(database.texts).anyMatch(sql -> sql.contains("shared_reads_have_written(2)"));
     }
 
     @Test

@@ -417,8 +417,11 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
     /** Cancels the deferred release, keeping the savepoint and its settings. See {@link #canCancelRelease}. */
     public void cancelRelease() {}
 
-    /** Returns whether the branch has ever written, even if the write was rolled back. Sends no deferred SQL. */
-    public boolean hasEverWritten() throws SQLException {
+    /** Takes the baseline for {@link #sharedReadsHaveWritten}, directly before a savepoint is set. */
+    public void beginSharedReads() {}
+
+    /** Returns whether a shared savepoint that was just rolled back contained a write. */
+    public boolean sharedReadsHaveWritten() throws SQLException {
         return hasWritten();
     }
 

@@ -38,7 +38,7 @@ import java.util.stream.Collectors;
  */
 final class Postgres extends Dialect {
     /** The version of Concordat's schema that this library needs. */
-    private static final int SCHEMA_VERSION = 4;
+    private static final int SCHEMA_VERSION = 5;
 
     private static final String SUSPEND_SETTINGS = "SELECT concordat.suspend_settings()";
     private static final String RESTORE_SETTINGS = "SELECT concordat.restore_settings()";
@@ -504,8 +504,15 @@ final class Postgres extends Dialect {
     }
 
     @Override
-    public boolean hasEverWritten() throws SQLException {
-        return run("SELECT concordat.savepoint_has_written(0)::pg_catalog.text").contains("true");
+    public void beginSharedReads() {
+        queueRestore(); // Must come first, because it may write.
+        pending.add("CALL concordat.begin_shared_reads(" + callDepth + ")");
+    }
+
+    @Override
+    public boolean sharedReadsHaveWritten() throws SQLException {
+        return query("SELECT concordat.shared_reads_have_written(" + callDepth + ")::pg_catalog.text")
+                .equals("true");
     }
 
     @Override

@@ -54,11 +54,6 @@ final class CallSeparation implements CallBoundary {
     private boolean hasStatement;
     /** Whether the call is assumed to have written, because a statement either looked like a write or failed. */
     private boolean wrote;
-    /**
-     * Whether the call may have written. Every statement sets this flag. It is cleared when the database confirms that
-     * the call has written nothing.
-     */
-    private boolean mayHaveWritten;
 
     /** Whether the call leaves behind a session change that cannot be restored. Once set, this stays set. */
     private boolean leavesDirtySession;
@@ -77,7 +72,6 @@ final class CallSeparation implements CallBoundary {
         inheritsDirtySession = leavesDirtySession;
         hasStatement = false;
         wrote = false;
-        mayHaveWritten = false;
         writeProbe = null;
     }
 
@@ -132,7 +126,6 @@ final class CallSeparation implements CallBoundary {
 
     /** Records what a statement may change. Before the call's first statement, this also sets the call's savepoint. */
     private void noteStatement(Dialect dialect, SqlText text) throws SQLException {
-        mayHaveWritten = true;
         wrote |= text.has(SqlText.Trait.WRITE);
         if (!dialect.canRestore(text)) {
             cannotRestoreSession();
@@ -202,16 +195,7 @@ final class CallSeparation implements CallBoundary {
 
     /** Returns whether the current call has written. Asks the database if the SQL text is inconclusive. */
     boolean callHasWritten() throws SQLException {
-        mayHaveWritten = wrote || (writeProbe != null && writeProbe.call());
-        return mayHaveWritten;
-    }
-
-    /**
-     * Returns whether the call may have written, without querying the database. Writes count even if they were rolled
-     * back.
-     */
-    boolean callMayHaveWritten() {
-        return mayHaveWritten;
+        return wrote || (writeProbe != null && writeProbe.call());
     }
 
     /**

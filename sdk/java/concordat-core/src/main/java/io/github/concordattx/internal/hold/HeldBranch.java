@@ -137,7 +137,7 @@ public final class HeldBranch {
             }
 
             HeldBranch successor = new HeldBranch(calls, branch.pool, opener);
-            local.handOver(successor.local, calls.callMayHaveWritten());
+            local.handOver(successor.local);
             calls.nextCall();
             return successor;
         });

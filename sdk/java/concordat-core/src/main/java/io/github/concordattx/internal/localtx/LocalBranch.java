@@ -152,9 +152,9 @@ public final class LocalBranch {
     }
 
     /** Passes the branch to a hold's next call. */
-    public void handOver(LocalBranch successor, boolean callMayHaveWritten) {
+    public void handOver(LocalBranch successor) {
         branch.handOver(successor.branch);
-        successor.overlap.continueAfter(overlap, callMayHaveWritten);
+        successor.overlap.continueAfter(overlap);
     }
 
     /**

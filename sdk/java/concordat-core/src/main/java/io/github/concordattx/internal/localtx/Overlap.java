@@ -6,12 +6,15 @@ import io.github.concordattx.internal.branch.BeginCarrier;
 import io.github.concordattx.internal.branch.Branch;
 import io.github.concordattx.internal.branch.Dialect;
 import io.github.concordattx.internal.branch.SqlText;
+import io.github.concordattx.internal.support.Log;
 import io.github.concordattx.internal.wire.Failure;
+import java.lang.System.Logger.Level;
 import java.sql.SQLException;
 import java.sql.Statement;
 import java.util.HashSet;
 import java.util.List;
 import java.util.Set;
+import java.util.concurrent.atomic.AtomicBoolean;
 
 /**
  * Decides which local transaction may use a branch. A request's local transactions run as savepoints on the branch's
@@ -43,6 +46,8 @@ final class Overlap {
      * sessions.
      */
     private static final int CACHED_SUBTRANSACTIONS = 64;
+
+    private static final AtomicBoolean HAS_WARNED_OF_BUFFERING = new AtomicBoolean();
 
     /** Detects interference through state that all local transactions share, such as the snapshot and session locks. */
     final SharedState sharedState;
@@ -85,10 +90,9 @@ final class Overlap {
     }
 
     /** Inherits the state of the previous call in the same hold. */
-    void continueAfter(Overlap earlierCall, boolean itMayHaveWritten) {
+    void continueAfter(Overlap earlierCall) {
         sharedState.continueAfter(earlierCall.sharedState);
         writers = earlierCall.writers;
-        sharedReads.continueAfter(earlierCall.sharedReads, itMayHaveWritten);
     }
 
     /**
@@ -148,7 +152,6 @@ final class Overlap {
         // Fail the run if the statement would inherit another transaction's setting or stale snapshot.
         sharedState.checkSettings(transaction);
         sharedState.checkSnapshot(session, transaction, text);
-        sharedReads.beforeStatement(text, transaction.kind != SavepointTransaction.Kind.STATEMENT);
         transaction.hasRead |= !text.onlyChangesSettings() && text.savepoints().isEmpty();
 
         // Fetch all rows at once in two cases. First, a read beside a writer is rolled back immediately, which would
@@ -160,6 +163,13 @@ final class Overlap {
         int suspendedFetchSize = fetchesAll ? statement.getFetchSize() : 0;
         if (suspendedFetchSize != 0) {
             statement.setFetchSize(0);
+            if (!ignoresFetchSize && !HAS_WARNED_OF_BUFFERING.getAndSet(true)) {
+                Log.LOG.log(
+                        Level.WARNING,
+                        "a query with a fetch size reads all of its rows into memory, because another local transaction"
+                                + " of the request has uncommitted writes. Run the query in that transaction, or after"
+                                + " it. This is logged once");
+            }
         }
 
         try {
@@ -218,7 +228,6 @@ final class Overlap {
         try {
             return branch.watch(text, statement, method);
         } catch (SQLException e) {
-            sharedReads.mayHaveWritten();
             commits.statementFailed();
             local.calls.statementFailed();
             throw e;

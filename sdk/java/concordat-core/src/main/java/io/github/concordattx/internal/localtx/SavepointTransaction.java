@@ -174,7 +174,7 @@ final class SavepointTransaction {
 
         // An auto-commit query without side effects can reuse the previous query's savepoint, which saves a round trip.
         isPlainRead = kind == Kind.STATEMENT && next.isPlainRead();
-        String shared = isPlainRead ? sharedReads.take() : null;
+        String shared = sharedReads.take(isPlainRead);
         if (shared != null) {
             start = shared;
             sharesSavepoint = true;

@@ -35,8 +35,8 @@ class SharedReadsTest {
     }
 
     @Test
-    void readsShareASavepointUntilTheFirstWrite() throws Exception {
-        serve(() -> execute("SELECT 1", "SELECT 2", "UPDATE 1", "SELECT 3", "SELECT 4"));
+    void readsShareASavepointBeforeAndAfterAWrite() throws Exception {
+        serve(() -> execute("SELECT 1", "SELECT 2", "UPDATE 1", "SELECT 3", "SELECT 4", "SELECT 5"));
         assertThat(database.trips)
                 .startsWith(
                         "begin_branch; SAVEPOINT s1",
@@ -46,7 +46,9 @@ class SharedReadsTest {
                         "UPDATE 1",
                         "RELEASE SAVEPOINT s3; SAVEPOINT s4",
                         "SELECT 3",
-                        "RELEASE SAVEPOINT s4; SAVEPOINT s5");
+                        "RELEASE SAVEPOINT s4; begin_shared_reads; SAVEPOINT s5",
+                        "SELECT 4",
+                        "SELECT 5");
     }
 
     @Test
@@ -58,18 +60,14 @@ class SharedReadsTest {
     }
 
     @Test
-    void afterAFunctionTheDatabaseIsAskedOnce() throws Exception {
-        serve(() -> execute("SELECT f()", "SELECT 1", "SELECT 2", "SELECT 3"));
-        assertThat(database.trips).containsSequence("SELECT 1", "savepoint_has_written", "SELECT 2", "SELECT 3");
-    }
-
-    @Test
-    void aFunctionThatHasWrittenEndsTheSharing() throws Exception {
-        database.hasWritten = true;
+    void theBaselineFollowsTheRestoreWhichMayWrite() throws Exception {
+        database.listsSettings = true;
         serve(() -> execute("SELECT f()", "SELECT 1", "SELECT 2", "SELECT 3"));
         assertThat(database.trips)
-                .containsOnlyOnce("savepoint_has_written")
-                .containsSequence("RELEASE SAVEPOINT s2; SAVEPOINT s3", "SELECT 2");
+                .containsSequence(
+                        "RELEASE SAVEPOINT s2; restore_settings; begin_shared_reads; SAVEPOINT s3",
+                        "SELECT 2",
+                        "SELECT 3");
     }
 
     @Test
@@ -79,7 +77,8 @@ class SharedReadsTest {
         });
         assertThat(receipts).doesNotStartWith("failed");
         assertThat(database.trips)
-                .containsSequence("TABLE missing", "ROLLBACK TO SAVEPOINT s1", "savepoint_has_written");
+                .containsSequence(
+                        "TABLE missing", "ROLLBACK TO SAVEPOINT s1", "RELEASE SAVEPOINT s1; shared_reads_have_written");
     }
 
     @Test
@@ -109,7 +108,7 @@ class SharedReadsTest {
         database.hasWritten = true;
         String receipts = serve(() -> assertThatThrownBy(() -> execute("TABLE missing")));
         assertThat(receipts).doesNotStartWith("failed");
-        assertThat(database.trips).doesNotContain("savepoint_has_written");
+        assertThat(database.trips).noneMatch(trip -> trip.contains("shared_reads_have_written"));
     }
 
     @Test
