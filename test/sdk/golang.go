@@ -45,6 +45,7 @@ var goCases = []Case{
 		c.A.Define(c, fmt.Sprintf("CREATE PROCEDURE %s() BEGIN %s; SELECT 1; SIGNAL SQLSTATE '45000'; END", procedure, x.Update(-10)))
 		c.Request(Query("a", "CALL "+procedure+"()").With("end", "close")).Fails("rollback-only")
 	}},
+	bufferingCase("Go", "", nil, func(query string) Step { return Query("a", query, Query("a", "SELECT 1")) }),
 	{Name: "Go/rows that are left open do not hinder the commit", BothRoles: true, Run: func(c *C) {
 		x := c.Row("a")
 		c.Request(x.Add(1), Query("a", "SELECT '1' UNION ALL SELECT '2'").With("end", "nothing")).OK("1")

@@ -165,6 +165,16 @@ var javaCases = []Case{
 		c.Request(Op("connection", x.Exec(1), Op("socket_timeout").With("db", "a"), endless).With("db", "a")).Fails(Any)
 		x.Unlocked()
 	}},
+	{Name: "JDBC/a stream that is buffered beside a writer is logged once", On: []Engine{MySQL, MariaDB}, Run: func(c *C) {
+		app, x := c.StartApp(c.Pools), c.Row("a")
+		stream := Op("connection", Op("stream").With("db", "a").With("sql", "SELECT 1")).With("db", "a")
+
+		c.PostTo(app, "/run", nil, Transaction(x.Exec(1), stream)).OK()
+		c.Check(bufferingWarnings(app) == 0, "a result that streams was logged")
+		c.PostTo(app, "/run", nil, Transaction(Begin("a", x.Exec(1), stream, stream))).OK()
+		c.Eventually("there is one warning", func() bool { return bufferingWarnings(app) == 1 })
+		x.Is(102)
+	}},
 	{Name: "JDBC/an error in the unread part of a streamed result leaves the pool clean", Layer: DatabaseRule, BothRoles: true, Run: func(c *C) {
 		c.UseStrict()
 		x := c.Row("strict")

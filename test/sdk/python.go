@@ -381,6 +381,8 @@ var pythonCases = []Case{
 		c.Transaction(Begin("a", x.Add(8), Try(Begin("a", x.Add(16), taken.Insert(7))))).OK()  // as advised
 		x.Is(109)
 	}},
+	bufferingCase("SQLAlchemy", "", nil, streamRows),
+	bufferingCase("Django", "", []Engine{Postgres}, streamRows), // Django streams only there
 	{Name: "Django/an open iterator does not hinder the commit", BothRoles: true, Run: func(c *C) {
 		x := c.Row("a")
 		c.Request(x.Read().With("op", "iterate"), x.Add(1)).OK("100")
@@ -393,3 +395,6 @@ var pythonCases = []Case{
 		x.Is(101)
 	}},
 }
+
+// streamRows has a step for each row, and so uses a server-side cursor.
+func streamRows(query string) Step { return Query("a", query, Op("active")) }

@@ -99,6 +99,7 @@ var typeScriptCases = []Case{
 		c.Transaction(x.Add(1), Op("special").With("db", "a").With("sql", x.Select()+" UNION ALL SELECT 7"), x.Add(1)).OK("101,7")
 		x.Is(102)
 	}},
+	bufferingCase("TypeScript", "callbacks+*", []Engine{MariaDB, MySQL}, func(query string) Step { return Op("special").With("db", "a").With("sql", query) }),
 	{Name: "TypeScript/changeUser of mysql2 is refused with advice, which works", Only: "promises+*", On: []Engine{MariaDB, MySQL}, Run: func(c *C) {
 		x := c.Row("a")
 		changeUser := Op("special").With("db", "a").With("sql", x.Update(1))

@@ -340,6 +340,9 @@ func (b *Branch) CloseRows() {
 	b.last = nil
 	if s != nil && s.Rows != nil {
 		s.Rows.Buffer()
+		if result, ok := s.Rows.(bufferedRows); ok {
+			noteBuffered(result)
+		}
 	}
 }
 

@@ -43,6 +43,23 @@ function split([rows, fields]: Result): Result[] {
   return several ? rows.map((part, i) => [part, fields[i] as unknown[]]) : [[rows, fields]];
 }
 
+/** The size up to which a buffered result is not worth a warning. */
+const FEW_ROWS = 1000;
+let hasWarnedOfBuffering = false;
+
+/** Warns, once for the process, if a result that the application meant to stream is large. */
+function noteBuffered(rows: number, fields: unknown[] = []): void {
+  if (rows <= FEW_ROWS || hasWarnedOfBuffering) return;
+  hasWarnedOfBuffering = true;
+
+  const columns = (fields as mysql.FieldPacket[]).map((field) => field.name).join(", ");
+  process.emitWarning(
+    `a stream of ${rows} rows with the columns ${columns} was read into memory, because it would block the branch's ` +
+      "connection; read such a result in pages, or before the transaction. This is logged once",
+    "ConcordatWarning",
+  );
+}
+
 /**
  * Passes a statement's result to the application, by calling the Command's callback or emitting its events.
  *
@@ -57,6 +74,7 @@ function deliver(result: Promise<Result>, command: Command): Command {
     else if (error) command.emit("error", error);
     else {
       for (const [i, [rows, fields]] of split(results as Result).entries()) {
+        if (Array.isArray(rows)) noteBuffered(rows.length, fields);
         command.emit("fields", fields);
         for (const row of [rows].flat()) command.emit("result", row, i);
       }

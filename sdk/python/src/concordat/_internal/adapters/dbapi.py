@@ -25,6 +25,7 @@ from ..localtx.sqltext.sqltext import analyze
 from ..localtx.transaction import Checkout, LocalTransaction
 from ..request.request import Request
 from ..wire.errors import Error
+from .buffering import asks_to_stream, buffered_cursor, note_buffered
 
 CursorCall = tuple[str, tuple[Any, ...], dict[str, Any]]  # the name of a method, and its arguments
 
@@ -38,8 +39,6 @@ _RAW_METHODS = {"query", "run_async"}  # these send SQL that the library cannot 
 _SESSION_METHODS = {"select_db", "set_character_set", "set_charset", "set_client_encoding"}
 _COPY_METHODS = {"copy_expert", "copy_from", "copy_to"}
 
-_UNBUFFERED = ("SSCursor", "SSDictCursor")  # the unbuffered cursor classes of PyMySQL and mysqlclient
-_SERVER_SIDE_OPTIONS = ("name", "scrollable", "server_side", "withhold")  # those of psycopg and SQLAlchemy
 _SET_TRANSACTION = re.compile(
     r"set transaction (isolation level (?P<level>serializable|\w+ \w+) |read (?P<access>only|write) |, )+"
 )
@@ -78,24 +77,6 @@ def sql_text(query: Any, driver: Any) -> str:
     if hasattr(query, "interpolations") and "psycopg.sql" in sys.modules:  # a template string
         return str(sys.modules["psycopg.sql"].as_string(query, driver))
     return query.decode(errors="replace") if isinstance(query, bytes) else str(query)
-
-
-def _buffered_cursor(driver: Any, args: tuple[Any, ...], options: dict[str, Any]) -> Any:
-    """Open the cursor that the arguments ask for, but make it read each result completely.
-
-    An unbuffered or server-side cursor would block the request's other statements, or the prepare.
-    """
-    if default := getattr(driver, "cursorclass", None):  # PyMySQL and mysqlclient take only the cursor's class
-        kind = next(filter(None, (*args, *options.values())), default)
-        for base in getattr(kind, "__mro__", ()):
-            if base.__name__ in _UNBUFFERED:
-                return driver.cursor(getattr(sys.modules[base.__module__], base.__name__.removeprefix("SS")))
-        return driver.cursor(kind)
-
-    # Drop the cursor's name. In psycopg2, it may be followed by the cursor's class.
-    if args and not isinstance(args[0], type):
-        args = (None, args[1]) if len(args) > 1 else ()
-    return driver.cursor(*args, **{key: value for key, value in options.items() if key not in _SERVER_SIDE_OPTIONS})
 
 
 def _driver_setting(name: str) -> Any:
@@ -204,9 +185,11 @@ class Connection:
         cursor = self._open_cursor(args if self.branch.database.blocks else (), options)
 
         psycopg2 = sys.modules.get("psycopg2.extensions")
-        if psycopg2 and isinstance(cursor, psycopg2.cursor):
-            return _psycopg2_cursor_class(psycopg2.cursor)(self, cursor)
-        return Cursor(self, cursor)
+        kind = _psycopg2_cursor_class(psycopg2.cursor) if psycopg2 and isinstance(cursor, psycopg2.cursor) else Cursor
+        proxy = kind(self, cursor)
+        if asks_to_stream(self._driver, args or (vars(self).get("cursorclass"),), options):
+            proxy.expect_streaming()
+        return proxy
 
     def _open_cursor(self, args: tuple[Any, ...], options: dict[str, Any]) -> Any:
         """Open a driver's cursor, of the kind that the application has set on this checkout, if any.
@@ -221,11 +204,11 @@ class Connection:
 
         factory = own.get("cursor_factory")
         if factory and not hasattr(self._driver, "row_factory"):  # psycopg2
-            return _buffered_cursor(
+            return buffered_cursor(
                 self._driver, args, options if len(args) > 1 else {"cursor_factory": factory, **options}
             )
 
-        cursor = _buffered_cursor(self._driver, args, options)
+        cursor = buffered_cursor(self._driver, args, options)
         if factory:  # psycopg's ``cursor`` does not take a factory
             usual, cursor = cursor, factory(self._driver, row_factory=cursor.row_factory)
             cursor.format = usual.format
@@ -382,10 +365,11 @@ class Cursor:
     _connection: Connection
     _cursor: Any
     _last: Statement | None
+    _should_stream: bool
 
     def __init__(self, connection: Connection, cursor: Any) -> None:
         # Bypass __setattr__, which forwards to the driver's cursor.
-        vars(self).update(_connection=connection, _cursor=cursor, _last=None)
+        vars(self).update(_connection=connection, _cursor=cursor, _last=None, _should_stream=False)
 
     def __getattr__(self, name: str) -> Any:
         attribute = getattr(self._cursor, name)
@@ -412,6 +396,10 @@ class Cursor:
     def __exit__(self, *exception: object) -> None:
         self.close()
 
+    def expect_streaming(self) -> None:
+        """Record that the application has asked for a cursor that streams its rows."""
+        vars(self)["_should_stream"] = True
+
     def execute(self, query: Any, *args: Any, **options: Any) -> Any:
         statement = vars(self)["_last"] = self._analyze(query, args[0] if args else options.get("params"))
         if self._connection.control(statement):
@@ -428,7 +416,9 @@ class Cursor:
     def stream(self, query: Any, *args: Any, **options: Any) -> Iterator[Any]:
         # Fetch all rows now, because an unfinished stream would block the request's other statements.
         with self._connection.statement(self._analyze(query)):
-            return iter(list(self._cursor.stream(query, *args, **options)))
+            rows = list(self._cursor.stream(query, *args, **options))
+        note_buffered(len(rows), self._connection.request.id)
+        return iter(rows)
 
     @contextmanager
     def copy(self, *args: Any, **options: Any) -> Iterator[Any]:
@@ -472,6 +462,8 @@ class Cursor:
         with self._connection.statement(statement, rows=self._changed_rows):
             result = method(*args, **options)
 
+        if self._should_stream:
+            note_buffered(self._changed_rows(), self._connection.request.id)
         if self._connection.on_statement:
             self._connection.on_statement(statement, (method.__name__, args, options))
         return self if result is self._cursor else result

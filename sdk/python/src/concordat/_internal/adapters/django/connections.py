@@ -365,7 +365,10 @@ class _Mixin(_Backend):  # type: ignore[misc]
 
     def chunked_cursor(self) -> Any:
         if current():  # Django may declare the cursor WITH HOLD, which would make PREPARE TRANSACTION fail
-            return self.cursor()
+            cursor = self.cursor()
+            if self.vendor == "postgresql" and getattr(cursor, "concordat_joined", False):  # Django streams only there
+                cursor.expect_streaming()
+            return cursor
         self._notice_other_session()
         return super().chunked_cursor()
 
