@@ -48,7 +48,7 @@ func serveGRPC(level sql.IsolationLevel) (string, error) {
 
 	run := func(ctx context.Context, request any) (any, error) {
 		results := &report{}
-		var steps []json.RawMessage
+		var steps []lazyStep
 		err := json.Unmarshal(request.(*wrapperspb.BytesValue).GetValue(), &steps)
 		if err == nil {
 			err = scope{report: results}.run(ctx, steps)

@@ -10,6 +10,7 @@ import (
 	"io"
 	"maps"
 	"net/http"
+	"runtime/debug"
 	"strconv"
 	"strings"
 	"sync"
@@ -31,7 +32,23 @@ type step struct {
 	Headers                                           map[string]string
 	To                                                []string
 	Payload, Client                                   json.RawMessage
-	Steps                                             []json.RawMessage
+	Steps                                             []lazyStep
+}
+
+// lazyStep is a step that is parsed once, when it first runs. A call passes its text on.
+type lazyStep struct {
+	json.RawMessage
+	parse func() (step, error)
+}
+
+func (l *lazyStep) UnmarshalJSON(text []byte) error {
+	l.RawMessage = bytes.Clone(text)
+	own := l.RawMessage
+	l.parse = sync.OnceValues(func() (s step, err error) {
+		err = json.Unmarshal(own, &s)
+		return s, err
+	})
+	return nil
 }
 
 // scope is what steps inherit from those around them.
@@ -51,10 +68,10 @@ var (
 
 func milliseconds(n int64) time.Duration { return time.Duration(n) * time.Millisecond }
 
-func (sc scope) run(ctx context.Context, steps []json.RawMessage) error {
-	for _, text := range steps {
-		var s step
-		if err := json.Unmarshal(text, &s); err != nil {
+func (sc scope) run(ctx context.Context, steps []lazyStep) error {
+	for _, lazy := range steps {
+		s, err := lazy.parse()
+		if err != nil {
 			return err
 		}
 		do := sc.control
@@ -107,6 +124,11 @@ func (sc scope) database(ctx context.Context, s step) error {
 			}
 		}
 		return rows.Err()
+	case "insert_many":
+		return db.(sqlSession).insertMany(ctx, s.Row, s.N)
+	case "scan":
+		size, err := scan(ctx, db, s.SQL)
+		return sc.yieldUnless(err, size)
 	case "begin":
 		return sc.begin(ctx, db, s)
 	case "outer":
@@ -228,6 +250,12 @@ func (sc scope) control(ctx context.Context, s step) error {
 		return sc.run(ctx, s.Steps)
 	case "cancel":
 		sc.cancel()
+	case "store":
+		return store(s.Steps)
+	case "recall":
+		return sc.run(ctx, *stored.Load())
+	case "collect":
+		debug.FreeOSMemory()
 	default:
 		return sc.library(ctx, s)
 	}
@@ -362,7 +390,7 @@ func (sc scope) cluster(ctx context.Context, s step) error {
 	case "submit":
 		branches := make([]concordat.Branch, len(s.Steps))
 		for i, text := range s.Steps {
-			if err := json.Unmarshal(text, &branches[i]); err != nil {
+			if err := json.Unmarshal(text.RawMessage, &branches[i]); err != nil {
 				return err
 			}
 		}

@@ -6,8 +6,10 @@ It is written once, as coroutines. In a blocking variant they never suspend, and
 import asyncio
 import contextlib
 import contextvars
+import ctypes
 import dataclasses
 import functools
+import gc
 import importlib
 import inspect
 import json
@@ -78,6 +80,7 @@ def headers_report(names):
 STREAM = "text/event-stream"  # the middleware holds other responses up to 1 MiB
 
 tasks = set()
+stored: list[dict] = []
 
 # A hook of the pool "hooked" gives this tenant to each connection that the application takes.
 hook_tenant = contextvars.ContextVar("hook_tenant", default="")
@@ -422,6 +425,16 @@ class Scope:
 
     async def do_set_rollback_only(self, step):
         concordat.set_rollback_only()
+
+    async def do_store(self, step: dict) -> None:
+        stored[:] = step.get("steps", [])
+
+    async def do_recall(self, step: dict) -> None:
+        await self.run(stored)
+
+    async def do_collect(self, step: dict) -> None:
+        gc.collect()
+        ctypes.CDLL(None).malloc_trim(0)
 
     async def do_process(self, step):
         self.give(os.getpid())

@@ -152,6 +152,21 @@ class Database:
     async def insert(self, scope, step):
         await orm(scope, self.accounts.using(step["db"]).create, id=step["row"], balance=step["n"])
 
+    async def insert_many(self, scope: script.Scope, step: dict) -> None:
+        accounts = [self.accounts.model(id=step["row"] + i, balance=1) for i in range(step["n"])]
+        await orm(scope, self.accounts.using(step["db"]).bulk_create, accounts)
+
+    async def scan(self, scope: script.Scope, step: dict) -> None:
+        def size() -> int:
+            """Use the cursor as QuerySet.iterator does."""
+            connection = connections[step["db"]]
+            with connection.chunked_cursor() if step.get("n") else connection.cursor() as cursor:
+                cursor.execute(step["sql"])
+                chunks = iter(lambda: cursor.fetchmany(step.get("n") or 100), connection.features.empty_fetchmany_value)
+                return sum(len(value) for chunk in chunks for (value,) in chunk)
+
+        scope.give(await orm(scope, size))
+
     async def read(self, scope, step):
         query = self.account(step).select_for_update() if step.get("lock") else self.account(step)
         scope.give(await orm(scope, query.values_list("balance", flat=True).first))

@@ -3,8 +3,8 @@
 import contextlib
 import contextvars
 
-from script import LEVELS, done, hook_tenant, set_tenant_sql
-from sqlalchemy import URL, BigInteger, NullPool, create_engine, event, select, text, update, util
+from script import LEVELS, Scope, done, hook_tenant, set_tenant_sql
+from sqlalchemy import URL, BigInteger, NullPool, create_engine, event, insert, select, text, update, util
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Session, mapped_column
 
@@ -179,6 +179,18 @@ class Database:
         async with self.session(scope, step) as session:
             session.add(Account(id=step["row"], balance=step["n"]))
             await done(session.flush())
+
+    async def insert_many(self, scope: Scope, step: dict) -> None:
+        rows = [{"id": step["row"] + i, "balance": 1} for i in range(step["n"])]
+        async with self.connect(scope, step) as connection:
+            # With RETURNING, SQLAlchemy itself builds statements with many rows, as it does for the ORM's objects.
+            change = insert(Account).returning(Account.id) if connection.dialect.insert_returning else insert(Account)
+            await done(connection.execute(change, rows))
+
+    async def scan(self, scope: Scope, step: dict) -> None:
+        options = {"yield_per": step["n"]} if step.get("n") else {}
+        async with self.connect(scope, step) as connection:
+            scope.give(sum(len(value) for (value,) in connection.execute(raw(step), execution_options=options)))
 
     async def read(self, scope, step):
         query = select(Account.balance).filter_by(id=step["row"])

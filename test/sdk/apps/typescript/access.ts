@@ -36,6 +36,7 @@ export async function declared(tx: Db, { readOnly }: Mode): Promise<Db> {
 export interface Db {
   add(row: number, n: number): PromiseLike<unknown>;
   insert(row: number, n: number): PromiseLike<unknown>;
+  insertMany?(first: number, count: number): PromiseLike<unknown>;
   read(row: number, lock: boolean): PromiseLike<unknown>;
   exec(sql: string): PromiseLike<unknown>;
   query(sql: string): PromiseLike<unknown[]>;
@@ -52,6 +53,8 @@ export interface Access {
   hold(work: (connection: Db) => Promise<void>): Promise<void>;
   close(): Promise<unknown>;
   inUse(): number;
+  /** Streams a result with the column `body`. */
+  stream?(sql: string): AsyncIterable<{ body: string }>;
   /** The step `special`: what only this access can do. */
   special?(sql: string, row: number): PromiseLike<unknown>;
 }
@@ -85,6 +88,11 @@ function byHand(postgres: boolean, send: Send, take: Take, depth = 0): Db {
   return {
     add: (row, n) => send(`UPDATE accounts SET balance = balance + ${one} WHERE id = ${two}`, [n, row]),
     insert: (row, n) => send(`INSERT INTO accounts VALUES (${one}, ${two})`, [row, n]),
+    insertMany(first, count) {
+      const rows = Array.from({ length: count }, (_, i) => (postgres ? `($${2 * i + 1}, $${2 * i + 2})` : "(?, ?)"));
+      const values = rows.flatMap((_, i) => [first + i, 1]);
+      return send(`INSERT INTO accounts VALUES ${rows.join(", ")}`, values);
+    },
     read: async (row, lock) =>
       column(await send(`SELECT balance FROM accounts WHERE id = ${one}${lock ? " FOR UPDATE" : ""}`, [row]))[0],
     exec: (sql) => send(sql).then(affected),
@@ -165,7 +173,8 @@ const promises: Open = async (config, options) => {
       connection.release();
     }
   };
-  return { db: byHand(false, on(pool), take), ...common(core), special };
+  const stream = (sql: string) => pool.pool.query(sql).stream();
+  return { db: byHand(false, on(pool), take), ...common(core), special, stream };
 };
 
 /** Starts each statement in the callback of another, which must have the context of its own request. */

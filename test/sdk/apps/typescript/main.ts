@@ -89,7 +89,7 @@ async function startExpress() {
 
 async function startFastify() {
   const [{ default: fastify }, { plugin }] = [await import("fastify"), await import("concordat/fastify")];
-  const app = fastify();
+  const app = fastify({ bodyLimit: 64 << 20 });
   app.addHook("onRequest", (request, reply, done) => (isUnauthorized(request.raw) ? reply.code(401).send() : done()));
   app.register(plugin, options);
   app.get("/pools", inUse);

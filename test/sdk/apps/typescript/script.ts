@@ -77,6 +77,7 @@ if (process.env.TEST_MODE) enableTestMode({ forceRetry: true });
 const ROLL_BACK = new Error("roll the transaction back");
 const withoutContext = AsyncResource.bind((work: () => Promise<void>) => work());
 const clients = new Map<string | undefined, concordat.Client>();
+let stored: Step[] | undefined;
 export const configs: Record<string, Config> = JSON.parse(process.env.POOLS ?? "");
 export const pools: Record<string, Access> = {};
 /** The responses that a step has started. */
@@ -132,6 +133,14 @@ async function database(step: Step, scope: Scope): Promise<unknown> {
         await run(step.steps, scope);
       }
       return;
+    case "insert_many":
+      return await db.insertMany?.(row, n);
+    case "scan": {
+      let size = 0;
+      if (n) for await (const { body } of pools[step.db].stream?.(step.sql) ?? []) size += body.length;
+      else for (const value of await db.query(step.sql)) size += String(value).length;
+      return yields(size);
+    }
     case "special":
       return yields(await pools[step.db].special?.(step.sql, row));
     case "unwrapped":
@@ -220,6 +229,13 @@ async function control(step: Step, scope: Scope): Promise<unknown> {
       return withoutContext(() => run(steps, scope));
     case "cancel":
       return scope.cancel?.abort();
+    case "store":
+      stored = steps;
+      return;
+    case "recall":
+      return run(stored, scope);
+    case "collect":
+      return gc?.({ type: "major", execution: "sync", flavor: "last-resort" });
     case "payload":
       return concordat.addBranch(step);
     case "after_commit": {

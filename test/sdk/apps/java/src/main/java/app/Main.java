@@ -56,6 +56,7 @@ public final class Main {
         if (kind.equals("mysql")) {
             pool.addDataSourceProperty("sslMode", "DISABLED");
             pool.addDataSourceProperty("allowPublicKeyRetrieval", "true");
+            variable("REWRITE_BATCHES").ifPresent(on -> pool.addDataSourceProperty("rewriteBatchedStatements", on));
         }
         if (variable("MARIADB_REPLAY").isPresent()) { // The driver replays only with a failover URL.
             pool.setJdbcUrl(pool.getJdbcUrl().replace("://", ":sequential://") + "?transactionReplay=true");

@@ -54,6 +54,7 @@ final class Script {
             .followRedirects(HttpClient.Redirect.NORMAL)
             .build();
     private static final Map<JsonNode, Concordat> CLIENTS = new ConcurrentHashMap<>();
+    private static volatile JsonNode stored;
 
     @SuppressWarnings("serial")
     private static final class Failed extends RuntimeException {
@@ -221,6 +222,11 @@ final class Script {
             case "read" -> give(access(db).read(db, row, s.path("lock").asBoolean(false)));
             case "exec" -> exec(db, s.get("sql").asText(), s.path("direct").asBoolean(false));
             case "query" -> query(db, s.get("sql").asText(), steps);
+            case "insert_many" -> access(db).withConnection(db, connection -> Bulk.insert(connection, row, n));
+            case "scan" -> give(access(db).withConnection(db, connection -> Bulk.scan(connection, s)));
+            case "store" -> stored = s;
+            case "recall" -> steps(stored);
+            case "collect" -> System.gc();
             case "begin" -> begin(db, s);
             case "connection" -> jdbc.connection(db, s.path("schema").asText(""), steps);
             case "outer" -> access(db).outer(db, steps);
