@@ -16,6 +16,7 @@ from concordat._internal.branch.postgres import POSTGRES
 from concordat._internal.caller.counts import Unreported
 from concordat._internal.cluster.credentials import verify_node
 from concordat._internal.localtx.sqltext.sqltext import PLAIN_WORDS, analyze
+from concordat._internal.localtx.sqltext.token import tokenize
 from concordat._internal.wire.signing import load_keys, verify_request
 
 TESTDATA = Path(__file__).parents[2] / "testdata"
@@ -188,3 +189,26 @@ def test_a_savepoint_command_is_emulated_only_if_its_text_shows_the_name(command
 
     statement = analyze(f'{command} "sp 1"; -- 100%', POSTGRES)
     assert (statement.savepoint, statement.traits) == ((command.split()[0].lower(), "sp 1"), set())
+
+
+@pytest.mark.parametrize(
+    ("template", "item"),
+    [
+        ("SELECT a, {} b FROM t", '"t"."c" AS t0_r1, t.c,'),
+        ("UPDATE t SET a = CASE {} WHEN (b) THEN 0 END", """WHEN ("t"."id" = %s) THEN 'x'"""),
+    ],
+)
+def test_a_long_statement_needs_few_tokens(template: str, item: str) -> None:
+    assert len(tokenize(template.format(" ".join([item] * 1000)), True, "")) < 30
+
+
+@pytest.mark.parametrize(
+    "template",
+    [
+        "SELECT a, t.b, t.c, {}, t.d, t.e, f",
+        "SELECT a, t.b, t.c, pg_catalog.{}, t.d, t.e, f",
+        "SELECT CASE WHEN (t.a = 1) THEN 1 WHEN (t.a = 2) THEN {} WHEN (t.a = 3) THEN 3 WHEN (b) THEN 4 END",
+    ],
+)
+def test_a_run_hides_no_call(template: str) -> None:
+    assert analyze(template.format("pg_notify('a', 'b')"), POSTGRES).traits == {"notify"}

@@ -2,6 +2,7 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import { PLAIN_WORDS } from "../dist/localtx/sqltext/plain-read.js";
 import { Statement, type Trait } from "../dist/localtx/sqltext/sqltext.js";
+import { tokenize } from "../dist/localtx/sqltext/token.js";
 
 test("statements have the traits that all libraries share", () => {
   const refused: Trait[] = ["control", "notify", "session-lock"];
@@ -77,5 +78,22 @@ test("the statements of ORMs that control a transaction are recognized", () => {
   }
   for (const text of ["COMMIT AND CHAIN", "BEGIN; SELECT 1", "SET x = 1", "ROLLBACK PREPARED 'a'", "SELECT 'COMMIT'"]) {
     assert.equal(new Statement(text, "postgres").control, undefined, text);
+  }
+});
+
+test("a long statement needs few tokens", () => {
+  const columns = `SELECT a, ${'"t"."c" AS t0_r1, t.c, '.repeat(1000)} b FROM t`;
+  const arms = `UPDATE t SET a = CASE ${`WHEN ("t"."id" = $1) THEN 'x' `.repeat(1000)}WHEN (b) THEN 0 END`;
+  for (const sql of [columns, arms]) assert.ok(tokenize(sql, "postgres", "").length < 30, sql.slice(0, 40));
+});
+
+test("a run of columns or CASE arms hides no call", () => {
+  const call = "pg_notify('a', 'b')";
+  for (const sql of [
+    `SELECT a, t.b, t.c, ${call}, t.d, t.e, f`,
+    `SELECT a, t.b, t.c, pg_catalog.${call}, t.d, t.e, f`,
+    `SELECT CASE WHEN (t.a = 1) THEN 1 WHEN (t.a = 2) THEN ${call} WHEN (t.a = 3) THEN 3 WHEN (b) THEN 4 END`,
+  ]) {
+    assert.deepEqual(new Statement(sql, "postgres").traits, new Set(["notify"]), sql);
   }
 });

@@ -1,6 +1,7 @@
 // Splits SQL into tokens, so that a keyword in a literal or a comment is not mistaken for a command.
 
 import type { Syntax } from "../../branch/dialect.js";
+import { endOfRuns, runsFor } from "./runs.js";
 
 export interface Token {
   /**
@@ -22,14 +23,8 @@ type Rule = [kind: Token["kind"] | "skip", pattern: RegExp];
 const WORD: Rule = ["word", /[\w\u0080-\uffff][\w$\u0080-\uffff]*/y];
 const SYMBOL: Rule = ["symbol", /::|:=|./sy];
 
-const SPACE = "[ \\t\\n\\r]*";
-const VALUE = String.raw`${SPACE}(?:\?|\$\d+|-?\d+(?:\.\d+)?|'[^'\\]*'|null|true|false|default)${SPACE}`;
-
-/**
- * Two or more values or rows in the middle of a list, which say nothing about a statement. A single one could be the
- * second argument of set_config. The upper bounds limit the memory of a match.
- */
-const VALUES = new RegExp(String.raw`(?:(?:${VALUE}|${SPACE}\(${VALUE}(?:,${VALUE}){0,100}\)${SPACE}),){2,50}`, "iy");
+/** No keyword is this long, but a hexadecimal literal can be far longer. */
+const LONGEST_KEYWORD = 64;
 
 function quoted(quote: string, escaping: Escaping, suffix = ""): RegExp {
   const plain = escaping.includes(quote) ? `[^${quote}\\\\]*` : `[^${quote}]*`;
@@ -75,11 +70,16 @@ const RULES = { postgres: forEachEscaping(postgresRules), mysql: forEachEscaping
 
 export function tokenize(sql: string, syntax: Syntax, escaping: Escaping): Token[] {
   const rules = RULES[syntax][escaping];
+  const runs = runsFor(sql, syntax);
   const hasBackslash = sql.includes("\\");
   const tokens: Token[] = [];
   let position = 0;
 
   while (position < sql.length) {
+    if (sql[position] === " ") {
+      position++;
+      continue;
+    }
     if (syntax === "postgres" && sql.startsWith("/*", position)) {
       position = endOfNestedComment(sql, position);
       continue;
@@ -96,17 +96,14 @@ export function tokenize(sql: string, syntax: Syntax, escaping: Escaping): Token
           : undefined;
         tokens.push({ kind, text: kind === "word" ? text.toLowerCase() : text, disputedQuote });
       }
-      position = kind === "symbol" && text === "," ? endOfValues(sql, pattern.lastIndex) : pattern.lastIndex;
+      position = pattern.lastIndex;
+
+      const following = kind !== "skip" && runs.get(keyword(tokens.at(-1)));
+      if (following) position = endOfRuns(sql, position, following);
       break;
     }
   }
   return tokens;
-}
-
-function endOfValues(sql: string, start: number): number {
-  let end = start;
-  for (VALUES.lastIndex = start; VALUES.test(sql);) end = VALUES.lastIndex;
-  return end;
 }
 
 function disputedQuoteOf(source: string, syntax: Syntax): string | undefined {
@@ -131,7 +128,7 @@ export function keyword(token: Token | undefined): string {
 
 /** Joins each token's `keyword` with single spaces, for matching against a pattern. */
 export function outline(tokens: Token[]): string {
-  return tokens.map(keyword).join(" ");
+  return tokens.map((token) => keyword(token).slice(0, LONGEST_KEYWORD)).join(" ");
 }
 
 /** Splits at semicolons, except those in a function body of the form BEGIN ATOMIC … END. */

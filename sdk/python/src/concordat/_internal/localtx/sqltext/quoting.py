@@ -41,14 +41,14 @@ class Reader:
 
     def read(self, sql: str) -> list[Token]:
         default, *others = self._escapings
-        readings = [list(tokenize(sql, self._postgres, default))]
+        readings = [tokenize(sql, self._postgres, default)]
         disputed = "\\" in sql and {token.disputed_quote for token in readings[0]} - {""}
         if not disputed:
             return readings[0]
 
         for escaping in others:
             if any((quote in escaping) != (quote in default) for quote in disputed):
-                readings.append(list(tokenize(sql, self._postgres, escaping)))
+                readings.append(tokenize(sql, self._postgres, escaping))
 
         validities = [_validity(tokens) for tokens in readings]
         self.needs_mode |= sum(validity > _Validity.NOTHING for validity in validities) > 1

@@ -98,7 +98,7 @@ def certainly_writes(sql: str, postgres: bool) -> bool:
 
 
 def _outline(tokens: list[Token]) -> str:
-    return "".join(f"{token.keyword or '?'} " for token in tokens)
+    return " ".join([token.keyword or "?" for token in tokens]) + " "
 
 
 def _analyze(sql: str, postgres: bool, mode: str | None, parameters: object = None) -> Statement:
@@ -143,7 +143,8 @@ def _analyze(sql: str, postgres: bool, mode: str | None, parameters: object = No
             result.traits.add("reads-diagnostics")
 
         if postgres:
-            _read_postgres(result, [_bind(token, sql, parameters) for token in tokens], outline, reader)
+            bound = [_bind(token, sql, parameters) for token in tokens] if parameters else tokens
+            _read_postgres(result, bound, outline, reader)
         else:
             _read_mysql(result, tokens, outline)
 
@@ -186,9 +187,9 @@ def _only_queries(tokens: list[Token], outline: str) -> bool:
 def _calls(tokens: list[Token]) -> list[tuple[str, int]]:
     """Return the name of each function that is called, and the index of its first argument."""
     return [
-        (token.text.lower(), i + 2)
-        for i, token in enumerate(tokens[:-1])
-        if token.kind in ("word", "name") and tokens[i + 1].keyword == "("
+        (tokens[i - 1].text.lower(), i + 1)
+        for i, token in enumerate(tokens)
+        if token.keyword == "(" and i > 0 and tokens[i - 1].kind in ("word", "name")
     ]
 
 
@@ -346,7 +347,7 @@ def _constant(argument: list[Token]) -> str:
 
 def _bind(token: Token, sql: str, parameters: Any) -> Token:
     """Replace a psycopg or asyncpg placeholder with its value."""
-    if token.kind != "parameter" or not parameters:
+    if token.kind != "parameter":
         return token
 
     key: int | str

@@ -2,43 +2,31 @@
 
 import functools
 import re
-from collections.abc import Iterator
-from typing import NamedTuple
+from dataclasses import dataclass
+
+from .runs import PARAMETER, end_of_runs, runs_for
+
+_LONGEST_KEYWORD = 64  # a hexadecimal literal is a word too, and can be far longer
 
 
-class Token(NamedTuple):
+@dataclass(slots=True)
+class Token:
     kind: str  # word, name (a quoted identifier), literal, parameter, symbol or unclosed (a quote and all the rest)
     text: str  # without quotes; words are lowercased
     position: int
+    keyword: str = ""  # the text of a word or symbol, up to _LONGEST_KEYWORD
     disputed_quote: str = ""  # its quote, if that follows a backslash whose meaning depends on the session's mode
-
-    @property
-    def keyword(self) -> str:
-        """The text of a word or symbol, or "" for any other kind of token."""
-        return self.text if self.kind in ("word", "symbol") else ""
 
 
 _LETTER = r"(?:[A-Za-z_]|[^\x00-\x7f])"
 # A letter, a digit, _ or $. A repeated group would need memory for each character of a word.
 _WORD_PART = r"[^\x00-\x23%-/:-@\[-^`{-\x7f]"
-_PARAMETER = r"""%[sbt] | %\([^()'"]*\)[sbt] | \$[0-9]+"""
 _COMMON = rf"""
-    | (?P<parameter> {_PARAMETER} )
+    | (?P<parameter> {PARAMETER} )
     | (?P<word> (?:{_LETTER}|[0-9]){_WORD_PART}* )
     | (?P<symbol> :: | := | %% | . )
 """
 _COMMENT_MARK = re.compile(r"/\*|\*/")
-
-# Two or more values or rows in the middle of a list, which say nothing about a statement. A single one could be the
-# second argument of set_config. The upper bounds limit the memory of a match.
-_SPACE = r"[ \t\n\r]*"
-_TYPE = r"""bigint|boolean|bytea|date|float|integer|jsonb?|smallint|text|uuid
-    |(?:numeric|varchar)(?:\([0-9, ]*\))?|timestamp[ ]with(?:out)?[ ]time[ ]zone"""
-_VALUE = rf"""{_SPACE} (?: {_PARAMETER} | -?[0-9]+(?:\.[0-9]+)? | '[^'\\]*' | (?ai:null|true|false|default) )
-    (?: ::(?ai:{_TYPE}) )? {_SPACE}"""
-_VALUES = re.compile(
-    rf"(?: (?: {_VALUE} | {_SPACE} \( {_VALUE} (?: ,{_VALUE} ){{0,100}} \) {_SPACE} ) , ){{2,50}}", re.VERBOSE
-)
 
 
 def _quoted(quote: str, escaping: str = "") -> str:
@@ -51,7 +39,7 @@ def _quoted(quote: str, escaping: str = "") -> str:
 def _pattern(postgres: bool, escaping: str) -> re.Pattern[str]:
     single, double = _quoted("'", escaping), _quoted('"', escaping)
     postgres_rules = rf"""
-          (?P<space> [ \t\n\r\f\v]+ | --[^\n\r]* )
+          (?P<space> --[^\n\r]* )
         | (?P<comment> /\* )
         | (?P<dollar> \$(?:{_LETTER}(?:{_LETTER}|[0-9])*)?\$ )
         | (?P<literal> [Ee]{_quoted("'", "'")} | {single} )
@@ -61,41 +49,47 @@ def _pattern(postgres: bool, escaping: str) -> re.Pattern[str]:
     # MariaDB and MySQL execute the contents of /*! */ and /*M! */ comments, so only their delimiters count as
     # whitespace. With ANSI_QUOTES, double quotes enclose a name, which matters only in a call.
     mysql_rules = rf"""
-          (?P<space> [ \t\n\r\f\v]+ | (?:\#|--(?=\s|$))[^\n]* | /\*M?![0-9]* | /\*.*?\*/ | \*/(?!\*) )
+          (?P<space> (?:\#|--(?=\s|$))[^\n]* | /\*M?![0-9]* | /\*.*?\*/ | \*/(?!\*) )
         | (?P<name> {_quoted("`")} | {double}(?=\s*\() )
         | (?P<literal> {single} | {double} )
         | (?P<unclosed> ['"`].* )"""
-    return re.compile((postgres_rules if postgres else mysql_rules) + _COMMON, re.VERBOSE | re.DOTALL)
+    rules = (postgres_rules if postgres else mysql_rules) + _COMMON
+    return re.compile(rf"[ \t\n\r\f\v]*+ (?: {rules} )", re.VERBOSE | re.DOTALL)
 
 
-def tokenize(sql: str, postgres: bool, escaping: str) -> Iterator[Token]:
+def tokenize(sql: str, postgres: bool, escaping: str) -> list[Token]:
     """``escaping`` lists the quotes within which a backslash is an escape character."""
-    pattern = _pattern(postgres, escaping)
+    next_match = _pattern(postgres, escaping).match
+    runs = runs_for(sql, postgres)
+    tokens = []
     position = 0
-    while match := pattern.match(sql, position):
-        kind, text = str(match.lastgroup), match[0]
-        start, position = match.span()
+    while match := next_match(sql, position):
+        kind = match.lastgroup or ""
+        start, position = match.span(kind)
+        text = sql[start:position]
 
-        if kind == "comment":
+        if kind in ("word", "symbol"):
+            text = text.lower()
+            tokens.append(Token(kind, text, start, text[:_LONGEST_KEYWORD]))
+            if text in runs:
+                position = end_of_runs(sql, position, runs[text])
+        elif kind == "parameter":
+            tokens.append(Token(kind, text, start))
+        elif kind == "comment":
             position = _end_of_comment(sql, start)
         elif kind == "dollar":
             # A dollar-quoted string, such as $tag$...$tag$, runs until its opening delimiter appears again.
             end = sql.find(text, position)
             body = sql[position:] if end < 0 else sql[position:end]
             position += len(body) + len(text)
-            yield Token("literal", body, start)
-        elif kind in ("literal", "name", "unclosed"):
+            tokens.append(Token("literal", body, start))
+        elif kind != "space":
             quoted = text.lstrip("Ee")
             quote = quoted[0]
             follows_mode = text[0] in ("'" if postgres else "'\"")
             is_disputed = follows_mode and "\\" in text and "\\" + quote in text.replace("\\\\", "")
-            yield Token(kind, quoted[1:-1].replace(quote * 2, quote), start, quote if is_disputed else "")
-        elif text == ",":
-            yield Token(kind, text, start)
-            while values := _VALUES.match(sql, position):
-                position = values.end()
-        elif kind != "space":
-            yield Token(kind, text.lower() if kind == "word" else text, start)
+            tokens.append(Token(kind, quoted[1:-1].replace(quote * 2, quote), start, "", quote if is_disputed else ""))
+    return tokens
 
 
 def _end_of_comment(sql: str, start: int) -> int:
@@ -110,6 +104,9 @@ def _end_of_comment(sql: str, start: int) -> int:
 
 def split(tokens: list[Token]) -> list[list[Token]]:
     """Return the tokens of each non-empty statement."""
+    if ";" not in [token.keyword for token in tokens]:
+        return [tokens] if tokens else []
+
     statements: list[list[Token]] = [[]]
     depth = 0  # inside a function's BEGIN ATOMIC ... END, a semicolon does not end the statement
     for token in tokens:
