@@ -36,7 +36,10 @@ func (t token) is(texts ...string) bool {
 
 // name returns the token as a lower-case identifier, or "" if it is not an identifier.
 func (t token) name() string {
-	if t.kind == word || t.kind == quotedName {
+	switch t.kind {
+	case word:
+		return t.text
+	case quotedName:
 		return strings.ToLower(t.text)
 	}
 	return ""
@@ -101,7 +104,7 @@ type scanner struct {
 
 // unquoted reads a word or a single symbol. It returns the zero token for whitespace.
 func (s *scanner) unquoted() token {
-	if text := s.takeWhile(func(c byte) bool { return inWord(c) || c == '$' }); text != "" {
+	if text := s.takeWhile(func(c byte) bool { return wordParts[c] }); text != "" {
 		return token{word, strings.ToLower(text)}
 	}
 	if text := s.take(1); text > " " {
@@ -174,6 +177,15 @@ func isDigit(c byte) bool { return '0' <= c && c <= '9' }
 func inWord(c byte) bool {
 	return 'a' <= c && c <= 'z' || 'A' <= c && c <= 'Z' || isDigit(c) || c == '_' || c > 127
 }
+
+// wordParts has the bytes of an unquoted word. A lookup is faster than comparisons, and a hexadecimal literal is a very
+// long word.
+var wordParts = func() (parts [256]bool) {
+	for c := range parts {
+		parts[c] = inWord(byte(c)) || c == '$'
+	}
+	return parts
+}()
 
 // statements splits ts at semicolons, except in the body of CREATE FUNCTION … BEGIN ATOMIC … END.
 func (ts tokens) statements() (result []tokens) {
