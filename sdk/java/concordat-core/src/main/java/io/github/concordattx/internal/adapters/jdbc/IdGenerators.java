@@ -4,6 +4,7 @@ import io.github.concordattx.internal.branch.Pool;
 import java.util.Arrays;
 import java.util.Collections;
 import java.util.Map;
+import java.util.Set;
 import java.util.WeakHashMap;
 
 /**
@@ -26,7 +27,10 @@ final class IdGenerators {
     /** The number of stack frames to inspect, enough for several proxies between the generator and the pool. */
     private static final int DEPTH = 48;
 
-    private static final StackWalker STACK = StackWalker.getInstance(StackWalker.Option.RETAIN_CLASS_REFERENCE);
+    /** Resolving each frame's method, and fetching the frames in several batches, would take most of the time. */
+    private static final StackWalker STACK = StackWalker.getInstance(
+            Set.of(StackWalker.Option.RETAIN_CLASS_REFERENCE, StackWalker.Option.DROP_METHOD_INFO), DEPTH);
+
     private static final ClassValue<Boolean> IS_GENERATOR = new ClassValue<>() {
         @Override
         protected Boolean computeValue(Class<?> type) {
