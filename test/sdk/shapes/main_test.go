@@ -45,7 +45,7 @@ var (
 			"JAVA_TOOL_OPTIONS=-Xms16m -Xmn4m -XX:-ShrinkHeapInSteps -XX:MinHeapFreeRatio=10 -XX:MaxHeapFreeRatio=10",
 			// Unlike in the suite, the optimizing compiler runs, and it starts early.
 			"_JAVA_OPTIONS=-XX:TieredStopAtLevel=4 -XX:CompileThresholdScaling=0.2 -XX:-UseDynamicNumberOfCompilerThreads",
-			"REWRITE_BATCHES=true",
+			"BENCHMARK=1",
 		}},
 		{name: "SQLAlchemy", language: "python", variant: "sqlalchemy+flask+requests", on: everywhere, warmUps: 10},
 		{name: "Django", language: "python", variant: "django+wsgi+requests", on: []sdk.Engine{sdk.Postgres}, warmUps: 10},

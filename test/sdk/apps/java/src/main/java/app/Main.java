@@ -30,6 +30,8 @@ public final class Main {
     /** One case starts the application without a key, which it must then declare. */
     static final boolean HAS_KEY = variable("CONCORDAT_SIGNING_KEYS").isPresent();
 
+    static final boolean IS_BENCHMARK = variable("BENCHMARK").isPresent();
+
     static Optional<String> variable(String name) {
         return Optional.ofNullable(System.getenv(name)).filter(value -> !value.isEmpty());
     }
@@ -56,7 +58,7 @@ public final class Main {
         if (kind.equals("mysql")) {
             pool.addDataSourceProperty("sslMode", "DISABLED");
             pool.addDataSourceProperty("allowPublicKeyRetrieval", "true");
-            variable("REWRITE_BATCHES").ifPresent(on -> pool.addDataSourceProperty("rewriteBatchedStatements", on));
+            pool.addDataSourceProperty("rewriteBatchedStatements", String.valueOf(IS_BENCHMARK));
         }
         if (variable("MARIADB_REPLAY").isPresent()) { // The driver replays only with a failover URL.
             pool.setJdbcUrl(pool.getJdbcUrl().replace("://", ":sequential://") + "?transactionReplay=true");

@@ -194,7 +194,7 @@ final class Script {
         HttpRequest.Builder request = HttpRequest.newBuilder(URI.create(url))
                 .header("Content-Type", "application/json") // Without it, Express and FastAPI do not read the script.
                 .POST(
-                        Concordat.inTransaction() && client instanceof ConcordatHttpClient
+                        Concordat.inTransaction() && client instanceof ConcordatHttpClient && !Main.IS_BENCHMARK
                                 ? BodyPublishers.ofInputStream(() -> readableOnce)
                                 : BodyPublishers.ofString(body));
         headers.forEach(request::header);
