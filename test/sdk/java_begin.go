@@ -26,14 +26,10 @@ var javaBeginCases = []Case{
 		x.Is(102)
 	}},
 	{Name: "Spring/the first statement of JdbcTemplate carries the begin", Only: "jdbctemplate+restclient", On: []Engine{Postgres}, Thorough: true, Run: func(c *C) {
-		f := startFirstStatements(c)
-		y := c.Row("b")
-		got := fewestTrips(func() int {
-			f.counter.trips.Store(0)
-			f.post(Transaction(y.Add(1), Fail(500))).Fails("other", "failed on purpose")
-			return int(f.counter.trips.Load())
-		})
-		c.Check(got == 2, "got %d round trips, want one for the update and one for the rollback", got)
+		startFirstStatements(c).checkCarried(c.Row("b").Add(1))
+	}},
+	{Name: "Spring/the first query of Hibernate carries the begin", Only: "jpa+resttemplate", On: []Engine{Postgres}, Run: func(c *C) {
+		startFirstStatements(c).checkCarried(c.Row("b").Read())
 	}},
 }
 
@@ -105,6 +101,16 @@ func (f firstStatements) compare(step Step, want string, savedTrips int64) {
 	f.Check(laterTrips-firstTrips == savedTrips, "%v: got %d round trips as the first statement and %d later, want %d fewer", step, firstTrips, laterTrips, savedTrips)
 }
 
+// checkCarried checks that a step with one statement needs no round trip for the begin.
+func (f firstStatements) checkCarried(step Step) {
+	got := fewestTrips(func() int {
+		f.counter.trips.Store(0)
+		f.post(Transaction(step, Fail(500))).Fails("other", "failed on purpose")
+		return int(f.counter.trips.Load())
+	})
+	f.Check(got == 2, "got %d round trips, want one for the statement and one for the rollback", got)
+}
+
 func (f firstStatements) checkColdPool() {
 	update := prepared("b", evaluating("1"), "executeUpdate")
 	_, cold := f.observe("b", update)
@@ -117,6 +123,7 @@ func (f firstStatements) checkMethods() {
 	warn := Unique("warn")
 	f.B.Define(f, "CREATE FUNCTION "+warn+"(n int) RETURNS int LANGUAGE plpgsql AS $$ BEGIN RAISE WARNING 'careful'; RETURN 1 / n; END $$")
 	update := fmt.Sprint("UPDATE accounts SET balance = balance + ? WHERE id = ", y.ID)
+	const query = "SELECT n FROM generate_series(1, ?) AS n"
 
 	for _, test := range []struct {
 		sql, calls, want string
@@ -134,7 +141,24 @@ func (f firstStatements) checkMethods() {
 		{evaluating("1 / ?"), "setInt 1 0, executeUpdate, setInt 1 1, executeUpdate", "22012", 1},
 		{"INSERT INTO accounts VALUES (1, ?)", "setNull 1 4, executeUpdate", "23502", 1},
 
-		{"SELECT 2", "execute, getResultSet", "[2]", 0},
+		{query, "setInt 1 2, executeQuery, getUpdateCount, getMoreResults, getResultSet", "[1, 2], -1, false, null", 1},
+		{query, "setInt 1 0, executeQuery, setInt 1 1, executeQuery, isClosed", "[], null, [1], false", 1},
+		{query, "setInt 1 1, execute, getMetaData, getResultSet, getMetaData", "true, n of 1, [1], n of 1", 1},
+		{query, "setInt 1 1, execute, closeOnCompletion, isClosed, getResultSet, isClosed, execute", "false, [1], true, 55000", 1},
+		{query, "setInt 1 1, execute, closeOnCompletion, execute, isClosed", "55000", 2}, // the driver would send the query before it throws
+		{query, "setInt 1 2, execute, setMaxRows 1, getResultSet, executeQuery", "[1, 2], [1]", 1},
+		{query, "setInt 1 1, execute, close, getResultSet, getMetaData", "null, 55000", 1},
+		{"WITH two AS (SELECT 2) SELECT * FROM two", "executeQuery", "[2]", 1},
+		{y.Select() + " FOR NO KEY UPDATE", "executeQuery", "[100]", 1},
+		{"SELECT " + warn + "(1)", "executeQuery, getWarnings", "careful", 1},
+		{"SELECT 1 / ?", "setInt 1 0, executeQuery, setInt 1 1, executeQuery", "22012", 1},
+		{"SELECT ? + nothing()", "setInt 1 1, executeQuery", "Position: 13", 1},
+
+		{query, "setInt 1 1, executeUpdate", "none was expected", 0},
+		{query, "setInt 1 2, setMaxRows 1, executeQuery", "[1]", 0},
+		{query, "setInt 1 1, closeOnCompletion, executeQuery, isClosed", "[1], true", 0},
+		{"SELECT 1 INTO " + Unique("copy"), "executeQuery", "PSQLException", 0},
+		{"WITH two AS (SELECT 2) " + update, "setInt 1 1, executeQuery", "No results", 0},
 		{evaluating("pg_sleep(20)"), "setQueryTimeout 1, executeUpdate", "57014", 0},
 		{update, "setInt 1 1, addBatch, clearParameters, executeUpdate", "parameter 1", 0},
 		{update, "executeUpdate", "parameter 1", 0},
@@ -147,6 +171,10 @@ func (f firstStatements) checkMethods() {
 		f.compare(Begin("b", step).With("end", "rollback"), test.want, test.savedTrips)
 	}
 	f.compare(prepared("b", update, "setInt 1 1, executeUpdate, getGeneratedKeys").With("keys", true), fmt.Sprint(y.ID), 0)
+
+	const forwardOnly, scrollable = 1003, 1004 // as in java.sql.ResultSet
+	f.compare(prepared("b", query, "setInt 1 1, executeQuery").With("type", forwardOnly), "[1]", 1)
+	f.compare(prepared("b", query, "setInt 1 1, executeQuery").With("type", scrollable), "[1]", 0)
 }
 
 func (f firstStatements) checkDriverProperties() {
@@ -165,6 +193,7 @@ func (f firstStatements) checkDriverProperties() {
 		db := "b?" + property
 		f.post(Transaction(Query(db, "SELECT 1"))).OK()
 		f.compare(prepared(db, evaluating("1 / ?"), "setInt 1 0, executeUpdate, setInt 1 1, executeUpdate"), "null, 0", saved)
+		f.compare(prepared(db, "SELECT 1 / ?", "setInt 1 0, executeQuery, setInt 1 1, executeQuery"), "null, [1]", saved)
 	}
 }
 
@@ -194,11 +223,13 @@ func (f firstStatements) checkAtMostOnce() {
 	// A begin could raise the first three as well. After the last, the driver considers a retry.
 	for _, code := range []string{"42883", "42501", "YC006", "26000"} {
 		f.post(Transaction(prepared("b", evaluating(fail+"('"+code+"')"), "executeUpdate"), y.Add(1))).OK().Says(code)
+		f.post(Transaction(prepared("b", "SELECT "+fail+"('"+code+"')", "executeQuery"), y.Add(1))).OK().Says(code)
 	}
-	y.Is(104)
+	y.Is(108)
 
 	f.post(Transaction(f.Call(y.Add(1)), Begin("b", prepared("b", evaluating(next), "executeUpdate")))).Fails("second-call")
-	f.post(Query("b", "SELECT "+next)).OK("5")
+	f.post(Transaction(f.Call(y.Add(1)), Begin("b", prepared("b", "SELECT "+next, "executeQuery")))).Fails("second-call")
+	f.post(Query("b", "SELECT "+next)).OK("9")
 }
 
 func (f firstStatements) checkLostSession() {
@@ -224,7 +255,8 @@ func checkFailingBegin(c *C) {
 	db.Declare(c, "app.tenant", "transaction")
 	run(count, read).Fails("other", "failed on purpose").Yields("1", "2")
 
-	for i, step := range []Step{Try(count), Try(Begin("b", Try(count), Try(count)))} {
+	query := prepared("b", "SELECT nextval('executions')", "executeQuery")
+	for i, step := range []Step{Try(count), Try(Begin("b", Try(count), Try(count))), Try(query), Try(Begin("b", Try(query), Try(count)))} {
 		db.Do(c, "ALTER SCHEMA concordat RENAME TO hidden")
 		run(step).Fails("rollback-only", "not set up")
 		db.Do(c, "ALTER SCHEMA hidden RENAME TO concordat")

@@ -6,6 +6,7 @@ import java.lang.reflect.Method;
 import java.sql.Connection;
 import java.sql.PreparedStatement;
 import java.sql.ResultSet;
+import java.sql.ResultSetMetaData;
 import java.sql.SQLException;
 import java.sql.Statement;
 import java.util.ArrayList;
@@ -20,10 +21,7 @@ final class Prepared {
 
     /** The field "calls" has a form such as "setInt 1 7, executeUpdate". All arguments are integers. */
     static String run(Connection connection, JsonNode step) throws SQLException {
-        String sql = step.get("sql").asText();
-        try (PreparedStatement statement = step.has("keys")
-                ? connection.prepareStatement(sql, Statement.RETURN_GENERATED_KEYS)
-                : connection.prepareStatement(sql)) {
+        try (PreparedStatement statement = prepare(connection, step)) {
             latest = statement;
             List<String> results = new ArrayList<>();
             for (String call : step.get("calls").asText().split(", ")) {
@@ -31,6 +29,16 @@ final class Prepared {
             }
             return String.join(", ", results);
         }
+    }
+
+    private static PreparedStatement prepare(Connection connection, JsonNode step) throws SQLException {
+        String sql = step.get("sql").asText();
+        if (step.has("keys")) {
+            return connection.prepareStatement(sql, Statement.RETURN_GENERATED_KEYS);
+        }
+        return step.has("type")
+                ? connection.prepareStatement(sql, step.get("type").asInt(), ResultSet.CONCUR_READ_ONLY)
+                : connection.prepareStatement(sql);
     }
 
     static void cancelLatest() throws SQLException {
@@ -55,6 +63,9 @@ final class Prepared {
     private static String describe(Object result) throws SQLException {
         if (result instanceof SQLException e) {
             return e.getSQLState() + " " + e + " caused by " + e.getCause();
+        }
+        if (result instanceof ResultSetMetaData columns) {
+            return columns.getColumnLabel(1) + " of " + columns.getColumnCount();
         }
         if (!(result instanceof ResultSet rows)) {
             return String.valueOf(result);

@@ -188,8 +188,7 @@ public final class ConnectionHandle implements InvocationHandler {
         String sql = args != null && args[0] instanceof String text ? text : "";
 
         // A branch's first statement may be able to share a round trip with the SQL that begins the branch.
-        boolean isPreparedWithoutOptions = method.getName().equals("prepareStatement") && args.length == 1;
-        boolean mayBeFirst = current != null && isPreparedWithoutOptions && current.mayMergeBegin();
+        boolean mayBeFirst = current != null && FirstStatement.isCreatedBy(method, args) && current.mayMergeBegin();
         FirstStatement first = mayBeFirst ? new FirstStatement(current, statement, sql) : null;
         return Proxies.create(
                 method.getReturnType(), new StatementHandle(this, current, handle.ownIfAny(), statement, sql, first));

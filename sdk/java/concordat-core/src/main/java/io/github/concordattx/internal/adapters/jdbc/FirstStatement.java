@@ -8,6 +8,7 @@ import java.lang.constant.Constable;
 import java.lang.reflect.Method;
 import java.math.BigDecimal;
 import java.sql.PreparedStatement;
+import java.sql.ResultSet;
 import java.sql.SQLException;
 import java.sql.Statement;
 import java.util.Arrays;
@@ -15,7 +16,6 @@ import java.util.HashMap;
 import java.util.List;
 import java.util.Locale;
 import java.util.Map;
-import java.util.Objects;
 import java.util.Set;
 import java.util.UUID;
 
@@ -34,8 +34,15 @@ final class FirstStatement {
      */
     private static final int MAX_PARAMETERS = 32_000;
 
-    private static final Set<String> RESULT_GETTERS =
-            Set.of("getResultSet", "getUpdateCount", "getLargeUpdateCount", "getMoreResults");
+    /** The methods that concern the latest execution. */
+    private static final Set<String> ABOUT_EXECUTION = Set.of(
+            "getResultSet",
+            "getUpdateCount",
+            "getLargeUpdateCount",
+            "getMoreResults",
+            "getWarnings",
+            "clearWarnings",
+            "cancel");
 
     /** A recorded call such as {@code setInt(1, 42)}, to be replayed on the substitute. */
     private record Binding(Method setter, List<Object> args) {}
@@ -56,11 +63,21 @@ final class FirstStatement {
         this.sql = sql;
     }
 
+    /** Returns whether a call on a connection prepares a statement with the default options. */
+    static boolean isCreatedBy(Method method, Object[] args) {
+        // Hibernate names the default type of result set for every query.
+        return method.getName().equals("prepareStatement")
+                && (args.length == 1
+                        || (args.length == 3
+                                && args[1].equals(ResultSet.TYPE_FORWARD_ONLY)
+                                && args[2].equals(ResultSet.CONCUR_READ_ONLY)));
+    }
+
     /** Forwards a JDBC call to either the original statement or its substitute. */
     Object call(Method method, Object[] args) throws SQLException {
         boolean wasOnlyBound = onlyBound;
         onlyBound = false; // Cleared first, in case the call throws.
-        Object result = Proxies.call(target(method.getName()), method, args);
+        Object result = Proxies.call(target(method.getName(), args), method, args);
 
         if (wasOnlyBound && bindsImmutableValue(method, args)) {
             bindings.put((Integer) args[0], new Binding(method, Arrays.asList(args)));
@@ -69,14 +86,36 @@ final class FirstStatement {
         return result;
     }
 
-    private Statement target(String method) throws SQLException {
-        if (method.equals("close") || method.startsWith("execute")) {
-            closeSubstitute();
+    private Statement target(String method, Object[] args) throws SQLException {
+        PreparedStatement executed = substitute;
+        if (executed == null) {
+            return original;
         }
 
-        boolean isAboutExecution =
-                RESULT_GETTERS.contains(method) || method.endsWith("Warnings") || method.equals("cancel");
-        return isAboutExecution ? Objects.requireNonNullElse(substitute, original) : original;
+        boolean executesAgain = method.startsWith("execute") && args == null;
+        if (executesAgain && hasOpenResult(executed)) {
+            executed.getResultSet().close();
+        }
+
+        // With closeOnCompletion, closing the result set closes the substitute, and the original has to follow.
+        // Only cancel may come from another thread, which could see a substitute that is being replaced.
+        if (!method.equals("cancel") && executed.isClosed()) {
+            original.close();
+        } else if (method.equals("closeOnCompletion")) {
+            executed.closeOnCompletion();
+        }
+
+        if (method.equals("close") || executesAgain) {
+            closeSubstitute();
+        }
+        boolean describesResult = method.equals("getMetaData") && hasOpenResult(executed);
+        return describesResult || ABOUT_EXECUTION.contains(method) ? executed : original;
+    }
+
+    /** Without an open result set, the driver would describe the statement's whole SQL, including the prefix. */
+    private static boolean hasOpenResult(Statement statement) throws SQLException {
+        ResultSet rows = statement.isClosed() ? null : statement.getResultSet();
+        return rows != null && !rows.isClosed();
     }
 
     private void closeSubstitute() throws SQLException {
@@ -109,14 +148,14 @@ final class FirstStatement {
      */
     Work<Object, SQLException> execution(String method, SqlText text, Work<Object, SQLException> alone)
             throws SQLException {
-        boolean qualifies =
-                onlyBound && isSingleAndFullyBound() && returnsOnlyCount(method, text) && hasDefaultOptions();
+        boolean qualifies = onlyBound && isSingleAndFullyBound() && suitsMethod(method, text) && hasDefaultOptions();
         return qualifies ? new BeginCarrier<>(alone, this::prepareSubstitute, () -> result(method)) : alone;
     }
 
     /** Returns the value that the named execute method would have returned on the original statement. */
     private Object result(String method) throws SQLException {
         return switch (method) {
+            case "executeQuery" -> substitute.getResultSet();
             case "executeUpdate" -> substitute.getUpdateCount();
             case "executeLargeUpdate" -> substitute.getLargeUpdateCount();
             default -> substitute.getResultSet() != null;
@@ -124,7 +163,7 @@ final class FirstStatement {
     }
 
     /**
-     * Checks for a single statement with all parameters bound. Like {@link #returnsOnlyCount}, this method searches the
+     * Checks for a single statement with all parameters bound. Like {@link #suitsMethod}, this method searches the
      * raw SQL, so it also matches characters in literals and comments. Such a false match merely disables the
      * optimization, at the cost of a round trip.
      */
@@ -134,13 +173,19 @@ final class FirstStatement {
     }
 
     /**
-     * Checks that the statement returns only an update count. Statements that return rows are not eligible, because the
-     * result set would be tied to the substitute rather than to the application's statement. With
-     * {@code closeOnCompletion}, for example, closing the result set would then have to close both statements.
+     * Checks that the statement is sure to return what the method expects: rows, or an update count. Otherwise the
+     * driver would throw an exception for the original, but not for the substitute.
      */
-    private boolean returnsOnlyCount(String method, SqlText text) {
-        boolean mayReturnRows = sql.toLowerCase(Locale.ROOT).contains("returning");
-        return text.onlyChangesRows() && !mayReturnRows && !method.equals("executeQuery");
+    private boolean suitsMethod(String method, SqlText text) {
+        String lowerCase = sql.toLowerCase(Locale.ROOT);
+        boolean returnsRows =
+                text.has(SqlText.Form.QUERY) && !text.has(SqlText.Form.CONTAINS_DML) && !lowerCase.contains("into");
+        boolean returnsCount = text.onlyChangesRows() && !lowerCase.contains("returning");
+        return switch (method) {
+            case "executeQuery" -> returnsRows;
+            case "execute" -> returnsRows || returnsCount;
+            default -> returnsCount;
+        };
     }
 
     /**
