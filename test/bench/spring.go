@@ -68,7 +68,7 @@ func springCost(ctx context.Context, b *bench) {
 	}
 }
 
-// warmUpCompiler runs the application until its JIT compiler works less than a fifth of the time, or the limit has passed.
+// warmUpCompiler runs the application until its JIT compiler works less than a tenth of the time, or the limit has passed.
 func (b *bench) warmUpCompiler(ctx context.Context, a *application) {
 	limit := time.Now().Add(b.CompilerWarmup)
 	run := func(callers int, d time.Duration) {
@@ -80,9 +80,9 @@ func (b *bench) warmUpCompiler(ctx context.Context, a *application) {
 	for {
 		run(usualCallers, 2*b.Duration) // the compiler sees the code that only contention reaches
 		before, began := a.compileTime(ctx), time.Now()
-		run(2, 8*b.Duration) // more clients would starve the compiler
+		run(4, 8*b.Duration) // more clients would starve the compiler
 		busy := float64(a.compileTime(ctx)-before) / float64(time.Since(began))
-		if logf("%s: %s: the JIT compiler works %.0f %% of the time", b.Tree, a.name, 100*busy); busy < 0.2 || time.Now().After(limit) {
+		if logf("%s: %s: the JIT compiler works %.0f %% of the time", b.Tree, a.name, 100*busy); busy < 0.1 || time.Now().After(limit) {
 			return
 		}
 	}
