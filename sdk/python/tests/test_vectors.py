@@ -196,6 +196,7 @@ def test_a_savepoint_command_is_emulated_only_if_its_text_shows_the_name(command
     [
         ("SELECT a, {} b FROM t", '"t"."c" AS t0_r1, t.c,'),
         ("UPDATE t SET a = CASE {} WHEN (b) THEN 0 END", """WHEN ("t"."id" = %s) THEN 'x'"""),
+        ("INSERT INTO t VALUES {} (0)", "(1, lower('it''s')),"),
     ],
 )
 def test_a_long_statement_needs_few_tokens(template: str, item: str) -> None:
@@ -212,3 +213,8 @@ def test_a_long_statement_needs_few_tokens(template: str, item: str) -> None:
 )
 def test_a_run_hides_no_call(template: str) -> None:
     assert analyze(template.format("pg_notify('a', 'b')"), POSTGRES).traits == {"notify"}
+
+
+def test_similar_rows_hide_no_setting() -> None:
+    rows = ", ".join(f"(set_config('app.{name}', '', true))" for name in "abcd")
+    assert analyze(f"VALUES {rows}", POSTGRES).local == ["app.a", "app.b", "app.c", "app.d"]

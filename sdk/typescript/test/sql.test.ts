@@ -84,7 +84,8 @@ test("the statements of ORMs that control a transaction are recognized", () => {
 test("a long statement needs few tokens", () => {
   const columns = `SELECT a, ${'"t"."c" AS t0_r1, t.c, '.repeat(1000)} b FROM t`;
   const arms = `UPDATE t SET a = CASE ${`WHEN ("t"."id" = $1) THEN 'x' `.repeat(1000)}WHEN (b) THEN 0 END`;
-  for (const sql of [columns, arms]) assert.ok(tokenize(sql, "postgres", "").length < 30, sql.slice(0, 40));
+  const rows = `INSERT INTO t VALUES ${Array.from({ length: 1000 }, (_, i) => `(${i}, lower('it''s ${i}'))`)}`;
+  for (const sql of [columns, arms, rows]) assert.ok(tokenize(sql, "postgres", "").length < 30, sql.slice(0, 40));
 });
 
 test("a run of columns or CASE arms hides no call", () => {
@@ -96,4 +97,9 @@ test("a run of columns or CASE arms hides no call", () => {
   ]) {
     assert.deepEqual(new Statement(sql, "postgres").traits, new Set(["notify"]), sql);
   }
+});
+
+test("similar rows hide no setting", () => {
+  const rows = ["a", "b", "c", "d"].map((name) => `(set_config('app.${name}', '', true))`);
+  assert.equal(new Statement(`VALUES ${rows}`, "postgres").localSettings.length, 4);
 });

@@ -83,12 +83,29 @@ func (ts *tokens) cut(keywords ...string) bool {
 func tokenize(text string, g grammar, e escaping) reading {
 	s := scanner{rest: text, escaping: e}
 	result := make(tokens, 0, 32)
+	opened := make([]int, 0, 8) // the indexes of the open parentheses
+	row := 0                    // the index of the parenthesis that was closed last
+	constantsMatter := false    // they do in the arguments of set_config
 	for s.rest != "" {
-		if t := g.next(&s); t.kind != none {
-			result = append(result, t)
-			if t.is(",") {
-				s.skipValues()
+		t := g.next(&s)
+		if t.kind == none {
+			continue
+		}
+
+		result = append(result, t)
+		switch {
+		case t.is("("):
+			opened = append(opened, len(result)-1)
+			constantsMatter = constantsMatter || result.at(len(result)-2).name() == "set_config"
+		case t.is(")") && len(opened) == 0:
+			row = 0
+		case t.is(")"):
+			row, opened = opened[len(opened)-1], opened[:len(opened)-1]
+		case t.is(","):
+			if !constantsMatter && result.repeatsPreviousRow(row) {
+				result = result[:row]
 			}
+			s.skipValues()
 		}
 	}
 	return reading{result, s.disputed}

@@ -1,6 +1,28 @@
 package sqltext
 
-import "strings"
+import (
+	"slices"
+	"strings"
+)
+
+// repeatsPreviousRow reports whether ts ends with a row and a comma, which differ from those before them only in
+// constants.
+func (ts tokens) repeatsPreviousRow(start int) bool {
+	length := len(ts) - start
+	return start >= length && ts.at(len(ts)-2).is(")") && slices.EqualFunc(ts[start-length:start], ts[start:], areAlike)
+}
+
+func areAlike(a, b token) bool {
+	if a == b {
+		return !a.is(";")
+	}
+	return a.kind == b.kind && (a.kind == literal || a.kind == parameter || a.isNumber() && b.isNumber())
+}
+
+func (t token) isNumber() bool {
+	s := scanner{rest: t.text}
+	return t.kind == word && s.skipDigits() && s.rest == ""
+}
 
 // skipValues follows a comma. It skips two or more values or rows in the middle of a list, which say nothing about a
 // statement. A single one could be the second argument of set_config.

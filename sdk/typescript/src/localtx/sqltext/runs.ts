@@ -36,7 +36,8 @@ const ALL_RUNS = { postgres: allRuns('"'), mysql: allRuns("`") };
 const ONLY_VALUES: Runs = new Map([[",", [VALUES]]]);
 
 export function runsFor(sql: string, syntax: Syntax): Runs {
-  return /set_config/i.test(sql) ? ONLY_VALUES : ALL_RUNS[syntax]; // the positions of its arguments matter
+  // Every item matters in the arguments of set_config, and in the modes of a transaction.
+  return /set_config|^\s*(set|begin|start)\b/i.test(sql) ? ONLY_VALUES : ALL_RUNS[syntax];
 }
 
 export function endOfRuns(sql: string, start: number, patterns: RegExp[]): number {

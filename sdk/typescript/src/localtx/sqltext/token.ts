@@ -73,6 +73,9 @@ export function tokenize(sql: string, syntax: Syntax, escaping: Escaping): Token
   const runs = runsFor(sql, syntax);
   const hasBackslash = sql.includes("\\");
   const tokens: Token[] = [];
+  const opened: number[] = []; // the indexes of the open parentheses
+  let row = 0; // the index of the parenthesis that was closed last
+  let constantsMatter = false; // they do in the arguments of set_config
   let position = 0;
 
   while (position < sql.length) {
@@ -98,12 +101,33 @@ export function tokenize(sql: string, syntax: Syntax, escaping: Escaping): Token
       }
       position = pattern.lastIndex;
 
-      const following = kind !== "skip" && runs.get(keyword(tokens.at(-1)));
+      const word = kind === "skip" ? "" : keyword(tokens.at(-1));
+      if (word === "(") {
+        opened.push(tokens.length - 1);
+        constantsMatter ||= tokens.at(-2)?.text.toLowerCase() === "set_config";
+      }
+      if (word === ")") row = opened.pop() ?? 0;
+      if (word === "," && !constantsMatter && repeatsPreviousRow(tokens, row)) tokens.length = row;
+
+      const following = runs.get(word);
       if (following) position = endOfRuns(sql, position, following);
       break;
     }
   }
   return tokens;
+}
+
+/** Reports whether the tokens end with a row and a comma, which differ from those before them only in constants. */
+function repeatsPreviousRow(tokens: Token[], start: number): boolean {
+  const length = tokens.length - start;
+  if (start < length || keyword(tokens.at(-2)) !== ")") return false;
+  return tokens.slice(start).every((token, i) => areAlike(token, tokens[start - length + i]));
+}
+
+function areAlike(first: Token, second: Token | undefined): boolean {
+  if (first.kind !== second?.kind || first.disputedQuote !== second.disputedQuote) return false;
+  if (first.text === second.text) return keyword(first) !== ";";
+  return first.kind === "string" || first.kind === "parameter" || /^\d+$/.test(keyword(first) + keyword(second));
 }
 
 function disputedQuoteOf(source: string, syntax: Syntax): string | undefined {

@@ -61,7 +61,10 @@ def tokenize(sql: str, postgres: bool, escaping: str) -> list[Token]:
     """``escaping`` lists the quotes within which a backslash is an escape character."""
     next_match = _pattern(postgres, escaping).match
     runs = runs_for(sql, postgres)
-    tokens = []
+    tokens: list[Token] = []
+    opened: list[int] = []  # the indexes of the open parentheses
+    row = 0  # the index of the parenthesis that was closed last
+    constants_matter = False  # they do in the arguments of set_config
     position = 0
     while match := next_match(sql, position):
         kind = match.lastgroup or ""
@@ -71,6 +74,14 @@ def tokenize(sql: str, postgres: bool, escaping: str) -> list[Token]:
         if kind in ("word", "symbol"):
             text = text.lower()
             tokens.append(Token(kind, text, start, text[:_LONGEST_KEYWORD]))
+            if text == "(":
+                opened.append(len(tokens) - 1)
+                constants_matter |= len(tokens) > 1 and tokens[-2].text.lower() == "set_config"
+            elif text == ")":
+                row = opened.pop() if opened else 0
+            elif text == "," and not constants_matter and _repeats_previous_row(tokens, row):
+                del tokens[row:]
+
             if text in runs:
                 position = end_of_runs(sql, position, runs[text])
         elif kind == "parameter":
@@ -90,6 +101,22 @@ def tokenize(sql: str, postgres: bool, escaping: str) -> list[Token]:
             is_disputed = follows_mode and "\\" in text and "\\" + quote in text.replace("\\\\", "")
             tokens.append(Token(kind, quoted[1:-1].replace(quote * 2, quote), start, "", quote if is_disputed else ""))
     return tokens
+
+
+def _repeats_previous_row(tokens: list[Token], start: int) -> bool:
+    """Return whether the tokens end with a row and a comma, which differ from those before them only in constants."""
+    length = len(tokens) - start
+    if start < length or tokens[-2].keyword != ")":
+        return False
+    return all(map(_are_alike, tokens[start - length : start], tokens[start:], strict=True))
+
+
+def _are_alike(first: Token, second: Token) -> bool:
+    if first.kind != second.kind or first.disputed_quote != second.disputed_quote:
+        return False
+    if first.text == second.text:
+        return first.keyword != ";"
+    return first.kind in ("literal", "parameter") or (first.keyword.isdigit() and second.keyword.isdigit())
 
 
 def _end_of_comment(sql: str, start: int) -> int:

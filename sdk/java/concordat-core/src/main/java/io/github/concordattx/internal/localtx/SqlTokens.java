@@ -1,6 +1,8 @@
 package io.github.concordattx.internal.localtx;
 
+import java.util.ArrayDeque;
 import java.util.ArrayList;
+import java.util.Deque;
 import java.util.List;
 import java.util.Locale;
 import java.util.Map;
@@ -51,6 +53,13 @@ final class SqlTokens {
     private final String escaping;
     private final Map<Integer, String> parameters;
     private final List<Token> tokens = new ArrayList<>();
+    /** The indexes of the open parentheses. */
+    private final Deque<Integer> opened = new ArrayDeque<>();
+    /** The index of the parenthesis that was closed last. */
+    private int row;
+    /** Constants matter in the arguments of set_config. */
+    private boolean constantsMatter;
+
     private String disputedQuotes = "";
     private int position;
     private int placeholders;
@@ -175,11 +184,45 @@ final class SqlTokens {
         String value = symbol.equals("?") ? parameters.get(++placeholders) : null;
         tokens.add(value == null ? new Token(Kind.SYMBOL, symbol) : new Token(Kind.LITERAL, value));
 
-        if (symbol.equals(",")) {
+        if (symbol.equals("(")) {
+            opened.push(tokens.size() - 1);
+            constantsMatter |=
+                    tokens.size() > 1 && tokens.get(tokens.size() - 2).name().equals("set_config");
+        } else if (symbol.equals(")")) {
+            row = opened.isEmpty() ? 0 : opened.pop();
+        } else if (symbol.equals(",")) {
+            if (!constantsMatter && repeatsPreviousRow()) {
+                tokens.subList(row, tokens.size()).clear();
+            }
             SqlValues.Run values = SqlValues.after(sql, position);
             position = values.end();
             placeholders += values.placeholders();
         }
+    }
+
+    /** Returns whether the tokens end with a row and a comma, which differ from those before them only in constants. */
+    private boolean repeatsPreviousRow() {
+        int length = tokens.size() - row;
+        if (row < length || !tokens.get(tokens.size() - 2).syntax().equals(")")) {
+            return false;
+        }
+        for (int i = row; i < tokens.size(); i++) {
+            if (!areAlike(tokens.get(i - length), tokens.get(i))) {
+                return false;
+            }
+        }
+        return true;
+    }
+
+    private static boolean areAlike(Token first, Token second) {
+        if (first.equals(second)) {
+            return !first.syntax().equals(";");
+        }
+        return first.kind() == second.kind() && (first.kind() == Kind.LITERAL || (isNumber(first) && isNumber(second)));
+    }
+
+    private static boolean isNumber(Token token) {
+        return token.kind() == Kind.WORD && token.text().chars().allMatch(Character::isDigit);
     }
 
     private static boolean isWordPart(char c) {

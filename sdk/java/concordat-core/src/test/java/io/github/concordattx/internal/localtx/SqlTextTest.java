@@ -12,6 +12,7 @@ import java.util.List;
 import java.util.Locale;
 import java.util.Map;
 import java.util.function.Predicate;
+import java.util.stream.IntStream;
 import java.util.stream.Stream;
 import org.junit.jupiter.api.DynamicTest;
 import org.junit.jupiter.api.Test;
@@ -101,5 +102,23 @@ class SqlTextTest {
         assertThat(PlainReads.WORDS).containsExactlyInAnyOrderElementsOf(Fixtures.strings(cases.at("/words")));
         assertThat(Fixtures.strings(cases.at("/plain"))).isNotEmpty().allMatch(isPlain);
         assertThat(Fixtures.strings(cases.at("/other"))).isNotEmpty().noneMatch(isPlain);
+    }
+
+    @Test
+    void similarRowsNeedFewTokens() {
+        String sql = rows("(%1$d, lower('it''s %1$d'))", 1000);
+        assertThat(SqlTokens.of(sql, false, "", Map.of()).tokens()).hasSizeLessThan(30);
+    }
+
+    @Test
+    void similarRowsHideNoSetting() {
+        SqlText text = SqlTextScanner.scan(rows("(set_config('app.s%d', '', true))", 4), Syntax.POSTGRES, Map.of());
+        assertThat(text.localSettings()).hasSize(4);
+    }
+
+    private static String rows(String format, int count) {
+        List<String> rows =
+                IntStream.range(0, count).mapToObj(format::formatted).toList();
+        return "VALUES " + String.join(", ", rows);
     }
 }
