@@ -84,6 +84,10 @@ var shapes = []shape{
 		r.total += r.n
 		r.steps = []sdk.Step{r.exec(r.n, "INSERT INTO accounts VALUES %s", r.list("(%d, 1)", ", "))}
 	}},
+	{name: "rows-with-calls", usual: 1000, judgedFrom: 1000, write: func(r *request) {
+		r.total += r.n
+		r.steps = []sdk.Step{r.exec(r.n, "INSERT INTO accounts VALUES %s", r.list("(%d, length('x'))", ", "))}
+	}},
 	{name: "in-list", usual: 1000, judgedFrom: 1000, seeded: true, write: func(r *request) {
 		r.steps = []sdk.Step{r.query(r.n, "SELECT count(*) FROM accounts WHERE id IN (%s)", r.list("%d", ", "))}
 	}},
