@@ -182,12 +182,15 @@ class Connection:
             self.request.state.check()
 
         # With an asyncio driver, a positional argument can only ask SQLAlchemy for a server-side cursor.
-        cursor = self._open_cursor(args if self.branch.database.blocks else (), options)
+        blocks = self.branch.database.blocks
+        cursor = self._open_cursor(args if blocks else (), options)
 
         psycopg2 = sys.modules.get("psycopg2.extensions")
         kind = _psycopg2_cursor_class(psycopg2.cursor) if psycopg2 and isinstance(cursor, psycopg2.cursor) else Cursor
         proxy = kind(self, cursor)
-        if asks_to_stream(self._driver, args or (vars(self).get("cursorclass"),), options):
+        if (any(args) and not blocks) or asks_to_stream(
+            self._driver, args or (vars(self).get("cursorclass"),), options
+        ):
             proxy.expect_streaming()
         return proxy
 

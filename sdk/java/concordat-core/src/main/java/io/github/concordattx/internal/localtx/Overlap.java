@@ -6,7 +6,6 @@ import io.github.concordattx.internal.branch.BeginCarrier;
 import io.github.concordattx.internal.branch.Branch;
 import io.github.concordattx.internal.branch.Dialect;
 import io.github.concordattx.internal.branch.SqlText;
-import io.github.concordattx.internal.support.Log;
 import io.github.concordattx.internal.wire.Failure;
 import java.lang.System.Logger.Level;
 import java.sql.SQLException;
@@ -47,6 +46,7 @@ final class Overlap {
      */
     private static final int CACHED_SUBTRANSACTIONS = 64;
 
+    private static final System.Logger WARNINGS = System.getLogger("io.github.concordattx.Transaction");
     private static final AtomicBoolean HAS_WARNED_OF_BUFFERING = new AtomicBoolean();
 
     /** Detects interference through state that all local transactions share, such as the snapshot and session locks. */
@@ -164,7 +164,7 @@ final class Overlap {
         if (suspendedFetchSize != 0) {
             statement.setFetchSize(0);
             if (!ignoresFetchSize && !HAS_WARNED_OF_BUFFERING.getAndSet(true)) {
-                Log.LOG.log(
+                WARNINGS.log(
                         Level.WARNING,
                         "a query with a fetch size reads all of its rows into memory, because another local transaction"
                                 + " of the request has uncommitted writes. Run the query in that transaction, or after"
