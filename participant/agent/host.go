@@ -11,6 +11,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/participant/internal/sqldb"
 	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/access"
@@ -54,6 +55,7 @@ type Host struct {
 	agents  map[string]*hosted         // by name
 	stopped map[string]<-chan struct{} // by name: closed once the latest agent that was started has released everything
 	node    *Node                      // nil unless the node runs
+	servers sqldb.Servers
 }
 
 // Set makes specs, by participant name, the list of agents. It may be called before Start.
@@ -91,7 +93,7 @@ func (h *Host) Start(node Node) {
 
 // start returns a new agent, which runs if the node does. The caller holds h.mu.
 func (h *Host) start(name string, spec Spec) *hosted {
-	ctx, cancel := context.WithCancel(context.Background())
+	ctx, cancel := context.WithCancel(h.servers.Context(context.Background()))
 	a := &hosted{name: name, spec: spec, node: h.node, cancel: cancel, problem: errStarting, problemSince: time.Now()}
 	if h.node == nil {
 		return a

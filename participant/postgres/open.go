@@ -72,6 +72,14 @@ func (s *store) open(ctx context.Context) error {
 		return err
 	}
 	c := config.ConnConfig
+	s.servers = sqldb.ServersOf(ctx)
+	s.server = s.servers.At(c.Host, c.Port)
+	opened, err := s.server.AwaitProbe(ctx)
+	if err != nil {
+		return err
+	}
+	defer opened()
+
 	c.RuntimeParams["application_name"] = fmt.Sprintf("%.63s", "concordat:"+s.options.Name)
 	c.OnNotice = s.onNotice
 	c.DialFunc = (&net.Dialer{Timeout: cmp.Or(c.ConnectTimeout, sqlbranch.DialTimeout)}).DialContext

@@ -78,9 +78,9 @@ func (p *pool) wouldGrow() bool {
 
 // awaitTurn waits until Acquire would open no connection, or until the caller may open one. Unless there is an error, the
 // caller must call done after Acquire.
-func (p *pool) awaitTurn(ctx context.Context, growth *rate.Limiter) (done func(), err error) {
-	for mayGrow := false; p.wouldGrow(); {
-		mayGrow = mayGrow || p.Stat().TotalConns() == 0 || growth.Allow()
+func (p *pool) awaitTurn(ctx context.Context, growth *rate.Limiter, server *sqldb.Server) (done func(), err error) {
+	for mayGrow, isStuck := false, false; p.wouldGrow(); {
+		mayGrow = mayGrow || p.Stat().TotalConns() == 0 || (isStuck || growth.Allow()) && server.MayGrow()
 		var growing chan struct{}
 		var timeout <-chan time.Time
 		if mayGrow {
@@ -92,8 +92,9 @@ func (p *pool) awaitTurn(ctx context.Context, growth *rate.Limiter) (done func()
 		releases := p.releases.Load()
 		select {
 		case <-p.released:
+			isStuck = false
 		case <-timeout:
-			mayGrow = p.releases.Load() == releases // the open sessions may all be waiting for locks
+			isStuck = p.releases.Load() == releases // the open sessions may all be waiting for locks
 		case growing <- struct{}{}:
 			return func() { <-p.growing }, nil
 		case <-ctx.Done():
@@ -129,7 +130,7 @@ var errSessionIsFree = errors.New("an open session has become free")
 // tryAcquire calls Acquire once, subject to the dialLimit. If a session becomes idle during a slow login, it stops
 // waiting and returns errSessionIsFree.
 func (s *store) tryAcquire(ctx context.Context, p *pool) (pooledConn, error) {
-	done, err := p.awaitTurn(ctx, s.growth)
+	done, err := p.awaitTurn(ctx, s.growth, s.server)
 	if err != nil {
 		return pooledConn{}, err
 	}

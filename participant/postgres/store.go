@@ -46,7 +46,9 @@ type store struct {
 
 	lacksClientCheck atomic.Bool // see applySettings
 
-	growth *rate.Limiter // see growEvery
+	growth  *rate.Limiter // see growEvery
+	servers *sqldb.Servers
+	server  *sqldb.Server // that of the DSN's first host, whose limit on growth applies to all
 
 	// The result and the time of the last search of EndExpired, which alone uses them.
 	deadlines map[runningBranch]time.Time

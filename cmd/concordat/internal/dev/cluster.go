@@ -54,10 +54,14 @@ func (d *dev) setUpCluster(ctx context.Context) error {
 	return os.WriteFile(filepath.Join(d.Dir, clusterIDFile), []byte(d.clusterID), 0o600)
 }
 
+// maxSetups is how many databases dev sets up at a time. They may all be on one server, and each takes three connections.
+const maxSetups = 8
+
 // startAgents runs the participants inside the node, at its endpoint. It returns once applications can use them.
 func (d *dev) startAgents(ctx context.Context, host *agent.Host, endpoint string) error {
 	specs := map[string]agent.Spec{}
-	checks, checking := errgroup.WithContext(ctx) // at once, so that dev names every server that is not running
+	checks, checking := errgroup.WithContext(ctx)
+	checks.SetLimit(maxSetups)
 	for _, n := range d.agents {
 		n.KVDir = filepath.Join(d.Dir, "participants", n.Name)
 		specs[n.Name] = devAgent{n}

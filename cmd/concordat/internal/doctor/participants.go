@@ -16,6 +16,9 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
+// maxDiagnoses is how many databases are checked at a time. They may all be on one server.
+const maxDiagnoses = 8
+
 // examineParticipants checks all registered participants concurrently.
 func examineParticipants(ctx context.Context, c *client.Client) []Finding {
 	participants, err := c.ListParticipants(ctx)
@@ -28,7 +31,8 @@ func examineParticipants(ctx context.Context, c *client.Client) []Finding {
 	participants = slices.DeleteFunc(participants, func(p *pb.ParticipantInfo) bool { return p.GetState() == registry.StateRemoved })
 	each := make([][]Finding, len(participants))
 	uses := make([]connectionUse, len(participants))
-	explain.Concurrently(participants, func(i int, p *pb.ParticipantInfo) { each[i] = examineParticipant(ctx, c, p, &uses[i]) })
+	turns := make(chan struct{}, maxDiagnoses)
+	explain.Concurrently(participants, func(i int, p *pb.ParticipantInfo) { each[i] = examineParticipant(ctx, c, p, &uses[i], turns) })
 	return append(slices.Concat(each...), examineConnections(uses)...)
 }
 
@@ -61,7 +65,8 @@ func alertFinding(a *pb.Alert) Finding {
 }
 
 // examineParticipant checks one participant. If it gets as far as the database, it also fills in use.
-func examineParticipant(ctx context.Context, c *client.Client, p *pb.ParticipantInfo, use *connectionUse) (list []Finding) {
+// It holds a place in turns while it checks that database.
+func examineParticipant(ctx context.Context, c *client.Client, p *pb.ParticipantInfo, use *connectionUse, turns chan struct{}) (list []Finding) {
 	about := "participant/" + p.GetName()
 	if p.GetState() == registry.StateQuarantined {
 		return []Finding{{about, Broken, "quarantine", "claimed twice that the cluster has lost history, and is not used", "see 'concordat participants acknowledge --help'"}}
@@ -111,6 +116,14 @@ func examineParticipant(ctx context.Context, c *client.Client, p *pb.Participant
 		list = append(list, Finding{about, Advice, "in doubt", fmt.Sprintf("%d branches are prepared, the oldest for %s", d.GetPrepared(), explain.DurationText(age)), "concordat tx list --participant " + p.GetName() + " --unfinished --order oldest"})
 	}
 
+	turns <- struct{}{} // the others give up when ctx ends
+	defer func() { <-turns }()
+	return append(list, examineDatabase(ctx, c, p, d == nil || d.GetDatabase(), use)...)
+}
+
+// examineDatabase has a participant check its database, if it has one, and fills in use.
+func examineDatabase(ctx context.Context, c *client.Client, p *pb.ParticipantInfo, mayHaveDatabase bool, use *connectionUse) (list []Finding) {
+	about := "participant/" + p.GetName()
 	diagnosing, cancel := withQueryLimit(ctx)
 	defer cancel()
 	diagnosis, err := c.Diagnose(diagnosing, p.GetName())
@@ -118,7 +131,7 @@ func examineParticipant(ctx context.Context, c *client.Client, p *pb.Participant
 	switch {
 	case rpc.ReasonOf(err) == rpc.ReasonUnimplemented: // no database
 	case rpc.ReasonOf(err) == rpc.ReasonUnreachable: // DescribeParticipant was relayed by a node
-		if mayHaveDatabase := d == nil || d.GetDatabase(); mayHaveDatabase {
+		if mayHaveDatabase {
 			list = append(list, Finding{about, Advice, "database", "was not checked, because the participant cannot be reached from here: " + rpc.FromError(err).Message,
 				"run 'concordat doctor' where " + strings.Join(p.GetEndpoints(), ", ") + " can be reached"})
 		}

@@ -1,0 +1,49 @@
+package sqldb
+
+import (
+	"testing"
+	"testing/synctest"
+	"time"
+)
+
+func TestAgentsShareTheGrowthOfTheirServer(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		ctx := new(Servers).Context(t.Context())
+		for i := range growthBurst {
+			if !ServersOf(ctx).At("a", 5432).MayGrow() {
+				t.Fatalf("session %d was refused", i)
+			}
+		}
+
+		if ServersOf(ctx).At("a", 5432).MayGrow() {
+			t.Error("another agent has exceeded the burst")
+		}
+		if !ServersOf(ctx).At("b", 5432).MayGrow() || !ServersOf(t.Context()).At("a", 5432).MayGrow() {
+			t.Error("another server or process was limited too")
+		}
+		if time.Sleep(growthEvery); !ServersOf(ctx).At("a", 5432).MayGrow() {
+			t.Error("the limit has outlasted its cause")
+		}
+	})
+}
+
+func TestDatabasesThatHangDelayTheOthersOnlyBriefly(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		server, start := ServersOf(t.Context()).At("a", 5432), time.Now()
+		open := func(want time.Duration) (done func()) {
+			done, err := server.AwaitProbe(t.Context())
+			if err != nil || time.Since(start) != want {
+				t.Fatalf("opened after %s, want %s: %v", time.Since(start), want, err)
+			}
+			return done
+		}
+
+		for range 2 * maxProbing {
+			open(0)()
+		}
+		for range maxProbing {
+			defer open(0)()
+		}
+		open(slowProbe)()
+	})
+}
