@@ -222,7 +222,7 @@ func TestAffectedParts(t *testing.T) {
 		"sdk/java/pom.xml test/sdk/apps/java/pom.xml CHANGELOG.md": "test test-databases test-java",
 		"sdk/go/doc.go":                        "every part",
 		"sdk/java/pom.xml sdk/python/Makefile": "every part",
-		"sdk/java/pom.xml test/sdk/java.go":    "every part",
+		"sdk/java/pom.xml test/sdk/java_cases_test.go":    "every part",
 		"CHANGELOG.md pages/unread.md":         "test-arch",
 		"other/backup.md":                      "test-arch",
 		"other/protocol.md":                    "test-arch",

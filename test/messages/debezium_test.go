@@ -22,7 +22,7 @@ import (
 	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
-const captureDir = "test/sdk/messages/testdata/debezium"
+const captureDir = "test/messages/testdata/debezium"
 
 // Each transaction writes a number as its event.
 const (

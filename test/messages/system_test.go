@@ -22,7 +22,7 @@ import (
 const root = "."
 
 func TestMain(m *testing.M) {
-	if err := os.Chdir("../../.."); err != nil {
+	if err := os.Chdir("../.."); err != nil {
 		panic(err)
 	}
 	os.Exit(cluster.Main(m, cluster.Build()))

@@ -12,7 +12,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/concordat-tx/concordat/test/sdk"
+	"github.com/concordat-tx/concordat/test/sdk/harness"
 	servers "github.com/concordat-tx/concordat/test/support/database"
 	"github.com/concordat-tx/concordat/test/support/dbserver"
 	"github.com/concordat-tx/concordat/test/support/eventually"
@@ -89,7 +89,7 @@ func TestMoveToSeparateAgent(t *testing.T) {
 
 // The page's own statements authorize the new user.
 func TestRotateApplicationUser(t *testing.T) {
-	page, err := os.ReadFile(filepath.Join(sdk.Root(), "docs/operate/databases.md"))
+	page, err := os.ReadFile(filepath.Join(harness.Root(), "docs/operate/databases.md"))
 	must(t, err)
 
 	onEachEngine(t, func(d *deployment) {
@@ -108,18 +108,18 @@ func TestRotateApplicationUser(t *testing.T) {
 			db.Do(d.t, names.Replace(statement))
 		}
 
-		d.restartApps("POOLS=" + string(sdk.JSON(pools)))
+		d.restartApps("POOLS=" + string(harness.JSON(pools)))
 		d.wantWorking()
 	})
 }
 
 // The page's own statements create each new user of the agents, whose predecessor is then dropped, as Vault does.
 func TestRotateAgentUser(t *testing.T) {
-	page, err := os.ReadFile(filepath.Join(sdk.Root(), "docs/operate/databases.md"))
+	page, err := os.ReadFile(filepath.Join(harness.Root(), "docs/operate/databases.md"))
 	must(t, err)
 	statements := regexp.MustCompile("ALTER ROLE concordat_agent INHERIT[^`]*").FindString(string(page))
 
-	d := deploy(t, sdk.Postgres)
+	d := deploy(t, harness.Postgres)
 	db := d.payments
 	d.updatePasswordFile()
 	previous := db.agent
@@ -152,7 +152,7 @@ func (d *deployment) removeDatabase(db *database, remaining ...*database) {
 // wantLocalCommits checks that the application and its service still work without a transaction.
 func (d *deployment) wantLocalCommits() {
 	app := d.apps["go"]
-	_, err := d.post(app, sdk.Begin("a", booking(app, 1)...))
+	_, err := d.post(app, harness.Begin("a", booking(app, 1)...))
 	if err != nil || !d.seats.has(d.t, 1) || !d.payments.has(d.t, 1) {
 		d.t.Fatalf("local work does not commit: %v", err)
 	}
@@ -192,7 +192,7 @@ func TestLeaveAndMoveToAnotherCluster(t *testing.T) {
 
 // An administrator rolls back a branch of a committed transaction, and the operator follows the runbook.
 func TestRepairHeuristicOutcome(t *testing.T) {
-	d := deploy(t, sdk.Postgres)
+	d := deploy(t, harness.Postgres)
 	id := d.bookWithoutAgents(1)
 	d.payments.Do(t, "ROLLBACK PREPARED '"+d.payments.Prepared(t)[0]+"'")
 	d.updatePasswordFile()
@@ -206,7 +206,7 @@ func TestRepairHeuristicOutcome(t *testing.T) {
 
 // An administrator commits a branch of a transaction that then aborts, and the operator follows the runbook.
 func TestRepairSplit(t *testing.T) {
-	d := deploy(t, sdk.Postgres)
+	d := deploy(t, harness.Postgres)
 	administrator := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		for _, branch := range d.payments.Prepared(t) {
 			d.payments.Do(t, "COMMIT PREPARED '"+branch+"'")
@@ -216,8 +216,8 @@ func TestRepairSplit(t *testing.T) {
 	defer administrator.Close()
 
 	app := d.apps["go"]
-	sameSeatAgain := sdk.Insert("a", 1, 1)
-	_, err := d.post(app, sdk.Transaction(append(booking(app, 1), sdk.Op("ask").With("url", administrator.URL), sameSeatAgain)...).With("max_retries", 0))
+	sameSeatAgain := harness.Insert("a", 1, 1)
+	_, err := d.post(app, harness.Transaction(append(booking(app, 1), harness.Op("ask").With("url", administrator.URL), sameSeatAgain)...).With("max_retries", 0))
 	if err == nil || !d.payments.has(t, 1) {
 		t.Fatalf("want a failed booking with a payment, got %v", err)
 	}
@@ -232,7 +232,7 @@ func TestRepairSplit(t *testing.T) {
 
 // The databases are recovered to a restore point on spare machines, while production keeps running.
 func TestRehearsePointInTimeRecovery(t *testing.T) {
-	production := deploy(t, sdk.Postgres)
+	production := deploy(t, harness.Postgres)
 	primary := production.seats.Server.Process.(*dbserver.Postgres)
 	recovered, err := servers.StartPostgresWith(t.Context(), primary.Bin, primary.Password(), func(p *servers.Postgres) error {
 		must(t, p.Run(t.Context(), "pg_basebackup", "--pgdata", p.Dir(), "--checkpoint=fast", "--no-sync", "--dbname", primary.AdminDSN("postgres")))
@@ -250,7 +250,7 @@ func TestRehearsePointInTimeRecovery(t *testing.T) {
 	t.Cleanup(func() { must(t, recovered.Close()) })
 
 	d := newDeployment(t)
-	server := &sdk.Server{Engine: sdk.Postgres, Process: &dbserver.Postgres{Postgres: recovered}}
+	server := &harness.Server{Engine: harness.Postgres, Process: &dbserver.Postgres{Postgres: recovered}}
 	d.seats = d.openDatabase(server, production.seats.Name, "seats")
 	d.payments = d.openDatabase(server, production.payments.Name, "payments")
 	d.listDatabases(d.seats, d.payments)
@@ -273,7 +273,7 @@ func TestRehearsePointInTimeRecovery(t *testing.T) {
 }
 
 func TestRestoreDumpOnNewServers(t *testing.T) {
-	original := deploy(t, sdk.Postgres)
+	original := deploy(t, harness.Postgres)
 	_, err := original.book(original.apps["go"], 1)
 	must(t, err)
 	original.run(`echo '{seats: {postgres: %q}, payments: {postgres: %q}}' >readers.yaml; chmod 600 readers.yaml`, original.seats.adminDSN, original.payments.adminDSN)
@@ -283,7 +283,7 @@ func TestRestoreDumpOnNewServers(t *testing.T) {
 	})
 
 	t.Run("copy", func(t *testing.T) {
-		d := plan(t, sdk.Postgres)
+		d := plan(t, harness.Postgres)
 		for _, db := range []*database{d.seats, d.payments} {
 			db.Do(t, "DROP TABLE accounts")
 			d.run("pg_restore --no-owner --no-acl --no-subscriptions --role %s --dbname %q %s/monday/%s.dump", db.Name, db.adminDSN, original.dir, db.participant)
@@ -296,10 +296,10 @@ func TestRestoreDumpOnNewServers(t *testing.T) {
 	})
 }
 
-func TestRestoreStore(t *testing.T) { deploy(t, sdk.Postgres).restoreParticipant("kv") }
+func TestRestoreStore(t *testing.T) { deploy(t, harness.Postgres).restoreParticipant("kv") }
 
 func TestRestoreHTTPAgent(t *testing.T) {
-	d := deploy(t, sdk.Postgres)
+	d := deploy(t, harness.Postgres)
 	acceptsAll := httptest.NewServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {}))
 	defer acceptsAll.Close()
 	d.run("umask 077; head -c 32 /dev/urandom | base64 >miles.secret")
@@ -314,7 +314,7 @@ func (d *deployment) restoreParticipant(kind string) {
 	withMiles := d.system()
 	withMiles.Applications["go"] = func(row int64) error {
 		app := d.apps["go"]
-		_, err := d.post(app, sdk.Transaction(append(booking(app, row), sdk.Payload("miles", `{"ops":[{"op":"add","key":"ann","delta":1}]}`))...))
+		_, err := d.post(app, harness.Transaction(append(booking(app, row), harness.Payload("miles", `{"ops":[{"op":"add","key":"ann","delta":1}]}`))...))
 		return err
 	}
 

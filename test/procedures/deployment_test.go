@@ -19,7 +19,7 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/internal/localcluster"
-	"github.com/concordat-tx/concordat/test/sdk"
+	"github.com/concordat-tx/concordat/test/sdk/harness"
 	"github.com/concordat-tx/concordat/test/support/branchtest"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/dbserver"
@@ -31,7 +31,7 @@ var languages = flag.String("languages", "go", "the libraries for the procedures
 
 var must = branchtest.Must
 
-func TestMain(m *testing.M) { os.Exit(sdk.Main(m)) }
+func TestMain(m *testing.M) { os.Exit(harness.Main(m)) }
 
 // deployment is what docs/operate/deploy.md builds, without systemd: three secured nodes with the agents of two databases.
 type deployment struct {
@@ -43,19 +43,19 @@ type deployment struct {
 	processes map[string]*localcluster.Process
 
 	seats, payments *database
-	apps            map[string]*sdk.App // by language
+	apps            map[string]*harness.App // by language
 	appEnv          []string
 }
 
 // database has a user for the application, which is its Name, and another for its agents.
 type database struct {
-	*sdk.Database
+	*harness.Database
 	participant, agent       string
 	kind, adminDSN, agentDSN string
 }
 
 // deploy returns a working deployment with an application in Go.
-func deploy(t *testing.T, engine sdk.Engine) *deployment {
+func deploy(t *testing.T, engine harness.Engine) *deployment {
 	d := plan(t, engine)
 	d.launch("go")
 	return d
@@ -63,14 +63,14 @@ func deploy(t *testing.T, engine sdk.Engine) *deployment {
 
 // deployAll returns a working deployment with an application in each language.
 func deployAll(t *testing.T) *deployment {
-	d := plan(t, sdk.Postgres)
+	d := plan(t, harness.Postgres)
 	d.launch(allLanguages()...)
 	return d
 }
 
 func allLanguages() []string {
 	if *languages == "all" {
-		return slices.Sorted(maps.Keys(sdk.Languages))
+		return slices.Sorted(maps.Keys(harness.Languages))
 	}
 	return strings.Split(*languages, ",")
 }
@@ -78,18 +78,18 @@ func allLanguages() []string {
 // onEachEngine runs the test of a procedure that concerns a database.
 func onEachEngine(t *testing.T, test func(d *deployment)) {
 	t.Parallel()
-	for _, engine := range []sdk.Engine{sdk.Postgres, sdk.MariaDB, sdk.MySQL} {
+	for _, engine := range []harness.Engine{harness.Postgres, harness.MariaDB, harness.MySQL} {
 		t.Run(string(engine), func(t *testing.T) { test(deploy(t, engine)) })
 	}
 }
 
 // plan creates the credentials, and sets up the databases.
-func plan(t *testing.T, engine sdk.Engine) *deployment {
+func plan(t *testing.T, engine harness.Engine) *deployment {
 	t.Parallel()
 	d := newDeployment(t)
 	d.createCA("")
 
-	server := sdk.StartServer(t, engine)
+	server := harness.StartServer(t, engine)
 	d.seats = d.newDatabase(server, "seats")
 	d.payments = d.newDatabase(server, "payments")
 	d.listDatabases(d.seats, d.payments)
@@ -102,7 +102,7 @@ func newDeployment(t *testing.T) *deployment {
 	return &deployment{
 		t: t, dir: t.TempDir(), network: network, program: cluster.Program("concordat"),
 		hosts:     map[string]string{"n1": network + "1", "n2": network + "2", "n3": network + "3"},
-		processes: map[string]*localcluster.Process{}, apps: map[string]*sdk.App{},
+		processes: map[string]*localcluster.Process{}, apps: map[string]*harness.App{},
 	}
 }
 
@@ -111,7 +111,7 @@ func (d *deployment) createCA(flags string) {
 	d.run("concordat cert issue client shop")
 }
 
-func (d *deployment) newDatabase(server *sdk.Server, participant string) *database {
+func (d *deployment) newDatabase(server *harness.Server, participant string) *database {
 	name, err := server.Process.NewEmptyDatabase(d.t.Context())
 	must(d.t, err)
 	db := d.openDatabase(server, name, participant)
@@ -120,8 +120,8 @@ func (d *deployment) newDatabase(server *sdk.Server, participant string) *databa
 	return db
 }
 
-func (d *deployment) openDatabase(server *sdk.Server, name, participant string) *database {
-	db := &database{Database: &sdk.Database{Server: server, Name: name}, participant: participant, agent: name + "_agent"}
+func (d *deployment) openDatabase(server *harness.Server, name, participant string) *database {
+	db := &database{Database: &harness.Database{Server: server, Name: name}, participant: participant, agent: name + "_agent"}
 
 	var err error
 	switch s := server.Process.(type) {
@@ -173,9 +173,9 @@ func (d *deployment) launch(languages ...string) {
 
 func (d *deployment) startApps(languages ...string) {
 	for _, language := range languages {
-		variants := sdk.Languages[language].Variants
-		i := slices.IndexFunc(variants, func(v sdk.Variant) bool { return slices.Contains(v.On, d.seats.Server.Engine) })
-		d.apps[language] = sdk.StartApp(d.t, language, variants[i].Name, d.pools(), d.appSettings()...)
+		variants := harness.Languages[language].Variants
+		i := slices.IndexFunc(variants, func(v harness.Variant) bool { return slices.Contains(v.On, d.seats.Server.Engine) })
+		d.apps[language] = harness.StartApp(d.t, language, variants[i].Name, d.pools(), d.appSettings()...)
 	}
 }
 
@@ -184,8 +184,8 @@ func (d *deployment) createCluster() {
 	d.run("concordat cluster bootstrap; concordat access grant client/shop --participant seats,payments")
 }
 
-func (d *deployment) pools() sdk.Pools {
-	return sdk.Pools{A: d.seats.Pool(4), B: d.payments.Pool(4), Strict: d.seats.Pool(1)}
+func (d *deployment) pools() harness.Pools {
+	return harness.Pools{A: d.seats.Pool(4), B: d.payments.Pool(4), Strict: d.seats.Pool(1)}
 }
 
 func (d *deployment) appSettings() []string {
@@ -301,16 +301,16 @@ func (d *deployment) await(command, pattern string) (match string) {
 }
 
 // booking returns the steps by which an application pays through a service, and takes a seat itself.
-func booking(service *sdk.App, row int64) []sdk.Step {
-	return []sdk.Step{service.Call(sdk.Insert("b", row, 1)), sdk.Insert("a", row, 1)}
+func booking(service *harness.App, row int64) []harness.Step {
+	return []harness.Step{service.Call(harness.Insert("b", row, 1)), harness.Insert("a", row, 1)}
 }
 
 // book runs a booking as a transaction, and returns its id.
-func (d *deployment) book(app *sdk.App, row int64) (id string, _ error) {
-	return d.post(app, sdk.Transaction(booking(app, row)...).With("timeout", 5*time.Second).With("deadline", 10*time.Second))
+func (d *deployment) book(app *harness.App, row int64) (id string, _ error) {
+	return d.post(app, harness.Transaction(booking(app, row)...).With("timeout", 5*time.Second).With("deadline", 10*time.Second))
 }
 
-func (d *deployment) post(app *sdk.App, steps ...sdk.Step) (id string, _ error) {
+func (d *deployment) post(app *harness.App, steps ...harness.Step) (id string, _ error) {
 	r, err := app.Post(cluster.Within(d.t, cluster.Patience), "/run", nil, steps...)
 	if err == nil && (r.Status != http.StatusOK || r.Error.Kind != "") {
 		err = fmt.Errorf("%v", r.Message)

@@ -14,7 +14,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/concordat-tx/concordat/test/sdk"
+	"github.com/concordat-tx/concordat/test/sdk/harness"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	servers "github.com/concordat-tx/concordat/test/support/database"
 	"github.com/concordat-tx/concordat/test/support/dbserver"
@@ -27,16 +27,16 @@ const managedPage = "docs/operate/managed-databases.md"
 // service is a managed server. Its administrator, customer, is not a superuser, and its users must connect with TLS.
 // Only the vendor, which the test plays, has the superuser.
 type service struct {
-	*sdk.Server
+	*harness.Server
 	t       *testing.T
 	process *servers.Server
-	vendor  *sdk.Database
+	vendor  *harness.Database
 	caFile  string // the CAs that the customer's programs trust
 }
 
 func onEachService(t *testing.T, test func(t *testing.T, s *service)) {
 	t.Parallel()
-	for _, engine := range []sdk.Engine{sdk.Postgres, sdk.MySQL} {
+	for _, engine := range []harness.Engine{harness.Postgres, harness.MySQL} {
 		t.Run(string(engine), func(t *testing.T) {
 			t.Parallel()
 			test(t, startService(t, engine))
@@ -44,8 +44,8 @@ func onEachService(t *testing.T, test func(t *testing.T, s *service)) {
 	}
 }
 
-func startService(t *testing.T, engine sdk.Engine) *service {
-	s := &service{Server: sdk.StartServer(t, engine), t: t, caFile: filepath.Join(t.TempDir(), "server-ca.pem")}
+func startService(t *testing.T, engine harness.Engine) *service {
+	s := &service{Server: harness.StartServer(t, engine), t: t, caFile: filepath.Join(t.TempDir(), "server-ca.pem")}
 	switch server := s.Process.(type) {
 	case *dbserver.Postgres:
 		s.process = &server.Server
@@ -87,7 +87,7 @@ func (s *service) restrictMySQL() {
 
 // requireTLS must be repeated after a restart of MySQL, because the test support waits for the server without TLS.
 func (s *service) requireTLS() {
-	if s.Engine == sdk.MySQL {
+	if s.Engine == harness.MySQL {
 		s.vendor.Do(s.t, "SET GLOBAL require_secure_transport = ON")
 	}
 
@@ -98,7 +98,7 @@ func (s *service) requireTLS() {
 }
 
 func (s *service) either(postgres, mysql string) string {
-	if s.Engine == sdk.Postgres {
+	if s.Engine == harness.Postgres {
 		return postgres
 	}
 	return mysql
@@ -126,22 +126,22 @@ func (s *service) open(dsn string) *sql.DB {
 }
 
 // client returns the SQL client of a user who has the server's usual password.
-func (s *service) client(user, database string) *sdk.Database {
+func (s *service) client(user, database string) *harness.Database {
 	dsn := s.address(user+":"+s.process.Password(), database) + s.either("?sslmode=prefer", "?tls=skip-verify")
-	return &sdk.Database{Server: s.Server, Name: database, DB: s.open(dsn)}
+	return &harness.Database{Server: s.Server, Name: database, DB: s.open(dsn)}
 }
 
-func (s *service) asVendor(database string) *sdk.Database {
+func (s *service) asVendor(database string) *harness.Database {
 	return s.client(s.either("admin", "root"), database)
 }
 
 // createDatabase returns the customer's client for a new database.
-func (s *service) createDatabase(name string) *sdk.Database {
+func (s *service) createDatabase(name string) *harness.Database {
 	s.client("customer", s.vendor.Name).Do(s.t, "CREATE DATABASE "+name)
 	return s.client("customer", name)
 }
 
-func do(t *testing.T, db *sdk.Database, statements ...string) {
+func do(t *testing.T, db *harness.Database, statements ...string) {
 	t.Helper()
 	for _, statement := range statements {
 		db.Do(t, statement)
@@ -192,7 +192,7 @@ func (s *service) restart(whileDown string) {
 // issueToken makes a new token the user's password. It has the length and the punctuation of Amazon's.
 func (s *service) issueToken(user string) string {
 	token := "db:5432/?Action=connect&X-Amz-Credential=a%2Fb&X-Amz-Signature=" + strings.Repeat(rand.Text(), 60)
-	if s.Engine == sdk.MySQL {
+	if s.Engine == harness.MySQL {
 		token = token[:250] // its ordinary passwords cannot be much longer
 	}
 	s.vendor.Do(s.t, fmt.Sprintf(s.either("ALTER ROLE %s PASSWORD '%s' VALID UNTIL 'infinity'", "ALTER USER %s IDENTIFIED BY '%s'"), user, token))
@@ -236,14 +236,14 @@ func (m managed) trySetup(db *database) (string, error) {
 func (m managed) setUp(db *database) {
 	out, err := m.trySetup(db)
 	must(m.t, err)
-	if m.service.Engine == sdk.MySQL && !strings.Contains(out, "cannot grant CONNECTION_ADMIN") {
+	if m.service.Engine == harness.MySQL && !strings.Contains(out, "cannot grant CONNECTION_ADMIN") {
 		m.t.Errorf("setup does not warn of the missing privilege:\n%s", out)
 	}
 }
 
 // renewToken runs the page's commands.
 func (m managed) renewToken(db *database) {
-	renewal := document.Blocks(m.t, sdk.Root(), []string{
+	renewal := document.Blocks(m.t, harness.Root(), []string{
 		"aws rds generate-db-auth-token --hostname HOST --port PORT --username NAME", "echo '" + m.service.issueToken(db.agent) + "'",
 		"agent.password", db.participant + ".password",
 	}, managedPage+": Log in with IAM tokens")
@@ -336,7 +336,7 @@ func TestManagedService(t *testing.T) {
 		m.createCA("")
 		m.seats = m.newDatabase("seats")
 		m.payments = m.newDatabase("payments")
-		if s.Engine == sdk.Postgres {
+		if s.Engine == harness.Postgres {
 			m.enablePreparedTransactions()
 		}
 		m.setUp(m.seats)
@@ -363,9 +363,9 @@ type trial struct {
 
 // startTrial runs the page's blocks up to the failover.
 func startTrial(t *testing.T, s *service) trial {
-	blocks := document.Blocks(t, sdk.Root(), []string{"127.0.0.1:7", cluster.Network(t) + "1:7"}, managedPage+": Try your service")
+	blocks := document.Blocks(t, harness.Root(), []string{"127.0.0.1:7", cluster.Network(t) + "1:7"}, managedPage+": Try your service")
 	setup, beforeFailover := blocks[0], blocks[1:5]
-	page, err := os.ReadFile(filepath.Join(sdk.Root(), managedPage))
+	page, err := os.ReadFile(filepath.Join(harness.Root(), managedPage))
 	must(t, err)
 	statements := regexp.MustCompile(`(?m)^(CREATE|GRANT) .*;$`).FindAllString(string(page), -1)
 

@@ -10,7 +10,7 @@ import (
 	"testing"
 
 	"github.com/concordat-tx/concordat/fsm"
-	"github.com/concordat-tx/concordat/test/sdk"
+	"github.com/concordat-tx/concordat/test/sdk/harness"
 	"github.com/concordat-tx/concordat/test/support/overlay"
 )
 
@@ -52,7 +52,7 @@ func TestAddAndRemoveNode(t *testing.T) {
 }
 
 func TestReplaceNode(t *testing.T) {
-	d := deploy(t, sdk.Postgres)
+	d := deploy(t, harness.Postgres)
 	d.destroy("n3")
 	d.system().WantDiagnosis(t, d.hosts["n3"])
 	d.spawn("n3", fmt.Sprintf("cluster replace n3 %s:7001 %s", d.hosts["n1"], d.nodeFlags("n3")))
@@ -71,7 +71,7 @@ func TestReplaceNode(t *testing.T) {
 
 // A healthy node is removed while another is down, which costs the quorum until that one returns.
 func TestForceNodeRemoval(t *testing.T) {
-	d := deploy(t, sdk.Postgres)
+	d := deploy(t, harness.Postgres)
 	d.run("concordat cluster transfer n1")
 	d.stop("n3")
 	d.run("concordat cluster remove n2 --force --reason compromised")
@@ -86,12 +86,12 @@ func TestForceNodeRemoval(t *testing.T) {
 
 // buildNextRelease builds this tree with one more cluster version. test/upgrade also changes the formats.
 func buildNextRelease(t *testing.T) (program string) {
-	edits, err := overlay.Write(sdk.Root(), t.TempDir(), "", []overlay.Edit{
+	edits, err := overlay.Write(harness.Root(), t.TempDir(), "", []overlay.Edit{
 		overlay.Replace("fsm/version.go", "const MaxVersion = ", "const MaxVersion = 1 + "),
 	})
 	must(t, err)
 	program = filepath.Join(t.TempDir(), "concordat")
-	if out, err := exec.CommandContext(t.Context(), "go", "build", "-C", sdk.Root(), "-overlay", edits, "-o", program, "./cmd/concordat").CombinedOutput(); err != nil {
+	if out, err := exec.CommandContext(t.Context(), "go", "build", "-C", harness.Root(), "-overlay", edits, "-o", program, "./cmd/concordat").CombinedOutput(); err != nil {
 		t.Fatalf("%v\n%s", err, out)
 	}
 	return program
@@ -100,7 +100,7 @@ func buildNextRelease(t *testing.T) (program string) {
 // Two nodes try the next release and are downgraded. Then all three are upgraded.
 func TestRollingUpgrade(t *testing.T) {
 	newer := buildNextRelease(t)
-	d := deploy(t, sdk.Postgres)
+	d := deploy(t, harness.Postgres)
 	d.run("concordat cluster backup before.backup")
 	d.setUp(d.seats)
 	d.setUp(d.payments)
@@ -118,7 +118,7 @@ func TestRollingUpgrade(t *testing.T) {
 }
 
 func TestRestoreCluster(t *testing.T) {
-	d := deploy(t, sdk.Postgres)
+	d := deploy(t, harness.Postgres)
 	d.await("concordat cluster status", `\n0 unfinished`)
 	d.run("concordat cert issue backup nightly; concordat cluster backup monday.backup --credentials ca/backup-nightly.pem")
 	d.wantWorking()
@@ -135,7 +135,7 @@ func TestRestoreCluster(t *testing.T) {
 
 // The restored copy has the same list of databases, and must not disturb the original.
 func TestRehearseRestore(t *testing.T) {
-	d := deploy(t, sdk.Postgres)
+	d := deploy(t, harness.Postgres)
 	d.run("concordat cluster backup monday.backup")
 	d.run("sed 's/:7/0:7/g' ca/node-n1.yaml >ca/node-spare.yaml")
 	d.run("CONCORDAT_CREDENTIALS= concordat cluster restore monday.backup --config ca/node-spare.yaml --data-dir spare")
@@ -183,7 +183,7 @@ func TestRecoverFromQuorumLoss(t *testing.T) {
 
 // The operator runs the recovery on every node, as some other products require.
 func TestSeparateRecoveries(t *testing.T) {
-	d := deploy(t, sdk.Postgres)
+	d := deploy(t, harness.Postgres)
 	d.stop("n1", "n2", "n3")
 	for id := range d.hosts {
 		d.run("CONCORDAT_CREDENTIALS= concordat cluster recover --config ca/node-%s.yaml --data-dir %[1]s", id)

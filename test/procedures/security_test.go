@@ -7,7 +7,7 @@ import (
 	"path/filepath"
 	"testing"
 
-	"github.com/concordat-tx/concordat/test/sdk"
+	"github.com/concordat-tx/concordat/test/sdk/harness"
 	"github.com/concordat-tx/concordat/test/support/document"
 )
 
@@ -54,14 +54,14 @@ func TestTokens(t *testing.T) {
 
 // During each rollout, an instance with the new keys and one with the previous keys call each other.
 func TestRotateSigningKey(t *testing.T) {
-	d := deploy(t, sdk.Postgres)
-	oldKey, newKey := string(sdk.FirstKey), rand.Text()+rand.Text()
+	d := deploy(t, harness.Postgres)
+	oldKey, newKey := string(harness.FirstKey), rand.Text()+rand.Text()
 	for i, keys := range []string{oldKey + "," + newKey, newKey + "," + oldKey, newKey} {
 		previous := d.apps["go"]
-		next := sdk.StartApp(t, "go", "sql+http", d.pools(), append(d.appSettings(), sdk.KeysVariable+"="+keys)...)
-		_, err := d.post(previous, sdk.Transaction(booking(next, int64(2*i+1))...))
+		next := harness.StartApp(t, "go", "sql+http", d.pools(), append(d.appSettings(), harness.KeysVariable+"="+keys)...)
+		_, err := d.post(previous, harness.Transaction(booking(next, int64(2*i+1))...))
 		must(t, err)
-		_, err = d.post(next, sdk.Transaction(booking(previous, int64(2*i+2))...))
+		_, err = d.post(next, harness.Transaction(booking(previous, int64(2*i+2))...))
 		must(t, err)
 		d.apps["go"] = next
 	}
@@ -70,8 +70,8 @@ func TestRotateSigningKey(t *testing.T) {
 
 // The page's own commands issue the certificates. The root CA is then rotated while the applications keep running.
 func TestOwnCA(t *testing.T) {
-	d := plan(t, sdk.Postgres)
-	page := document.Blocks(t, sdk.Root(), []string{"IP:127.0.0.1", d.addresses("IP:%s")}, "docs/operate/security.md: OpenSSL example")
+	d := plan(t, harness.Postgres)
+	page := document.Blocks(t, harness.Root(), []string{"IP:127.0.0.1", d.addresses("IP:%s")}, "docs/operate/security.md: OpenSSL example")
 	d.run(`%s%s
 		rm ../ca/*.pem
 		for id in n1 n2 n3; do issue node $id east; sed -i "s|node-$id.pem|$PWD/$id|" ../ca/node-$id.yaml; done
@@ -98,8 +98,8 @@ func TestOwnCA(t *testing.T) {
 }
 
 func TestIntermediateCA(t *testing.T) {
-	d := plan(t, sdk.Postgres)
-	page := document.Blocks(t, sdk.Root(), nil, "docs/operate/security.md")
+	d := plan(t, harness.Postgres)
+	page := document.Blocks(t, harness.Root(), nil, "docs/operate/security.md")
 	d.run("%s%s", page[0].Commands, page[len(page)-1].Commands)
 	d.createCA("--ca pki/sub.pem")
 	d.launch(allLanguages()...)

@@ -11,6 +11,7 @@ import (
 
 	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/participant/schema"
+	. "github.com/concordat-tx/concordat/test/sdk/harness"
 )
 
 // TestAdmission checks that a run which meets a restart or failover of its database has a conflict (L5). The cases change
@@ -268,7 +269,7 @@ func meetsDrain(c *C) {
 	drained := c.Event("the database is drained")
 	mayReopen := c.Event("the drain may end")
 	drain := schema.Drain{
-		Timeout: caseTimeout,
+		Timeout: CaseTimeout,
 		OnWait:  func([]string) { waits.Set() },
 		Task:    func(context.Context, schema.Drained) error { drained.Set(); mayReopen.Wait(); return nil },
 	}

@@ -5,6 +5,7 @@ import (
 	"slices"
 	"strings"
 
+	. "github.com/concordat-tx/concordat/test/sdk/harness"
 	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
@@ -185,7 +186,7 @@ var sessionLockCases = []Case{
 	}},
 	{Name: "L6/a session lock from before the request stays", Layer: DatabaseRule, On: []Engine{Postgres}, BothRoles: true, Run: func(c *C) {
 		key := Unique("")
-		setSession(c, "DO 'BEGIN PERFORM pg_advisory_lock("+key+"); END'", "DO 'BEGIN PERFORM pg_advisory_unlock("+key+"); END'") // as a connect hook would
+		SetSession(c, "DO 'BEGIN PERFORM pg_advisory_lock("+key+"); END'", "DO 'BEGIN PERFORM pg_advisory_unlock("+key+"); END'") // as a connect hook would
 		x := c.Row("strict")
 
 		c.Request(x.Exec(1), Fail(500)).Fails("other", "failed on purpose")

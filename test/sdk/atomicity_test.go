@@ -17,6 +17,7 @@ import (
 	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/internal/retry"
 	"github.com/concordat-tx/concordat/rpc/pb"
+	. "github.com/concordat-tx/concordat/test/sdk/harness"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/eventually"
 	"github.com/concordat-tx/concordat/test/support/seed"
@@ -41,7 +42,7 @@ func TestAllOrNothing(t *testing.T) {
 	}
 	names := languageNames()
 	for _, language := range names {
-		go build(language) // while the servers start; StartApp reports the error
+		go BuildApp(language) // while the servers start; StartApp reports the error
 	}
 	b := newTestbed(t)
 	w := b.newWorkload()
@@ -395,7 +396,7 @@ func (w *workload) join(language, variant string, env ...string) {
 	for r := range m.replicas {
 		m.replicas[r] = w.StartApp(w.t, language, variant, Pools{A: a.Pool(12), B: b.Pool(12), Strict: a.Pool(1)}, env...)
 	}
-	m.front = w.proxies.front(w.t, "call to a service", plain, func() string { return m.next().URL })
+	m.front = w.proxies.front(w.t, "call to a service", PlainClient, func() string { return m.next().URL })
 	w.members = append(w.members, m)
 }
 

@@ -4,6 +4,8 @@ import (
 	"slices"
 	"strings"
 	"time"
+
+	. "github.com/concordat-tx/concordat/test/sdk/harness"
 )
 
 // then returns steps with further ones at their end.
@@ -230,7 +232,7 @@ var callbackCases = []Case{
 		run.Commit(1)
 		x.Is(101)
 
-		restart := c.suspendTimeout()
+		restart := c.SuspendTimeout()
 		time.Sleep(time.Minute) // paces: the database keeps the marker for that long after the timeout
 		restart()
 		markers := c.Dialect("concordat.marker", "concordat_"+c.A.Name+".concordat_marker")

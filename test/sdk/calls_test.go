@@ -9,6 +9,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	. "github.com/concordat-tx/concordat/test/sdk/harness"
 	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
@@ -215,14 +216,14 @@ var aloneCases = []Case{
 		defer client.CloseIdleConnections()
 		post := func(header http.Header, step Step) {
 			// A large body makes an event loop resume reading from within the request's context.
-			body := append(script([]Step{step}), strings.Repeat(" ", 90_000)...)
+			body := append(ScriptBody([]Step{step}), strings.Repeat(" ", 90_000)...)
 			response, err := Send(c.Context(), client, c.App.URL, &Message{Method: "POST", Path: "/run", Header: header, Body: body})
 			c.Must(err)
 			c.Check(response.Status == 200, "%v", response)
 		}
 
 		x := c.Row("a")
-		post(c.unregisteredRun().Header(), x.Read())
+		post(c.UnregisteredRun().Header(), x.Read())
 		post(nil, x.Add(1))
 		x.Is(101)
 	}},
@@ -255,12 +256,12 @@ func withoutBody(c *C, method string, header http.Header) Result {
 // send sends a request without a body.
 func send(c *C, method, path string, header http.Header) Result {
 	c.Helper()
-	response, err := Send(c.Context(), plain, c.App.URL, &Message{Method: method, Path: path, Header: header})
+	response, err := Send(c.Context(), PlainClient, c.App.URL, &Message{Method: method, Path: path, Header: header})
 	c.Must(err)
 
 	r := Response{Message: response}
 	_ = json.Unmarshal(response.Body, &r.Report) // the library may have replaced the response
-	return Result{r, c}
+	return Result{Response: r, C: c}
 }
 
 var routeCases = []Case{

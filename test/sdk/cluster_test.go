@@ -22,6 +22,7 @@ import (
 	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
+	. "github.com/concordat-tx/concordat/test/sdk/harness"
 	"github.com/concordat-tx/concordat/test/support/certs"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/dbserver"
@@ -491,7 +492,7 @@ var endCases = []Case{
 	{Name: "cluster/a caller rolls back itself if no try was sent", Layer: ProtocolRule, Run: func(c *C) {
 		x := c.Row("a")
 		p := &nodeProxy{c: c, requests: map[string][]*Message{}}
-		server := c.listen(func(request *Message) *Message {
+		server := c.ListenTLS(func(request *Message) *Message {
 			response := p.serve(request)
 			response.Header.Set("Connection", "close")
 			return response
@@ -571,7 +572,7 @@ func usesRenewedCredentials(c *C, failsFirst bool) {
 	config.VerifyPeerCertificate = func(chain [][]byte, _ [][]*x509.Certificate) error { presented.Store(&chain[0]); return nil }
 
 	var failsNext atomic.Bool
-	server := c.listen(func(request *Message) *Message {
+	server := c.ListenTLS(func(request *Message) *Message {
 		if request.Method == http.MethodPost && failsNext.Swap(false) {
 			return nil
 		}
@@ -613,7 +614,7 @@ var nodeCases = []Case{
 		unused := func(int, *Message) *Message { c.Error("a Submit has gone to the wrong node"); return nil }
 		silent := proxy(c, on{submit: unused, status: func(int, *Message) *Message { <-c.Context().Done(); return nil }})
 		cutOff := proxy(c, on{submit: unused, status: func(_ int, request *Message) *Message { return leaderless(c.ToNode(request)) }})
-		dead := []string{fmt.Sprint("http://127.0.0.1:", freePort(c))}
+		dead := []string{fmt.Sprint("http://127.0.0.1:", FreePort(c))}
 		commitsWith(c, Client{Nodes: slices.Concat(dead, silent.client.Nodes, cutOff.client.Nodes, proxy(c, nil).client.Nodes)})
 	}},
 	{Name: "cluster/a client uses a follower if it cannot reach the leader", Once: true, Run: func(c *C) {
@@ -623,7 +624,7 @@ var nodeCases = []Case{
 		var dead atomic.Int64 // the node that has got the first Submit
 		var client Client
 		for node := int64(1); node <= 2; node++ {
-			client.Nodes = append(client.Nodes, c.listen(func(request *Message) *Message {
+			client.Nodes = append(client.Nodes, c.ListenTLS(func(request *Message) *Message {
 				if request.Method == "POST" {
 					dead.CompareAndSwap(0, node)
 				}
@@ -644,13 +645,13 @@ var nodeCases = []Case{
 		p.transaction().OK()
 		c.Check(len(p.sent(status)) > 0 && len(p.sent(submit))+len(p.sent(report)) == 0, "the check has sent %v", p.requests)
 
-		restart := c.suspendTimeout()
+		restart := c.SuspendTimeout()
 		insecure := cluster.Start(c, localcluster.Config{Nodes: 1, Insecure: true}).Nodes[0]
 		restart()
 		token, err := c.System.Client.CreateToken(c.Context(), &pb.CreateTokenRequest{Identity: Identity.String()})
 		c.Must(err)
 
-		secure, closed := c.System.Nodes[0], fmt.Sprint("http://127.0.0.1:", freePort(c))
+		secure, closed := c.System.Nodes[0], fmt.Sprint("http://127.0.0.1:", FreePort(c))
 		clients := []Client{
 			{Nodes: []string{"http://" + insecure.RPC}},
 			{Nodes: []string{"http://" + secure.RPC}},
@@ -681,7 +682,7 @@ var nodeCases = []Case{
 		commitsWith(c, Client{Nodes: c.System.URLs(), Token: token.GetSecret(), CA: certs.Directory().CAFile()})
 		failsWith(c, Client{Nodes: c.System.URLs(), Token: token.GetSecret()}) // the system does not know the CA
 		failsWith(c, Client{Nodes: c.System.URLs(), Token: "wrong", CA: certs.Directory().CAFile()})
-		cleartext := c.listen(func(request *Message) *Message {
+		cleartext := c.ListenTLS(func(request *Message) *Message {
 			c.Check(request.Header.Get("Authorization") == "", "the token was sent over http://")
 			return c.ToNode(request)
 		}, nil)
@@ -690,7 +691,7 @@ var nodeCases = []Case{
 	{Name: "cluster/the environment may give a token and a CA", Once: true, Run: func(c *C) {
 		token, err := c.System.Client.CreateToken(c.Context(), &pb.CreateTokenRequest{Identity: Identity.String()})
 		c.Must(err)
-		nodes := fmt.Sprintf("CONCORDAT_HTTP_NODES=https://127.0.0.1:%d,%s", freePort(c), c.System.URLs()[0])
+		nodes := fmt.Sprintf("CONCORDAT_HTTP_NODES=https://127.0.0.1:%d,%s", FreePort(c), c.System.URLs()[0])
 		x := c.Row("a")
 		app := c.StartApp(c.Pools, nodes, "CONCORDAT_CREDENTIALS=", "CONCORDAT_TOKEN="+token.GetSecret(), "CONCORDAT_CA="+certs.Directory().CAFile())
 		c.PostTo(app, "/run", nil, Transaction(x.Add(1))).OK()
@@ -726,13 +727,13 @@ var nodeCases = []Case{
 		}
 		client := Client{Credentials: c.System.ClientFile}
 		for what, credentials := range impostors {
-			server := c.listen(func(*Message) *Message { c.Errorf("the client has trusted %s", what); return nil }, serving(credentials))
+			server := c.ListenTLS(func(*Message) *Message { c.Errorf("the client has trusted %s", what); return nil }, serving(credentials))
 			client.Nodes = append(client.Nodes, server.URL)
 		}
 
 		// On a busy machine, a transaction's deadline can pass before any handshake ends. A real node shows that they do end.
 		var reached atomic.Int32
-		node := c.listen(func(*Message) *Message { reached.Add(1); return nil }, serving(certs.For(someNode, "127.0.0.1")))
+		node := c.ListenTLS(func(*Message) *Message { reached.Add(1); return nil }, serving(certs.For(someNode, "127.0.0.1")))
 		client.Nodes = append(client.Nodes, node.URL)
 		c.Eventually("the client has reached the real node twice", func() bool {
 			failsWith(c, client)

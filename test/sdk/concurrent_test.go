@@ -4,6 +4,8 @@ import (
 	"bytes"
 	"sync/atomic"
 	"time"
+
+	. "github.com/concordat-tx/concordat/test/sdk/harness"
 )
 
 // A rendezvous delays a command on its way to one database until the application has sent it to the other too.

@@ -5,6 +5,8 @@ import (
 	"slices"
 	"strings"
 	"time"
+
+	. "github.com/concordat-tx/concordat/test/sdk/harness"
 )
 
 // lockTimeout returns a step that yields the session's lock timeout in milliseconds.
@@ -110,7 +112,7 @@ var conflictCases = []Case{
 		x, y := c.Rows()
 		run := c.NewRun()
 		_, release := x.Hold()
-		c.Go(func() { x.Awaited(1); linger(); release() })
+		c.Go(func() { x.Awaited(1); Linger(); release() })
 
 		run.Call(y.Add(1), x.Exec(1)).OK()
 		run.Commit(2)
@@ -176,7 +178,7 @@ var conflictCases = []Case{
 
 		// The limit also applies to the local transactions that follow.
 		reset := Exec("a", c.Dialect("SET lock_timeout = 0", "SET innodb_lock_wait_timeout = DEFAULT"))
-		c.NewRun().With(Timeout, 2*time.Second).Call(onConnection("a", reset, lockTimeout(c, "a")), Fail(500)).Yields("2000")
+		c.NewRun().With(Timeout, 2*time.Second).Call(OnConnection("a", reset, lockTimeout(c, "a")), Fail(500)).Yields("2000")
 	}},
 	{Name: "L5/a statement that limits its own wait still has other conflicts", Once: true, On: onPostgres, Run: func(c *C) {
 		x := c.Row("a")

@@ -5,6 +5,8 @@ import (
 	"sync"
 	"testing"
 	"time"
+
+	. "github.com/concordat-tx/concordat/test/sdk/harness"
 )
 
 // contended is the result of transactions that all want the same two rows.

@@ -4,6 +4,7 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/participant/schema"
+	. "github.com/concordat-tx/concordat/test/sdk/harness"
 )
 
 // stopsAtABreakpoint pauses a caller and a service for longer than the timeout and the deadline in their code.

@@ -1,6 +1,10 @@
 package sdk
 
-import "fmt"
+import (
+	"fmt"
+
+	. "github.com/concordat-tx/concordat/test/sdk/harness"
+)
 
 // declining returns a call that runs steps and then answers 404, which gRPC can also express. Its route does not
 // discard declined writes.
@@ -8,9 +12,9 @@ func declining(c *C, steps ...Step) Step {
 	return Try(Call(c.App.URL+"/default", append(steps, Fail(404))...))
 }
 
-// omits asserts that the caller saw the declined call's error, and that its transaction then failed without a retry.
-func (r Result) omits() {
-	r.c.Helper()
+// wantOmitted asserts that the caller saw the declined call's error, and that its transaction then failed without a retry.
+func wantOmitted(r Result) {
+	r.C.Helper()
 	r.Fails("rollback-only", "declined the call", "discard").Yields("other").Ran(1)
 }
 
@@ -25,10 +29,10 @@ var declinedCases = []Case{
 			{y.Add(1), rolledBack("b", y.Add(1))},
 			{y.Add(1), Try(y.Insert(1))},
 		} {
-			c.Transaction(x.Add(1), declining(c, steps...)).omits()
+			wantOmitted(c.Transaction(x.Add(1), declining(c, steps...)))
 			x.Unlocked()
 		}
-		c.Holding(c.Call(y.Add(1)), declining(c, y.Add(1))).omits()
+		wantOmitted(c.Holding(c.Call(y.Add(1)), declining(c, y.Add(1))))
 	}},
 	{Name: "L19/a handler may decline if it has committed no write", Run: func(c *C) {
 		x, y, absent := c.Row("a"), c.Row("b"), c.AbsentRow("b")
@@ -61,7 +65,7 @@ var declinedCases = []Case{
 		}
 
 		for _, write := range []func(*Row) Step{calling, returning} {
-			c.Transaction(declining(c, Begin("b", write(y)))).omits()
+			wantOmitted(c.Transaction(declining(c, Begin("b", write(y)))))
 			c.Transaction(declining(c, Begin("b", write(absent)))).OK("other")
 			c.Transaction(declining(c, Begin("b", calling(absent)), rolledBack("b", write(y)))).OK("other")
 		}
@@ -83,15 +87,15 @@ var declinedCases = []Case{
 	}},
 	{Name: "L19/the writes of a declining handler's own calls count", Layer: ProtocolRule, Run: func(c *C) {
 		y := c.Row("b")
-		c.Transaction(declining(c, c.Call(y.Add(1)))).omits()
+		wantOmitted(c.Transaction(declining(c, c.Call(y.Add(1)))))
 		y.Unlocked()
 		c.Transaction(declining(c, c.Call(y.Read()))).OK("other")
 	}},
 	{Name: "L19/a service passes on a declined write, whatever it answers and declares", Layer: ProtocolRule, Run: func(c *C) {
 		declined := declining(c, c.Row("b").Add(1))
-		c.Transaction(c.Call(c.Call(declined))).omits()
-		c.Transaction(Try(c.Call(declined, Fail(404)))).omits()
-		c.Transaction(Try(c.Call(declined, Fail(500)))).omits()
+		wantOmitted(c.Transaction(c.Call(c.Call(declined))))
+		wantOmitted(c.Transaction(Try(c.Call(declined, Fail(404)))))
+		wantOmitted(c.Transaction(Try(c.Call(declined, Fail(500)))))
 		c.Transaction(c.Call(declined), Fail(409)).Fails("other", "failed on purpose")
 	}},
 	{Name: "L19/the error names the declined call", Layer: ProtocolRule, Run: func(c *C) {

@@ -9,6 +9,8 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
+
+	. "github.com/concordat-tx/concordat/test/sdk/harness"
 )
 
 // A try that nothing gives up ends after 5 s. These cases tell that from a try that was given up by counting Statuses,
@@ -99,7 +101,7 @@ func (f *failover) behindBalancer() Client {
 		node, _ := nodes.LoadOrStore(r.RemoteAddr, leader)
 		Handler(node.(*nodeProxy).serve).ServeHTTP(w, r)
 	})
-	return Client{Nodes: []string{f.c.serve(balancer, nil).URL}}
+	return Client{Nodes: []string{f.c.ServeTLS(balancer, nil).URL}}
 }
 
 // followed asserts that the call was sent again unchanged, when the client had learned of the election.

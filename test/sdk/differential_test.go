@@ -12,6 +12,7 @@ import (
 	"sync/atomic"
 	"testing"
 
+	. "github.com/concordat-tx/concordat/test/sdk/harness"
 	"github.com/concordat-tx/concordat/test/support/seed"
 )
 
@@ -106,7 +107,7 @@ func (o outcome) String() string {
 
 func (l *lane) setUp(t *testing.T) {
 	// The rows at both ends keep InnoDB's gap locks away from other cases.
-	l.firstID = 1e9 + 10*serial.Add(1)
+	l.firstID = 1e9 + 10*Serial.Add(1)
 	for _, offset := range []int64{0, firstRow, secondRow, simpleRow, absentRow + 1, sharedRow, sharedRow + 1} {
 		l.db.Do(t, fmt.Sprintf("INSERT INTO accounts VALUES (%d, 100)", l.firstID+offset))
 	}
@@ -161,7 +162,7 @@ func (l *lane) check(c *C, handler []part) {
 	}
 
 	handler = shrink(handler, func(smaller []part) bool {
-		c.timeout.Reset(caseTimeout)
+		c.Timer.Reset(CaseTimeout)
 		d := l.compare(c, smaller)
 		difference = cmp.Or(d, difference)
 		return d != ""
@@ -256,7 +257,7 @@ func (l *lane) inGlobalTransaction(c *C, steps []Step, commit bool) Response {
 
 	run := c.NewRun()
 	r := run.Call(steps...)
-	if commit && len(run.receipts) > 0 {
+	if commit && len(run.Receipts) > 0 {
 		run.Commit(1)
 	}
 	run.Release()
@@ -351,7 +352,7 @@ func (l *lane) readAndResetConnections(c *C) string {
 func (l *lane) onEachConnection(c *C, steps ...Step) []string {
 	var nested []Step
 	for range l.size {
-		nested = []Step{onConnection(l.pool, slices.Concat(steps, nested)...)}
+		nested = []Step{OnConnection(l.pool, slices.Concat(steps, nested)...)}
 	}
 	return slices.Compact(slices.Sorted(slices.Values(c.Script(nested...).OK().Results)))
 }

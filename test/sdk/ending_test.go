@@ -6,6 +6,8 @@ import (
 	"strings"
 	"sync/atomic"
 	"time"
+
+	. "github.com/concordat-tx/concordat/test/sdk/harness"
 )
 
 var afterCommitCases = []Case{
@@ -46,7 +48,7 @@ var afterCommitCases = []Case{
 		c.Request(callback(1, func() {}), x.Add(1), callback(2, func() {}), callback(3, done.Set)).OK()
 		c.Check(c.InService || done.IsSet(), "the caller has returned before its callbacks")
 		done.Wait()
-		linger()
+		Linger()
 	}},
 	{Name: "L7/callbacks of a run that does not commit are dropped", Layer: ProtocolRule, BothRoles: true, Run: func(c *C) {
 		x := c.Row("a")
@@ -58,7 +60,7 @@ var afterCommitCases = []Case{
 		}
 		c.Transaction(c.InRun(1, append(steps, c.Replies(409, "failed conflict"))...)).OK()
 		x.Unlocked()
-		linger()
+		Linger()
 	}},
 	{Name: "L7/a callback outside a run runs at once", Layer: ProtocolRule, Run: func(c *C) {
 		ran := c.Event("the callback has run")
@@ -72,11 +74,11 @@ var afterCommitCases = []Case{
 		x.Is(103)
 	}},
 	{Name: "L7/a service's callback waits for the decision, even if it only read", Layer: DatabaseRule, Run: func(c *C) {
-		waitsForDecision(c, c.Row("a").Read(), func(callback Step) Step { return AfterCommit(callback) })
+		WaitsForDecision(c, c.Row("a").Read(), func(callback Step) Step { return AfterCommit(callback) })
 	}},
 	{Name: "L7/the framework's own hook waits for the decision", Layer: AdapterRule, Run: func(c *C) {
 		x := c.Row("a")
-		waitsForDecision(c, x.Read(), func(callback Step) Step { return Begin("a", x.Add(1), AfterCommit(callback).With("framework", true)) })
+		WaitsForDecision(c, x.Read(), func(callback Step) Step { return Begin("a", x.Add(1), AfterCommit(callback).With("framework", true)) })
 		x.Is(101)
 	}},
 	{Name: "L7/a service without a database cannot have a callback", Layer: ProtocolRule, Run: func(c *C) {
@@ -103,7 +105,7 @@ var afterCommitCases = []Case{
 		run.Call(x.Add(1), AfterCommit(c.Then(ran.Set))).OK()
 
 		stopped := c.Go(func() { _ = service.Stop(Timeout) }) // the exit status differs between languages
-		linger()
+		Linger()
 		run.Commit(1)
 		stopped()
 
@@ -184,7 +186,7 @@ var afterCommitCases = []Case{
 		x.Becomes(101)
 		tooEarly := c.Then(func() { c.Check(back.IsSet(), "a run has started") })
 		second := c.Go(func() { c.Script(p.with(outwaiting(tooEarly, y.Add(1)))).OK() })
-		linger()
+		Linger()
 		back.Set()
 		second()
 		y.Is(101)
@@ -246,7 +248,7 @@ var timeoutCases = []Case{
 		y.Unlocked()
 		r, err := app.Post(c.Context(), "/run", nil, Transaction(x.Add(1), c.Call(y.Add(1)), Try(freeze)).With("timeout", *Short))
 		c.Must(err)
-		Result{r, c}.Fails(Any).Ran(1)
+		Result{Response: r, C: c}.Fails(Any).Ran(1)
 	}},
 	{Name: "L9/cancellation of a caller frees the locks of a call in progress", Layer: DatabaseRule, Run: func(c *C) {
 		x, y := c.Rows()

@@ -1,5 +1,7 @@
 package sdk
 
+import . "github.com/concordat-tx/concordat/test/sdk/harness"
+
 // The framework's error handler answers the exception of the step "throw" with status 200.
 var exceptionCases = []Case{
 	{Name: "L2/a handled exception fails no run if the request has only read", Run: func(c *C) {

@@ -9,6 +9,7 @@ import (
 	"sync"
 	"testing"
 
+	. "github.com/concordat-tx/concordat/test/sdk/harness"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/overlay"
 )
@@ -253,14 +254,14 @@ func TestFaultsApply(t *testing.T) {
 // registerFaulty lets StartApp start the language "faulty", whose fault is named by SEEDED_FAULT.
 func registerFaulty(t *testing.T) {
 	overlay := patch(t)
-	builds.LoadOrStore("faulty", sync.OnceValues(func() ([]string, error) {
+	Builds.LoadOrStore("faulty", sync.OnceValues(func() ([]string, error) {
 		dir := cluster.Program("faulty")
 		if err := os.Mkdir(dir, 0o755); err != nil {
 			return nil, err
 		}
-		return buildGo(dir, "-overlay", overlay)
+		return BuildGo(dir, "-overlay", overlay)
 	}))
-	_, err := build("faulty")
+	_, err := BuildApp("faulty")
 	must(t, err)
 }
 

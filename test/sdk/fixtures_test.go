@@ -3,6 +3,8 @@ package sdk
 import (
 	"fmt"
 	"testing"
+
+	. "github.com/concordat-tx/concordat/test/sdk/harness"
 )
 
 // defineFixtures creates the objects that several cases share. Only the database of -listing declares the settings that
@@ -44,5 +46,5 @@ func clerkRole(d *Database) string { return d.Name + "_clerk" }
 
 // credit returns a step that adds n to a row, but looks like a read. It yields 1.
 func credit(r *Row, n int64) Step {
-	return Query(r.pool, fmt.Sprintf("SELECT credit(%d, %d)", r.ID, n))
+	return Query(r.PoolName, fmt.Sprintf("SELECT credit(%d, %d)", r.ID, n))
 }

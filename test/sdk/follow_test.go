@@ -9,6 +9,8 @@ import (
 	"strings"
 	"sync/atomic"
 	"testing"
+
+	. "github.com/concordat-tx/concordat/test/sdk/harness"
 )
 
 // A follower returns the ids of the next rows in the table ledger.

@@ -5,6 +5,7 @@ import (
 	"math/rand/v2"
 	"testing"
 
+	. "github.com/concordat-tx/concordat/test/sdk/harness"
 	"github.com/concordat-tx/concordat/test/support/seed"
 )
 
@@ -28,7 +29,7 @@ var misleadingComments = []string{
 func generateFunctions(t testing.TB, b *Database) storedFunctions {
 	random := rand.New(rand.NewPCG(0, seed.Value))
 	define := func(statement string) (name string) {
-		name = fmt.Sprint("public.generated_", serial.Add(1))
+		name = fmt.Sprint("public.generated_", Serial.Add(1))
 		comment := misleadingComments[random.IntN(len(misleadingComments))]
 		b.Define(t, fmt.Sprintf("CREATE FUNCTION %s(value text) RETURNS int LANGUAGE plpgsql AS $$ BEGIN %s\n%s; RETURN 1; END $$", name, comment, statement))
 		return name

@@ -7,6 +7,8 @@ import (
 	"path/filepath"
 	"regexp"
 	"slices"
+
+	. "github.com/concordat-tx/concordat/test/sdk/harness"
 )
 
 // gatewayCases are about whatever could copy a transaction's header to a second request, or store its response.
@@ -15,7 +17,7 @@ var gatewayCases = []Case{
 		c.NewRun().Post("/headers").OK("true", "false")
 	}},
 	{Name: "headers/the header is valid only with its method", Layer: ProtocolRule, Run: func(c *C) {
-		header := c.unregisteredRun().Header()
+		header := c.UnregisteredRun().Header()
 		for _, method := range []string{"GET", "PUT", "OPTIONS"} {
 			withoutBody(c, method, header).Answers(403, "refused").Says("method", "ignore")
 		}
@@ -49,7 +51,7 @@ var gatewayCases = []Case{
 		run.Call(x.Add(1)).OK()
 
 		// Some gateways make the subrequest a GET, and others keep the method.
-		end := run.headerWith("OPTIONS", ";end=drop")
+		end := run.HeaderWith("OPTIONS", ";end=drop")
 		for _, r := range []Result{
 			send(c, "GET", "/ignored", run.Header()), send(c, "POST", "/ignored", run.Header()),
 			send(c, "GET", "/ignored", end), send(c, "OPTIONS", "/ignored", end),
@@ -124,11 +126,11 @@ func startNginx(c *C) string {
 	}
 
 	dir := c.TempDir()
-	address := fmt.Sprint("127.0.0.1:", freePort(c))
+	address := fmt.Sprint("127.0.0.1:", FreePort(c))
 	c.Must(os.WriteFile(filepath.Join(dir, "nginx.conf"), fmt.Appendf(nil, nginxConfig, address, c.App.URL, settings[1]), 0o600))
 
-	nginx := newProcess(c, "nginx", []string{program, "-p", dir, "-c", "nginx.conf", "-e", "stderr"}, nil, false)
+	nginx := NewProcess(c, "nginx", []string{program, "-p", dir, "-c", "nginx.conf", "-e", "stderr"}, nil, false)
 	c.Must(nginx.Start())
-	awaitListener(c, nginx, address)
+	AwaitListener(c, nginx, address)
 	return "http://" + address
 }

@@ -3,6 +3,8 @@ package sdk
 import (
 	"fmt"
 	"strings"
+
+	. "github.com/concordat-tx/concordat/test/sdk/harness"
 )
 
 // mixedHandler returns a handler that combines several open connections and less common SQL with the features of its
@@ -111,7 +113,7 @@ func (g *generator) insertSerial() Step {
 // generatedIDs inserts a row and finds it by its id, while a second connection may read or do the same.
 func (g *generator) generatedIDs() (p part) {
 	insertAndFind := func(between ...Step) []Step {
-		find := g.labelled("n", fmt.Sprintf(" FROM %s WHERE id = %s", g.serials, g.lastID(g.serials)))
+		find := g.labelled("n", fmt.Sprintf(" FROM %s WHERE id = %s", g.serials, selectLastID(g.Target, g.serials)))
 		return append(append([]Step{essential(g.insertSerial())}, between...), find)
 	}
 	own := func() Step { return oneOf(g, g.read(), g.update(), g.insertSerial()) }
@@ -121,18 +123,18 @@ func (g *generator) generatedIDs() (p part) {
 
 	between := g.some(func() Step {
 		if !g.oneIn(6) {
-			return oneOf(g, own(), onConnection(g.pool, g.read()))
+			return oneOf(g, own(), OnConnection(g.pool, g.read()))
 		}
 		if g.oneIn(2) {
 			p.feature = lostID
-			return onConnection(g.pool, insertAndFind()...)
+			return OnConnection(g.pool, insertAndFind()...)
 		}
 		if g.Engine.IsPostgres() { // a trigger could advance the sequence
 			p.feature = lostID
 		}
-		return onConnection(g.pool, g.update())
+		return OnConnection(g.pool, g.update())
 	})
-	p.steps = []Step{onConnection(g.pool, insertAndFind(between...)...)}
+	p.steps = []Step{OnConnection(g.pool, insertAndFind(between...)...)}
 	return p
 }
 
@@ -140,14 +142,14 @@ func (g *generator) generatedIDs() (p part) {
 func (g *generator) diagnostics() part {
 	statement, question := essential(firstOfThree(g.pool)), foundRows(g.pool)
 	if g.oneIn(5) {
-		return part{feature: lostDiagnostics, steps: []Step{onConnection(g.pool, statement, onConnection(g.pool, g.read()), question)}}
+		return part{feature: lostDiagnostics, steps: []Step{OnConnection(g.pool, statement, OnConnection(g.pool, g.read()), question)}}
 	}
 
 	if g.oneIn(2) {
 		statement, question = essential(g.update()), rowCount(g.pool)
 	}
-	if g.autocommits() && g.oneIn(2) {
-		return part{steps: []Step{onConnection(g.pool, statement, question)}}
+	if autocommits(g.Target) && g.oneIn(2) {
+		return part{steps: []Step{OnConnection(g.pool, statement, question)}}
 	}
 	return part{steps: []Step{g.ended(g.read(), statement, question)}}
 }

@@ -4,6 +4,8 @@ import (
 	"fmt"
 	"slices"
 	"testing"
+
+	. "github.com/concordat-tx/concordat/test/sdk/harness"
 )
 
 // In PostgreSQL, consecutive plain reads share a savepoint. If one of them fails, the
@@ -75,7 +77,7 @@ func (g *generator) throughView(view string) Step { return Query(g.pool, "SELECT
 
 // inSession catches a failing read between first and last, all on one connection.
 func (g *generator) inSession(first Step, last ...Step) part {
-	return part{steps: []Step{essential(onConnection(g.pool, slices.Concat(g.reads(), []Step{first}, g.caughtRead(), last)...))}}
+	return part{steps: []Step{essential(OnConnection(g.pool, slices.Concat(g.reads(), []Step{first}, g.caughtRead(), last)...))}}
 }
 
 // afterWrite catches a failing read after a write that the handler believes committed.

@@ -4,6 +4,8 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"slices"
+
+	. "github.com/concordat-tx/concordat/test/sdk/harness"
 )
 
 // A part is an independent piece of a generated handler. It catches its own errors and resets its own settings, unless
@@ -197,7 +199,7 @@ func (g *generator) connection() Step {
 	set, reset := g.setTenant(g.tenant()), g.setTenant("")
 	if g.Engine.IsPostgres() {
 		if g.oneIn(2) {
-			return onConnection(g.pool, work...).With("schema", "tenant")
+			return OnConnection(g.pool, work...).With("schema", "tenant")
 		}
 		switch {
 		case g.oneIn(3):
@@ -208,7 +210,7 @@ func (g *generator) connection() Step {
 			reset = g.call(g.functions.customer, "")
 		}
 	}
-	return onConnection(g.pool, slices.Concat([]Step{set}, work, []Step{essential(reset)})...)
+	return OnConnection(g.pool, slices.Concat([]Step{set}, work, []Step{essential(reset)})...)
 }
 
 // lastingSetting leaves a setting on the pooled connection. Before or after it, a local one may have the same name.
@@ -224,7 +226,7 @@ func (g *generator) readOnlySession() part {
 	}
 
 	work := []Step{g.setAccessMode("READ ONLY"), g.read(), Try(g.update()), essential(g.setAccessMode("READ WRITE"))}
-	p := part{steps: []Step{onConnection(g.pool, work...)}}
+	p := part{steps: []Step{OnConnection(g.pool, work...)}}
 	if !g.Engine.IsPostgres() {
 		p.feature = readOnlyWrite
 	}
@@ -292,7 +294,7 @@ func (g *generator) refusable() []part {
 	lock := func(postgres, mySQL string) Step {
 		return g.labelled(fmt.Sprintf(g.Dialect(postgres, mySQL), g.firstID), "")
 	}
-	locked := onConnection(g.pool, lock("pg_advisory_lock(%d)", "GET_LOCK('%d', 0)"), g.update(), lock("pg_advisory_unlock(%d)", "RELEASE_LOCK('%d')"))
+	locked := OnConnection(g.pool, lock("pg_advisory_lock(%d)", "GET_LOCK('%d', 0)"), g.update(), lock("pg_advisory_unlock(%d)", "RELEASE_LOCK('%d')"))
 	parts := []part{
 		{feature: sessionLock, steps: []Step{essential(Try(locked))}},
 		{feature: stricterIsolation, steps: []Step{g.read(), Try(serializable(g.pool, g.write()))}},
@@ -300,7 +302,7 @@ func (g *generator) refusable() []part {
 	if g.Engine.IsPostgres() {
 		parts[0].feature = "" // there, a session lock works
 		duplicates := Exec(g.pool, fmt.Sprintf("INSERT INTO deferred VALUES (%[1]d), (%[1]d)", g.firstID))
-		chooseSchema := onConnection(g.pool, g.call(g.functions.schema, ""), g.settings(), Exec(g.pool, "RESET search_path"))
+		chooseSchema := OnConnection(g.pool, g.call(g.functions.schema, ""), g.settings(), Exec(g.pool, "RESET search_path"))
 		parts = append(parts,
 			part{feature: undeclaredSetting, steps: []Step{essential(Try(chooseSchema))}},
 			part{feature: notification, steps: []Step{Try(Exec(g.pool, "NOTIFY orders"))}},

@@ -17,7 +17,6 @@ require (
 	github.com/klauspost/compress v1.21.1
 	github.com/labstack/echo/v4 v4.16.6
 	github.com/lib/pq v1.12.3
-	github.com/rabbitmq/amqp091-go v1.17.0
 	github.com/riverqueue/river v0.52.0
 	github.com/riverqueue/river/riverdriver/riverpgxv5 v0.52.0
 	go.opentelemetry.io/otel/exporters/otlp/otlptrace/otlptracehttp v1.48.0

@@ -7,6 +7,8 @@ import (
 	"path/filepath"
 	"regexp"
 	"testing"
+
+	. "github.com/concordat-tx/concordat/test/sdk/harness"
 )
 
 var gradle = flag.String("gradle", "", "the program for TestGradle, version 9.1 or newer; empty skips that test")
@@ -39,7 +41,7 @@ func TestGradle(t *testing.T) {
 	if *gradle == "" {
 		t.Skip("runs with -gradle")
 	}
-	must(t, installJavaLibrary())
+	must(t, InstallJavaLibrary())
 
 	page, err := os.ReadFile(filepath.Join(Root(), "sdk/java/README.md"))
 	must(t, err)

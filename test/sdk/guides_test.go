@@ -13,6 +13,8 @@ import (
 	"sync/atomic"
 	"syscall"
 	"testing"
+
+	. "github.com/concordat-tx/concordat/test/sdk/harness"
 )
 
 // These tests insert the code of a guide's section into a program in testdata/guides.
@@ -24,10 +26,10 @@ func TestGeneratedClients(t *testing.T) {
 		x := c.Row("b")
 		service := c.Listen(func(request *Message) *Message {
 			header := http.Header{"Concordat-Transaction": request.Header.Values("Concordat-Transaction")}
-			return c.Forward(&Message{Method: request.Method, Header: header, Body: script([]Step{x.Add(1)})})
+			return c.Forward(&Message{Method: request.Method, Header: header, Body: ScriptBody([]Step{x.Add(1)})})
 		})
 
-		c.Must(Command(dir, "env", slices.Concat(c.System.appSettings(), []string{keysSetting}, command, []string{service})...))
+		c.Must(Command(dir, "env", slices.Concat(c.System.AppSettings(), []string{KeysSetting}, command, []string{service})...))
 		x.Is(102)
 	}
 
@@ -37,7 +39,7 @@ func TestGeneratedClients(t *testing.T) {
 	})
 
 	runGuideCase(t, "python", "sqlalchemy-asyncio+fastapi+httpx", func(c *C) {
-		restartTimeout := c.suspendTimeout()
+		restartTimeout := c.SuspendTimeout()
 		dir := completeProgram(c, "clients.py", "Generated clients")
 		library := filepath.Join(Root(), "sdk/python")
 		c.Must(Command(dir, "python3", "-m", "venv", "--without-pip", "venv"))
@@ -63,8 +65,8 @@ func TestShutdownGuide(t *testing.T) {
 				return &Message{Status: http.StatusOK}
 			})
 
-			port := freePort(c)
-			_, env := appCommand(c, c.Language, c.Variant, c.Pools, port, []string{fmt.Sprint("ROW=", x.ID), "CALLBACK=" + callback})
+			port := FreePort(c)
+			_, env := AppCommand(c, c.Language, c.Variant, c.Pools, port, []string{fmt.Sprint("ROW=", x.ID), "CALLBACK=" + callback})
 			service := exec.CommandContext(c.Context(), "node", filepath.Join(dir, "shutdown.mjs"))
 			service.Env = append(os.Environ(), env...)
 			service.Stderr = os.Stderr
@@ -98,7 +100,7 @@ func runGuideCase(t *testing.T, language, variant string, run func(*C)) {
 }
 
 func installNodeProgram(c *C, program, heading string) (dir string) {
-	defer c.suspendTimeout()()
+	defer c.SuspendTimeout()()
 	dir = completeProgram(c, program, heading)
 	c.Must(Command(dir, "npm", "install", "--prefer-offline", "--no-audit", filepath.Join(Root(), "sdk/typescript/concordat.tgz")))
 	return dir

@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/participant/schema"
+	. "github.com/concordat-tx/concordat/test/sdk/harness"
 )
 
 // meetsHandlers gives the database "a" a routine that ignores errors, and lets it meet each error that only the library causes.

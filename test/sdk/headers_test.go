@@ -7,6 +7,8 @@ import (
 	"strings"
 	"sync/atomic"
 	"time"
+
+	. "github.com/concordat-tx/concordat/test/sdk/harness"
 )
 
 const secretInQuery = "hunter2"
@@ -38,7 +40,7 @@ var headerCases = []Case{
 		keepsSecret(c, c.Transaction(Call(answers(elsewhere))))
 
 		// The service is gone before the prepare. Some HTTP clients put the URL into their own error then.
-		gone := c.listen(func(*Message) *Message {
+		gone := c.ListenTLS(func(*Message) *Message {
 			response := Reply(200, "none;hold="+foreignTicket("stock"))
 			response.Header = http.Header{"Connection": {"close"}}
 			return response

@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	. "github.com/concordat-tx/concordat/test/sdk/harness"
 	"github.com/concordat-tx/concordat/test/support/history"
 	"github.com/concordat-tx/concordat/test/support/seed"
 )

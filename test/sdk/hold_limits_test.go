@@ -7,6 +7,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	. "github.com/concordat-tx/concordat/test/sdk/harness"
 	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
@@ -71,7 +72,7 @@ var limitCases = []Case{
 		x := c.Row("a")
 		run := c.NewHoldingRun()
 		run.Call(x.Add(1)).OK()
-		run.Call(Op("set_rollback_only")).Answers(500, "failed rollback-only").holdsNothing()
+		wantNoHold(run.Call(Op("set_rollback_only")).Answers(500, "failed rollback-only"))
 		x.Unlocked()
 		run.Call(c.Never("the handler runs")).Answers(409, lostHold)
 	}},
@@ -106,7 +107,7 @@ var limitCases = []Case{
 		}
 		stop := c.Then(func() {
 			c.Go(func() { _ = holder.Stop(4 * Timeout) }) // the exit status differs between languages
-			linger()
+			Linger()
 			eventually.Within(c, *Free, "the service takes no new hold", takesNoHold)
 		})
 
@@ -142,7 +143,7 @@ func crowdAroundHold(c *C, crowdHolds bool) {
 
 	locked := c.Event("the row is locked")
 	wait := c.Go(func() { locked.Wait(); Concurrently(crowd, client) })
-	once(Holding(service.Call(x.Add(1)), c.Then(func() { locked.Set(); arrivals.Wait(); linger() }), service.Call(x.Add(1))))
+	once(Holding(service.Call(x.Add(1)), c.Then(func() { locked.Set(); arrivals.Wait(); Linger() }), service.Call(x.Add(1))))
 	wait()
 	x.Is(100 + 2*(crowd+1))
 }

@@ -7,6 +7,8 @@ import (
 	"strings"
 	"sync"
 	"sync/atomic"
+
+	. "github.com/concordat-tx/concordat/test/sdk/harness"
 )
 
 // elsewhere is the response of a replica that is not the holder.
@@ -155,7 +157,7 @@ var holdEndCases = []Case{
 		for _, request := range []*Message{
 			{Method: "OPTIONS"},
 			{Method: "OPTIONS", Header: run.HeaderFor("OPTIONS")},
-			{Method: "POST", Header: run.Header(), Body: script([]Step{c.Never("the handler runs")})},
+			{Method: "POST", Header: run.Header(), Body: ScriptBody([]Step{c.Never("the handler runs")})},
 		} {
 			request.Path = "/guarded"
 			r := c.ForwardTo(c.App, request)
@@ -172,17 +174,17 @@ var holdEndCases = []Case{
 
 		leaked := run.HeaderFor("OPTIONS").Get(TransactionHeader)
 		for _, forged := range []string{
-			strings.Replace(leaked, ";sig=", ";end=drop;sig=", 1), leaked + ";end=drop", unsigned(leaked) + ";end=prepare",
-			foreignKey.SignRequestFor("OPTIONS", unsigned(leaked)+";end=prepare"), FirstKey.SignRequestFor("OPTIONS", unsigned(leaked)+";end=commit"),
+			strings.Replace(leaked, ";sig=", ";end=drop;sig=", 1), leaked + ";end=drop", Unsigned(leaked) + ";end=prepare",
+			foreignKey.SignRequestFor("OPTIONS", Unsigned(leaked)+";end=prepare"), FirstKey.SignRequestFor("OPTIONS", Unsigned(leaked)+";end=commit"),
 		} {
 			withoutBody(c, "OPTIONS", http.Header{TransactionHeader: {forged}}).Answers(403, "refused")
 		}
-		c.Post("/run", run.headerWith("POST", ";end=drop"), never).Answers(403, "refused")
+		c.Post("/run", run.HeaderWith("POST", ";end=drop"), never).Answers(403, "refused")
 
 		leaked = run.Header().Get(TransactionHeader)
 		withHeader(c, never, replaceParameter(leaked, "hold", ";hold="+older)).Answers(403, "refused")
 		for _, tickets := range malformedTickets {
-			withHeader(c, never, FirstKey.SignRequest(replaceParameter(unsigned(leaked), "hold", ";hold="+tickets))).Answers(403, "refused")
+			withHeader(c, never, FirstKey.SignRequest(replaceParameter(Unsigned(leaked), "hold", ";hold="+tickets))).Answers(403, "refused")
 		}
 
 		run.End("prepare").OK()
@@ -275,7 +277,7 @@ var holdEndCases = []Case{
 	{Name: "H5/a hold ends although OPTIONS has no route that takes part", Once: true, Run: func(c *C) {
 		run := c.NewHoldingRun()
 		run.Call(c.Row("a").Add(1)).OK()
-		send(c, "OPTIONS", "/refused", run.headerWith("OPTIONS", ";end=drop")).Answers(200, "none")
+		send(c, "OPTIONS", "/refused", run.HeaderWith("OPTIONS", ";end=drop")).Answers(200, "none")
 	}},
 	{Name: "H5/a drop with any ticket ends the hold, and those that it began", Once: true, Run: func(c *C) {
 		x, y := c.Rows()

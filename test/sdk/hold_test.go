@@ -9,6 +9,8 @@ import (
 	"strings"
 	"sync"
 	"sync/atomic"
+
+	. "github.com/concordat-tx/concordat/test/sdk/harness"
 )
 
 // The cases of held branches. Most need only the target's own process, which is the service "orders".
@@ -68,19 +70,19 @@ func lostResponse(c *C, app *App, steps ...Step) Step {
 	return Call(c.Listen(func(request *Message) *Message { c.ForwardTo(app, request); return nil })+"/run", steps...)
 }
 
-func forUpdate(r *Row) Step { return Begin(r.pool, r.Read().With("lock", true)) }
+func forUpdate(r *Row) Step { return Begin(r.PoolName, r.Read().With("lock", true)) }
 
-// holds asserts that a response has a ticket, and whether it is read-only.
-func (r Result) holds(readOnly bool) Result {
-	r.c.Helper()
-	r.c.Check(r.Parameter("hold") != "" && r.HasParameter("read-only") == readOnly, "want a ticket with read-only %v, got %v", readOnly, r.Message)
+// wantHold asserts that a response has a ticket, and whether it is read-only.
+func wantHold(r Result, readOnly bool) Result {
+	r.C.Helper()
+	r.C.Check(r.Parameter("hold") != "" && r.HasParameter("read-only") == readOnly, "want a ticket with read-only %v, got %v", readOnly, r.Message)
 	return r
 }
 
-// holdsNothing asserts that a response has no ticket.
-func (r Result) holdsNothing() Result {
-	r.c.Helper()
-	r.c.Check(!r.HasParameter("hold"), "want no ticket, got %v", r.Message)
+// wantNoHold asserts that a response has no ticket.
+func wantNoHold(r Result) Result {
+	r.C.Helper()
+	r.C.Check(!r.HasParameter("hold"), "want no ticket, got %v", r.Message)
 	return r
 }
 
@@ -101,10 +103,10 @@ var choiceCases = []Case{
 	{Name: "H1/a service answers with a ticket, and prepares only at the end", Layer: ProtocolRule, Run: func(c *C) {
 		x, y := c.Rows()
 		run := c.NewHoldingRun()
-		run.Call().Answers(200, "none").holdsNothing()
+		wantNoHold(run.Call().Answers(200, "none"))
 
-		first := run.Call(x.Add(1)).Answers(200, "none").holds(false).Parameter("hold")
-		second := run.Call(x.Add(2), y.Add(2)).Answers(200, "none").holds(false).Parameter("hold")
+		first := wantHold(run.Call(x.Add(1)).Answers(200, "none"), false).Parameter("hold")
+		second := wantHold(run.Call(x.Add(2), y.Add(2)).Answers(200, "none"), false).Parameter("hold")
 		holder, _, _ := strings.Cut(first, ".")
 		c.Check(first != second && strings.HasPrefix(second, holder), "want two steps of one holder, got %s and %s", first, second)
 		c.Check(run.Prepared() == 0 && x.Locked(), "the branches are not held")
@@ -155,7 +157,7 @@ var choiceCases = []Case{
 		x, y := c.Rows()
 		run := c.NewHoldingRun()
 		itself, requests := recording(c, c.Forward)
-		run.Call(x.Add(1), Call(itself, y.Add(1))).OK().holds(false)
+		wantHold(run.Call(x.Add(1), Call(itself, y.Add(1))).OK(), false)
 		c.Check(requests()[0].Parameter("hold") == ServiceName+"@busy", "the call-back has %v", requests()[0].Header)
 		c.Check(run.Prepared() == 1, "%d branches are prepared", run.Prepared())
 
@@ -172,20 +174,20 @@ var choiceCases = []Case{
 		run := c.NewHoldingRun()
 		run.App = c.StartApp(c.Pools, "SERVICE_NAME=")
 		if r := run.Call(Try(c.Row("a").Add(1))); r.Status == http.StatusOK {
-			r.Answers(200, "none").holds(false)
+			wantHold(r.Answers(200, "none"), false)
 			run.End("drop").OK()
 		} else {
 			r.Answers(500, "failed rollback-only").Says("cannot hold", "name")
 		}
 	}},
 	{Name: "H1/max holds without a name stops the start", Once: true, Thorough: true, Run: func(c *C) {
-		command, env := appCommand(c, c.Language, c.Variant, c.Pools, freePort(c), append(c.System.appSettings(), "SERVICE_NAME=", "MAX_HOLDS=2"))
-		app := exec.CommandContext(c.ctx, command[0], command[1:]...)
+		command, env := AppCommand(c, c.Language, c.Variant, c.Pools, FreePort(c), append(c.System.AppSettings(), "SERVICE_NAME=", "MAX_HOLDS=2"))
+		app := exec.CommandContext(c.Ctx, command[0], command[1:]...)
 		app.Dir = c.TempDir()
 		app.Env = append(os.Environ(), env...)
 
 		output, err := app.CombinedOutput()
-		c.Check(err != nil && c.ctx.Err() == nil && strings.Contains(string(output), "cannot hold"), "the application has ended with %v: %s", err, output)
+		c.Check(err != nil && c.Ctx.Err() == nil && strings.Contains(string(output), "cannot hold"), "the application has ended with %v: %s", err, output)
 	}},
 	{Name: "H1/with holding turned off a service prepares each call, and passes no tickets on", Once: true, Run: func(c *C) {
 		off := c.StartApp(c.Pools, "SERVICE_NAME=legacy", "MAX_HOLDS=0")
@@ -244,7 +246,7 @@ var turnCases = []Case{
 		entered := c.Event("the slow call runs")
 		leaving := c.Event("the slow call ends")
 		c.Go(func() {
-			c.Post("/run", header, x.Add(2), c.Then(func() { entered.Set(); linger(); leaving.Set() }), x.Add(4))
+			c.Post("/run", header, x.Add(2), c.Then(func() { entered.Set(); Linger(); leaving.Set() }), x.Add(4))
 		})
 		entered.Wait()
 		run.Call(x.Add(8), c.Then(func() { c.Check(leaving.IsSet(), "two requests use the hold") }), x.Read()).OK("109")
@@ -256,13 +258,13 @@ var turnCases = []Case{
 	{Name: "H2/a ticket is read-only if its own call has nothing to commit", Layer: DatabaseRule, Run: func(c *C) {
 		x := c.Row("a")
 		run := c.NewHoldingRun()
-		run.Call(x.Read()).OK().holds(true)
-		run.Call(credit(x, 1)).OK().holds(false)
-		run.Call(x.Read()).OK("101").holds(true)
-		run.Call(x.Add(1)).OK().holds(false)
-		run.Call(x.Read(), Fail(404)).Answers(404, "none").holds(true)
-		run.Call(x.Read(), AfterCommit(c.Never("the callback of a dropped hold runs"))).OK().holds(false)
-		run.Call(credit(x, 1), Fail(404)).Answers(404, "none").holds(true)
+		wantHold(run.Call(x.Read()).OK(), true)
+		wantHold(run.Call(credit(x, 1)).OK(), false)
+		wantHold(run.Call(x.Read()).OK("101"), true)
+		wantHold(run.Call(x.Add(1)).OK(), false)
+		wantHold(run.Call(x.Read(), Fail(404)).Answers(404, "none"), true)
+		wantHold(run.Call(x.Read(), AfterCommit(c.Never("the callback of a dropped hold runs"))).OK(), false)
+		wantHold(run.Call(credit(x, 1), Fail(404)).Answers(404, "none"), true)
 		run.Call(x.Read()).OK("102")
 		run.End("drop").Answers(200, "none")
 	}},
@@ -303,7 +305,7 @@ var turnCases = []Case{
 			created.Header.Set("Location", "/items/7")
 			return created
 		})
-		c.NewHoldingRun().Call(Try(Call(service+"/items")), Fail(404)).Fails("other").holdsNothing()
+		wantNoHold(c.NewHoldingRun().Call(Try(Call(service+"/items")), Fail(404)).Fails("other"))
 	}},
 	{Name: "H2/the ticket of a write does not count with an error status", Layer: ProtocolRule, Run: func(c *C) {
 		x := c.Row("a")

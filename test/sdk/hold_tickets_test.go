@@ -3,6 +3,8 @@ package sdk
 import (
 	"context"
 	"strings"
+
+	. "github.com/concordat-tx/concordat/test/sdk/harness"
 )
 
 // endSession returns steps that find the session of the branch in pool "a", and a function that then ends it.
@@ -151,10 +153,10 @@ var ticketCases = []Case{
 		_, release := busy.Hold()
 		impatient := c.Listen(func(request *Message) *Message {
 			ctx, cancel := context.WithCancel(c.Context())
-			c.Go(func() { defer cancel(); _, _ = Send(ctx, plain, c.App.URL, request) })
-			c.Eventually("the statement waits, or has timed out", func() bool { return busy.isAwaited(1) || ctx.Err() != nil })
+			c.Go(func() { defer cancel(); _, _ = Send(ctx, PlainClient, c.App.URL, request) })
+			c.Eventually("the statement waits, or has timed out", func() bool { return busy.IsAwaited(1) || ctx.Err() != nil })
 			cancel()
-			linger()
+			Linger()
 			release()
 			return Reply(504)
 		})

@@ -11,6 +11,7 @@ import (
 	"sync/atomic"
 	"testing"
 
+	. "github.com/concordat-tx/concordat/test/sdk/harness"
 	"github.com/concordat-tx/concordat/test/support/seed"
 )
 
@@ -177,7 +178,7 @@ func auditWithoutLocks(c *C) {
 // auditDuringTransfers adds up the accounts of two databases with locking reads.
 func auditDuringTransfers(c *C) {
 	const audits, total = 40, 400
-	c.ctx = c.T.Context() // on a busy machine, this takes longer than a case may
+	c.Ctx = c.T.Context() // on a busy machine, this takes longer than a case may
 	rows := []*Row{c.Row("a"), c.Row("a"), c.Row("b"), c.Row("b")}
 
 	var transfers atomic.Int64
@@ -195,10 +196,10 @@ func auditDuringTransfers(c *C) {
 
 	// One audit makes a call for each row, and the other, without a hold, one for each database.
 	shared := func(r *Row) Step {
-		if r.db.Server.Engine.IsPostgres() {
-			return c.Call(Query(r.pool, r.Select()+" FOR SHARE"))
+		if r.DB.Server.Engine.IsPostgres() {
+			return c.Call(Query(r.PoolName, r.Select()+" FOR SHARE"))
 		}
-		return c.Call(Query(r.pool, r.Select()+" LOCK IN SHARE MODE"))
+		return c.Call(Query(r.PoolName, r.Select()+" LOCK IN SHARE MODE"))
 	}
 	kinds := []Step{
 		patient(shared(rows[0]), shared(rows[1]), shared(rows[2]), shared(rows[3])).With("hold", true),
@@ -223,6 +224,6 @@ func auditDuringTransfers(c *C) {
 	c.Logf("%d audits during %d transfers", audits, transfers.Load())
 	for _, r := range rows {
 		r.Unlocked()
-		r.balance = r.Balance() // the audits have checked the sum
+		r.Expected = r.Balance() // the audits have checked the sum
 	}
 }

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/internal/localcluster"
+	. "github.com/concordat-tx/concordat/test/sdk/harness"
 )
 
 var javaOverhead = flag.Bool("java-overhead", false, "measure what the Spring Boot starter costs a request without a transaction")
@@ -36,7 +37,7 @@ func TestJavaOverhead(t *testing.T) {
 		start := time.Now()
 		Concurrently(clients, func(int) {
 			for time.Since(start) < length && !t.Failed() {
-				if m, err := Send(t.Context(), plain, app.URL, &Message{Method: "GET", Path: path}); err != nil || string(m.Body) != "100" {
+				if m, err := Send(t.Context(), PlainClient, app.URL, &Message{Method: "GET", Path: path}); err != nil || string(m.Body) != "100" {
 					t.Errorf("%v, %v", m, err)
 				}
 				n.Add(1)

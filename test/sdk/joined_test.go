@@ -7,6 +7,7 @@ import (
 	"regexp"
 	"testing"
 
+	. "github.com/concordat-tx/concordat/test/sdk/harness"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 )
 
@@ -19,19 +20,19 @@ func joinsWithFewLines(t *testing.T, in installation, engines []Engine) {
 		t.Error("want 1 to 10")
 	}
 	program := cluster.Program("joined")
-	must(t, goBuild("test/sdk", "./apps/accounts/joined", program))
+	must(t, GoBuild("test/sdk", "./apps/accounts/joined", program))
 	for _, engine := range engines {
 		t.Run(string(engine), func(t *testing.T) {
 			target := in.target(t, "go", "sql+http", engine)
 			b := target.Pools.B
-			address := fmt.Sprint("127.0.0.1:", freePort(t))
-			env := []string{"CONCORDAT_CREDENTIALS=" + filepath.Join(t.TempDir(), "none"), keysSetting, "LISTEN=" + address, "GIN_MODE=release", "DRIVER=mysql", "DSN=" + target.B.DSN}
+			address := fmt.Sprint("127.0.0.1:", FreePort(t))
+			env := []string{"CONCORDAT_CREDENTIALS=" + filepath.Join(t.TempDir(), "none"), KeysSetting, "LISTEN=" + address, "GIN_MODE=release", "DRIVER=mysql", "DSN=" + target.B.DSN}
 			if engine.IsPostgres() {
 				env = append(env, "DRIVER=pgx", fmt.Sprintf("DSN=postgres://%s:%s@%s:%d/%s?default_query_exec_mode=exec", b.User, b.Password, b.Host, b.Port, b.Database))
 			}
-			service := newProcess(t, "joined", []string{program}, env, false)
+			service := NewProcess(t, "joined", []string{program}, env, false)
 			must(t, service.Start())
-			awaitListener(t, service, address)
+			AwaitListener(t, service, address)
 			target.Run(t, Case{Run: func(c *C) {
 				x := c.Row("a")
 				y := c.AbsentRow("b")

@@ -3,6 +3,8 @@ package sdk
 import (
 	"regexp"
 	"strings"
+
+	. "github.com/concordat-tx/concordat/test/sdk/harness"
 )
 
 // A feature is something in a handler for which the manual admits a refusal or another result.

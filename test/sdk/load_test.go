@@ -6,6 +6,8 @@ import (
 	"fmt"
 	"sync/atomic"
 	"time"
+
+	. "github.com/concordat-tx/concordat/test/sdk/harness"
 )
 
 var requests = flag.Int("requests", 100, "the number of requests after which no connection may be missing")
@@ -31,7 +33,7 @@ var loadCases = []Case{
 			}
 		})
 		for _, run := range runs {
-			run.ended = true // nothing is prepared
+			run.Ended = true // nothing is prepared
 		}
 	}},
 	{Name: "load/no connection is missing after failures and cancellations", Alone: true, Run: func(c *C) {
@@ -55,12 +57,12 @@ var loadCases = []Case{
 				if steps := scripts[i%len(scripts)]; i/len(scripts)%2 == 0 {
 					_, _ = c.App.Post(ctx, "/run", nil, Transaction(steps...))
 				} else {
-					_, _ = c.App.Post(ctx, "/run", c.unregisteredRun().Header(), steps...)
+					_, _ = c.App.Post(ctx, "/run", c.UnregisteredRun().Header(), steps...)
 				}
 				cancelThis()
 			}
 		})
-		c.ctx = c.T.Context()
+		c.Ctx = c.T.Context()
 		poolsAreFull(c)
 		// A connection that the pool counts as free must also be free of a transaction.
 		all := c.Event("every connection is in use")

@@ -5,6 +5,7 @@ import (
 	"strings"
 
 	"github.com/concordat-tx/concordat/participant/schema"
+	. "github.com/concordat-tx/concordat/test/sdk/harness"
 )
 
 // locksInStoredCode gives the database "a" a function that locks a row, and reaches it in statements that look like reads.

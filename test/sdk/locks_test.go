@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/internal/retry"
+	. "github.com/concordat-tx/concordat/test/sdk/harness"
 )
 
 var bars = flag.Bool("bars", false, "run the tests of locks and contention at full size, and assert their figures (needs an idle machine)")
@@ -83,7 +84,7 @@ func slowText(c *C, postgres, mysql string) (text string, runs func()) {
 func blockedStatement(c *C) (statement Step, runs func()) {
 	held := c.Row("a")
 	_, release := held.Hold()
-	c.atEnd = append(c.atEnd, release)
+	c.AtEnd = append(c.AtEnd, release)
 	return held.Exec(1), func() { held.Awaited(1) }
 }
 

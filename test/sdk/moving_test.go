@@ -13,6 +13,7 @@ import (
 	"testing"
 
 	"github.com/concordat-tx/concordat/internal/localcluster"
+	. "github.com/concordat-tx/concordat/test/sdk/harness"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/eventually"
 )
@@ -68,7 +69,7 @@ func TestMoving(t *testing.T) {
 	}
 
 	// The examples compile, so they do not run beside other tests.
-	must(t, installJavaLibrary())
+	must(t, InstallJavaLibrary())
 	t.Run("JTA", moveFromJTA)
 	t.Run("Seata", moveFromSeata)
 }
@@ -170,10 +171,10 @@ func moveFromSeata(t *testing.T) {
 		// When Seata's flow asks for the item "race", the moved flow orders a pen, and then Seata's fails.
 		gateway := httptest.NewServer(Handler(func(request *Message) *Message {
 			if strings.Contains(request.Path, "race") {
-				_, _ = Send(t.Context(), plain, moved.URL, &Message{Method: "POST", Path: "/orders?reference=moved&items=pen"})
+				_, _ = Send(t.Context(), PlainClient, moved.URL, &Message{Method: "POST", Path: "/orders?reference=moved&items=pen"})
 				return &Message{Status: http.StatusConflict}
 			}
-			response, _ := Send(t.Context(), plain, stock.URL, request)
+			response, _ := Send(t.Context(), PlainClient, stock.URL, request)
 			return response
 		}))
 		defer gateway.Close()
@@ -216,7 +217,7 @@ func newShop(t *testing.T, engine Engine) *shop {
 	}
 	s.env = []string{
 		"ORDERS_DATABASE=" + url(s.orders), "STOCK_DATABASE=" + url(s.stock),
-		"CONCORDAT_HTTP_NODES=" + strings.Join(system.URLs(), ","), "CONCORDAT_CREDENTIALS=" + system.ClientFile, keysSetting,
+		"CONCORDAT_HTTP_NODES=" + strings.Join(system.URLs(), ","), "CONCORDAT_CREDENTIALS=" + system.ClientFile, KeysSetting,
 	}
 	return s
 }
@@ -247,7 +248,7 @@ func (s *shop) has(t *testing.T, want string) {
 
 func (s *shop) order(t *testing.T, app *App, reference, items string, status int) {
 	t.Helper()
-	response, err := Send(t.Context(), plain, app.URL, &Message{Method: "POST", Path: "/orders?reference=" + reference + "&items=" + items})
+	response, err := Send(t.Context(), PlainClient, app.URL, &Message{Method: "POST", Path: "/orders?reference=" + reference + "&items=" + items})
 	must(t, err)
 	if response.Status != status {
 		t.Fatalf("the order %s of %s: want status %d, got %v", reference, items, status, response)
@@ -291,7 +292,7 @@ func buildExample(t *testing.T, project string, edits ...edit) string {
 		must(t, os.WriteFile(filepath.Join(dir, e.file), []byte(strings.Replace(string(text), e.old, e.new, 1)), 0o600))
 	}
 
-	must(t, maven(dir, "package", "-Dmaven.test.skip"))
+	must(t, Maven(dir, "package", "-Dmaven.test.skip"))
 	return filepath.Join(dir, "target/shop-1.jar")
 }
 
@@ -301,8 +302,8 @@ func launch(t *testing.T, name string, env []string, args ...string) *localclust
 	const shortTraces = "-Dlogging.exception-conversion-word=%ex{3}"
 
 	dir := t.TempDir()
-	command := slices.Concat([]string{"sh", "-c", `cd "$0" && exec java "$@"`, dir, "-Duser.home=" + dir, shortTraces}, quickJVM, args)
-	p := newProcess(t, name, command, env, false)
+	command := slices.Concat([]string{"sh", "-c", `cd "$0" && exec java "$@"`, dir, "-Duser.home=" + dir, shortTraces}, QuickJVM, args)
+	p := NewProcess(t, name, command, env, false)
 	must(t, p.Start())
 	return p
 }
@@ -316,7 +317,7 @@ func awaitLog(t *testing.T, p *localcluster.Process, text string) {
 }
 
 func (s *shop) start(t *testing.T, jar string, args ...string) *App {
-	port := freePort(t)
+	port := FreePort(t)
 	p := launch(t, "example", s.env, append([]string{"-jar", jar, fmt.Sprint("--server.port=", port)}, args...)...)
 	awaitLog(t, p, "Started Application")
 	return &App{Process: p, URL: fmt.Sprint("http://127.0.0.1:", port)}
@@ -324,7 +325,7 @@ func (s *shop) start(t *testing.T, jar string, args ...string) *App {
 
 func (s *shop) doesNotStart(t *testing.T, jar, reason string, args ...string) {
 	t.Helper()
-	command := slices.Concat(s.env, []string{"timeout", fmt.Sprint(3 * cluster.Patience.Seconds()), "java"}, quickJVM, []string{"-jar", jar, "--server.port=0"}, args)
+	command := slices.Concat(s.env, []string{"timeout", fmt.Sprint(3 * cluster.Patience.Seconds()), "java"}, QuickJVM, []string{"-jar", jar, "--server.port=0"}, args)
 	if err := Command(t.TempDir(), "env", command...); err == nil || !strings.Contains(err.Error(), reason) || strings.Contains(err.Error(), "Started Application") {
 		t.Errorf("want a start that fails with %q, got %v", reason, err)
 	}
@@ -334,10 +335,10 @@ func (s *shop) doesNotStart(t *testing.T, jar, reason string, args ...string) {
 func startSeata(t *testing.T) string {
 	dir := t.TempDir()
 	must(t, os.CopyFS(dir, os.DirFS(filepath.Join(Root(), "test/sdk/apps/seata"))))
-	must(t, maven(dir, "dependency:copy-dependencies"))
+	must(t, Maven(dir, "dependency:copy-dependencies"))
 
 	// The server accepts --port too, but then listens on another port.
-	port := fmt.Sprint(freePort(t))
+	port := fmt.Sprint(FreePort(t))
 	p := launch(t, "seata", nil, "--add-opens=java.base/java.net=ALL-UNNAMED", "-Djava.net.preferIPv4Stack=true",
 		"-Dserver.port=0", "-cp", dir+"/target/dependency/*", dir+"/SeataOnLoopback.java", "--host", "127.0.0.1", "-p", port)
 	awaitLog(t, p, "service listen port: "+port)

@@ -11,6 +11,7 @@ import (
 	"strings"
 	"testing"
 
+	. "github.com/concordat-tx/concordat/test/sdk/harness"
 	"github.com/concordat-tx/concordat/test/support/document"
 )
 
@@ -42,9 +43,9 @@ func TestNextJS(t *testing.T) {
 }
 
 func startNextJS(c *C, orders *Row) *App {
-	defer c.suspendTimeout()()
+	defer c.SuspendTimeout()()
 	dir := c.TempDir()
-	port := freePort(c)
+	port := FreePort(c)
 	c.Must(os.CopyFS(dir, os.DirFS("testdata/nextjs")))
 	c.Must(os.Mkdir(filepath.Join(dir, "app/api/orders"), 0o755))
 	onLoopback := []string{"listen(3000)", fmt.Sprintf(`listen(%d, "127.0.0.1")`, port)}
@@ -52,7 +53,7 @@ func startNextJS(c *C, orders *Row) *App {
 		c.Must(Command(dir, "sh", "-c", file.Commands))
 	}
 
-	_, env := appCommand(c, c.Language, c.Variant, c.Pools, port, append(c.System.appSettings(), "NODE_ENV=production", "NEXT_TELEMETRY_DISABLED=1", fmt.Sprint("ROW=", orders.ID)))
+	_, env := AppCommand(c, c.Language, c.Variant, c.Pools, port, append(c.System.AppSettings(), "NODE_ENV=production", "NEXT_TELEMETRY_DISABLED=1", fmt.Sprint("ROW=", orders.ID)))
 	c.Must(Command(dir, "npm", "install", "--prefer-offline", "--no-audit", filepath.Join(Root(), "sdk/typescript/concordat.tgz")))
 
 	// A build, as in a Dockerfile, has no cluster and no credentials.
@@ -60,15 +61,15 @@ func startNextJS(c *C, orders *Row) *App {
 	c.Must(Command(dir, "env", slices.Concat(buildEnv, []string{"node_modules/.bin/next", "build"})...))
 
 	address := fmt.Sprint("127.0.0.1:", port)
-	server := newProcess(c, "nextjs", []string{"sh", "-c", `cd "$0" && exec node server.mjs`, dir}, env, false)
+	server := NewProcess(c, "nextjs", []string{"sh", "-c", `cd "$0" && exec node server.mjs`, dir}, env, false)
 	c.Must(server.Start())
-	awaitListener(c, server, address)
+	AwaitListener(c, server, address)
 	return &App{Process: server, URL: "http://" + address}
 }
 
 // submitForm calls the Server Action of the home page, as a browser without JavaScript does.
 func submitForm(c *C, next *App) (redirect string) {
-	page, err := Send(c.Context(), plain, next.URL, &Message{Method: "GET", Path: "/"})
+	page, err := Send(c.Context(), PlainClient, next.URL, &Message{Method: "GET", Path: "/"})
 	c.Must(err)
 
 	var body bytes.Buffer
@@ -76,7 +77,7 @@ func submitForm(c *C, next *App) (redirect string) {
 	c.Must(form.WriteField(string(regexp.MustCompile(`\$ACTION_ID_\w+`).Find(page.Body)), ""))
 	c.Must(form.Close())
 
-	response, err := plain.Post(next.URL, form.FormDataContentType(), &body)
+	response, err := PlainClient.Post(next.URL, form.FormDataContentType(), &body)
 	c.Must(err)
 	defer response.Body.Close()
 	return response.Header.Get("Location")

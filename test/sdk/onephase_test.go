@@ -4,6 +4,8 @@ import (
 	"fmt"
 	"strconv"
 	"strings"
+
+	. "github.com/concordat-tx/concordat/test/sdk/harness"
 )
 
 // sendsNothing asserts that a client has told the cluster nothing about its transactions.
@@ -34,7 +36,7 @@ var onePhaseCases = []Case{
 				committed.Wait()
 
 				c.Check(!x.Locked() && c.Prepared(r.ID) == 0, "the branch has not ended")
-				markers := strings.Join(x.db.Markers(c), " ")
+				markers := strings.Join(x.DB.Markers(c), " ")
 				c.Check(r.ID != "" && !strings.Contains(markers, r.ID), "the run %q has left a marker: %s", r.ID, markers)
 			}
 			x.Is(103)
@@ -129,11 +131,11 @@ var onePhaseCases = []Case{
 	}},
 	{Name: "L16/a hidden change of role or search_path commits nothing", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {
 		x := c.Row(notListing())
-		for name, value := range map[string]string{"search_path": "tenant, public", "role": clerkRole(x.db)} {
-			c.Script(InOnePhase(changeUnseen(name, value, false).With("db", x.pool), x.Exec(1))).Fails("rollback-only", "--setting "+name+"=")
+		for name, value := range map[string]string{"search_path": "tenant, public", "role": clerkRole(x.DB)} {
+			c.Script(InOnePhase(changeUnseen(name, value, false).With("db", x.PoolName), x.Exec(1))).Fails("rollback-only", "--setting "+name+"=")
 		}
 
-		c.Script(InOnePhase(Begin(x.pool, Exec(x.pool, "SET LOCAL search_path = tenant, public"), x.Exec(1)))).OK().Phases(1)
+		c.Script(InOnePhase(Begin(x.PoolName, Exec(x.PoolName, "SET LOCAL search_path = tenant, public"), x.Exec(1)))).OK().Phases(1)
 		x.Is(101)
 	}},
 	{Name: "L16/what only a prepare refuses commits", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {

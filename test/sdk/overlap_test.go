@@ -3,6 +3,8 @@ package sdk
 import (
 	"slices"
 	"time"
+
+	. "github.com/concordat-tx/concordat/test/sdk/harness"
 )
 
 // separate gives a local transaction a connection of its own, instead of nesting it.
@@ -17,7 +19,7 @@ var pause = Sleep(10 * time.Millisecond)
 // serialized reports whether concurrent writers have succeeded. A library may refuse them instead, if one has read before
 // another's write.
 func serialized(r Result) bool {
-	r.c.Helper()
+	r.C.Helper()
 	if r.Error.Kind == "" {
 		r.OK()
 		return true
@@ -60,7 +62,7 @@ var overlapCases = []Case{
 		run := c.NewRun()
 		_, release := held.Hold()
 		busy := c.Event("the first writer waits for a lock")
-		c.Go(func() { held.Awaited(1); busy.Set(); linger(); release() })
+		c.Go(func() { held.Awaited(1); busy.Set(); Linger(); release() })
 
 		run.Call(Parallel(rolledBack("a", held.Exec(1)), Try(c.Then(busy.Wait), Begin("a", x.Add(1))))).OK()
 		run.Commit(1)

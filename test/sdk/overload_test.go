@@ -12,6 +12,7 @@ import (
 	"testing"
 	"time"
 
+	. "github.com/concordat-tx/concordat/test/sdk/harness"
 	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
@@ -111,7 +112,7 @@ func TestOverload(t *testing.T) {
 		t.Skip("run 'make soak PARTS=overload'")
 	}
 	for _, language := range languageNames() { // compilers must not run beside the load
-		_, err := build(language)
+		_, err := BuildApp(language)
 		must(t, err)
 	}
 
@@ -134,7 +135,7 @@ func testOverload(t *testing.T, language string, engine Engine) {
 		return in.StartApp(t, language, Languages[language].Variants[0].Name, pools, "THREADS=1000")
 	}
 	target := &Target{System: in.System, App: start(), Engine: engine, A: a, B: b}
-	s := &agency{C: &C{T: t, Target: target, ctx: t.Context()}, service: start()}
+	s := &agency{C: &C{T: t, Target: target, Ctx: t.Context()}, service: start()}
 	s.lastID.Store(firstBooking)
 	s.measureCapacity()
 
@@ -144,7 +145,7 @@ func testOverload(t *testing.T, language string, engine Engine) {
 	}
 	for _, k := range selected {
 		t.Run(k.name, func(t *testing.T) {
-			s.C = &C{T: t, Target: target, ctx: t.Context()}
+			s.C = &C{T: t, Target: target, Ctx: t.Context()}
 			normal := s.offer(0.5, s.booking)
 			k.run(s, normal)
 			s.awaitRecovery(normal)
@@ -257,7 +258,7 @@ type arrival struct{ began, committed time.Time }
 
 // offer starts traffic at a multiple of the capacity.
 func (s *agency) offer(factor float64, transaction func(id int64) Step) *traffic {
-	ctx, stop := context.WithCancel(s.ctx)
+	ctx, stop := context.WithCancel(s.Ctx)
 	var running sync.WaitGroup
 	tr := &traffic{stop: stop, wait: running.Wait, transaction: transaction}
 	running.Go(func() {

@@ -6,6 +6,8 @@ import (
 	"path"
 	"slices"
 	"testing"
+
+	. "github.com/concordat-tx/concordat/test/sdk/harness"
 )
 
 // A pass is one application, of one variant and on one engine, with the cases that run in it.

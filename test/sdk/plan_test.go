@@ -4,6 +4,7 @@ import (
 	"net/http"
 	"slices"
 
+	. "github.com/concordat-tx/concordat/test/sdk/harness"
 	"github.com/concordat-tx/concordat/test/support/seed"
 )
 

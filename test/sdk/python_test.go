@@ -7,6 +7,8 @@ import (
 	"path/filepath"
 	"slices"
 	"testing"
+
+	. "github.com/concordat-tx/concordat/test/sdk/harness"
 )
 
 var pythonOverhead = flag.Bool("python-overhead", false, "measure what the Python library costs a request without a transaction")
@@ -15,7 +17,7 @@ func TestPythonOverhead(t *testing.T) {
 	if !*pythonOverhead {
 		t.Skip("run make bench PARTS=overhead")
 	}
-	command, err := build("python")
+	command, err := BuildApp("python")
 	must(t, err)
 	p := StartServer(t, Postgres).NewDatabase(t).Pool(1)
 	url := fmt.Sprintf("postgresql://%s:%s@%s:%d/%s", p.User, p.Password, p.Host, p.Port, p.Database)

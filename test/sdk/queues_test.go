@@ -6,6 +6,8 @@ import (
 	"regexp"
 	"strings"
 	"testing"
+
+	. "github.com/concordat-tx/concordat/test/sdk/harness"
 )
 
 // jobQueues has the files of the test applications that docs/guides/job-queues.md quotes, by the tag of a code block.

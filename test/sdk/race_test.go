@@ -9,6 +9,8 @@ import (
 	"strconv"
 	"strings"
 	"testing"
+
+	. "github.com/concordat-tx/concordat/test/sdk/harness"
 )
 
 // A sale is a handler that reads an account, and takes 100 from it if it has them.
@@ -163,7 +165,7 @@ func secondDuringFirst(c *C, route string, handler Step, waiting string, plainSe
 	started := make(chan func(), 1)
 	c.Script(Transaction(call, c.Then(func() {
 		started <- c.Go(func() { second = c.Script(request) })
-		c.Eventually("the second request waits", func() bool { return c.A.isWaiting(c, waiting) })
+		c.Eventually("the second request waits", func() bool { return c.A.IsWaiting(c, waiting) })
 	})).With("max_retries", 0)).OK()
 
 	(<-started)()

@@ -7,29 +7,30 @@ import (
 	"strings"
 	"sync/atomic"
 
+	. "github.com/concordat-tx/concordat/test/sdk/harness"
 	"github.com/concordat-tx/concordat/test/support/dbserver"
 )
 
 // protectedLevel is the weakest isolation level at which the database prevents lost updates by default.
 func protectedLevel(c *C) string { return c.Dialect("repeatable-read", "serializable") }
 
-// advisesOnly asserts a second call whose error has this remedy, and no other.
-func (r Result) advisesOnly(want string) {
-	r.c.Helper()
+// wantOnlyAdvice asserts a second call whose error has this remedy, and no other.
+func wantOnlyAdvice(r Result, want string) {
+	r.C.Helper()
 	message := r.Fails("second-call", want).Error.Message
 	for _, remedy := range []string{"hold option", "independent option", "longer timeout"} {
-		r.c.Check(remedy == want || !strings.Contains(message, remedy), "the error also advises %q: %s", remedy, message)
+		r.C.Check(remedy == want || !strings.Contains(message, remedy), "the error also advises %q: %s", remedy, message)
 	}
 }
 
 // protectedCall returns a call of the route with that level.
 func protectedCall(c *C, steps ...Step) Step { return Call(c.App.URL+"/"+protectedLevel(c), steps...) }
 
-// reads asserts the participants in which a response reports protected reads.
-func (r Result) reads(participants ...string) {
-	r.c.Helper()
+// wantReads asserts the participants in which a response reports protected reads.
+func wantReads(r Result, participants ...string) {
+	r.C.Helper()
 	got := slices.Sorted(strings.SplitSeq(r.Parameter("read"), "+"))
-	r.c.Check(strings.Join(got, "+") == strings.Join(participants, "+"), "want protected reads in %q, got %v", participants, r.Message)
+	r.C.Check(strings.Join(got, "+") == strings.Join(participants, "+"), "want protected reads in %q, got %v", participants, r.Message)
 }
 
 var protectedReadCases = []Case{
@@ -86,7 +87,7 @@ var protectedReadCases = []Case{
 	{Name: "L3/reads: the drop of a hold that has ended cannot report its reads", Once: true, Run: func(c *C) {
 		run := c.NewHoldingRun()
 		ticket := run.Post("/"+protectedLevel(c), c.Row("a").Read()).OK().Parameter("hold")
-		run.End("drop").Answers(200, "none").reads(c.A.Participants...)
+		wantReads(run.End("drop").Answers(200, "none"), c.A.Participants...)
 
 		run.Tickets[ServiceName] = ticket
 		r := run.End("drop")
@@ -98,7 +99,7 @@ var protectedReadCases = []Case{
 
 		read := c.Event("the second call has read")
 		header := run.Header()
-		second := []Step{c.Row("b").Read(), c.Then(func() { read.Set(); linger() })}
+		second := []Step{c.Row("b").Read(), c.Then(func() { read.Set(); Linger() })}
 		c.Go(func() { _, _ = c.App.Post(c.Context(), "/"+protectedLevel(c), header, second...) }) // the drop may cancel it
 		read.Wait()
 
@@ -113,7 +114,7 @@ var protectedReadCases = []Case{
 
 			r := run.Post("/"+protectedLevel(c), append(identify, forUpdate(x), lose, Fail(404))...)
 			if runGoesOn := !strings.HasPrefix(r.Receipts(), "failed "); runGoesOn {
-				r.reads(c.A.Participants...)
+				wantReads(r, c.A.Participants...)
 			}
 		}
 	}},
@@ -143,7 +144,7 @@ var protectedReadCases = []Case{
 		next := run.Post(route, x.Read()).OK()
 		switch {
 		case next.HasParameter("read"):
-			next.reads(c.B.Participants...)
+			wantReads(next, c.B.Participants...)
 		case c.Engine.IsPostgres():
 			c.B.Do(c, y.Update(1))
 			y.Is(101)
@@ -165,12 +166,12 @@ var protectedReadCases = []Case{
 		x, y := c.Rows()
 		run := c.NewRun()
 		protected := "/" + protectedLevel(c)
-		run.Post(protected, x.Read()).Answers(200, "none").reads(c.A.Participants...)
-		run.Post(protected, y.Read(), Fail(404)).Answers(404, "none").reads(c.B.Participants...)
+		wantReads(run.Post(protected, x.Read()).Answers(200, "none"), c.A.Participants...)
+		wantReads(run.Post(protected, y.Read(), Fail(404)).Answers(404, "none"), c.B.Participants...)
 
-		run.Post("/read-committed", y.Read()).OK().reads()
-		run.Post(protected, independent, y.Read()).OK().reads()
-		run.Post(protected, y.Exec(1), Fail(503)).Answers(503, "none").reads()
+		wantReads(run.Post("/read-committed", y.Read()).OK())
+		wantReads(run.Post(protected, independent, y.Read()).OK())
+		wantReads(run.Post(protected, y.Exec(1), Fail(503)).Answers(503, "none"))
 	}},
 	{Name: "L3/reads: repeated and READ ONLY reads work, but share no snapshot and keep no locks", Layer: DatabaseRule, Run: func(c *C) {
 		x, y := c.Rows()
@@ -188,11 +189,11 @@ var protectedReadCases = []Case{
 	{Name: "L3/reads: the session's own level or snapshot isolation protects a read", Layer: DatabaseRule, On: withSessions, Run: func(c *C) {
 		switch c.Engine {
 		case Postgres:
-			setSession(c, "SET default_transaction_isolation = 'repeatable read'", "RESET default_transaction_isolation")
+			SetSession(c, "SET default_transaction_isolation = 'repeatable read'", "RESET default_transaction_isolation")
 		case MariaDB:
-			setSession(c, "SET SESSION innodb_snapshot_isolation = ON", "SET SESSION innodb_snapshot_isolation = DEFAULT")
+			SetSession(c, "SET SESSION innodb_snapshot_isolation = ON", "SET SESSION innodb_snapshot_isolation = DEFAULT")
 		default:
-			setSession(c, "SET SESSION TRANSACTION ISOLATION LEVEL SERIALIZABLE", "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED")
+			SetSession(c, "SET SESSION TRANSACTION ISOLATION LEVEL SERIALIZABLE", "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED")
 		}
 
 		x := c.Row("a")
@@ -219,7 +220,7 @@ var protectedReadCases = []Case{
 		x := c.Row("a")
 		itself := c.Listen(func(request *Message) *Message {
 			response := c.Forward(request)
-			Result{Response{Message: response}, c}.Says("loops back", "independent", "can lose updates")
+			Result{Response: Response{Message: response}, C: c}.Says("loops back", "independent", "can lose updates")
 			return response
 		})
 		c.Holding(c.Call(x.Add(1), Call(itself, Try(x.Add(1))))).Fails("second-call", "loops back")
@@ -257,13 +258,13 @@ var protectedReadCases = []Case{
 		other := stock(c)
 		write := c.Call(x.Add(1))
 		for _, calls := range [][]Step{{write, write}, {other.Call(write, write)}, {other.Call(write), write}, {write, other.Call(write)}} {
-			c.Script(Transaction(calls...).With("max_retries", 0)).advisesOnly("hold option")
+			wantOnlyAdvice(c.Script(Transaction(calls...).With("max_retries", 0)), "hold option")
 			x.Unlocked()
 			c.Holding(calls...).OK()
 		}
 		x.Is(108)
 
-		c.Transaction(protectedCall(c, x.Read()), write).advisesOnly("hold option")
+		wantOnlyAdvice(c.Transaction(protectedCall(c, x.Read()), write), "hold option")
 	}},
 	{Name: "L3/advice: a call that is repeated after a timeout needs a longer one", Once: true, Run: func(c *C) {
 		// The first of each two responses comes too late. Either the gateway repeats that call, or the client does.
@@ -287,11 +288,11 @@ var protectedReadCases = []Case{
 			}
 			write := func(gateway string) Step { return Call(gateway, c.Row("b").Add(1)) }
 
-			run(write(repeats)).advisesOnly("longer timeout")
-			run(c.Row("a").Add(1), Try(write(givesUp)), write(givesUp)).advisesOnly("longer timeout")
+			wantOnlyAdvice(run(write(repeats)), "longer timeout")
+			wantOnlyAdvice(run(c.Row("a").Add(1), Try(write(givesUp)), write(givesUp)), "longer timeout")
 
 			if !hold { // a ticket does not name its database
-				run(stock(c).Call(c.Row("a").Add(1)), write(repeats)).advisesOnly("longer timeout")
+				wantOnlyAdvice(run(stock(c).Call(c.Row("a").Add(1)), write(repeats)), "longer timeout")
 			}
 
 			// The caller's own branch might be the first one too.
@@ -340,7 +341,7 @@ var depositCases = []Case{
 
 // deposit100 lets four clients make 25 deposits each. A deposit gets the balance in one call, and puts it in the next.
 func deposit100(c *C, service, locking string) {
-	c.ctx = c.T.Context() // on a busy machine, this takes longer than a case may
+	c.Ctx = c.T.Context() // on a busy machine, this takes longer than a case may
 
 	// PostgreSQL's predicate locks cover whole pages, so a shared table would make other cases fail.
 	table := Unique("savings")

@@ -4,6 +4,8 @@ import (
 	"net/http"
 	"regexp"
 	"strings"
+
+	. "github.com/concordat-tx/concordat/test/sdk/harness"
 )
 
 // behindErrorPages returns the URL of a route of the application, behind a gateway that replaces the body of every error.
@@ -32,8 +34,8 @@ var reasonCases = []Case{
 	{Name: "headers/a service does not redirect a client that could follow unseen", Layer: AdapterRule, Run: func(c *C) {
 		call := func(status int) Result {
 			run := c.NewRun()
-			header := run.headerWith(http.MethodPost, ";no-redirect")
-			return run.receive(header, c.Post("/run", header, c.Row("a").Add(1), Fail(status)))
+			header := run.HeaderWith(http.MethodPost, ";no-redirect")
+			return run.Receive(header, c.Post("/run", header, c.Row("a").Add(1), Fail(status)))
 		}
 
 		for _, status := range []int{301, 302, 303, 307, 308} {

@@ -6,6 +6,7 @@ import (
 	"strings"
 	"testing"
 
+	. "github.com/concordat-tx/concordat/test/sdk/harness"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/dbserver"
 	"github.com/concordat-tx/concordat/test/support/document"
@@ -31,7 +32,7 @@ func TestRecipes(t *testing.T) {
 
 func followRecipe(t *testing.T, language string) {
 	must(t, dbserver.Installed())
-	_, err := build(language)
+	_, err := BuildApp(language)
 	must(t, err)
 
 	dir := dbserver.OpenTemp(t)
@@ -41,7 +42,7 @@ func followRecipe(t *testing.T, language string) {
 	must(t, os.CopyFS(project, os.DirFS(filepath.Join(Root(), "test/sdk/testdata/recipes", language))))
 
 	terminal := document.Open(t, project, "CLONE="+Root(), "PATH="+cluster.Program("")+":"+os.Getenv("PATH"),
-		"npm_config_prefer_offline=true", "npm_config_audit=false", "JDK_JAVA_OPTIONS="+strings.Join(quickJVM, " "))
+		"npm_config_prefer_offline=true", "npm_config_audit=false", "JDK_JAVA_OPTIONS="+strings.Join(QuickJVM, " "))
 	for _, b := range document.Blocks(t, Root(), []string{"/tmp/", dir + "/", "127.0.0.1", cluster.Network(t) + "1"}, "docs/start/setup.md: Create the databases") {
 		terminal.Run(b, nil)
 	}

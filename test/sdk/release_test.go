@@ -8,6 +8,8 @@ import (
 	"runtime"
 	"slices"
 	"testing"
+
+	. "github.com/concordat-tx/concordat/test/sdk/harness"
 )
 
 var releaseDir = flag.String("release", "", "the absolute path of the directory that 'make release' has filled")

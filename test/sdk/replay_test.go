@@ -4,6 +4,8 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+
+	. "github.com/concordat-tx/concordat/test/sdk/harness"
 )
 
 // replayCases are the shrunken programs with which differential testing has found bugs in every library. Those for one
@@ -11,25 +13,25 @@ import (
 var replayCases = []Case{
 	{Name: "replay/a connection reads the id that it has generated", Layer: DatabaseRule, BothRoles: true, Run: func(c *C) {
 		insert, lastID := idSteps(c)
-		otherReads := onConnection("a", Query("a", "SELECT '1'"))
+		otherReads := OnConnection("a", Query("a", "SELECT '1'"))
 		c.Request(insert, lastID).OK("1")
 		c.Request(Begin("a", insert, lastID)).OK("2")
-		c.Request(insert, onConnection("a", insert, otherReads, lastID)).OK("4")
-		c.Request(onConnection("a", insert, onConnection("a", insert, lastID))).OK("6")
+		c.Request(insert, OnConnection("a", insert, otherReads, lastID)).OK("4")
+		c.Request(OnConnection("a", insert, OnConnection("a", insert, lastID))).OK("6")
 	}},
 	{Name: "replay/a connection cannot read the id that another has generated", Layer: DatabaseRule, BothRoles: true, Run: func(c *C) {
 		insert, lastID := idSteps(c)
-		other := onConnection("a", insert)
-		c.Request(onConnection("a", insert, other, Try(lastID))).Fails("rollback-only", "RETURNING")
-		c.Request(onConnection("a", insert, other, c.Row("a").Exec(1), Try(lastID))).Fails("rollback-only", "RETURNING")
+		other := OnConnection("a", insert)
+		c.Request(OnConnection("a", insert, other, Try(lastID))).Fails("rollback-only", "RETURNING")
+		c.Request(OnConnection("a", insert, other, c.Row("a").Exec(1), Try(lastID))).Fails("rollback-only", "RETURNING")
 
 		connect := Query("a", "SELECT '1'") // Django connects only for the first statement
-		c.Request(onConnection("a", connect, other, Try(lastID))).Fails("rollback-only", "RETURNING")
+		c.Request(OnConnection("a", connect, other, Try(lastID))).Fails("rollback-only", "RETURNING")
 	}},
 	{Name: "replay/another connection's UPDATE or DELETE keeps LAST_INSERT_ID", Layer: DatabaseRule, On: onInnoDB, Run: func(c *C) {
 		insert, lastID := idSteps(c)
 		table := withTrigger(c, "INSERT INTO "+serialTable(c, c.A)+" (n) VALUES (LAST_INSERT_ID(7))")
-		around := func(other ...Step) Step { return onConnection("a", insert, onConnection("a", other...), lastID) }
+		around := func(other ...Step) Step { return OnConnection("a", insert, OnConnection("a", other...), lastID) }
 		update := "UPDATE " + table + " SET n = "
 
 		c.Request(insert, around(Query("a", "SELECT n FROM "+table+" FOR UPDATE"), Exec("a", update+"1"), Exec("a", "DELETE FROM "+table))).OK("2")
@@ -46,8 +48,8 @@ var replayCases = []Case{
 		last := Query("a", fmt.Sprintf(c.Dialect("SELECT currval('%s')", "SELECT lastval(%s)"), sequence))
 		update := Exec("a", "UPDATE "+withTrigger(c, c.Dialect("PERFORM ", "DO ")+next)+" SET n = 1")
 
-		c.Request(onConnection("a", Query("a", "SELECT "+next), update, last)).OK("2")
-		c.Request(onConnection("a", Query("a", "SELECT "+next), onConnection("a", update), last)).Fails("rollback-only", "RETURNING")
+		c.Request(OnConnection("a", Query("a", "SELECT "+next), update, last)).OK("2")
+		c.Request(OnConnection("a", Query("a", "SELECT "+next), OnConnection("a", update), last)).Fails("rollback-only", "RETURNING")
 	}},
 	{Name: "replay/a SET does not change FOUND_ROWS or ROW_COUNT", Layer: DatabaseRule, On: onInnoDB, BothRoles: true, Run: func(c *C) {
 		x := c.Row("a")
@@ -57,22 +59,22 @@ var replayCases = []Case{
 		c.Request(set, x.Read(), Begin("a", counts...)).OK(want...)
 		x.Is(101)
 
-		if c.autocommits() {
-			c.Request(onConnection("a", slices.Insert(counts, 0, set)...)).OK(want...)
+		if autocommits(c.Target) {
+			c.Request(OnConnection("a", slices.Insert(counts, 0, set)...)).OK(want...)
 			x.Is(102)
 		}
 	}},
 	{Name: "replay/FOUND_ROWS is refused after a statement of another connection or of the library", Layer: DatabaseRule, On: onInnoDB, BothRoles: true, Run: func(c *C) {
-		other := onConnection("a", Query("a", "SELECT '1'"))
-		c.Request(onConnection("a", firstOfThree("a"), other, Try(foundRows("a")))).Fails("rollback-only", "wrong statement")
+		other := OnConnection("a", Query("a", "SELECT '1'"))
+		c.Request(OnConnection("a", firstOfThree("a"), other, Try(foundRows("a")))).Fails("rollback-only", "wrong statement")
 		c.Request(firstOfThree("a"), Try(Begin("a", foundRows("a")))).Fails("rollback-only", "wrong statement")
 	}},
 	{Name: "replay/another connection's read-only default fails the run, and not only the write", Layer: DatabaseRule, On: withSessions, BothRoles: true, Run: func(c *C) {
 		mode := func(access string) Step {
 			return Exec("a", c.Dialect("SET SESSION CHARACTERISTICS AS TRANSACTION ", "SET SESSION TRANSACTION ")+access)
 		}
-		otherWrites := Try(onConnection("a", c.Row("a").Exec(1)))
-		c.Request(onConnection("a", mode("READ ONLY"), otherWrites, mode("READ WRITE"))).Fails("rollback-only", "session")
+		otherWrites := Try(OnConnection("a", c.Row("a").Exec(1)))
+		c.Request(OnConnection("a", mode("READ ONLY"), otherWrites, mode("READ WRITE"))).Fails("rollback-only", "session")
 	}},
 	{Name: "replay/a savepoint replaces an older one with its name", Layer: DatabaseRule, On: onInnoDB, Run: func(c *C) {
 		savepoint := Exec("a", "SAVEPOINT s")
@@ -83,7 +85,7 @@ var replayCases = []Case{
 }
 
 // autocommits reports whether a statement outside the step begin runs without a local transaction.
-func (target *Target) autocommits() bool { return !strings.HasPrefix(target.Variant, "sqlalchemy") }
+func autocommits(target *Target) bool { return !strings.HasPrefix(target.Variant, "sqlalchemy") }
 
 // serialTable creates a table whose ids count from 1, and returns its name.
 func serialTable(t T, db *Database) string {
@@ -103,15 +105,15 @@ func withTrigger(c *C, statement string) (table string) {
 	return table
 }
 
-// lastID returns the expression for the id that the session has last generated in a serialTable.
-func (target *Target) lastID(table string) string {
+// selectLastID returns the expression for the id that the session has last generated in a serialTable.
+func selectLastID(target *Target, table string) string {
 	return target.Dialect(fmt.Sprintf("currval('%s_id_seq')", table), "LAST_INSERT_ID()")
 }
 
 // idSteps returns steps that insert a row into a new serialTable, and that yield the last id.
 func idSteps(c *C) (insert, lastID Step) {
 	table := serialTable(c, c.A)
-	return Exec("a", "INSERT INTO "+table+" (n) VALUES (0)"), Query("a", "SELECT "+c.lastID(table))
+	return Exec("a", "INSERT INTO "+table+" (n) VALUES (0)"), Query("a", "SELECT "+selectLastID(c.Target, table))
 }
 
 // firstOfThree is a query after which foundRows yields 3.

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/internal/explain"
+	. "github.com/concordat-tx/concordat/test/sdk/harness"
 	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
@@ -460,7 +461,7 @@ var reportCases = []Case{
 			p := proxy(c, on{report: first(c, answer)})
 			p.transaction(Fail(500)).Fails("other", "failed on purpose")
 			p.lastReport(report)
-			linger()
+			Linger()
 			c.Check(len(p.sent(report)) == 1, "%d tries", len(p.sent(report)))
 		}
 	}},

@@ -4,6 +4,8 @@ import (
 	"context"
 	"fmt"
 	"strings"
+
+	. "github.com/concordat-tx/concordat/test/sdk/harness"
 )
 
 func rolledBack(db string, steps ...Step) Step { return Begin(db, steps...).With("end", "rollback") }
@@ -166,7 +168,7 @@ var requestCases = []Case{
 	}},
 	{Name: "L1/a transaction does not inherit a level below the session's", Layer: DatabaseRule, On: onPostgres, BothRoles: true, Run: func(c *C) {
 		// A library that does not take BEGIN as a text refuses it, which is safe too.
-		weaker := onConnection("a", Exec("a", "BEGIN ISOLATION LEVEL READ UNCOMMITTED"), Query("a", "SELECT 1"), Exec("a", "COMMIT"))
+		weaker := OnConnection("a", Exec("a", "BEGIN ISOLATION LEVEL READ UNCOMMITTED"), Query("a", "SELECT 1"), Exec("a", "COMMIT"))
 		c.Request(weaker, Begin("a", c.Row("a").Add(1))).Fails("rollback-only")
 	}},
 	{Name: "L1/outside a run the pool works as before", Run: func(c *C) {
@@ -300,7 +302,7 @@ var responseCases = []Case{
 		}
 	}},
 	{Name: "L2/a panic after the status rolls back", Layer: AdapterRule, Run: func(c *C) {
-		c.Transaction(c.Call(c.Row("a").Add(1), write(10), Op("panic"))).Fails(Any)
+		c.Transaction(c.Call(c.Row("a").Add(1), WriteResponse(10), Op("panic"))).Fails(Any)
 	}},
 	{Name: "L2/cancellation of a handler rolls back", Layer: AdapterRule, Run: func(c *C) {
 		x := c.Row("a")
@@ -312,19 +314,19 @@ var responseCases = []Case{
 	{Name: "L2/the response is held until the handler returns", Layer: AdapterRule, Run: func(c *C) {
 		x := c.Row("a")
 		run := c.NewRun()
-		run.Call(x.Add(1), write(mebibyte/2), x.Add(2)).OK()
+		run.Call(x.Add(1), WriteResponse(mebibyte/2), x.Add(2)).OK()
 		run.Commit(1)
 		x.Is(103)
 	}},
 	{Name: "L2/a flush prepares, and later statements fail", Layer: AdapterRule, Run: func(c *C) {
-		preparesEarly(c, write(10).With("flush", true))
+		preparesEarly(c, WriteResponse(10).With("flush", true))
 	}},
 	{Name: "L2/a response over 1 MiB prepares, and later statements fail", Layer: AdapterRule, Run: func(c *C) {
-		preparesEarly(c, write(mebibyte+mebibyte/4))
+		preparesEarly(c, WriteResponse(mebibyte+mebibyte/4))
 	}},
 	{Name: "L2/a large response passes through two services", Once: true, Run: func(c *C) {
 		x, y := c.Rows()
-		c.Transaction(c.Call(x.Add(1), c.Call(y.Add(1), write(4*mebibyte)), write(4*mebibyte))).OK()
+		c.Transaction(c.Call(x.Add(1), c.Call(y.Add(1), WriteResponse(4*mebibyte)), WriteResponse(4*mebibyte))).OK()
 		x.Is(101)
 		y.Is(101)
 	}},

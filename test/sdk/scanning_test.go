@@ -1,13 +1,17 @@
 package sdk
 
-import "fmt"
+import (
+	"fmt"
+
+	. "github.com/concordat-tx/concordat/test/sdk/harness"
+)
 
 // setStringMode makes the session of the strict pool treat a backslash in a string as its database does not by default.
 func setStringMode(c *C) {
 	if c.Engine == Postgres {
-		setSession(c, "SET standard_conforming_strings = off", "RESET standard_conforming_strings")
+		SetSession(c, "SET standard_conforming_strings = off", "RESET standard_conforming_strings")
 	} else {
-		setSession(c, "SET SESSION sql_mode = CONCAT(@@sql_mode, ',NO_BACKSLASH_ESCAPES')", "SET SESSION sql_mode = DEFAULT")
+		SetSession(c, "SET SESSION sql_mode = CONCAT(@@sql_mode, ',NO_BACKSLASH_ESCAPES')", "SET SESSION sql_mode = DEFAULT")
 	}
 }
 

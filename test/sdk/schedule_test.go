@@ -10,6 +10,8 @@ import (
 
 	"github.com/go-sql-driver/mysql"
 	"github.com/jackc/pgx/v5/pgconn"
+
+	. "github.com/concordat-tx/concordat/test/sdk/harness"
 )
 
 // An executor runs the statements of one transaction, the last of which is COMMIT or ROLLBACK. After a deadlock or a
@@ -30,7 +32,7 @@ func localExecutor(c *C, level sql.IsolationLevel) executor {
 		case "ROLLBACK":
 			err = tx.Rollback()
 		default:
-			values, err = lastColumn(tx.Query(statement))
+			values, err = LastColumn(tx.Query(statement))
 		}
 
 		if err != nil {

@@ -7,6 +7,7 @@ import (
 	"strings"
 	"testing"
 
+	. "github.com/concordat-tx/concordat/test/sdk/harness"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 )
 
@@ -35,7 +36,7 @@ func TestSeededBugsDiffer(t *testing.T) {
 
 // buildWithBug patches a copy of a language's application, and returns the name by which StartApp knows it.
 func buildWithBug(t *testing.T, language string) string {
-	command, err := build(language)
+	command, err := BuildApp(language)
 	must(t, err)
 	original, dir := cluster.Program("application-"+language), t.TempDir()
 	must(t, Command(original, "cp", "-R", ".", dir))
@@ -60,6 +61,6 @@ func buildWithBug(t *testing.T, language string) string {
 		patched = append(patched, strings.ReplaceAll(argument, original, dir))
 	}
 	name := "faulty-" + language
-	builds.Store(name, func() ([]string, error) { return patched, nil })
+	Builds.Store(name, func() ([]string, error) { return patched, nil })
 	return name
 }

@@ -10,6 +10,7 @@ import (
 	"strconv"
 	"sync"
 
+	. "github.com/concordat-tx/concordat/test/sdk/harness"
 	"github.com/concordat-tx/concordat/test/support/dbserver"
 )
 
@@ -41,10 +42,10 @@ func (k loneRow) is(want int) {
 	k.c.Check(got == strconv.Itoa(want), "the row in pool %s has %s, want %d", k.pool, got, want)
 }
 
-// confirms asserts whether a response confirms the level.
-func (r Result) confirms(want bool) Result {
-	r.c.Helper()
-	r.c.Check(r.HasParameter("serializable") == want, "want the confirmation %v, got %v", want, r.Message)
+// wantConfirmed asserts whether a response confirms the level.
+func wantConfirmed(r Result, want bool) Result {
+	r.C.Helper()
+	r.C.Check(r.HasParameter("serializable") == want, "want the confirmation %v, got %v", want, r.Message)
 	return r
 }
 
@@ -96,8 +97,8 @@ var serializableCases = []Case{
 		c.Check(!<-asked, "the caller's call has the parameter")
 		c.Check(!<-asked, "the service's call has the parameter")
 
-		c.NewSerializableRun().Call().Answers(200, "none").confirms(true)
-		c.NewRun().Post("/serializable").Answers(200, "none").confirms(false)
+		wantConfirmed(c.NewSerializableRun().Call().Answers(200, "none"), true)
+		wantConfirmed(c.NewRun().Post("/serializable").Answers(200, "none"), false)
 	}},
 	{Name: "L17/a route that does not declare the level refuses before its handler runs", Layer: AdapterRule, Run: func(c *C) {
 		for _, route := range []string{"/run", "/read-committed", "/repeatable-read"} {
@@ -133,7 +134,7 @@ var serializableCases = []Case{
 		x := newLoneRow(c, "a")
 		for i, read := range []Step{x.read(), rolledBack("a", x.read()), Begin("a", x.read()).With("read_only", true)} {
 			reader := c.NewSerializableRun()
-			reader.Call(read).OK(strconv.Itoa(100 + i)).confirms(true)
+			wantConfirmed(reader.Call(read).OK(strconv.Itoa(100+i)), true)
 
 			hasty := c.NewSerializableRun().With(Timeout, briefest)
 			hasty.Call(Try(x.add(10))).Answers(409, lockTimedOut)
@@ -142,7 +143,7 @@ var serializableCases = []Case{
 			writer := c.NewSerializableRun()
 			answered := c.Event("the writer has its receipt")
 			wait := c.Go(func() { writer.Call(x.add(1)).OK(); answered.Set() })
-			linger()
+			Linger()
 			c.Check(!answered.IsSet(), "the writer has not waited")
 
 			reader.Commit(1)
@@ -161,7 +162,7 @@ var serializableCases = []Case{
 
 		held := c.NewSerializableRun()
 		held.Tickets = map[string]string{}
-		held.Call(x.read(), Fail(404)).holds(true).confirms(true)
+		wantConfirmed(wantHold(held.Call(x.read(), Fail(404)), true), true)
 		overwrite()
 		held.End("prepare").Answers(409, "failed conflict serialization")
 		c.Check(held.Prepared() == 0, "the held branch is still prepared")
@@ -206,7 +207,7 @@ var serializableCases = []Case{
 		for _, tickets := range []map[string]string{nil, {}} {
 			run := c.NewSerializableRun()
 			run.Tickets = tickets
-			run.Call(c.Replies(404, "none")).Answers(500, "none").confirms(false)
+			wantConfirmed(run.Call(c.Replies(404, "none")).Answers(500, "none"), false)
 		}
 	}},
 	{Name: "L17/the prepare of a hold must confirm the level too", Layer: ProtocolRule, Run: func(c *C) {
@@ -355,7 +356,7 @@ func reserveTwice(c *C, level string, caller func(handler Step) Step) string {
 	started := make(chan func(), 1)
 	c.Script(handler(c.Then(func() {
 		started <- c.Go(func() { c.Script(caller(handler())).OK() })
-		c.Eventually("the second request waits", func() bool { return c.A.isWaiting(c, lock) })
+		c.Eventually("the second request waits", func() bool { return c.A.IsWaiting(c, lock) })
 	}))).OK()
 
 	(<-started)()

@@ -3,11 +3,13 @@ package sdk
 import (
 	"fmt"
 	"strings"
+
+	. "github.com/concordat-tx/concordat/test/sdk/harness"
 )
 
 var settingCases = []Case{
 	{Name: "L6/the session's isolation level applies", Layer: DatabaseRule, On: withSessions, BothRoles: true, Run: func(c *C) {
-		setSession(c, c.Dialect("SET default_transaction_isolation = serializable", "SET SESSION TRANSACTION ISOLATION LEVEL SERIALIZABLE"),
+		SetSession(c, c.Dialect("SET default_transaction_isolation = serializable", "SET SESSION TRANSACTION ISOLATION LEVEL SERIALIZABLE"),
 			c.Dialect("RESET default_transaction_isolation", "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED"))
 		c.Request(isSerializable(c, "strict", c.Row("strict"))...).OK()
 	}},
@@ -23,11 +25,11 @@ var settingCases = []Case{
 		c.Script(Outside(Begin("strict", Query("strict", locked.Select())))).OK("100")
 	}},
 	{Name: "L6/a shorter lock timeout of the session applies", Layer: DatabaseRule, On: withSessions, Run: func(c *C) {
-		setSession(c, c.Dialect("SET lock_timeout = 2000", "SET innodb_lock_wait_timeout = 2"), c.Dialect("RESET lock_timeout", "SET innodb_lock_wait_timeout = DEFAULT"))
+		SetSession(c, c.Dialect("SET lock_timeout = 2000", "SET innodb_lock_wait_timeout = 2"), c.Dialect("RESET lock_timeout", "SET innodb_lock_wait_timeout = DEFAULT"))
 		c.Serve(lockTimeout(c, "strict")).OK("2000")
 	}},
 	{Name: "L6/the session goes back to the pool as the application left it", On: withSessions, BothRoles: true, Run: func(c *C) {
-		setSession(c, c.Dialect("SET lock_timeout = 47000", "SET innodb_lock_wait_timeout = 47, lock_wait_timeout = 48, wait_timeout = 4900, @mine = 'kept'"),
+		SetSession(c, c.Dialect("SET lock_timeout = 47000", "SET innodb_lock_wait_timeout = 47, lock_wait_timeout = 48, wait_timeout = 4900, @mine = 'kept'"),
 			c.Dialect("RESET lock_timeout", "SET innodb_lock_wait_timeout = DEFAULT, lock_wait_timeout = DEFAULT, wait_timeout = DEFAULT"))
 		settings := "SELECT concat_ws(' ', CONNECTION_ID(), @mine, @@innodb_lock_wait_timeout, @@lock_wait_timeout, @@wait_timeout, @@autocommit, @@pseudo_slave_mode"
 		if c.Engine == MariaDB {
@@ -47,7 +49,7 @@ var settingCases = []Case{
 		mode := func(access string) Step {
 			return Exec("strict", c.Dialect("SET SESSION CHARACTERISTICS AS TRANSACTION ", "SET SESSION TRANSACTION ")+access)
 		}
-		setSession(c, mode("READ WRITE")["sql"].(string), mode("READ WRITE")["sql"].(string))
+		SetSession(c, mode("READ WRITE")["sql"].(string), mode("READ WRITE")["sql"].(string))
 		x := c.Row("strict")
 		read := Query("strict", x.Select())
 
@@ -82,7 +84,7 @@ var settingCases = []Case{
 	{Name: "L6/a session without autocommit commits and rolls back", Layer: DatabaseRule, On: onInnoDB, BothRoles: true, Run: func(c *C) {
 		x := c.Row("strict")
 		before := c.Script(Outside(Query("a", "SELECT CAST(@@autocommit AS CHAR)"))).OK(Any).Last()
-		setSession(c, "SET autocommit = 0", "SET autocommit = "+before)
+		SetSession(c, "SET autocommit = 0", "SET autocommit = "+before)
 		state := Outside(Query("strict", "SELECT CAST(@@autocommit AS CHAR)"))
 		want := c.Script(state).OK(Any).Last()
 		c.Request(x.Exec(1)).OK()
@@ -102,7 +104,7 @@ var settingCases = []Case{
 			CREATE TABLE %[1]s_namesake (n int CONSTRAINT at_prepare CHECK (true));
 			CREATE FUNCTION %[1]s() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN ASSERT current_setting('synchronous_commit') <> 'off'; RETURN NULL; END $$;
 			CREATE CONSTRAINT TRIGGER at_prepare AFTER INSERT ON %[1]s INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION %[1]s()`, name))
-		setSession(c, "SET synchronous_commit = off", "RESET synchronous_commit")
+		SetSession(c, "SET synchronous_commit = off", "RESET synchronous_commit")
 		insert := Exec("strict", "INSERT INTO "+name+" VALUES (1)")
 		c.Transaction(insert).OK()
 		c.Script(InOnePhase(insert)).OK().Phases(1)
@@ -204,7 +206,7 @@ var tenantCases = []Case{
 		name := Unique("app.tenant")
 		set := Query("a", fmt.Sprintf("SELECT set_config('%s', 'session', false) || set_config('%[1]s', 'local', true)", name))
 		get := Query("a", "SELECT current_setting('"+name+"')")
-		if r := c.Transaction(onConnection("a", set, get)); r.Error.Kind != "rollback-only" {
+		if r := c.Transaction(OnConnection("a", set, get)); r.Error.Kind != "rollback-only" {
 			r.OK("session")
 		}
 	}},
@@ -224,8 +226,10 @@ var tenantCases = []Case{
 	}},
 	{Name: "L6/without a list, a hidden change of role or search_path fails only a branch that writes", Layer: DatabaseRule, On: onPostgres, BothRoles: true, Run: func(c *C) {
 		x := c.Row(notListing())
-		for name, value := range map[string]string{"search_path": "tenant, public", "role": clerkRole(x.db)} {
-			change := func(local bool) Step { return Begin(x.pool, changeUnseen(name, value, local).With("db", x.pool)) }
+		for name, value := range map[string]string{"search_path": "tenant, public", "role": clerkRole(x.DB)} {
+			change := func(local bool) Step {
+				return Begin(x.PoolName, changeUnseen(name, value, local).With("db", x.PoolName))
+			}
 			for _, local := range []bool{true, false} {
 				c.Request(change(local), x.Exec(1)).Fails("rollback-only", "Declare its scope", "--setting "+name+"=")
 				c.Request(x.Exec(1), change(local)).Fails("rollback-only", "Declare its scope")
@@ -233,22 +237,22 @@ var tenantCases = []Case{
 			}
 
 			// The guide says that this is not noticed.
-			c.Request(change(true), Query(x.pool, "SELECT current_setting('"+name+"')")).OK(value)
+			c.Request(change(true), Query(x.PoolName, "SELECT current_setting('"+name+"')")).OK(value)
 		}
 		x.Is(104)
 	}},
 	{Name: "L6/without a list, a statement may change role and search_path in a branch that writes", Layer: DatabaseRule, On: []Engine{Postgres}, BothRoles: true, Run: func(c *C) {
 		x := c.Row(notListing())
-		for name, value := range map[string]string{"search_path": "tenant, public", "role": clerkRole(x.db)} {
+		for name, value := range map[string]string{"search_path": "tenant, public", "role": clerkRole(x.DB)} {
 			assignment := name + " = " + value
-			c.Request(Begin(x.pool, Exec(x.pool, "SET LOCAL "+assignment), x.Exec(1))).OK()
-			c.Request(onConnection(x.pool, Exec(x.pool, "SET "+assignment), x.Exec(1), Exec(x.pool, "RESET "+name))).OK()
+			c.Request(Begin(x.PoolName, Exec(x.PoolName, "SET LOCAL "+assignment), x.Exec(1))).OK()
+			c.Request(OnConnection(x.PoolName, Exec(x.PoolName, "SET "+assignment), x.Exec(1), Exec(x.PoolName, "RESET "+name))).OK()
 		}
 		x.Is(104)
 	}},
 	{Name: "H3/leaks: without a list, a call's hidden search_path lets no later call commit a write", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {
 		x := c.Row(notListing())
-		change := Begin(x.pool, changeUnseen("search_path", "tenant, public", true).With("db", x.pool))
+		change := Begin(x.PoolName, changeUnseen("search_path", "tenant, public", true).With("db", x.PoolName))
 		c.Holding(c.Call(x.Exec(1), change), c.Call(x.Exec(1))).Fails("rollback-only")
 	}},
 	{Name: "L6/a hidden change that is declared for the transaction ends with it", Layer: DatabaseRule, On: onPostgres, BothRoles: true, Declares: true, Run: func(c *C) {
@@ -321,7 +325,7 @@ var tenantCases = []Case{
 	{Name: "L6/a connection's schema does not reach the pool's next user", On: []Engine{Postgres}, BothRoles: true, Run: func(c *C) {
 		c.UseStrict()
 		schema := Query("strict", "SELECT concat(current_schema())")
-		inTenant := func(steps ...Step) Step { return onConnection("strict", steps...).With("schema", "tenant") }
+		inTenant := func(steps ...Step) Step { return OnConnection("strict", steps...).With("schema", "tenant") }
 
 		c.Request(inTenant(schema), schema).OK("tenant", "public")
 		c.Script(schema).OK("public")
@@ -333,12 +337,12 @@ var tenantCases = []Case{
 	{Name: "L6/a setting does not stay in the pool when a failed run refuses its reset", Layer: DatabaseRule, On: withSessions, BothRoles: true, Run: func(c *C) {
 		c.UseStrict()
 		set := func(value string) Step { return Exec("strict", c.Dialect("SET app.tenant = ", "SET @tenant = ")+value) }
-		c.Request(onConnection("strict", set("'alice'"), Try(c.Replies(500, "failed rollback-only")), set("''"))).Fails("rollback-only")
+		c.Request(OnConnection("strict", set("'alice'"), Try(c.Replies(500, "failed rollback-only")), set("''"))).Fails("rollback-only")
 		c.Script(Query("strict", c.Dialect("SELECT current_setting('app.tenant', true)", "SELECT CAST(@tenant AS CHAR)"))).OK("")
 	}},
 	{Name: "L6/connections that are held together do not share a schema", Layer: DatabaseRule, On: []Engine{Postgres}, Run: func(c *C) {
 		schema := Query("a", "SELECT concat(current_schema())")
-		if r := c.Transaction(onConnection("a", schema, onConnection("a", schema), schema).With("schema", "tenant")); serialized(r) {
+		if r := c.Transaction(OnConnection("a", schema, OnConnection("a", schema), schema).With("schema", "tenant")); serialized(r) {
 			r.Yields("tenant", "public", "tenant")
 		}
 	}},

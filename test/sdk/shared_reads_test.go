@@ -5,10 +5,12 @@ import (
 	"math"
 	"slices"
 	"strings"
+
+	. "github.com/concordat-tx/concordat/test/sdk/harness"
 )
 
 // plainRead reads a row with raw SQL, which no ORM puts into a local transaction unless it does so with every statement.
-func plainRead(r *Row) Step { return Query(r.pool, r.Select()) }
+func plainRead(r *Row) Step { return Query(r.PoolName, r.Select()) }
 
 // failingReads are plain reads that PostgreSQL rejects: one when it parses the text, and one after the first row.
 func failingReads(pool string) []Step {
@@ -18,18 +20,18 @@ func failingReads(pool string) []Step {
 // creditThroughView returns a plain read that adds n to a row. It yields 1.
 func creditThroughView(c *C, r *Row, n int64) Step {
 	view := Unique("crediting")
-	r.db.Define(c, fmt.Sprintf("CREATE VIEW %s AS SELECT credit(%d, %d) AS done", view, r.ID, n))
-	return Query(r.pool, "SELECT done FROM "+view)
+	r.DB.Define(c, fmt.Sprintf("CREATE VIEW %s AS SELECT credit(%d, %d) AS done", view, r.ID, n))
+	return Query(r.PoolName, "SELECT done FROM "+view)
 }
 
 // hiddenEffects returns plain reads that write or lock a row. One's function would swallow the error of a read-only savepoint.
 func hiddenEffects(c *C, r *Row) []Step {
 	quiet, locking := Unique("quiet"), Unique("locking")
-	r.db.Define(c,
+	r.DB.Define(c,
 		fmt.Sprintf("CREATE FUNCTION %s() RETURNS int LANGUAGE plpgsql AS 'BEGIN RETURN credit(%d, 1); EXCEPTION WHEN read_only_sql_transaction THEN RETURN 0; END'", quiet, r.ID),
 		fmt.Sprintf("CREATE VIEW %s AS SELECT %[1]s() AS done", quiet),
-		fmt.Sprintf("CREATE VIEW %s AS SELECT 1 AS done FROM accounts WHERE id = %d FOR UPDATE", locking, c.Row(r.pool).ID))
-	return []Step{creditThroughView(c, r, 1), Query(r.pool, "SELECT done FROM "+quiet), Query(r.pool, "SELECT done FROM "+locking)}
+		fmt.Sprintf("CREATE VIEW %s AS SELECT 1 AS done FROM accounts WHERE id = %d FOR UPDATE", locking, c.Row(r.PoolName).ID))
+	return []Step{creditThroughView(c, r, 1), Query(r.PoolName, "SELECT done FROM "+quiet), Query(r.PoolName, "SELECT done FROM "+locking)}
 }
 
 // A survivor is something that a caught failing read must not undo.
@@ -44,7 +46,7 @@ type survivor struct {
 func survivors(c *C, y *Row) (sessions, writes []survivor) {
 	inSession := func(first Step, last ...Step) func(...Step) []Step {
 		return func(steps ...Step) []Step {
-			return []Step{onConnection("b", slices.Concat([]Step{plainRead(y), first}, steps, last)...)}
+			return []Step{OnConnection("b", slices.Concat([]Step{plainRead(y), first}, steps, last)...)}
 		}
 	}
 	visible := visibleDocuments("b")

@@ -5,6 +5,8 @@ import (
 	"regexp"
 	"strings"
 	"time"
+
+	. "github.com/concordat-tx/concordat/test/sdk/harness"
 )
 
 const foreignKey Key = "foreign-key-0123456789abcdefghijkl"
@@ -17,7 +19,7 @@ func withHeader(c *C, step Step, values ...string) Result {
 
 // expiringIn returns the unsigned header of a new run.
 func expiringIn(c *C, d time.Duration) string {
-	return c.unregisteredRun().unsignedHeader(time.Now().Add(d))
+	return c.UnregisteredRun().UnsignedHeader(time.Now().Add(d))
 }
 
 // replaceParameter replaces a parameter of a header, with its semicolon, by text.
@@ -103,7 +105,7 @@ var signingCases = []Case{
 	}},
 	{Name: "headers/without a key an application joins nothing and calls nobody, but uses its databases", Once: true, Run: func(c *C) {
 		app := c.StartApp(c.Pools, KeysVariable+"=")
-		run := c.unregisteredRun()
+		run := c.UnregisteredRun()
 		run.App = app
 		for _, run.Key = range []Key{FirstKey, ""} {
 			run.Call(c.Never("the handler runs")).Answers(403, "refused").Says(KeysVariable)

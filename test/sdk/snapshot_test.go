@@ -1,6 +1,10 @@
 package sdk
 
-import "fmt"
+import (
+	"fmt"
+
+	. "github.com/concordat-tx/concordat/test/sdk/harness"
+)
 
 // The words of the two refusals for a request that has declared no isolation level.
 const (
@@ -13,9 +17,9 @@ const setRepeatableRead = "SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE RE
 // atInnoDBDefault gives the session of the strict pool the level REPEATABLE READ, and sets MariaDB's snapshot isolation.
 func atInnoDBDefault(c *C, snapshotIsolation string) {
 	if c.Engine == MariaDB {
-		setSession(c, "SET SESSION tx_isolation = 'REPEATABLE-READ', innodb_snapshot_isolation = "+snapshotIsolation, "SET SESSION tx_isolation = DEFAULT, innodb_snapshot_isolation = DEFAULT")
+		SetSession(c, "SET SESSION tx_isolation = 'REPEATABLE-READ', innodb_snapshot_isolation = "+snapshotIsolation, "SET SESSION tx_isolation = DEFAULT, innodb_snapshot_isolation = DEFAULT")
 	} else {
-		setSession(c, setRepeatableRead, "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED")
+		SetSession(c, setRepeatableRead, "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED")
 	}
 }
 
@@ -27,7 +31,7 @@ func withoutRun(c *C, steps ...Step) Result {
 }
 
 // autocommit runs steps in autocommit mode on the strict pool.
-func autocommit(steps ...Step) Step { return onConnection("strict", steps...).With("autocommit", true) }
+func autocommit(steps ...Step) Step { return OnConnection("strict", steps...).With("autocommit", true) }
 
 // A keyTable belongs to one case, so that its gap locks block no other.
 type keyTable struct {
@@ -48,7 +52,7 @@ func (t keyTable) query(sql string) Step { return Query("strict", fmt.Sprintf(sq
 func (t keyTable) count() Step { return t.query("SELECT COUNT(*) FROM %s") }
 
 func (t keyTable) insert() Step {
-	return t.exec(fmt.Sprintf("INSERT INTO %%s (id) VALUES (%d)", serial.Add(1)))
+	return t.exec(fmt.Sprintf("INSERT INTO %%s (id) VALUES (%d)", Serial.Add(1)))
 }
 
 // otherInserts commits a row in another session.
@@ -163,7 +167,7 @@ var snapshotCases = []Case{
 		pools.Strict.Size = 2 // the smallest pool that allows a hold
 		app := c.StartApp(pools)
 		set := Exec("strict", setRepeatableRead)
-		c.PostTo(app, "/run", nil, Outside(onConnection("strict", set, set.With("direct", true)))).OK()
+		c.PostTo(app, "/run", nil, Outside(OnConnection("strict", set, set.With("direct", true)))).OK()
 
 		t := newKeyTable(c)
 		count := app.Call(autocommit(t.count()))
@@ -180,7 +184,7 @@ var snapshotCases = []Case{
 			return
 		}
 
-		setSession(c, "SET SESSION TRANSACTION ISOLATION LEVEL SERIALIZABLE", "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED")
+		SetSession(c, "SET SESSION TRANSACTION ISOLATION LEVEL SERIALIZABLE", "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED")
 		x := c.Row("strict")
 		isLocked := c.Then(func() { c.Check(x.Locked(), "the read has taken no lock") })
 		c.Transaction(autocommit(Query("strict", x.Select())), isLocked, Begin("strict", t.count(), t.count())).OK("100", "0", "0")

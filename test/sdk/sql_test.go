@@ -6,6 +6,8 @@ import (
 	"net/http"
 	"strconv"
 	"strings"
+
+	. "github.com/concordat-tx/concordat/test/sdk/harness"
 )
 
 // session returns a step that yields the id of the server's session.
@@ -15,7 +17,7 @@ func session(c *C, pool string) Step {
 
 // allOrNothing asserts that 1 was added to all rows if the transaction has succeeded, and otherwise to none.
 func allOrNothing(r Result, rows ...*Row) {
-	r.c.Helper()
+	r.C.Helper()
 	for _, row := range rows {
 		if r.Error.Kind == "" {
 			row.Is(101)
@@ -36,7 +38,7 @@ func doesNotGuess(c *C) {
 	for _, end := range []Step{Op("active"), Fail(404)} {
 		r := in(c.NewRun()).Post("/"+protectedLevel(c), c.Row("b").Read(), end)
 		if runGoesOn := !strings.HasPrefix(r.Receipts(), "failed ") && r.Status != http.StatusInternalServerError; runGoesOn {
-			r.reads(c.B.Participants...)
+			wantReads(r, c.B.Participants...)
 		}
 	}
 
@@ -87,7 +89,7 @@ var sqlCases = []Case{
 		x.Is(101)
 	}},
 	{Name: "SQL/sql_select_limit hides no write, and makes no read a write", Layer: DatabaseRule, On: onInnoDB, Run: func(c *C) {
-		setSession(c, "SET sql_select_limit = 1", "SET sql_select_limit = DEFAULT")
+		SetSession(c, "SET sql_select_limit = 1", "SET sql_select_limit = DEFAULT")
 		for _, limit := range []string{"1", "0"} {
 			c.Script(Outside(Exec("strict", "SET sql_select_limit = "+limit))).OK()
 			x := c.Row("strict")

@@ -12,6 +12,7 @@ import (
 	"testing"
 
 	"github.com/concordat-tx/concordat/internal/localcluster"
+	. "github.com/concordat-tx/concordat/test/sdk/harness"
 	"github.com/concordat-tx/concordat/test/support/dbserver"
 	"github.com/concordat-tx/concordat/test/support/eventually"
 	"github.com/concordat-tx/concordat/test/support/skip"
@@ -99,7 +100,7 @@ func (in installation) target(t *testing.T, language, variant string, engine Eng
 	}
 	return &Target{
 		System: in.System, App: in.StartApp(t, language, variant, pools, env...), Language: language, Variant: variant,
-		Engine: engine, Pools: pools, A: a, B: b, owner: t, peers: map[string]*App{},
+		Engine: engine, Pools: pools, A: a, B: b, Owner: t, Peers: map[string]*App{},
 	}
 }
 
@@ -158,7 +159,7 @@ func selected(engine Engine) bool {
 func buildFirst(t *testing.T, languages ...string) {
 	skip.IfMissing(t, dbserver.Installed())
 	for _, language := range languages {
-		_, err := build(language)
+		_, err := BuildApp(language)
 		must(t, err)
 	}
 	t.Parallel()
@@ -258,7 +259,7 @@ func forbidSkip(t *testing.T) {
 func poolsAreFull(c *C) {
 	c.Helper()
 	returnsConnections(c, c.App)
-	for _, peer := range c.peers {
+	for _, peer := range c.Peers {
 		if peer.Running() {
 			returnsConnections(c, peer)
 		}
@@ -271,4 +272,18 @@ func returnsConnections(c *C, app *App) {
 		n, err := app.InUse(c.Context())
 		return err == nil && n == 0
 	})
+}
+
+// addCases gives a language cases of its own.
+func addCases(name string, cases ...[]Case) {
+	language := Languages[name]
+	language.Cases = slices.Concat(cases...)
+	Languages[name] = language
+}
+
+func must(t testing.TB, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
 }

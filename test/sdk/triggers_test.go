@@ -4,6 +4,8 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+
+	. "github.com/concordat-tx/concordat/test/sdk/harness"
 )
 
 // A ledger has row-level security by tenant, and two deferred triggers. One rejects an entry whose postings do not add
@@ -95,7 +97,7 @@ var deferredTriggerCases = []Case{
 	{Name: "L6/a deferred trigger does not see a later SET or RESET of the session", Layer: DatabaseRule, On: []Engine{Postgres}, BothRoles: true, Run: func(c *C) {
 		for _, l := range ledgers(c) {
 			entry := l.exec("INSERT INTO public." + l.name + " VALUES (5), (-5)")
-			c.Request(onConnection(l.pool,
+			c.Request(OnConnection(l.pool,
 				entry, l.exec("SET app.tenant = 'alice'"),
 				entry, l.exec("SET ROLE "+clerkRole(l.db)),
 				entry, l.exec("RESET app.tenant"),
@@ -103,7 +105,7 @@ var deferredTriggerCases = []Case{
 			l.saw("", "alice", "alice+clerk", "clerk")
 
 			// Some drivers have a method for the schema.
-			c.Request(entry, onConnection(l.pool, entry).With("schema", "tenant"), entry).OK()
+			c.Request(entry, OnConnection(l.pool, entry).With("schema", "tenant"), entry).OK()
 			l.saw("", "tenant", "")
 		}
 	}},

@@ -19,6 +19,8 @@ import (
 	"sync/atomic"
 	"time"
 	"unicode/utf16"
+
+	. "github.com/concordat-tx/concordat/test/sdk/harness"
 )
 
 // serverVectors is the content of sdk/testdata/servers.json, which explains the fields.
@@ -53,7 +55,7 @@ var trustCases = []Case{
 func checkServer(c *C, v serverVector, cas map[string]*tls.Certificate) {
 	template := &x509.Certificate{Subject: pkix.Name{CommonName: "server"}, IPAddresses: []net.IP{net.ParseIP(cmp.Or(v.Host, "127.0.0.1"))}}
 	var reached atomic.Bool
-	server := c.listen(func(request *Message) *Message {
+	server := c.ListenTLS(func(request *Message) *Message {
 		reached.Store(true)
 		request.Header.Del("Authorization")
 		return c.ToNode(request)

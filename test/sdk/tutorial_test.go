@@ -12,6 +12,7 @@ import (
 	"strings"
 	"testing"
 
+	. "github.com/concordat-tx/concordat/test/sdk/harness"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/dbserver"
 	"github.com/concordat-tx/concordat/test/support/document"
@@ -28,7 +29,7 @@ func TestTutorial(t *testing.T) {
 	for _, language := range languageNames() {
 		t.Run(language, func(t *testing.T) {
 			// This keeps the suite from building the library while the tutorial does.
-			_, err := build(language)
+			_, err := BuildApp(language)
 			must(t, err)
 
 			install := []string{"make build\n", "", "$PWD/bin:", cluster.Program("") + ":"}
@@ -66,7 +67,7 @@ func followTutorial(t *testing.T, language, start string, install []string) {
 	}
 	// The variables choose the versions that the library's checks use, and save time.
 	terminal := document.Open(t, start, "PIP_CONSTRAINT="+filepath.Join(Root(), "sdk/python/requirements-dev.txt"), "PIP_COMPILE=false",
-		"PYTHONDONTWRITEBYTECODE=", "npm_config_prefer_offline=true", "npm_config_audit=false", "JDK_JAVA_OPTIONS="+strings.Join(quickJVM, " "))
+		"PYTHONDONTWRITEBYTECODE=", "npm_config_prefer_offline=true", "npm_config_audit=false", "JDK_JAVA_OPTIONS="+strings.Join(QuickJVM, " "))
 
 	var c *console
 	crashed := false

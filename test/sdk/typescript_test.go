@@ -9,6 +9,7 @@ import (
 	"testing"
 
 	"github.com/concordat-tx/concordat/internal/localcluster"
+	. "github.com/concordat-tx/concordat/test/sdk/harness"
 )
 
 var benchTypeScript = flag.Bool("typescript-overhead", false, "measure what the TypeScript library costs a request without a transaction")

@@ -11,6 +11,7 @@ import (
 	"testing"
 	"time"
 
+	. "github.com/concordat-tx/concordat/test/sdk/harness"
 	"github.com/concordat-tx/concordat/test/support/seed"
 )
 

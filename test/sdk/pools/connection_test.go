@@ -16,10 +16,10 @@ import (
 
 	concordat "github.com/concordat-tx/concordat/sdk/go"
 	"github.com/concordat-tx/concordat/sdk/go/concordatpgx"
-	"github.com/concordat-tx/concordat/test/sdk"
+	"github.com/concordat-tx/concordat/test/sdk/harness"
 )
 
-func testRaw(t *testing.T, d *sdk.Database, run runner) {
+func testRaw(t *testing.T, d *harness.Database, run runner) {
 	_, db := open(t, "pgx", d.DSN)
 	copyItem := func(ctx context.Context, name string) {
 		conn, err := db.Conn(ctx)
@@ -55,7 +55,7 @@ func testRaw(t *testing.T, d *sdk.Database, run runner) {
 }
 
 // Row-level security often takes the tenant from the context with which a connection is acquired.
-func testTenantFromContext(t *testing.T, d *sdk.Database, run runner) {
+func testTenantFromContext(t *testing.T, d *harness.Database, run runner) {
 	type tenant struct{ name string }
 	as := func(ctx context.Context, name string) context.Context {
 		ctx, cancel := context.WithCancel(context.WithValue(ctx, tenant{}, &tenant{name}))
@@ -124,7 +124,7 @@ func testTenantFromContext(t *testing.T, d *sdk.Database, run runner) {
 }
 
 // A pool reads values from the context that are no tenant, as a logger does. They may differ between statements and calls.
-func testRequestIDInContext(t *testing.T, d *sdk.Database, run runner) {
+func testRequestIDInContext(t *testing.T, d *harness.Database, run runner) {
 	type requestID struct{}
 	config, err := pgx.ParseConfig(d.DSN)
 	must(t, err)
@@ -144,7 +144,7 @@ func testRequestIDInContext(t *testing.T, d *sdk.Database, run runner) {
 }
 
 // A transaction without options expects the session's isolation level, not the weaker one of an earlier transaction.
-func testDefaultIsolation(t *testing.T, d *sdk.Database, driver string, run runner) {
+func testDefaultIsolation(t *testing.T, d *harness.Database, driver string, run runner) {
 	_, db := open(t, driver, d.DSN)
 	for first, want := range map[sql.IsolationLevel]error{sql.LevelRepeatableRead: nil, sql.LevelReadUncommitted: concordat.ErrRollbackOnly} {
 		err := run(t, func(ctx context.Context) {
@@ -159,7 +159,7 @@ func testDefaultIsolation(t *testing.T, d *sdk.Database, driver string, run runn
 }
 
 // A read-only transaction cannot write through a procedure, and leaves the branch writable.
-func testReadOnly(t *testing.T, d *sdk.Database, driver string, run runner) {
+func testReadOnly(t *testing.T, d *harness.Database, driver string, run runner) {
 	const insert = "INSERT INTO item (name) VALUES ('a')"
 	d.Define(t, "CREATE PROCEDURE add_item() "+map[string]string{"pgx": "LANGUAGE sql AS $$" + insert + "$$", "mysql": insert}[driver])
 	_, db := open(t, driver, d.DSN)
@@ -192,7 +192,7 @@ func TestTestMode(t *testing.T) {
 		return seen
 	}
 
-	for name, d := range map[string]*sdk.Database{"pgx": postgres, "postgres": postgres, "mysql": innoDB} {
+	for name, d := range map[string]*harness.Database{"pgx": postgres, "postgres": postgres, "mysql": innoDB} {
 		inner, wrapped := open(t, name, d.DSN)
 		want := observe(t.Context(), t, inner, name, func() {}) + ids(t, d)
 		got := inTransaction(func(ctx context.Context) string { return observe(ctx, t, wrapped, name, func() {}) }) + ids(t, d)
@@ -208,7 +208,7 @@ func TestTestMode(t *testing.T) {
 }
 
 // ids returns the committed items, and deletes them.
-func ids(t *testing.T, d *sdk.Database) string {
+func ids(t *testing.T, d *harness.Database) string {
 	defer empty(t, d)
 	return fmt.Sprint(d.Column(t, "SELECT id FROM item ORDER BY id"))
 }

@@ -5,10 +5,10 @@ import (
 	"net/http"
 	"testing"
 
-	"github.com/concordat-tx/concordat/test/sdk"
+	"github.com/concordat-tx/concordat/test/sdk/harness"
 )
 
-func testFiber(t *testing.T, _ *sdk.Database, run runner) {
+func testFiber(t *testing.T, _ *harness.Database, run runner) {
 	handled := make(chan struct{}, 2)
 	url := serve(t, HTTPMiddleware(newService(t).Middleware, func() { handled <- struct{}{} }))
 

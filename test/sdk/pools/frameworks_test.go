@@ -19,7 +19,7 @@ import (
 	concordat "github.com/concordat-tx/concordat/sdk/go"
 	"github.com/concordat-tx/concordat/sdk/go/concordatecho"
 	"github.com/concordat-tx/concordat/sdk/go/concordatgin"
-	"github.com/concordat-tx/concordat/test/sdk"
+	"github.com/concordat-tx/concordat/test/sdk/harness"
 )
 
 var services = &http.Client{Transport: concordat.Transport(nil)}
@@ -52,13 +52,13 @@ func post(ctx context.Context, url string) int {
 const insertItem = "INSERT INTO item (name) VALUES ($1)"
 
 // names returns the committed items, and deletes them.
-func names(t *testing.T, d *sdk.Database) string {
+func names(t *testing.T, d *harness.Database) string {
 	defer empty(t, d)
 	return strings.Join(d.Column(t, "SELECT name FROM item ORDER BY id"), " ")
 }
 
 // Echo renders a handler's error after the middlewares have returned.
-func testEcho(t *testing.T, d *sdk.Database, run runner) {
+func testEcho(t *testing.T, d *harness.Database, run runner) {
 	_, db := open(t, "pgx", d.DSN)
 	declined := echo.NewHTTPError(http.StatusPaymentRequired)
 	hidden := errors.New("answered with status 200")
@@ -162,7 +162,7 @@ func mentions(t *testing.T, err error, want string) {
 }
 
 // gin keeps a status that the handler has written before it fails.
-func testGin(t *testing.T, d *sdk.Database, run runner) {
+func testGin(t *testing.T, d *harness.Database, run runner) {
 	_, db := open(t, "pgx", d.DSN)
 	gin.SetMode(gin.ReleaseMode)
 	recovery := gin.RecoveryWithWriter(nil)
@@ -198,7 +198,7 @@ func testGin(t *testing.T, d *sdk.Database, run runner) {
 
 // This is also the example for connect-go, which needs only the middleware and the transport.
 // In two of its protocols, a failed call has status 200.
-func testConnect(t *testing.T, d *sdk.Database, run runner) {
+func testConnect(t *testing.T, d *harness.Database, run runner) {
 	type message = wrapperspb.StringValue
 	const procedure = "/shop.Items/Add"
 

@@ -22,14 +22,14 @@ import (
 	"github.com/concordat-tx/concordat/internal/localcluster"
 	concordat "github.com/concordat-tx/concordat/sdk/go"
 	"github.com/concordat-tx/concordat/sdk/go/concordatpgx"
-	"github.com/concordat-tx/concordat/test/sdk"
+	"github.com/concordat-tx/concordat/test/sdk/harness"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 var onMySQL = flag.Bool("mysql", false, "test on MySQL instead of MariaDB")
 
-func TestMain(m *testing.M) { os.Exit(sdk.Main(m)) }
+func TestMain(m *testing.M) { os.Exit(harness.Main(m)) }
 
 func must(t testing.TB, err error) {
 	t.Helper()
@@ -49,13 +49,13 @@ func is(t *testing.T, what string, err, want error) {
 type runner func(*testing.T, func(context.Context), ...concordat.Option) error
 
 // databases returns one in PostgreSQL, and one in MariaDB or MySQL.
-func databases(t testing.TB) (postgres, innoDB *sdk.Database) {
-	engine := sdk.MariaDB
+func databases(t testing.TB) (postgres, innoDB *harness.Database) {
+	engine := harness.MariaDB
 	if *onMySQL {
-		engine = sdk.MySQL
+		engine = harness.MySQL
 	}
-	postgres = sdk.StartServer(t, sdk.Postgres).NewDatabase(t, "postgres")
-	innoDB = sdk.StartServer(t, engine).NewDatabase(t, "innodb")
+	postgres = harness.StartServer(t, harness.Postgres).NewDatabase(t, "postgres")
+	innoDB = harness.StartServer(t, engine).NewDatabase(t, "innodb")
 	postgres.Define(t, "CREATE TABLE item (id serial PRIMARY KEY, name varchar(20), price numeric(6,2), data bytea, at timestamp)")
 	innoDB.Define(t, "CREATE TABLE item (id int AUTO_INCREMENT PRIMARY KEY, name varchar(20), price decimal(6,2), data blob, at datetime)",
 		"CREATE PROCEDURE two() BEGIN SELECT 1 AS a UNION SELECT 2; SELECT 'x' AS b, 'y' AS c; END")
@@ -63,10 +63,10 @@ func databases(t testing.TB) (postgres, innoDB *sdk.Database) {
 }
 
 // start adds a cluster and agents to the databases.
-func start(t testing.TB) (client *concordat.Client, postgres, innoDB *sdk.Database) {
+func start(t testing.TB) (client *concordat.Client, postgres, innoDB *harness.Database) {
 	t.Setenv("CONCORDAT_SIGNING_KEYS", strings.Repeat("k", 32))
 	postgres, innoDB = databases(t)
-	s := sdk.Start(t, localcluster.Config{Nodes: 1}, postgres, innoDB)
+	s := harness.Start(t, localcluster.Config{Nodes: 1}, postgres, innoDB)
 	client, err := concordat.NewClient(concordat.Config{Nodes: s.URLs(), Credentials: s.ClientFile})
 	must(t, err)
 	t.Cleanup(client.Close)
@@ -233,7 +233,7 @@ func TestPools(t *testing.T) {
 		_, err := client.Transaction(cluster.Within(t, cluster.Patience), func(ctx context.Context) error { f(ctx); return nil }, options...)
 		return err
 	}
-	for name, d := range map[string]*sdk.Database{"pgx": postgres, "postgres": postgres, "mysql": innoDB} {
+	for name, d := range map[string]*harness.Database{"pgx": postgres, "postgres": postgres, "mysql": innoDB} {
 		t.Run(name, func(t *testing.T) {
 			ctx := cluster.Within(t, cluster.Patience)
 			inner, wrapped := open(t, name, d.DSN)
@@ -261,17 +261,17 @@ func TestPools(t *testing.T) {
 			})
 		})
 	}
-	for name, test := range map[string]func(*testing.T, *sdk.Database, runner){
+	for name, test := range map[string]func(*testing.T, *harness.Database, runner){
 		"pgxpool": testPgx, "pgx tracer": testPgxTracer, "Raw": testRaw, "tenant from the context": testTenantFromContext, "Echo": testEcho, "gin": testGin, "connect-go": testConnect,
 		"request id in the context": testRequestIDInContext, "Fiber": testFiber,
 	} {
 		t.Run(name, func(t *testing.T) { empty(t, postgres); test(t, postgres, run) })
 	}
-	for name, d := range map[string]*sdk.Database{"pgx": postgres, "mysql": innoDB} {
+	for name, d := range map[string]*harness.Database{"pgx": postgres, "mysql": innoDB} {
 		t.Run("default isolation "+name, func(t *testing.T) { testDefaultIsolation(t, d, name, run) })
 		t.Run("read-only "+name, func(t *testing.T) { empty(t, d); testReadOnly(t, d, name, run) })
 	}
-	for name, d := range map[string]*sdk.Database{"pgx": postgres, "postgres": postgres, "mysql": innoDB} {
+	for name, d := range map[string]*harness.Database{"pgx": postgres, "postgres": postgres, "mysql": innoDB} {
 		t.Run("scans "+name, func(t *testing.T) { testScans(t, d, name, run) })
 		t.Run("error in a result "+name, func(t *testing.T) { testErrorInResult(t, d, sqlQuerier(t, d, name), run) })
 	}
@@ -295,12 +295,12 @@ type panics struct{}
 
 func (panics) Value() (driver.Value, error) { panic("in Value") }
 
-func empty(t testing.TB, d *sdk.Database) {
-	d.Do(t, "TRUNCATE item"+map[bool]string{true: " RESTART IDENTITY"}[d.Server.Engine == sdk.Postgres])
+func empty(t testing.TB, d *harness.Database) {
+	d.Do(t, "TRUNCATE item"+map[bool]string{true: " RESTART IDENTITY"}[d.Server.Engine == harness.Postgres])
 }
 
 // testOutside checks what only applies outside a run.
-func testOutside(t *testing.T, d *sdk.Database, name string) {
+func testOutside(t *testing.T, d *harness.Database, name string) {
 	ctx := cluster.Within(t, cluster.Patience)
 	inner, wrapped := open(t, name, d.DSN)
 	session, kill := "SELECT pg_backend_pid()", "SELECT pg_terminate_backend(%s, 60000)"
@@ -414,7 +414,7 @@ func observePgx(ctx context.Context, t *testing.T, db dbtx, each func()) string 
 	return n.String()
 }
 
-func testPgx(t *testing.T, d *sdk.Database, run runner) {
+func testPgx(t *testing.T, d *harness.Database, run runner) {
 	ctx := cluster.Within(t, cluster.Patience)
 	config, err := pgxpool.ParseConfig(d.DSN)
 	must(t, err)
@@ -467,7 +467,7 @@ func (s *spanTracer) TraceQueryStart(ctx context.Context, _ *pgx.Conn, data pgx.
 
 func (*spanTracer) TraceQueryEnd(context.Context, *pgx.Conn, pgx.TraceQueryEndData) {}
 
-func testPgxTracer(t *testing.T, d *sdk.Database, run runner) {
+func testPgxTracer(t *testing.T, d *harness.Database, run runner) {
 	config, err := pgxpool.ParseConfig(d.DSN)
 	must(t, err)
 	tracer := &spanTracer{}
@@ -489,7 +489,7 @@ func testPgxTracer(t *testing.T, d *sdk.Database, run runner) {
 // so that other load affects both.
 func BenchmarkOutsideARun(b *testing.B) {
 	_, postgres, innoDB := start(b)
-	for name, d := range map[string]*sdk.Database{"pgx": postgres, "mysql": innoDB} {
+	for name, d := range map[string]*harness.Database{"pgx": postgres, "mysql": innoDB} {
 		inner, wrapped := open(b, name, d.DSN)
 		for i := range 100 {
 			d.Do(b, fmt.Sprintf("INSERT INTO item (name, price) VALUES ('item %d', 1)", i))

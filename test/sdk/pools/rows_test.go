@@ -9,7 +9,7 @@ import (
 
 	concordat "github.com/concordat-tx/concordat/sdk/go"
 	"github.com/concordat-tx/concordat/sdk/go/concordatpgx"
-	"github.com/concordat-tx/concordat/test/sdk"
+	"github.com/concordat-tx/concordat/test/sdk/harness"
 )
 
 // failingQuery fails at its second row, when the call that has sent it has already returned.
@@ -32,7 +32,7 @@ func readAll(rows interface {
 	}
 }
 
-func sqlQuerier(t *testing.T, d *sdk.Database, driver string) querier {
+func sqlQuerier(t *testing.T, d *harness.Database, driver string) querier {
 	_, db := open(t, driver, d.DSN)
 	return querier{
 		exec: func(ctx context.Context, statement string) error {
@@ -47,7 +47,7 @@ func sqlQuerier(t *testing.T, d *sdk.Database, driver string) querier {
 	}
 }
 
-func pgxQuerier(t *testing.T, d *sdk.Database, oneRow bool) querier {
+func pgxQuerier(t *testing.T, d *harness.Database, oneRow bool) querier {
 	config, err := pgxpool.ParseConfig(d.DSN)
 	must(t, err)
 	config.MaxConns = 1
@@ -75,7 +75,7 @@ func pgxQuerier(t *testing.T, d *sdk.Database, oneRow bool) querier {
 
 // A statement of another goroutine can make the library buffer a result at any moment. That must not decide the
 // outcome: the run commits if the application has received the result's error, and only then.
-func testErrorInResult(t *testing.T, d *sdk.Database, db querier, run runner) {
+func testErrorInResult(t *testing.T, d *harness.Database, db querier, run runner) {
 	for _, c := range []struct{ buffered, received bool }{{false, false}, {false, true}, {true, false}, {true, true}} {
 		empty(t, d)
 		err := run(t, func(ctx context.Context) {

@@ -14,7 +14,7 @@ import (
 
 	"github.com/jackc/pgx/v5/pgtype"
 
-	"github.com/concordat-tx/concordat/test/sdk"
+	"github.com/concordat-tx/concordat/test/sdk/harness"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 )
 
@@ -62,7 +62,7 @@ func observeScans(ctx context.Context, t *testing.T, db *sql.DB, driver string, 
 	return seen.String()
 }
 
-func testScans(t *testing.T, d *sdk.Database, driver string, run runner) {
+func testScans(t *testing.T, d *harness.Database, driver string, run runner) {
 	ctx := cluster.Within(t, cluster.Patience)
 	inner, wrapped := open(t, driver, d.DSN)
 	want := observeScans(ctx, t, inner, driver, func() {})

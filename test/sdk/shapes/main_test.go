@@ -11,7 +11,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/concordat-tx/concordat/test/sdk"
+	"github.com/concordat-tx/concordat/test/sdk/harness"
 )
 
 var (
@@ -23,19 +23,19 @@ var (
 	renew     = flag.Bool("renew", false, "write the figures into "+page)
 )
 
-func TestMain(m *testing.M) { os.Exit(sdk.Main(m)) }
+func TestMain(m *testing.M) { os.Exit(harness.Main(m)) }
 
 // An application is a variant of a library's test application.
 type application struct {
 	name, language, variant string
-	on                      []sdk.Engine
+	on                      []harness.Engine
 	// warmUps is the number of transactions after which the runtime has compiled the library.
 	warmUps int
 	env     []string
 }
 
 var (
-	everywhere = []sdk.Engine{sdk.Postgres, sdk.MySQL, sdk.MariaDB}
+	everywhere = []harness.Engine{harness.Postgres, harness.MySQL, harness.MariaDB}
 
 	// Where a language has a variant without an ORM, that is used, because an ORM adds the same cost to both sides.
 	applications = []application{
@@ -48,7 +48,7 @@ var (
 			"BENCHMARK=1",
 		}},
 		{name: "SQLAlchemy", language: "python", variant: "sqlalchemy+flask+requests", on: everywhere, warmUps: 10},
-		{name: "Django", language: "python", variant: "django+wsgi+requests", on: []sdk.Engine{sdk.Postgres}, warmUps: 10},
+		{name: "Django", language: "python", variant: "django+wsgi+requests", on: []harness.Engine{harness.Postgres}, warmUps: 10},
 		{name: "Node.js", language: "typescript", variant: "promises+fastify", on: everywhere, warmUps: 300, env: []string{
 			"NODE_OPTIONS=--expose-gc --max-semi-space-size=4",
 		}},
@@ -63,7 +63,7 @@ func TestShapes(t *testing.T) {
 	var all []comparison
 	for name := range strings.SplitSeq(*databases, ",") {
 		t.Run(name, func(t *testing.T) {
-			bed := startTestbed(t, sdk.Engine(name))
+			bed := startTestbed(t, harness.Engine(name))
 			for _, a := range applications {
 				if slices.Contains(strings.Split(*languages, ","), a.language) && slices.Contains(a.on, bed.engine) {
 					t.Run(a.name, func(t *testing.T) {

@@ -9,7 +9,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/concordat-tx/concordat/test/sdk"
+	"github.com/concordat-tx/concordat/test/sdk/harness"
 )
 
 const (
@@ -24,7 +24,7 @@ const (
 type subject struct {
 	*testbed
 	application
-	app   *sdk.App
+	app   *harness.App
 	trips map[string]func() int64 // by pool
 	// The time of these threads is not counted, because it ends once a server is warm.
 	compilers []string
@@ -36,14 +36,14 @@ func (b *testbed) start(t *testing.T, a application) *subject {
 	}
 
 	s := &subject{testbed: b, application: a, trips: map[string]func() int64{}}
-	pools := sdk.Pools{Strict: b.databases["a"].Pool(1)}
+	pools := harness.Pools{Strict: b.databases["a"].Pool(1)}
 	pools.A, s.trips["a"] = b.databases["a"].Pool(poolSize).Counted(t)
 	pools.B, s.trips["b"] = b.databases["b"].Pool(1).Counted(t)
 	s.app = b.system.StartApp(t, a.language, a.variant, pools, a.env...)
 	s.compilers = compilerThreads(t, s.app.PID())
 
 	mixed := shape{seeded: true, write: func(r *request) {
-		r.steps = []sdk.Step{r.read(r.first), r.begin(r.add(r.first)), r.query(2, "SELECT balance FROM accounts WHERE id = %d", r.first)}
+		r.steps = []harness.Step{r.read(r.first), r.begin(r.add(r.first)), r.query(2, "SELECT balance FROM accounts WHERE id = %d", r.first)}
 	}}
 	for range a.warmUps {
 		s.run(t, mixed, 1, true, false)
@@ -54,7 +54,7 @@ func (b *testbed) start(t *testing.T, a application) *subject {
 // measure compares the selected shapes with their controls.
 func (s *subject) measure(t *testing.T, pattern *regexp.Regexp) (all []comparison) {
 	for _, each := range shapes {
-		applies := (each.only == nil || each.only(s.application, s.engine)) && (!each.partitioned || s.engine == sdk.Postgres)
+		applies := (each.only == nil || each.only(s.application, s.engine)) && (!each.partitioned || s.engine == harness.Postgres)
 		if applies && pattern.MatchString(each.name) {
 			t.Run(each.name, func(t *testing.T) { all = append(all, s.measureCPU(t, each)) })
 		}
@@ -122,15 +122,15 @@ type sample struct {
 // run sends one request, and checks that it has done its work. The application parses the script in an earlier request.
 func (s *subject) run(t *testing.T, of shape, n int, inTransaction, withMemory bool) sample {
 	r := s.newRequest(t, of, n, s.app)
-	s.post(t, sdk.Op("store", r.steps...))
-	script := sdk.Op("recall")
+	s.post(t, harness.Op("store", r.steps...))
+	script := harness.Op("recall")
 	if inTransaction {
-		script = sdk.Op("transaction", script).With("timeout", sdk.Timeout).With("hold", r.holds).With("max_retries", 0)
+		script = harness.Op("transaction", script).With("timeout", harness.Timeout).With("hold", r.holds).With("max_retries", 0)
 	}
 
 	memory := func() float64 { return 0 }
 	if withMemory {
-		s.post(t, sdk.Op("collect"))
+		s.post(t, harness.Op("collect"))
 		memory = watchMemory(t, s.app.PID())
 	}
 
@@ -159,7 +159,7 @@ func (s *subject) run(t *testing.T, of shape, n int, inTransaction, withMemory b
 	return got
 }
 
-func (s *subject) post(t *testing.T, step sdk.Step) sdk.Report {
+func (s *subject) post(t *testing.T, step harness.Step) harness.Report {
 	t.Helper()
 	response, err := s.app.Post(t.Context(), "/run", nil, step)
 	must(t, err)

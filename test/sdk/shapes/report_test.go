@@ -12,7 +12,7 @@ import (
 	"strings"
 	"text/tabwriter"
 
-	"github.com/concordat-tx/concordat/test/sdk"
+	"github.com/concordat-tx/concordat/test/sdk/harness"
 )
 
 const (
@@ -93,7 +93,7 @@ var generatedBlock = regexp.MustCompile(`(?s)(<!-- generated: shapes -->).*?(<!-
 
 // renewPage replaces the page's block of these figures.
 func renewPage(all []comparison) error {
-	path := filepath.Join(sdk.Root(), page)
+	path := filepath.Join(harness.Root(), page)
 	text, err := os.ReadFile(path)
 	if err != nil {
 		return err

@@ -7,7 +7,7 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/concordat-tx/concordat/test/sdk"
+	"github.com/concordat-tx/concordat/test/sdk/harness"
 )
 
 const (
@@ -25,7 +25,7 @@ const (
 type comparison struct {
 	shape          shape
 	application    string
-	engine         sdk.Engine
+	engine         harness.Engine
 	usual, tenfold pair
 	// warned says that the library has logged that it cannot stream.
 	warned bool
@@ -41,7 +41,7 @@ type pair struct {
 // A series has a value for each round, in milliseconds, round trips and MB.
 type series struct{ appCPU, serverCPU, trips, memory []float64 }
 
-var engineNames = map[sdk.Engine]string{sdk.Postgres: "PostgreSQL", sdk.MySQL: "MySQL", sdk.MariaDB: "MariaDB"}
+var engineNames = map[harness.Engine]string{harness.Postgres: "PostgreSQL", harness.MySQL: "MySQL", harness.MariaDB: "MariaDB"}
 
 func (c comparison) String() string {
 	return fmt.Sprintf("%s, %s on %s", c.shape.name, c.application, engineNames[c.engine])
@@ -122,7 +122,7 @@ func (c *comparison) misses() (all []string) {
 	if result := float64(p.streamed) / 1e6; c.shape.streams && added > max(result/2, memoryNoise) && !c.warned {
 		miss("a streamed result of %.0f MB takes %.0f MB more than in the control, without a warning", result, added)
 	}
-	if trips, control := median(p.library.trips), median(p.control.trips); c.shape.sharesTrips && c.engine == sdk.Postgres && trips > control+maxExtraTrips {
+	if trips, control := median(p.library.trips), median(p.control.trips); c.shape.sharesTrips && c.engine == harness.Postgres && trips > control+maxExtraTrips {
 		miss("%.0f round trips, and %.0f in the control", trips, control)
 	}
 	return all

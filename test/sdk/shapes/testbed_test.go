@@ -8,25 +8,25 @@ import (
 	"testing"
 
 	"github.com/concordat-tx/concordat/internal/localcluster"
-	"github.com/concordat-tx/concordat/test/sdk"
+	"github.com/concordat-tx/concordat/test/sdk/harness"
 )
 
 // A testbed is a node and a database server. The pool "a" has an ordinary database, and "b" the partitioned one.
 type testbed struct {
-	engine    sdk.Engine
+	engine    harness.Engine
 	server    interface{ Processes() []int }
-	system    *sdk.System
-	databases map[string]*sdk.Database
+	system    *harness.System
+	databases map[string]*harness.Database
 	nextID    int64
 }
 
-func startTestbed(t *testing.T, engine sdk.Engine) *testbed {
-	server := sdk.StartServer(t, engine)
+func startTestbed(t *testing.T, engine harness.Engine) *testbed {
+	server := harness.StartServer(t, engine)
 	a, b := server.NewDatabase(t, "a"), server.NewDatabase(t, "b")
 	bed := &testbed{
 		engine:    engine,
 		server:    server.Process.(interface{ Processes() []int }),
-		databases: map[string]*sdk.Database{"a": a, "b": b},
+		databases: map[string]*harness.Database{"a": a, "b": b},
 		nextID:    10_000_000,
 	}
 
@@ -37,7 +37,7 @@ func startTestbed(t *testing.T, engine sdk.Engine) *testbed {
 		}
 	}
 
-	if engine == sdk.Postgres {
+	if engine == harness.Postgres {
 		a.Define(t, "CREATE TABLE documents (id bigint PRIMARY KEY, body bytea NOT NULL)")
 		addPartitions(t, b)
 		a.Do(t, "VACUUM ANALYZE items")
@@ -47,12 +47,12 @@ func startTestbed(t *testing.T, engine sdk.Engine) *testbed {
 		a.Define(t, "CREATE TABLE documents (id bigint PRIMARY KEY, body longblob NOT NULL)")
 	}
 
-	bed.system = sdk.Start(t, localcluster.Config{Nodes: 1}, a, b)
+	bed.system = harness.Start(t, localcluster.Config{Nodes: 1}, a, b)
 	return bed
 }
 
 // addPartitions adds a policy that reads a setting, and two ordinary triggers on 1,000 partitions. No request uses these tables.
-func addPartitions(t *testing.T, d *sdk.Database) {
+func addPartitions(t *testing.T, d *harness.Database) {
 	d.Define(t,
 		"CREATE TABLE secrets (tenant text)",
 		"CREATE POLICY own ON secrets USING (tenant = current_setting('app.tenant'))",
@@ -65,7 +65,7 @@ func addPartitions(t *testing.T, d *sdk.Database) {
 }
 
 // insertRows fills a table of two columns. value is the expression for the second.
-func insertRows(t *testing.T, d *sdk.Database, table string, first, n int64, value string) {
+func insertRows(t *testing.T, d *harness.Database, table string, first, n int64, value string) {
 	rows := make([]string, n)
 	for i := range rows {
 		rows[i] = fmt.Sprintf("(%d, %s)", first+int64(i), value)
@@ -74,8 +74,8 @@ func insertRows(t *testing.T, d *sdk.Database, table string, first, n int64, val
 }
 
 // newRequest writes a request with new ids, and creates the accounts that it expects.
-func (b *testbed) newRequest(t *testing.T, s shape, n int, service *sdk.App) *request {
-	r := &request{db: "a", postgres: b.engine == sdk.Postgres, service: service, first: b.nextID, n: int64(n)}
+func (b *testbed) newRequest(t *testing.T, s shape, n int, service *harness.App) *request {
+	r := &request{db: "a", postgres: b.engine == harness.Postgres, service: service, first: b.nextID, n: int64(n)}
 	b.nextID += 2 * r.n
 	r.audit = fmt.Sprintf("SELECT coalesce(sum(balance), 0) FROM accounts WHERE id BETWEEN %d AND %d", r.first, b.nextID)
 	if s.partitioned {
