@@ -62,7 +62,7 @@ func TestQuickRun(t *testing.T) {
 					"-binary", binary, "-dir", dir, "-json", figures, "-only", e.name,
 					"-rounds", "1", "-warmup", "10ms", "-duration", "20ms", "-outcomes", "500",
 				}
-				if slices.Contains([]string{"interactive", "branch-postgres"}, e.name) {
+				if slices.Contains([]string{"failover", "branch-postgres"}, e.name) {
 					args = append(args, "-base", base)
 				}
 				var r results
