@@ -126,7 +126,7 @@ func TestManyDatabasesInNodes(t *testing.T) {
 	}
 
 	awaitAgents := func() {
-		eventually.True(t, "the leader reaches every agent", func() bool {
+		eventually.Within(t, 2*cluster.Patience, "the leader reaches every agent", func() bool {
 			participants, _ := c.Client.ListParticipants(t.Context())
 			reached := 0
 			for _, p := range participants {

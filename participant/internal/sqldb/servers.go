@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"golang.org/x/time/rate"
@@ -15,6 +16,9 @@ const (
 	// Together, they open growthBurst additional sessions at once, which is a whole pool, and then one every growthEvery.
 	growthBurst = 32
 	growthEvery = 100 * time.Millisecond
+	// For saturatedFor after a slow probe, they open one every saturatedGrowthEvery.
+	saturatedFor         = 10 * time.Second
+	saturatedGrowthEvery = 2 * time.Second
 
 	// maxProbing of them use a temporary connection at a time, to start or to look for a new primary. One that takes longer
 	// than slowProbe lets the next one begin, because its database may be locked.
@@ -30,7 +34,8 @@ type Servers struct {
 // Server has the limits for one database server.
 type Server struct {
 	growth  *rate.Limiter
-	probing chan struct{} // a semaphore
+	probing chan struct{}             // a semaphore
+	slowAt  atomic.Pointer[time.Time] // when a probe last took slowProbe, including its wait
 }
 
 type serversKey struct{}
@@ -56,11 +61,19 @@ func (s *Servers) At(host string, port uint16) *Server {
 }
 
 // MayGrow reports whether a pool that already has a session may open another now.
-func (s *Server) MayGrow() bool { return s.growth.Allow() }
+func (s *Server) MayGrow() bool {
+	every := growthEvery
+	if slowAt := s.slowAt.Load(); slowAt != nil && time.Since(*slowAt) < saturatedFor {
+		every = saturatedGrowthEvery
+	}
+	s.growth.SetLimit(rate.Every(every))
+	return s.growth.Allow()
+}
 
 // AwaitProbe waits until the caller may open a temporary connection. Unless there is an error, it must call done after
 // using that connection.
 func (s *Server) AwaitProbe(ctx context.Context) (done func(), err error) {
+	start := time.Now()
 	select {
 	case s.probing <- struct{}{}:
 	case <-ctx.Done():
@@ -69,5 +82,11 @@ func (s *Server) AwaitProbe(ctx context.Context) (done func(), err error) {
 
 	leave := sync.OnceFunc(func() { <-s.probing })
 	slow := time.AfterFunc(slowProbe, leave)
-	return func() { slow.Stop(); leave() }, nil
+	return func() {
+		slow.Stop()
+		leave()
+		if time.Since(start) >= slowProbe {
+			s.slowAt.Store(new(time.Now()))
+		}
+	}, nil
 }

@@ -47,3 +47,27 @@ func TestDatabasesThatHangDelayTheOthersOnlyBriefly(t *testing.T) {
 		open(slowProbe)()
 	})
 }
+
+func TestSaturatedServerGrowsSlowlyUntilItRecovers(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		server := new(Servers).At("a", 5432)
+		growthAfter := func(probe time.Duration) (sessions int) {
+			done, _ := server.AwaitProbe(t.Context())
+			time.Sleep(probe)
+			done()
+			for server.MayGrow() { // the burst
+			}
+			for time.Sleep(saturatedGrowthEvery); server.MayGrow(); {
+				sessions++
+			}
+			return sessions
+		}
+
+		const usual = int(saturatedGrowthEvery / growthEvery)
+		quick, slow := growthAfter(slowProbe/2), growthAfter(slowProbe)
+		time.Sleep(saturatedFor)
+		if recovered := growthAfter(0); quick != usual || slow != 1 || recovered != usual {
+			t.Errorf("got %d, %d and %d sessions, want %d, 1 and %[4]d", quick, slow, recovered, usual)
+		}
+	})
+}

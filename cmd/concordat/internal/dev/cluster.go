@@ -6,6 +6,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"time"
 
 	"golang.org/x/sync/errgroup"
 
@@ -13,6 +14,7 @@ import (
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/registry"
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/internal/localcluster"
+	"github.com/concordat-tx/concordat/internal/retry"
 	"github.com/concordat-tx/concordat/participant/agent"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -115,11 +117,18 @@ func (d *dev) register(ctx context.Context, name, endpoint string) error {
 	defer cancel()
 
 	req := &pb.AddParticipantRequest{Name: name, Endpoints: []string{endpoint}, AcceptIncarnation: true}
-	if _, err := d.operator.AddParticipant(ctx, req); err != nil {
+	var err error
+	for range retry.Tries(ctx, 100*time.Millisecond, time.Second) { // the agent may be slow while the others start
+		_, err = d.operator.AddParticipant(ctx, req)
+		if reason := rpc.ReasonOf(err); reason != rpc.ReasonConnectionLost && reason != rpc.ReasonDeadline {
+			break
+		}
+	}
+	if err != nil {
 		return err
 	}
 
-	err := localcluster.Poll(ctx, func() bool {
+	err = localcluster.Poll(ctx, func() bool {
 		// The database may have restarted, or have been replaced, while the node was stopped. The log does not show that yet.
 		p, _ := registry.Find(ctx, d.operator, name)
 		if p.GetDatabase() != nil {
