@@ -4,8 +4,11 @@ import (
 	"context"
 	"database/sql"
 	"database/sql/driver"
+	"math/rand/v2"
+	"sync/atomic"
 	"time"
 
+	"github.com/concordat-tx/concordat/internal/retry"
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
 	"github.com/concordat-tx/concordat/participant/internal/sqldb"
@@ -18,6 +21,9 @@ const (
 	lookConnections    = 2  // the new connections of ListInstances, which belong to no pool; see sqlbranch.Looks
 	reserve            = 8  // connections left for operators
 )
+
+// growthPause is the least time between two looks at a pool that may not grow.
+const growthPause = 10 * time.Millisecond
 
 // poolSizes says how many connections a manager may open.
 type poolSizes struct {
@@ -46,6 +52,8 @@ func sizePools(maxBranches, limit int) poolSizes {
 type poolConnector struct {
 	*connector
 	db         *sql.DB
+	shared     *sqldb.Server
+	callers    atomic.Int32     // those in Connect, which db already counts as open connections
 	connecting chan struct{}    // a semaphore for the attempts
 	unclaimed  chan driver.Conn // unbuffered; has the connections whose callers have left
 }
@@ -55,6 +63,12 @@ func (p *poolConnector) Connect(ctx context.Context) (driver.Conn, error) {
 	case c := <-p.unclaimed:
 		return c, nil
 	default:
+	}
+
+	p.callers.Add(1)
+	defer p.callers.Add(-1)
+	if err := p.awaitGrowth(ctx); err != nil {
+		return nil, err
 	}
 
 	ctx, leave := context.WithCancel(ctx)
@@ -81,6 +95,21 @@ func (p *poolConnector) Connect(ctx context.Context) (driver.Conn, error) {
 			return nil, ctx.Err()
 		}
 	}
+}
+
+// awaitGrowth waits until the limits of the server allow another connection. They do not apply to a pool's first one, or
+// to one that a branch uses once.
+func (p *poolConnector) awaitGrowth(ctx context.Context) error {
+	for !p.oneUse && p.db.Stats().OpenConnections > int(p.callers.Load()) && !p.shared.MayGrow() {
+		// Callers that woke together would all go for the same connection.
+		if err := retry.Sleep(ctx, growthPause+rand.N(growthPause)); err != nil {
+			return err
+		}
+		if p.db.Stats().Idle > 0 {
+			return driver.ErrBadConn // database/sql then takes the connection that has become free
+		}
+	}
+	return nil
 }
 
 type attempt struct {

@@ -174,6 +174,13 @@ func (m *manager) open(ctx context.Context, cfg *mysql.Config) error {
 		defer cancel()
 	}
 
+	shared := sqldb.ServersOf(ctx).At(cfg.Addr)
+	opened, err := shared.AwaitProbe(ctx)
+	if err != nil {
+		return err
+	}
+	defer opened()
+
 	var dialForPools sqlbranch.DialFunc // stays nil for a network that the application has registered with the driver
 	if cfg.Net == "tcp" || cfg.Net == "unix" {
 		cfg.DialFunc = m.sockets.Track(dial)
@@ -208,7 +215,7 @@ func (m *manager) open(ctx context.Context, cfg *mysql.Config) error {
 		err = errors.Join(err, invalid)
 		k.Connector = plain
 		k.m = m
-		p := &poolConnector{connector: &k, connecting: make(chan struct{}, maxConnecting), unclaimed: make(chan driver.Conn)}
+		p := &poolConnector{connector: &k, shared: shared, connecting: make(chan struct{}, maxConnecting), unclaimed: make(chan driver.Conn)}
 		p.db = sql.OpenDB(p)
 		p.db.SetMaxOpenConns(size)
 		p.db.SetMaxIdleConns(size)

@@ -73,7 +73,7 @@ func (s *store) open(ctx context.Context) error {
 	}
 	c := config.ConnConfig
 	s.servers = sqldb.ServersOf(ctx)
-	s.server = s.servers.At(c.Host, c.Port)
+	s.server = s.serverOf(c)
 	opened, err := s.server.AwaitProbe(ctx)
 	if err != nil {
 		return err
@@ -106,6 +106,11 @@ func (s *store) open(ctx context.Context) error {
 	s.control = s.newPool(ctx, journal, s.sizes.control)
 	_, err = s.Identity(ctx)
 	return err
+}
+
+// serverOf returns the limits for the first host of a configuration.
+func (s *store) serverOf(c *pgx.ConnConfig) *sqldb.Server {
+	return s.servers.At(fmt.Sprint(c.Host, ":", c.Port))
 }
 
 // check validates the server and the schema on a temporary connection, and creates the participant's row.

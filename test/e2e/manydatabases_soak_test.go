@@ -28,7 +28,8 @@ type crowdedServer struct {
 	t    *testing.T
 	kind string            // "postgres" or "mysql"
 	dsns map[string]string // by participant
-	peak atomic.Int64
+
+	connections, peak atomic.Int64
 }
 
 func startCrowdedServer(t *testing.T) *crowdedServer {
@@ -37,9 +38,10 @@ func startCrowdedServer(t *testing.T) *crowdedServer {
 	var create func(context.Context) (string, error)
 
 	if *useMySQL {
-		server, err := dbserver.StartMySQL(t.Context(), "--max-connections=2000")
+		server, err := dbserver.StartMySQL(t.Context())
 		must(t, err)
 		t.Cleanup(func() { must(t, server.Close()) })
+		execute(t, server.Admin(), "SET GLOBAL max_connections = 1500")
 		s.kind, create = "mysql", server.Create
 		s.watch(server.Admin(), "SELECT variable_value FROM performance_schema.global_status WHERE variable_name = 'Threads_connected'")
 	} else {
@@ -68,8 +70,9 @@ func (s *crowdedServer) watch(db *sql.DB, count string) {
 	sampler.Go(func() {
 		for range retry.Tries(s.t.Context(), 100*time.Millisecond, 100*time.Millisecond) {
 			var n int64
-			if db.QueryRowContext(s.t.Context(), count).Scan(&n) == nil && n > s.peak.Load() {
-				s.peak.Store(n)
+			if db.QueryRowContext(s.t.Context(), count).Scan(&n) == nil {
+				s.connections.Store(n)
+				s.peak.Store(max(n, s.peak.Load()))
 			}
 		}
 	})
@@ -126,7 +129,7 @@ func TestManyDatabasesInNodes(t *testing.T) {
 	}
 
 	awaitAgents := func() {
-		eventually.Within(t, 2*cluster.Patience, "the leader reaches every agent", func() bool {
+		eventually.Within(t, 3*cluster.Patience, "every agent has started", func() bool {
 			participants, _ := c.Client.ListParticipants(t.Context())
 			reached := 0
 			for _, p := range participants {
@@ -136,7 +139,8 @@ func TestManyDatabasesInNodes(t *testing.T) {
 					}
 				}
 			}
-			return reached == len(c.Nodes)*manyDatabases
+			// The start is over when the agents have closed their additional sessions.
+			return reached == len(c.Nodes)*manyDatabases && s.connections.Load() <= int64(reached+manyDatabases/4)
 		})
 	}
 	admin, err := c.Admin()

@@ -2,7 +2,6 @@ package sqldb
 
 import (
 	"context"
-	"fmt"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -54,9 +53,9 @@ func ServersOf(ctx context.Context) *Servers {
 }
 
 // At returns the limits for the server at an address.
-func (s *Servers) At(host string, port uint16) *Server {
+func (s *Servers) At(address string) *Server {
 	server := &Server{growth: rate.NewLimiter(rate.Every(growthEvery), growthBurst), probing: make(chan struct{}, maxProbing)}
-	shared, _ := s.byAddress.LoadOrStore(fmt.Sprint(host, ":", port), server)
+	shared, _ := s.byAddress.LoadOrStore(address, server)
 	return shared.(*Server)
 }
 

@@ -10,18 +10,18 @@ func TestAgentsShareTheGrowthOfTheirServer(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx := new(Servers).Context(t.Context())
 		for i := range growthBurst {
-			if !ServersOf(ctx).At("a", 5432).MayGrow() {
+			if !ServersOf(ctx).At("a").MayGrow() {
 				t.Fatalf("session %d was refused", i)
 			}
 		}
 
-		if ServersOf(ctx).At("a", 5432).MayGrow() {
+		if ServersOf(ctx).At("a").MayGrow() {
 			t.Error("another agent has exceeded the burst")
 		}
-		if !ServersOf(ctx).At("b", 5432).MayGrow() || !ServersOf(t.Context()).At("a", 5432).MayGrow() {
+		if !ServersOf(ctx).At("b").MayGrow() || !ServersOf(t.Context()).At("a").MayGrow() {
 			t.Error("another server or process was limited too")
 		}
-		if time.Sleep(growthEvery); !ServersOf(ctx).At("a", 5432).MayGrow() {
+		if time.Sleep(growthEvery); !ServersOf(ctx).At("a").MayGrow() {
 			t.Error("the limit has outlasted its cause")
 		}
 	})
@@ -29,7 +29,7 @@ func TestAgentsShareTheGrowthOfTheirServer(t *testing.T) {
 
 func TestDatabasesThatHangDelayTheOthersOnlyBriefly(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		server, start := ServersOf(t.Context()).At("a", 5432), time.Now()
+		server, start := ServersOf(t.Context()).At("a"), time.Now()
 		open := func(want time.Duration) (done func()) {
 			done, err := server.AwaitProbe(t.Context())
 			if err != nil || time.Since(start) != want {
@@ -50,7 +50,7 @@ func TestDatabasesThatHangDelayTheOthersOnlyBriefly(t *testing.T) {
 
 func TestSaturatedServerGrowsSlowlyUntilItRecovers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		server := new(Servers).At("a", 5432)
+		server := new(Servers).At("a")
 		growthAfter := func(probe time.Duration) (sessions int) {
 			done, _ := server.AwaitProbe(t.Context())
 			time.Sleep(probe)
