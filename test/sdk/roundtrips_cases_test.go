@@ -86,6 +86,12 @@ func (want trips) check(c *C, env ...string) {
 		run.Call(steps...).OK()
 		run.Commit(1)
 	})
+
+	if c.Engine == Postgres {
+		// The first two reads after the write set a savepoint each, and the others share the second.
+		steps = append([]Step{y.Exec(1)}, slices.Repeat([]Step{Query("b", y.Select())}, 100)...)
+		measure("with 100 reads after the write", want.caller+91, func() { c.PostTo(app, "/run", nil, Transaction(steps...)).OK() })
+	}
 	y.Is(100 + requests)
 }
 
