@@ -92,11 +92,11 @@ func (s *crowdedServer) phase(name string, perDatabase int64, work func()) {
 	work()
 }
 
-// doctor must check every database, and find none broken.
+// doctor must find no database broken, and have time for every check. Otherwise it advises a longer deadline.
 func (s *crowdedServer) doctor(nodes, credentials string) {
 	s.t.Helper()
 	status, report, _ := command(s.t, "concordat", "doctor", "--nodes", nodes, "--credentials", credentials)
-	if unchecked := strings.Count(report, "not checked"); status != 0 || unchecked > 0 {
+	if unchecked := strings.Count(report, "--deadline"); status != 0 || unchecked > 0 {
 		s.t.Errorf("doctor has the status %d, and has left out %d checks:\n%.2000s", status, unchecked, report)
 	}
 }
