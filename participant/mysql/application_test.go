@@ -196,6 +196,8 @@ func mustSignal(t testing.TB, err error, state, message string) {
 	t.Helper()
 	if e, ok := errors.AsType[*mysql.MySQLError](err); !ok || string(e.SQLState[:]) != state || !strings.Contains(e.Message, message) {
 		t.Errorf("got %v, want SQLSTATE %s with %q", err, state, message)
+	} else if strings.HasPrefix(e.Message, "concordat: ") && !strings.HasSuffix(e.Message, "]") {
+		t.Errorf("%v does not end with its name", err)
 	}
 }
 

@@ -18,7 +18,7 @@ func TestRemovalStopsNewBranchesAndWaitsForOpenOnes(t *testing.T) {
 		branch := d.prepare()
 
 		d.mentions(d.remove(0, false), "prepared branches: 1")
-		d.prepareFails("YC002", "concordat database remove")
+		d.prepareFails("YC002", "database remove")
 		branchtest.MustAbort(d, a, branchtest.NextRaw(""), pb.Reason_UNSUPPORTED, "concordat database remove")
 		d.mentions(d.finding(d.serve(), "closed server"), "BROKEN")
 		d.prepareFails("YC002") // that restart of the agent has not opened the database again

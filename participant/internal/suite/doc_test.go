@@ -24,7 +24,7 @@ func TestProtocolPageIsComplete(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	_, reasons, _ := strings.Cut(string(errors), "\n### Aborted\n")
+	_, reasons, _ := strings.Cut(string(errors), "\n### aborted\n")
 	reasons, _, _ = strings.Cut(reasons, "\n#")
 	page = append(page, reasons...)
 

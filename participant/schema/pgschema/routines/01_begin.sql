@@ -70,7 +70,7 @@ RETURNS integer IMMUTABLE LANGUAGE sql AS 'SELECT 1668247140';
 CREATE OR REPLACE FUNCTION concordat.refuse_commit()
 RETURNS void SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 BEGIN
-	RAISE 'concordat: a COMMIT inside a distributed transaction would commit only a part of it, so this branch is rolled back. Use the transactions of your driver or framework, which become savepoints'
+	RAISE 'concordat: a COMMIT inside a distributed transaction would commit only a part of it, so this branch is rolled back. Use the transactions of your driver or framework, which become savepoints [transaction-control]'
 		USING ERRCODE = 'YC003';
 END
 $$;
@@ -91,10 +91,10 @@ DECLARE
 	oldest_library CONSTANT integer := 1;
 BEGIN
 	IF version > schema_version THEN
-		RAISE 'concordat: the library needs schema version %, and the database has %. Upgrade the database by running ''concordat database setup'' from a newer release',
+		RAISE 'concordat: the library needs schema version %, and the database has %. Upgrade the database by running ''concordat database setup'' from a newer release [unsupported-server]',
 			version, schema_version USING ERRCODE = 'YC002';
 	ELSIF version IS NULL OR version < oldest_library THEN
-		RAISE 'concordat: the library was made for schema version %, which the database no longer supports. Upgrade the library', version USING ERRCODE = 'YC002';
+		RAISE 'concordat: the library was made for schema version %, which the database no longer supports. Upgrade the library [unsupported-server]', version USING ERRCODE = 'YC002';
 	ELSIF version < 4 THEN -- such a library does not announce every change of a setting, so its triggers cannot wait
 		PERFORM set_config('concordat.runs_triggers_early', 'on', true);
 	END IF;
@@ -106,9 +106,9 @@ CREATE OR REPLACE PROCEDURE concordat.check_long_timeout(timeout integer)
 SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 BEGIN
 	IF (timeout BETWEEN 1 AND 900000) IS NOT TRUE THEN
-		RAISE 'concordat: begin_branch needs a timeout of 1 to 60000 ms; got %', timeout USING ERRCODE = 'invalid_parameter_value';
+		RAISE 'concordat: begin_branch needs a timeout of 1 to 60000 ms; got % [internal-error]', timeout USING ERRCODE = 'invalid_parameter_value';
 	ELSIF NOT EXISTS (SELECT FROM concordat.acceptance WHERE name = 'debug') THEN
-		RAISE 'concordat: the timeout exceeds 60000 ms, which only a database of ''concordat dev --debug'' accepts. Unset CONCORDAT_DEBUG_TIMEOUTS in the caller and the services'
+		RAISE 'concordat: the timeout exceeds 60000 ms, which only a database of ''concordat dev --debug'' accepts. Unset CONCORDAT_DEBUG_TIMEOUTS in the caller and the services [debug-timeout]'
 			USING ERRCODE = 'invalid_parameter_value';
 	END IF;
 END
@@ -134,7 +134,7 @@ BEGIN
 	-- Every branch shares this lock until it commits or rolls back. 'concordat database drain' requests it exclusively, and
 	-- so waits for the earlier branches, while PostgreSQL refuses it to the later ones.
 	IF NOT pg_try_advisory_xact_lock_shared(concordat.drain_lock(), 0) THEN
-		RAISE 'concordat: the database is being drained for maintenance, and takes no new branches for a few seconds. Run the transaction again'
+		RAISE 'concordat: the database is being drained for maintenance, and takes no new branches for a few seconds. Run the transaction again [database-interrupted]'
 			USING ERRCODE = 'serialization_failure';
 	END IF;
 
@@ -144,7 +144,7 @@ BEGIN
 		key := concordat.lock_key(run);
 	END IF;
 	IF NOT (CASE WHEN independent THEN pg_try_advisory_xact_lock_shared(key) ELSE pg_try_advisory_xact_lock(key) END) THEN
-		RAISE 'concordat: second call to participant %: run % already has a branch in this database, whose work this call could not see. Use a hold, or declare that the calls are independent',
+		RAISE 'concordat: second call to participant %: run % already has a branch in this database, whose work this call could not see. Use a hold, or declare that the calls are independent [second-call]',
 			coalesce(participant, concordat.participant_name()), run USING ERRCODE = 'YC001';
 	END IF;
 

@@ -22,7 +22,7 @@ CREATE OR REPLACE PROCEDURE concordat.check_slow_statement()
 SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 BEGIN
 	IF concordat.has_handlers() THEN
-		RAISE 'concordat: a statement has outlasted the lock timeout, and an error handler in this database could have hidden that timeout. Run the transaction again. If the statement is always this slow, correct the handlers that ''concordat database check'' names'
+		RAISE 'concordat: a statement has outlasted the lock timeout, and an error handler in this database could have hidden that timeout. Run the transaction again. If the statement is always this slow, correct the handlers that ''concordat database check'' names [slow-statement]'
 			USING ERRCODE = 'lock_not_available';
 	END IF;
 END
@@ -56,7 +56,7 @@ DECLARE
 BEGIN
 	IF writers IS NOT NULL THEN
 		IF concordat.has_foreign_writes() OR (SELECT count(*) > writers FROM pg_locks WHERE pid = pg_backend_pid() AND locktype = 'transactionid') THEN
-			RAISE 'concordat: local transactions overlap: one is still open with uncommitted writes, and a query in another also writes. Run them one after the other, or combine them'
+			RAISE 'concordat: local transactions overlap: one is still open with uncommitted writes, and a query in another also writes. Run them one after the other, or combine them [transactions-overlap]'
 				USING ERRCODE = 'YC007';
 		END IF;
 	END IF;

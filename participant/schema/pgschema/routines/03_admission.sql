@@ -81,12 +81,12 @@ DECLARE
 	matches integer := 0;
 BEGIN
 	IF state IS NULL THEN
-		RAISE 'concordat: this transaction is not a branch: the application has sent COMMIT, ROLLBACK or RESET ALL after concordat.begin_branch. Use savepoints instead'
+		RAISE 'concordat: this transaction is not a branch: the application has sent COMMIT, ROLLBACK or RESET ALL after concordat.begin_branch. Use savepoints instead [transaction-control]'
 			USING ERRCODE = 'YC003';
 	END IF;
 
 	IF pg_is_in_recovery() THEN
-		RAISE 'concordat: a read replica cannot prepare a branch. Use the primary for locks, and in a request with an afterCommit callback'
+		RAISE 'concordat: a read replica cannot prepare a branch. Use the primary for locks, and in a request with an afterCommit callback [server-not-admitted]'
 			USING ERRCODE = 'YC002';
 	END IF;
 
@@ -94,41 +94,41 @@ BEGIN
 		matches := matches + 1;
 	END LOOP;
 	IF matches <> 1 THEN
-		RAISE 'concordat: database % has no %. Its participants are: %. Name one of them in the application, or start the agent if there is none. Remove an unused one with the statement WITH p AS (DELETE FROM concordat.participant WHERE name OPERATOR(pg_catalog.=) ''NAME'') DELETE FROM concordat.owner WHERE participant OPERATOR(pg_catalog.=) ''NAME''',
+		RAISE 'concordat: database % has no %. Its participants are: %. Name one of them in the application, or start the agent if there is none. Remove an unused one with the statement WITH p AS (DELETE FROM concordat.participant WHERE name OPERATOR(pg_catalog.=) ''NAME'') DELETE FROM concordat.owner WHERE participant OPERATOR(pg_catalog.=) ''NAME'' [no-agent]',
 			current_database(), coalesce('participant ' || wanted, 'single participant'),
 			coalesce((SELECT string_agg(participant, ', ' ORDER BY participant) FROM concordat.owner), 'none') USING ERRCODE = 'YC002';
 	END IF;
 
 	IF concordat.is_closed() THEN
-		RAISE 'concordat: participant % takes no new branches on this server, which ''concordat database remove'' or ''concordat database drain --keep-closed'' has closed. If another server has replaced it, connect to that one. Otherwise ''concordat database setup'' reopens it',
+		RAISE 'concordat: participant % takes no new branches on this server, which ''concordat database remove'' or ''concordat database drain --keep-closed'' has closed. If another server has replaced it, connect to that one. Otherwise ''concordat database setup'' reopens it [server-not-admitted]',
 			chosen.participant USING ERRCODE = 'YC002';
 	END IF;
 
 	-- Whoever can write a marker can make a branch that has rolled back look committed.
 	IF NOT concordat.is_application(session_user, chosen.agent_role) THEN
-		RAISE 'concordat: the user % is not an application of database %. Repeat ''concordat database setup'' with --agent-user % --app-user %. If the application''s user rotates, see docs/operate/databases.md#rotating-users instead',
+		RAISE 'concordat: the user % is not an application of database %. Repeat ''concordat database setup'' with --agent-user % --app-user %. If the application''s user rotates, see docs/operate/databases.md#rotating-users instead [not-set-up]',
 			session_user, current_database(), concordat.quote_for_shell(chosen.agent_role), concordat.quote_for_shell(session_user) USING ERRCODE = 'YC002';
 	END IF;
 
 	-- Only the role that has prepared a transaction can finish it. Otherwise it would hold its locks for ever.
 	IF NOT pg_has_role(chosen.agent_role, preparer, concordat.set_role_privilege()) THEN
-		RAISE 'concordat: the agent of participant % could not settle a branch of this role. If the application''s user rotates, each new one needs ALTER ROLE ... SET role and a grant: see docs/operate/databases.md#rotating-users. Otherwise repeat ''concordat database setup'' with --app-user % or, as an administrator, run: GRANT % TO %',
+		RAISE 'concordat: the agent of participant % could not settle a branch of this role. If the application''s user rotates, each new one needs ALTER ROLE ... SET role and a grant: see docs/operate/databases.md#rotating-users. Otherwise repeat ''concordat database setup'' with --app-user % or, as an administrator, run: GRANT % TO % [not-set-up]',
 			chosen.participant, concordat.quote_for_shell(preparer), quote_ident(preparer), quote_ident(chosen.agent_role) USING ERRCODE = 'YC002';
 	END IF;
 
 	-- The owner is the part of a branch's name by which the agent recognizes it.
 	IF chosen.owner IS NULL THEN
-		RAISE 'concordat: the cluster has not admitted participant % yet. Check that its agent runs and is registered; ''concordat doctor'' says what is missing',
+		RAISE 'concordat: the cluster has not admitted participant % yet. Check that its agent runs and is registered; ''concordat doctor'' says what is missing [no-agent]',
 			chosen.participant USING ERRCODE = 'YC002';
 	END IF;
 
 	-- Another instance may lack transactions that have committed in other databases. The cluster checks that by itself
 	-- within seconds, so a retry can help. But it does not switch to a logical copy without an operator.
 	IF split_part(chosen.instance, '/', 1) <> split_part(concordat.instance(), '/', 1) THEN
-		RAISE 'concordat: this is a copy of the database of participant %. Connect to the original. If the copy replaces it, point the agents to the copy, and see ''concordat alerts list''',
+		RAISE 'concordat: this is a copy of the database of participant %. Connect to the original. If the copy replaces it, point the agents to the copy, and see ''concordat alerts list'' [server-not-admitted]',
 			chosen.participant USING ERRCODE = 'YC002';
 	ELSIF chosen.instance <> concordat.instance() THEN
-		RAISE 'concordat: the cluster has not admitted this server of participant % since it has restarted or failed over. Run the transaction again. If this persists, the server is a copy or has lost commits: see ''concordat alerts list''',
+		RAISE 'concordat: the cluster has not admitted this server of participant % since it has restarted or failed over. Run the transaction again. If this persists, the server is a copy or has lost commits: see ''concordat alerts list'' [database-interrupted]',
 			chosen.participant USING ERRCODE = 'serialization_failure';
 	END IF;
 
@@ -140,7 +140,7 @@ $$;
 CREATE OR REPLACE PROCEDURE concordat.refuse_undeclared_change(setting text)
 SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 BEGIN
-	RAISE 'concordat: a function, trigger or computed statement has changed the setting %, and PostgreSQL does not report how long the change lasts. Declare its scope: repeat ''concordat database setup'' with --setting %=transaction if the change acts like SET LOCAL, or with --setting %=session if it acts like SET',
+	RAISE 'concordat: a function, trigger or computed statement has changed the setting %, and PostgreSQL does not report how long the change lasts. Declare its scope: repeat ''concordat database setup'' with --setting %=transaction if the change acts like SET LOCAL, or with --setting %=session if it acts like SET [setting-changed]',
 		setting, concordat.quote_for_shell(setting), concordat.quote_for_shell(setting) USING ERRCODE = 'YC005';
 END
 $$;

@@ -75,12 +75,12 @@ DECLARE
 	name text;
 BEGIN
 	IF NOT held @> earlier THEN
-		RAISE 'concordat: a session lock has ended before the global commit, because a rollback followed pg_advisory_unlock_all or one unlock too many. Release each lock by its key, once for each time that you took it'
+		RAISE 'concordat: a session lock has ended before the global commit, because a rollback followed pg_advisory_unlock_all or one unlock too many. Release each lock by its key, once for each time that you took it [session-lock]'
 			USING ERRCODE = 'YC004';
 	END IF;
 
 	IF held <> '{}' AND current_setting('transaction_isolation') IN ('repeatable read', 'serializable') THEN
-		RAISE 'concordat: a session lock protects nothing at the isolation level %, because the snapshot of this request is older than the lock. Use READ COMMITTED, or lock the rows that you read (SELECT ... FOR UPDATE). If the caller has asked for SERIALIZABLE, remove the lock',
+		RAISE 'concordat: a session lock protects nothing at the isolation level %, because the snapshot of this request is older than the lock. Use READ COMMITTED, or lock the rows that you read (SELECT ... FOR UPDATE). If the caller has asked for SERIALIZABLE, remove the lock [session-lock]',
 			upper(current_setting('transaction_isolation')) USING ERRCODE = 'YC004';
 	END IF;
 
@@ -112,7 +112,7 @@ BEGIN
 		END LOOP;
 	END LOOP;
 	IF still_held THEN
-		RAISE 'concordat: a session lock (pg_advisory_lock) was still held when the request ended, and would have stayed in the pool. Release it before the request ends. In a function or trigger, use pg_advisory_xact_lock. Keep a lock that must outlast requests on a connection outside the pool'
+		RAISE 'concordat: a session lock (pg_advisory_lock) was still held when the request ended, and would have stayed in the pool. Release it before the request ends. In a function or trigger, use pg_advisory_xact_lock. Keep a lock that must outlast requests on a connection outside the pool [session-lock]'
 			USING ERRCODE = 'YC004';
 	END IF;
 END

@@ -50,7 +50,7 @@ BEGIN
 		OR length(split_part(run, ':', 1)) > 48
 		OR length(split_part(run, ':', 2)) NOT BETWEEN 8 AND 15
 	THEN
-		RAISE 'concordat: begin_branch needs ID:RUN, with 1 to 48 of [A-Za-z0-9._-] and 8 to 15 of [A-Za-z0-9], and a timeout of 1 to 60000 ms; got %',
+		RAISE 'concordat: begin_branch needs ID:RUN, with 1 to 48 of [A-Za-z0-9._-] and 8 to 15 of [A-Za-z0-9], and a timeout of 1 to 60000 ms; got % [internal-error]',
 			quote_literal(left(state, 90)) USING ERRCODE = 'invalid_parameter_value';
 	ELSIF timeout::integer > 60000 THEN
 		CALL concordat.check_long_timeout(timeout::integer);
@@ -110,7 +110,7 @@ BEGIN
 	IF NOT FOUND OR concordat.is_closed() OR NOT concordat.has_expected_role_and_path(caller_path) THEN
 		CALL concordat.check_role_and_path(caller_path);
 		unused := concordat.name_branch(true); -- name_branch calls check_branch
-		RAISE 'concordat: this transaction began with outdated information about the database, which is normal just after a restart, a failover or a move to another cluster. Run the transaction again'
+		RAISE 'concordat: this transaction began with outdated information about the database, which is normal just after a restart, a failover or a move to another cluster. Run the transaction again [database-interrupted]'
 			USING ERRCODE = 'serialization_failure';
 	END IF;
 
@@ -151,10 +151,10 @@ DECLARE
 	waited interval;
 BEGIN
 	IF current_setting('transaction_isolation') <> 'serializable' OR current_setting('transaction_read_only')::boolean THEN
-		RAISE 'concordat: validate_branch needs a transaction of its own that is SERIALIZABLE and READ WRITE' USING ERRCODE = 'invalid_transaction_state';
+		RAISE 'concordat: validate_branch needs a transaction of its own that is SERIALIZABLE and READ WRITE [internal-error]' USING ERRCODE = 'invalid_transaction_state';
 	END IF;
 	IF (own = ANY (prepared)) IS NOT TRUE THEN
-		RAISE 'concordat: the branch was rolled back before its validation. Run the transaction again' USING ERRCODE = 'serialization_failure';
+		RAISE 'concordat: the branch was rolled back before its validation. Run the transaction again [serialization-failure]' USING ERRCODE = 'serialization_failure';
 	END IF;
 
 	-- Usually no branch is stale, and one query shows that.
@@ -167,7 +167,7 @@ BEGIN
 	BEGIN
 		PERFORM FROM concordat.marker WHERE branch = own;
 	EXCEPTION WHEN serialization_failure THEN
-		RAISE 'concordat: another transaction has changed what this serializable one has read. Run the transaction again' USING ERRCODE = 'serialization_failure';
+		RAISE 'concordat: another transaction has changed what this serializable one has read. Run the transaction again [serialization-failure]' USING ERRCODE = 'serialization_failure';
 	END;
 
 	FOREACH other IN ARRAY prepared LOOP
@@ -177,7 +177,7 @@ BEGIN
 			WHILE EXISTS (SELECT FROM pg_prepared_xact() WHERE gid = other) LOOP
 				waited := clock_timestamp() - started;
 				IF waited >= longest_wait THEN
-					RAISE 'concordat: the serializable transaction % must finish first, because what it has read has changed. Run the transaction again',
+					RAISE 'concordat: the serializable transaction % must finish first, because what it has read has changed. Run the transaction again [serialization-failure]',
 						split_part(other, ':', 1) USING ERRCODE = 'lock_not_available';
 				END IF;
 				PERFORM pg_sleep_for(interval '1 ms' + waited / 10);

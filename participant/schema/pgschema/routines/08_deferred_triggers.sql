@@ -136,7 +136,7 @@ CREATE OR REPLACE PROCEDURE concordat.check_blocked_trigger()
 SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 BEGIN
 	IF current_setting('concordat.blocked_trigger', true) <> '' THEN
-		RAISE 'concordat: the role or a setting must not change before a deferred trigger has run, but the library cannot run %', current_setting('concordat.blocked_trigger')
+		RAISE 'concordat: the role or a setting must not change before a deferred trigger has run, but the library cannot run % [deferred-trigger]', current_setting('concordat.blocked_trigger')
 			USING ERRCODE = 'YC005';
 	END IF;
 END
@@ -165,7 +165,7 @@ BEGIN
 
 	pending := concordat.pending_triggers();
 	IF pending.names IS NOT NULL THEN
-		RAISE 'concordat: a statement changes the role or a setting in the middle of a local transaction, and the deferred trigger % may still have to run for an earlier one. Make the change the first statement of its transaction, or declare the setting: see docs/guides/postgres.md#deferred-triggers',
+		RAISE 'concordat: a statement changes the role or a setting in the middle of a local transaction, and the deferred trigger % may still have to run for an earlier one. Make the change the first statement of its transaction, or declare the setting: see docs/guides/postgres.md#deferred-triggers [deferred-trigger]',
 			pending.names[1] USING ERRCODE = 'YC005';
 	END IF;
 

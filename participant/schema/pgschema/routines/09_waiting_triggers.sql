@@ -55,7 +55,7 @@ DECLARE
 	setting CONSTANT text := coalesce(changing, (SELECT min(name) FROM jsonb_object_keys(earlier) AS name));
 BEGIN
 	IF setting IS NOT NULL THEN
-		RAISE 'concordat: SET CONSTRAINTS would run the deferred triggers of an earlier local transaction with another value of %. Set it in the first statement of the transaction, or send SET CONSTRAINTS ALL IMMEDIATE as a statement of its own',
+		RAISE 'concordat: SET CONSTRAINTS would run the deferred triggers of an earlier local transaction with another value of %. Set it in the first statement of the transaction, or send SET CONSTRAINTS ALL IMMEDIATE as a statement of its own [deferred-trigger]',
 			setting USING ERRCODE = 'YC005';
 	END IF;
 END
@@ -116,7 +116,7 @@ BEGIN
 	CALL concordat.make_immediate(names || 'concordat.boundary'::text, coalesce(old_settings ->> 'search_path', caller_path));
 
 	IF current_setting('concordat.next_settings') <> '' THEN
-		RAISE 'concordat: the trigger on concordat.boundary has not run. As an administrator, run ALTER TABLE concordat.boundary ENABLE ALWAYS TRIGGER boundary'
+		RAISE 'concordat: the trigger on concordat.boundary has not run. As an administrator, run ALTER TABLE concordat.boundary ENABLE ALWAYS TRIGGER boundary [deferred-trigger]'
 			USING ERRCODE = 'YC002';
 	END IF;
 END

@@ -144,18 +144,18 @@ BEGIN
 
 		SELECT min(scope) INTO declared FROM concordat.setting WHERE name = changed HAVING min(scope) = max(scope);
 		IF situation = 'shared' THEN
-			RAISE 'concordat: a view, policy or operator has changed the setting % in a read that shared its savepoint with other reads. Run that read in a transaction of its own', changed
+			RAISE 'concordat: a view, policy or operator has changed the setting % in a read that shared its savepoint with other reads. Run that read in a transaction of its own [read-with-side-effects]', changed
 				USING ERRCODE = 'YC005';
 		ELSIF changed = 'default_transaction_read_only' AND current_setting(changed) = 'on' AND declared IS DISTINCT FROM 'transaction' THEN
 			-- A savepoint ignores this default. Only a library can apply it, and none has seen the change.
-			RAISE 'concordat: a function, trigger or computed statement has made the session read-only, which the request''s later transactions would ignore. Send SET default_transaction_read_only as a statement of its own'
+			RAISE 'concordat: a function, trigger or computed statement has made the session read-only, which the request''s later transactions would ignore. Send SET default_transaction_read_only as a statement of its own [setting-changed]'
 				USING ERRCODE = 'YC005';
 		ELSIF declared IS NULL THEN
 			CALL concordat.refuse_undeclared_change(changed);
 		ELSIF declared = 'transaction' THEN
 			saved := saved || jsonb_build_object(changed, old_value);
 		ELSIF situation = 'overlapping' THEN
-			RAISE 'concordat: local transactions overlap, and a function in one of them has changed % for the session that they share. Run them one after the other, or combine them',
+			RAISE 'concordat: local transactions overlap, and a function in one of them has changed % for the session that they share. Run them one after the other, or combine them [transactions-overlap]',
 				changed USING ERRCODE = 'YC005';
 		ELSE
 			IF NOT concordat.is_timeout(changed) THEN
@@ -193,7 +193,7 @@ BEGIN
 		CALL concordat.check_blocked_trigger();
 	END IF;
 	IF strpos(names, '?') > 0 AND current_setting('concordat.boundary', true) <> '' THEN
-		RAISE 'concordat: a statement changes a setting with a computed name in the middle of a local transaction, and a deferred trigger may still have to run for an earlier one. Make the change the first statement of its transaction, or give set_config a literal name'
+		RAISE 'concordat: a statement changes a setting with a computed name in the middle of a local transaction, and a deferred trigger may still have to run for an earlier one. Make the change the first statement of its transaction, or give set_config a literal name [deferred-trigger]'
 			USING ERRCODE = 'YC005';
 	END IF;
 	IF names ~ 'concordat[.](all|named)_constraints' AND current_setting('concordat.boundary', true) <> '' THEN
@@ -203,7 +203,7 @@ BEGIN
 	FOREACH setting IN ARRAY array_remove(string_to_array(local_names, ' '), '?') LOOP
 		-- Restoring the old value would also undo a function's change for the session, which looks just like this one.
 		IF EXISTS (SELECT FROM concordat.setting s WHERE s.name = setting AND s.scope = 'session') THEN
-			RAISE 'concordat: a statement changes % for the transaction, but that setting is declared with the scope session, and can have only one scope. Use SET in the statement. Or use SET LOCAL in your functions too, and repeat ''concordat database setup'' with --setting %=transaction',
+			RAISE 'concordat: a statement changes % for the transaction, but that setting is declared with the scope session, and can have only one scope. Use SET in the statement. Or use SET LOCAL in your functions too, and repeat ''concordat database setup'' with --setting %=transaction [setting-changed]',
 				setting, concordat.quote_for_shell(setting) USING ERRCODE = 'YC005';
 		END IF;
 

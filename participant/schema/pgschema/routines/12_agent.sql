@@ -25,7 +25,7 @@ CREATE OR REPLACE PROCEDURE concordat.note_code(settings text[], has_handlers bo
 SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET lock_timeout = '1s' LANGUAGE plpgsql AS $$
 BEGIN
 	IF NOT has_table_privilege(session_user, 'concordat.participant', 'UPDATE') THEN
-		RAISE 'concordat: only an agent may call note_code' USING ERRCODE = 'insufficient_privilege';
+		RAISE 'concordat: only an agent may call note_code [internal-error]' USING ERRCODE = 'insufficient_privilege';
 	END IF;
 
 	LOCK TABLE concordat.setting IN SHARE ROW EXCLUSIVE MODE;

@@ -1,0 +1,2 @@
+-- This version changes only routines.
+INSERT INTO concordat.migration (version, oldest_agent) VALUES (6, 1);
