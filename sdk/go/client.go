@@ -114,7 +114,7 @@ func (c *Client) Transaction(ctx context.Context, f func(ctx context.Context) er
 func (c *Client) Submit(ctx context.Context, branches []Branch, options ...Option) (Result, error) {
 	switch {
 	case request.From(ctx) != nil:
-		return Result{}, &Error{Message: "Submit inside a run would commit independently; use AddBranch, or a context from concordat.Outside if it may commit independently"}
+		return Result{}, &Error{ErrorName: "wrong-context", Message: "Submit inside a run would commit independently; use AddBranch, or a context from concordat.Outside if it may commit independently"}
 	case len(branches) == 0:
 		return Result{}, &Error{Reason: "INVALID_ARGUMENT", Message: "Submit needs 1 to 64 branches, got none"}
 	}
@@ -143,7 +143,7 @@ func (c *Client) Get(ctx context.Context, id string) (Result, error) {
 // public converts a result and an error to this package's types. Application errors are returned unchanged.
 func public(result cluster.Result, err error) (Result, error) {
 	if e, ok := err.(*wire.Error); ok {
-		err = &Error{e.ID, e.Reason, e.Participant, e.Message, e.Kind, e.Causes}
+		err = publicError(e)
 	}
 	return Result(result), err
 }

@@ -342,7 +342,7 @@ func TestNoRunStartsWithoutALeader(t *testing.T) {
 	equal(t, "steps", w.matching("^status|BEGIN"), "status | status | status | BEGIN")
 	w.Close()
 	_, err = w.Transaction(background, w.write)
-	equal(t, "after Close", fmt.Sprint(err), "concordat: the client is closed")
+	equal(t, "after Close", fmt.Sprint(err), "concordat: the client is closed [client-not-configured]")
 }
 
 func TestConnectionsAreKept(t *testing.T) {

@@ -30,9 +30,9 @@ func CurrentID(ctx context.Context) string {
 func SetRollbackOnly(ctx context.Context) error {
 	r := request.From(ctx)
 	if r == nil {
-		return fmt.Errorf("%w: there is no transaction to roll back; check InTransaction before you call SetRollbackOnly", ErrNoTransaction)
+		return wire.Errorf("wrong-context", "%w: there is no transaction to roll back; check InTransaction before you call SetRollbackOnly", ErrNoTransaction)
 	}
-	return r.SetRollbackOnly("the application called SetRollbackOnly", nil)
+	return r.SetRollbackOnly("set-rollback-only", "the application called SetRollbackOnly", nil)
 }
 
 // Independent declares that the handler neither reads nor changes data written by the run's other calls, as when each
@@ -111,7 +111,7 @@ func bindCallback(ctx context.Context, f func(context.Context)) func() {
 func AddBranch(ctx context.Context, branch Branch) error {
 	r := request.From(ctx)
 	if r == nil {
-		return fmt.Errorf("%w: a payload needs a transaction function; call AddBranch in the function passed to Client.Transaction, or use Client.Submit", ErrNoTransaction)
+		return wire.Errorf("wrong-context", "%w: a payload needs a transaction function; call AddBranch in the function passed to Client.Transaction, or use Client.Submit", ErrNoTransaction)
 	}
 	payload, err := json.Marshal(branch.Payload)
 	if err != nil {

@@ -5,7 +5,7 @@ import "github.com/concordat-tx/concordat/sdk/go/internal/wire"
 // Sentinel errors for use with [errors.Is]. A transaction that returns an error has committed nothing, unless the error
 // is ErrAlreadyCommitted or ErrUnknownOutcome.
 //
-// For the cause and remedy of each message, see
+// For the cause and remedy of each error, by its name, see
 // https://github.com/concordat-tx/concordat/blob/main/docs/reference/errors.md.
 var (
 	// ErrConflict indicates a failure that a retry may fix: a lock timeout, a deadlock, a serialization failure, a lost
@@ -43,8 +43,12 @@ var (
 )
 
 // Error is the type of all errors from a [Client], except those returned by the transaction function itself. It wraps
-// the matching sentinel error, if any, and the underlying causes.
+// the matching sentinel error, if any, and the underlying causes. [errors.As] also finds an Error in the library's
+// errors from statements and calls.
 type Error struct {
+	// ErrorName is the stable name of the error, such as "second-call". The error's text ends with it, and it is the
+	// heading of an entry in the error reference. It is empty for an invalid argument.
+	ErrorName string
 	// ID is the id of the transaction, if it has one.
 	ID string
 	// Reason is the cluster's code for an abort, such as CONDITION, or for an error, such as PERMISSION_DENIED.
@@ -63,6 +67,20 @@ func (e *Error) Error() string { return e.internal().Error() }
 // Unwrap returns the sentinel error and the causes.
 func (e *Error) Unwrap() []error { return e.internal().Unwrap() }
 
+func publicError(e *wire.Error) *Error {
+	return &Error{e.ErrorName(), e.ID, e.Reason, e.Participant, e.Message, e.Kind, e.Causes}
+}
+
+func init() {
+	wire.AsPublic = func(e *wire.Error, target any) bool {
+		public, ok := target.(**Error)
+		if ok {
+			*public = publicError(e)
+		}
+		return ok
+	}
+}
+
 func (e *Error) internal() *wire.Error {
-	return &wire.Error{ID: e.ID, Reason: e.Reason, Participant: e.Participant, Message: e.Message, Kind: e.kind, Causes: e.causes}
+	return &wire.Error{Name: e.ErrorName, ID: e.ID, Reason: e.Reason, Participant: e.Participant, Message: e.Message, Kind: e.kind, Causes: e.causes}
 }

@@ -161,7 +161,9 @@ func TestMiddleware(t *testing.T) {
 			equal(t, "status", resp.StatusCode, c.status)
 			receipts, _, _ := strings.Cut(strings.Join(resp.Header["Concordat-Receipts"], ","), ";sig=")
 			receipts, _, _ = strings.Cut(receipts, ";reason=")
+			receipts, errorName, _ := strings.Cut(receipts, ";error=")
 			equal(t, "receipts", receipts, c.receipts)
+			equal(t, "a failure has a name", errorName != "", strings.HasPrefix(receipts, "failed"))
 			equal(t, "Cache-Control", resp.Header.Get("Cache-Control"), "no-store")
 			if !strings.Contains(body, c.body) {
 				t.Errorf("the body %.200q lacks %q", body, c.body)
@@ -216,7 +218,7 @@ func TestCompressionInEitherOrder(t *testing.T) {
 	w := newWorld(t)
 	handler := http.HandlerFunc(func(rw http.ResponseWriter, req *http.Request) { _ = w.write(req.Context()); fmt.Fprint(rw, "ok") })
 	for _, chain := range []http.Handler{compress(onAllRoutes(t, handler)), onAllRoutes(t, compress(handler))} {
-		for _, want := range []string{"ok", "concordat: cannot prepare the branch: ERROR: 23505\n"} {
+		for _, want := range []string{"ok", "concordat: cannot prepare the branch: ERROR: 23505 [cannot-prepare]\n"} {
 			if want != "ok" {
 				w.database.fail(markStatement, postgresError("23505"))
 			}

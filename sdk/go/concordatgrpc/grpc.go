@@ -46,7 +46,7 @@ const (
 	endMethod    = "End"
 )
 
-var errStream = status.Error(codes.FailedPrecondition, "concordat: a stream cannot take part in a transaction; use a unary call, or open it with a context from concordat.Outside if its work may commit independently")
+var errStream = status.Error(codes.FailedPrecondition, "concordat: a stream cannot take part in a transaction; use a unary call, or open it with a context from concordat.Outside if its work may commit independently [streamed-response]")
 
 // ServerOptions returns the interceptors for a service. Interceptors added by later options run inside the transaction.
 // In the service's routes, a method's pattern is its full name, such as "/shop.Orders/Create".
@@ -77,7 +77,7 @@ func Register(registrar grpc.ServiceRegistrar, service *concordat.Service) {
 			incoming.Close()
 		}
 		if answer == nil {
-			return nil, status.Error(codes.InvalidArgument, "concordat: this method only ends a hold")
+			return nil, status.Error(codes.InvalidArgument, "concordat: this method only ends a hold [invalid-header]")
 		}
 		return &emptypb.Empty{}, send(ctx, *answer)
 	}
@@ -270,7 +270,7 @@ func holdEnder(firstMethod string, conn *grpc.ClientConn, invoke grpc.UnaryInvok
 
 	return func(ctx context.Context, try adapter.Try) adapter.Reply {
 		if conn.GetState() == connectivity.Shutdown { // report a permanent error, since a retry would fail too
-			return reply(method, nil, status.Error(codes.InvalidArgument, "the ClientConn is closed; keep it open until the transaction has ended"))
+			return reply(method, nil, status.Error(codes.InvalidArgument, "the ClientConn is closed; keep it open until the transaction has ended [hold-not-prepared]"))
 		}
 
 		var trailer metadata.MD
@@ -287,7 +287,7 @@ func holdEnder(firstMethod string, conn *grpc.ClientConn, invoke grpc.UnaryInvok
 		try.Header.Set(methodKey, firstMethod)
 		err := invoke(withHeader(ctx, try.Header), method, &emptypb.Empty{}, &emptypb.Empty{}, conn, options...)
 		if status.Code(err) == codes.Unimplemented {
-			err = status.Error(codes.Unimplemented, "over gRPC, this method takes the place of OPTIONS; call concordatgrpc.Register in the server, and configure gateways to forward it")
+			err = status.Error(codes.Unimplemented, "over gRPC, this method takes the place of OPTIONS; call concordatgrpc.Register in the server, and configure gateways to forward it [hold-not-prepared]")
 		}
 		return reply(method, trailer, err)
 	}

@@ -29,7 +29,7 @@ type tx struct {
 // begin begins a transaction in a run.
 func (d *db) begin(ctx context.Context, r *request.Request, mode sqltext.Mode) (pgx.Tx, error) {
 	if d.savepoint != nil {
-		return nil, errors.New("concordat: the connection is already in a transaction")
+		return nil, errors.New("concordat: the connection is already in a transaction [unsupported-driver-feature]")
 	}
 
 	// A handle stands for one connection as the application sees it. A transaction on the pool gets a new one.
@@ -120,7 +120,7 @@ func (t *tx) Prepare(ctx context.Context, name, sql string) (description *pgconn
 func (t *tx) LargeObjects() pgx.LargeObjects {
 	// A pgx.LargeObjects can only come from a real pgx transaction, and this method cannot return an error.
 	if t.tx == nil {
-		panic("concordat: LargeObjects does not work in a run; use lo_from_bytea, lo_get and lo_put")
+		panic("concordat: LargeObjects does not work in a run; use lo_from_bytea, lo_get and lo_put [unsupported-driver-feature]")
 	}
 	return t.tx.LargeObjects()
 }

@@ -24,6 +24,11 @@ def answer(method: str, request_header: str, value: str) -> dict[str, str]:
     return {"Concordat-Receipts": signature.sign_response(value)}
 
 
+def named(error_name: str) -> str:
+    """Return a pattern for ``pytest.raises`` that matches the errors with this name."""
+    return rf"(?m) \[{error_name}]$"
+
+
 def receipts(response: Any) -> str:
     return str(response.headers["Concordat-Receipts"].partition(";")[0])
 

@@ -15,7 +15,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import pytest
-from support import handle
+from support import handle, named
 
 import concordat
 import concordat.testing
@@ -25,7 +25,7 @@ from concordat._internal.caller.client import _name
 @pytest.mark.parametrize("variable", ["CONCORDAT_CREDENTIALS", "CONCORDAT_CA"])
 def test_a_secret_in_place_of_a_path_is_not_shown(variable: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(variable, "hunter2")
-    with pytest.raises(FileNotFoundError, match="cannot find") as raised:
+    with pytest.raises(FileNotFoundError, match=named("credentials")) as raised:
         concordat.Client()
     assert "hunter2" not in "".join(traceback.format_exception(raised.value))
 
@@ -49,11 +49,11 @@ def test_work_that_would_happen_apart_from_the_run_is_refused() -> None:
         yield
 
     client = concordat.Client(["http://node"])
-    with pytest.raises(TypeError, match="generator"):
+    with pytest.raises(TypeError, match=named("wrong-context")):
         concordat.transaction(generator)
     with pytest.raises(concordat.Error, match="add_payload"):
         handle(lambda: client.submit({"p": None}))
-    with pytest.raises(concordat.Error, match="cannot choose the id"):
+    with pytest.raises(concordat.Error, match=named("wrong-context")):
         handle(lambda: client.run(int, id="chosen"))
     assert "use Client.arun" in handle(lambda: client.run(lambda: asyncio.sleep(0))).text
 

@@ -41,4 +41,5 @@ def test_an_old_version_matters_only_to_its_adapter(
     (tmp_path / f"{module}.py").write_text(f"__version__ = {version!r}")
     result = run_isolated(tmp_path, f"import {module}{RUN}print('ran')\n{use}")
     assert result.stdout == "ran\n"
-    assert result.stderr.endswith(f"ImportError: concordat needs {supported}, but found version {version}\n")
+    message = f"concordat needs {supported}, but found version {version} [unsupported-framework]"
+    assert result.stderr.endswith(f"ImportError: {message}\n")

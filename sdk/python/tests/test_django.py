@@ -10,7 +10,7 @@ from django.test import Client, TestCase, override_settings
 from django.urls import path
 from django.utils.deprecation import MiddlewareMixin
 from rest_framework.decorators import api_view  # type: ignore[import-untyped]
-from support import receipts, signed, started
+from support import named, receipts, signed, started
 
 import concordat
 import concordat.testing
@@ -184,5 +184,5 @@ class InTestCase(TestCase):
 
     @concordat.testing.enable()
     def test_a_handled_exception_of_a_view_does_not_commit(self) -> None:
-        with pytest.raises(concordat.RollbackOnlyError, match="fail too"):
+        with pytest.raises(concordat.RollbackOnlyError, match=named("test-request-failed")):
             concordat.Client().run(lambda: self.client.post("/fail"))

@@ -18,6 +18,7 @@ import pymysql  # type: ignore[import-untyped]
 import pytest
 import sqlalchemy
 from sqlalchemy.orm import Session
+from support import named
 
 import concordat
 import concordat.sqlalchemy
@@ -96,7 +97,7 @@ def test_a_read_is_allowed(sql: str) -> None:
 
 @concordat.testing.enable()
 def test_a_write_on_a_thread_without_the_context_fails_the_run() -> None:
-    with ThreadPoolExecutor() as executor, pytest.raises(concordat.RollbackOnlyError, match="another thread"):
+    with ThreadPoolExecutor() as executor, pytest.raises(concordat.RollbackOnlyError, match=named("context-lost")):
         concordat.transaction(lambda: executor.submit(send, psycopg.Cursor, "execute", INSERT).result())()
 
 
@@ -142,7 +143,7 @@ def test_a_write_that_asyncpg_prepared_earlier_fails_the_run(method: str) -> Non
             asyncio.run(getattr(asyncpg.prepared_stmt.PreparedStatement, method)(statement, []))
 
     execute(Prepared("SELECT 1"))
-    with pytest.raises(concordat.RollbackOnlyError, match="driver's own connection"):
+    with pytest.raises(concordat.RollbackOnlyError, match=named("not-wrapped")):
         execute(Prepared(INSERT))
 
 

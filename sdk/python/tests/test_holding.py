@@ -24,7 +24,7 @@ import pytest
 import requests
 from aiohttp_client import calls, join_transaction
 from fastapi.middleware.cors import CORSMiddleware
-from support import answer, application, receipts, signed, started, wsgi_client
+from support import answer, application, named, receipts, signed, started, wsgi_client
 
 import concordat.asgi
 import concordat.httpx
@@ -217,7 +217,11 @@ def test_a_write_cannot_commit_if_its_call_fails_in_the_body(parameter: str, fai
 def test_an_adapter_that_cannot_repeat_a_request_cannot_hold() -> None:
     incoming = Service(incoming="accept", service_name="orders").begin("GET", "/", arrival(asking_to_hold()))
     assert isinstance(incoming, IncomingRequest)
-    with incoming.context(), pytest.raises(concordat.RollbackOnlyError, match="cannot hold"), OutgoingCall() as call:
+    with (
+        incoming.context(),
+        pytest.raises(concordat.RollbackOnlyError, match=named("holds-not-supported")),
+        OutgoingCall() as call,
+    ):
         call.send("GET", "http://other", {}, lambda transmission: pytest.fail("it is sent"), repeatable=False)
     incoming.end(None)
 

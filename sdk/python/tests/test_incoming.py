@@ -17,7 +17,7 @@ from django.core.exceptions import ImproperlyConfigured
 from fastapi.middleware.gzip import GZipMiddleware
 from sqlalchemy.orm import Session
 from starlette.background import BackgroundTask
-from support import application, handle, receipts, signed, with_routes, wsgi_client
+from support import application, handle, named, receipts, signed, with_routes, wsgi_client
 
 import concordat
 import concordat.asgi
@@ -280,7 +280,7 @@ def test_a_background_task_survives_the_rollback_of_a_dependency() -> None:
 
 def test_a_missing_part_of_a_framework_is_an_error_at_the_start(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delattr(fastapi.Response, "__call__")
-    with pytest.raises(RuntimeError, match="needs Starlette"):
+    with pytest.raises(RuntimeError, match=named("unsupported-framework")):
         concordat.asgi.Middleware(fastapi.FastAPI())
 
     monkeypatch.delattr(flask.Flask, "handle_user_exception")

@@ -8,7 +8,7 @@ from contextlib import suppress
 from typing import Any
 
 import pytest
-from support import signed
+from support import named, signed
 
 import concordat
 from concordat._internal.adapters.dbapi import Connection
@@ -201,7 +201,7 @@ def test_a_failed_read_is_an_ordinary_error_unless_an_earlier_one_has_written(se
     assert server.since(FAILING_READ)[1:4] == [f"ROLLBACK TO {SAVEPOINT}", RELEASE, QUESTION]
 
     call = Call(service, Server())
-    with pytest.raises(concordat.RollbackOnlyError, match="a read had a side effect"):
+    with pytest.raises(concordat.RollbackOnlyError, match=named("read-with-side-effects")):
         call.send(WRITING_READ, FAILING_READ)
     assert call.incoming.end(200)
 

@@ -8,6 +8,7 @@ from contextlib import closing, contextmanager, suppress
 from typing import Any
 
 import pytest
+from support import named
 
 import concordat
 from concordat._internal.adapters.dbapi import Connection
@@ -156,7 +157,7 @@ def test_a_commit_after_the_request_fails_if_it_would_lose_writes() -> None:
 
 def test_a_session_of_the_run_is_refused_for_outside_work() -> None:
     with sessions(1) as (request, _, (session,)):
-        with concordat.outside(), pytest.raises(concordat.Error, match="open another"):
+        with concordat.outside(), pytest.raises(concordat.Error, match=named("connection-shared")):
             session.execute("INSERT INTO t VALUES (1)")
         drive(request.vote(succeeded=False))
 
@@ -165,7 +166,7 @@ def test_a_session_of_the_run_is_refused_for_outside_work() -> None:
 def test_a_savepoint_command_that_cannot_be_tracked_forbids_the_commit(sql: str) -> None:
     with sessions(1) as (request, driver, (session,)):
         session.execute("INSERT INTO t VALUES (1)")
-        with pytest.raises(concordat.Error, match="savepoint command"):
+        with pytest.raises(concordat.Error, match=named("transaction-control")):
             session.execute(sql)
 
         with suppress(concordat.Error):

@@ -13,7 +13,7 @@ import sqlalchemy
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, relationship
 from sqlalchemy.orm.attributes import flag_modified
-from support import handle, signed
+from support import handle, named, signed
 
 import concordat.sqlalchemy
 import concordat.testing
@@ -44,7 +44,7 @@ def test_an_engine_of_test_mode_is_refused_in_a_real_transaction() -> None:
 def test_a_missing_private_part_is_an_error_at_the_start() -> None:
     engine = sqlalchemy.create_engine("postgresql+psycopg://")
     del vars(engine.pool)["_timeout"]
-    with pytest.raises(RuntimeError, match="needs SQLAlchemy"):
+    with pytest.raises(RuntimeError, match=named("unsupported-framework")):
         concordat.sqlalchemy.wrap(engine)
 
 
@@ -170,7 +170,7 @@ def test_a_second_session_on_the_connection_does_not_hide_a_commit_listener(dela
         assert concordat.transaction(lambda: list(shop.order(1)))() == []
         assert shop.announced == [1]
     else:
-        with pytest.raises(concordat.RollbackOnlyError, match="after_commit listeners"):
+        with pytest.raises(concordat.RollbackOnlyError, match=named("early-side-effect")):
             concordat.transaction(shop.order)(1)
         assert shop.announced == []
 
@@ -239,7 +239,7 @@ def test_a_change_to_an_older_object_of_an_async_session_is_refused() -> None:
             async def book() -> None:
                 member.miles -= 120
 
-            with pytest.raises(concordat.RollbackOnlyError, match="load it inside"):
+            with pytest.raises(concordat.RollbackOnlyError, match=named("connection-shared")):
                 await book()
             assert member.miles == 500
 

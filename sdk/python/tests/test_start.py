@@ -19,7 +19,7 @@ from django.core.handlers.wsgi import WSGIHandler
 from django.db import connections
 from django.test import override_settings
 from fastapi.middleware.cors import CORSMiddleware
-from support import application, wsgi_client
+from support import application, named, wsgi_client
 
 import concordat.asgi
 import concordat.sqlalchemy
@@ -88,7 +88,7 @@ def test_an_invalid_option_fails_every_request_without_a_lifespan() -> None:
 def test_a_wsgi_application_loads_without_a_key_but_serves_nothing() -> None:
     client = wsgi_client(application(int))
     for _ in range(2):
-        with pytest.raises(ValueError, match="CONCORDAT_SIGNING_KEYS"):
+        with pytest.raises(ValueError, match=named("no-signing-key")):
             client.get("/health")
     with concordat.testing.enable():
         assert client.get("/health").status_code == 200
@@ -166,7 +166,7 @@ def test_django_serves_only_with_a_key_and_databases_that_can_take_part(monkeypa
         WSGIHandler()
 
     monkeypatch.delenv("CONCORDAT_SIGNING_KEYS")
-    with pytest.raises(ValueError, match="CONCORDAT_SIGNING_KEYS"):
+    with pytest.raises(ValueError, match=named("no-signing-key")):
         WSGIHandler()
     with concordat.testing.enable():
         WSGIHandler()

@@ -13,7 +13,7 @@ import httpx
 import pytest
 from sqlalchemy import Engine, create_engine, event, text
 from sqlalchemy.orm import Session
-from support import application, wsgi_client
+from support import application, named, wsgi_client
 
 import concordat
 import concordat.asgi
@@ -52,7 +52,7 @@ def test_a_missing_setting_does_not_turn_it_on() -> None:
     work = concordat.transaction(lambda: 7)
     with concordat.testing.enable():
         assert work() == 7
-    with pytest.raises(concordat.ClusterError, match="CONCORDAT_HTTP_NODES"):
+    with pytest.raises(concordat.ClusterError, match=named("client-not-configured")):
         work()
 
 
@@ -134,7 +134,7 @@ def test_a_serializable_run_commits_with_a_nested_function(engine: Engine) -> No
 @concordat.testing.enable()
 def test_a_chosen_id_commits_once() -> None:
     client = concordat.Client()
-    with pytest.raises(concordat.ClusterError, match="not found"):
+    with pytest.raises(concordat.ClusterError, match=named("not-found")):
         client.get("a")
 
     client.run(int, id="a")
@@ -189,7 +189,7 @@ def test_a_request_of_a_test_client_joins_the_run(engine: Engine, framework: str
             raise KeyError
 
     for failure in (409, 410, 422):
-        with pytest.raises(concordat.RollbackOnlyError, match="fail too"):
+        with pytest.raises(concordat.RollbackOnlyError, match=named("test-request-failed")):
             post(failure)
     with pytest.raises(KeyError):
         post(200, 409, then_fail=True)

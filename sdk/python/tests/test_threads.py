@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 import sqlalchemy
+from support import named
 
 import concordat
 import concordat.sqlalchemy
@@ -41,7 +42,7 @@ def test_a_worker_that_an_ordinary_request_started_does_not_hide_a_lost_context(
     with concordat.outside():
         executor.submit(int).result()
 
-    with pytest.raises(concordat.NoTransactionError, match="strict"):
+    with pytest.raises(concordat.NoTransactionError, match=named("context-lost")):
         executor.submit(lambda: engine.connect().close()).result()
 
 

@@ -20,7 +20,7 @@ import sqlalchemy
 from django.db import connections
 from psycopg.rows import scalar_row
 from pymysql import cursors
-from support import answer, handle, receipts
+from support import answer, handle, named, receipts
 from test_postgres import Call, Server
 
 import concordat
@@ -298,7 +298,7 @@ def test_a_procedure_takes_keyword_arguments(call: Call) -> None:
 
 def test_a_template_string_is_inspected(call: Call) -> None:
     cursor = dbapi.Cursor(call.connection, Mock(adapters=psycopg.adapters, connection=None))
-    with pytest.raises(concordat.RollbackOnlyError, match="would split the transaction"):
+    with pytest.raises(concordat.RollbackOnlyError, match=named("transaction-control")):
         cursor.execute(t"SELECT {1}; COMMIT")
 
 
@@ -341,5 +341,5 @@ def test_no_member_of_a_driver_is_forwarded_unreviewed(call: Call) -> None:
 @pytest.mark.parametrize("name", ["set_session", "set_isolation_level", "set_read_only", "reset"])
 def test_a_method_that_would_change_the_shared_transaction_is_refused(call: Call, name: str) -> None:
     call.connection._driver = Mock()
-    with pytest.raises(concordat.Error, match="use an ordinary ORM transaction"):
+    with pytest.raises(concordat.Error, match=named("unsupported-driver-feature")):
         getattr(call.connection, name)()

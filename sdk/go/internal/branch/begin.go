@@ -120,7 +120,7 @@ func (b *Branch) connect(ctx context.Context, options Options) (err error) {
 	case errors.As(err, &refusal): // a configuration error, such as a pool that is too small for holds
 		return b.scope.Failures.Fail(refusal)
 	case limited.Err() != nil && ctx.Err() == nil: // our own time limit has expired
-		return b.Fail(wire.Exhaustion(fmt.Sprintf("the pool had no free connection for %v: %v", limit.Round(time.Millisecond), err), nil))
+		return b.Fail(wire.Exhaustion("pool-exhausted", fmt.Sprintf("the pool had no free connection for %v: %v", limit.Round(time.Millisecond), err), nil))
 	case !errors.Is(ctx.Err(), context.Canceled):
 		b.scope.Failures.MarkUnavailable() // if the run rolls back, report an outage rather than an application error
 	}
@@ -148,7 +148,7 @@ func (b *Branch) beginArguments(schemaVersion int) string {
 func (b *Branch) setReceipt(text string) error {
 	var ok bool
 	if b.receipt, ok = wire.ParseReceipt(text, b.scope.Run); !ok {
-		return fmt.Errorf("the database returned the malformed receipt %q", text)
+		return wire.Errorf("internal-error", "the database returned the malformed receipt %q", text)
 	}
 
 	participant := b.receipt.Participant

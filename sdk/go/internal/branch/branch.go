@@ -190,7 +190,7 @@ func (b *Branch) LoseAfter(err error) error {
 		// The work of earlier calls was lost with the connection. This counts as a conflict, so the caller retries.
 		b.Lost = LostConnection(Final(err))
 	default:
-		b.Lost = wire.RollbackOnly("the branch was lost with its connection or its transaction", Final(err))
+		b.Lost = wire.RollbackOnly("connection-lost", "the branch was lost with its connection or its transaction", Final(err))
 	}
 	return b.Lost
 }

@@ -2,7 +2,6 @@ package branch
 
 import (
 	"context"
-	"fmt"
 	"strings"
 	"time"
 
@@ -191,7 +190,7 @@ func (p *Pool) serverVersion(ctx context.Context, conn Conn) (string, error) {
 
 	version, err := first(conn.Query(ctx, selectVersion))
 	if err != nil {
-		return "", fmt.Errorf("querying the version of PostgreSQL, MariaDB or MySQL: %w", err)
+		return "", wire.Errorf("connection-lost", "querying the version of PostgreSQL, MariaDB or MySQL: %w", err)
 	}
 	if !p.KnownDriver {
 		if err := probeDriver(ctx, conn, isPostgres(version)); err != nil {
@@ -220,6 +219,6 @@ func probeDriver(ctx context.Context, conn Conn, postgres bool) error {
 	case IsBadConn(err), err != nil && ctx.Err() != nil:
 		return err
 	default:
-		return wire.RollbackOnly("the library cannot read the SQLSTATE in this driver's errors; use pgx, lib/pq, bun's pgdriver, or go-sql-driver/mysql 1.7 or later", err)
+		return wire.RollbackOnly("cannot-wrap", "the library cannot read the SQLSTATE in this driver's errors; use pgx, lib/pq, bun's pgdriver, or go-sql-driver/mysql 1.7 or later", err)
 	}
 }

@@ -101,7 +101,7 @@ func (b *Branch) RequireIsolation(level string) error {
 		if b.HasEarlierCalls {
 			advice = "the first call determines the level, so set it for the whole service, with ServiceConfig.Default.Isolation"
 		}
-		return b.Fail(wire.RollbackOnly(fmt.Sprintf("the isolation level was set too late: the request already runs at %s, and cannot change to %s; %s", b.isolation, level, advice), nil))
+		return b.Fail(wire.RollbackOnly("isolation-too-late", fmt.Sprintf("the isolation level was set too late: the request already runs at %s, and cannot change to %s; %s", b.isolation, level, advice), nil))
 	}
 	return nil
 }

@@ -51,7 +51,7 @@ func (r *ProtectedReads) Failure() *wire.Failure {
 	if !r.unknown.Load() {
 		return nil
 	}
-	return wire.HoldLost("a call failed, and a downstream service did not report what it had read", nil)
+	return wire.HoldLost("hold-lost", "a call failed, and a downstream service did not report what it had read", nil)
 }
 
 // mustReportReads reports whether the branch's reads may need protection. It returns false in these cases:

@@ -33,7 +33,7 @@ func (b *Branch) Rollback(ctx context.Context) {
 			if err := b.reportReads(ctx); err != nil { // a write based on these reads could lose an update
 				b.discard = true
 				b.scope.Reads.MarkUnknown()
-				_ = b.scope.Failures.Fail(wire.RollbackOnly("the isolation level of the request's reads is unknown", Final(err)))
+				_ = b.scope.Failures.Fail(wire.RollbackOnly("connection-lost", "the isolation level of the request's reads is unknown", Final(err)))
 			}
 		}
 	}
@@ -44,7 +44,7 @@ func (b *Branch) Rollback(ctx context.Context) {
 	if failed { // the reads must be reported even if the connection was lost
 		if err := b.reportReadsAfterRelease(ctx); err != nil {
 			b.scope.Reads.MarkUnknown()
-			_ = b.Fail(&wire.Failure{Kind: wire.ErrConflict, Message: "the isolation level of the request's reads is unknown", Cause: Final(err)})
+			_ = b.Fail(&wire.Failure{Kind: wire.ErrConflict, Name: "connection-lost", Message: "the isolation level of the request's reads is unknown", Cause: Final(err)})
 		}
 	}
 }

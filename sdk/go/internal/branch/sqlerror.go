@@ -131,11 +131,11 @@ func (b *Branch) FailureOf(err error) *wire.Failure {
 		}
 		return wire.SecondCall(participant, "already contains work from this transaction, which this call could not see", advice)
 	case state == stateBranchEnded:
-		return wire.RollbackOnly("the application ended the branch's database transaction; use the pool's BeginTx", err)
+		return wire.RollbackOnly("transaction-control", "the application ended the branch's database transaction; use the pool's BeginTx", err)
 	case state == stateSessionState:
-		return wire.RollbackOnly("the database rejected a session lock or a temporary table", err)
+		return wire.RollbackOnly("session-lock", "the database rejected a session lock or a temporary table", err)
 	case state == stateSettingChanged:
-		return wire.RollbackOnly("the database rejected a change of a setting", err)
+		return wire.RollbackOnly("setting-changed", "the database rejected a change of a setting", err)
 	}
 	return nil
 }
@@ -155,7 +155,7 @@ func (b *Branch) explain(err error, step string) error {
 	// A standby rejects SERIALIZABLE when the branch begins, and a read-only session cannot write the marker when the
 	// branch is prepared.
 	if isReadOnly := step == "begin" && state == stateNotSupported || step == "prepare" && state == stateReadOnly; isReadOnly && b.scope.Serializable {
-		f = wire.RollbackOnly("a serializable transaction prepares every branch, even one that only reads, which a read replica or a read-only session cannot do; use a "+
+		f = wire.RollbackOnly("not-serializable", "a serializable transaction prepares every branch, even one that only reads, which a read replica or a read-only session cannot do; use a "+
 			"read-write pool on the primary", nil) // omit PostgreSQL's hint, which recommends a weaker level
 	}
 
@@ -170,21 +170,23 @@ func (b *Branch) explain(err error, step string) error {
 	case b.HasEarlierCalls && sessionHasEnded(state, number):
 		return b.Fail(LostConnection(err))
 	case step == "prepare" && state == stateOutOfMemory:
-		return b.Fail(wire.Exhaustion("the database has no room for another prepared transaction", err))
+		return b.Fail(wire.Exhaustion("too-many-prepared", "the database has no room for another prepared transaction", err))
 	case step == "prepare" && state == stateNotSupported && strings.Contains(err.Error(), "NOTIFY"):
-		return b.Fail(wire.RollbackOnly("a trigger or function sent NOTIFY, which PostgreSQL cannot prepare; "+AdviceNotify, err))
+		return b.Fail(wire.RollbackOnly("cannot-prepare", "a trigger or function sent NOTIFY, which PostgreSQL cannot prepare; "+AdviceNotify, err))
 	case step == "prepare" && state == stateNotSupported:
 		// Only the server's message names the cause, so it precedes the advice.
-		return b.Fail(wire.RollbackOnly("PostgreSQL cannot prepare the branch", fmt.Errorf("%w. Use ordinary tables and cursors instead of "+
+		return b.Fail(wire.RollbackOnly("cannot-prepare", "PostgreSQL cannot prepare the branch", fmt.Errorf("%w. Use ordinary tables and cursors instead of "+
 			"temporary tables, foreign tables and cursors WITH HOLD. REFRESH MATERIALIZED VIEW CONCURRENTLY uses a temporary table too. "+
 			"Release session locks before the request ends", err)))
 	case step != "begin" && (state == "" || state == stateInFailedTransaction):
-		return b.Fail(wire.RollbackOnly("the branch was lost before its "+step, err))
+		return b.Fail(wire.RollbackOnly("connection-lost", "the branch was lost before its "+step, err))
 	case step == "begin" && (state == stateUndefinedSchema || state == stateUndefinedFunction),
 		step == "begin" && (number == numberUndefinedRoutine || number == numberRoutineDenied):
-		return fmt.Errorf("concordat: the database is not set up for this user; run 'concordat database setup' with --app-user (for rotating users, see docs/operate/databases.md), or restart 'concordat dev' if you use that: %w", err)
+		return wire.Errorf("not-set-up", "concordat: the database is not set up for this user; run 'concordat database setup' with --app-user (for rotating users, see docs/operate/databases.md), or restart 'concordat dev' if you use that: %w", err)
+	case step == "begin":
+		return wire.Errorf("connection-lost", "concordat: cannot begin the branch: %w", err)
 	}
-	return fmt.Errorf("concordat: cannot %s the branch: %w", step, err)
+	return wire.Errorf("cannot-prepare", "concordat: cannot %s the branch: %w", step, err)
 }
 
 // AdviceNotify is the advice given for NOTIFY, which cannot be used in a branch.
@@ -217,7 +219,7 @@ func canFollowCommit(state string, number int) bool {
 
 // LostConnection returns the failure to report for a held branch that has lost its connection.
 func LostConnection(cause error) *wire.Failure {
-	return wire.HoldLost("a service lost its hold on the transaction's earlier calls, because its database connection was closed", cause)
+	return wire.HoldLost("hold-lost", "a service lost its hold on the transaction's earlier calls, because its database connection was closed", cause)
 }
 
 // IsBadConn reports whether database/sql would retry a statement after err.

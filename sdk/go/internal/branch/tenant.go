@@ -15,7 +15,7 @@ func (b *Branch) CheckTenant(ctx context.Context) error {
 	if b.Pool.tenant(ctx) == b.tenant {
 		return nil
 	}
-	return b.scope.Failures.Fail(wire.RollbackOnly("the context's tenant (concordat.TenantFrom) has changed since "+
+	return b.scope.Failures.Fail(wire.RollbackOnly("tenant-changed", "the context's tenant (concordat.TenantFrom) has changed since "+
 		"this transaction acquired its connection; use one tenant in all statements and calls, or set the tenant "+
 		"with SET LOCAL", nil))
 }

@@ -133,7 +133,7 @@ func (t *transaction) onePhaseResult(outcome branch.OnePhaseOutcome) (cluster.Re
 		return cluster.Result{ID: t.ID, Committed: true, OnePhase: true}, nil
 	}
 
-	unknown := &wire.Error{ID: t.ID, Reason: reasonOnePhase, Kind: wire.ErrUnknownOutcome, Message: "the one-phase commit returned an error, but the database did not confirm a " +
+	unknown := &wire.Error{ID: t.ID, Reason: reasonOnePhase, Kind: wire.ErrUnknownOutcome, Name: "unknown-outcome-one-phase", Message: "the one-phase commit returned an error, but the database did not confirm a " +
 		"rollback. The cluster cannot tell whether the transaction committed, because it keeps no record of one-phase commits; check the data before you repeat the work"}
 	return cluster.Result{ID: t.ID}, unknown.Because(outcome.Unknown)
 }

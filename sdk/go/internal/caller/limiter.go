@@ -136,7 +136,7 @@ func (ls *limiter) dueWarning(p *permit, now time.Time) string {
 	}
 
 	ls.warnedAt = now
-	return fmt.Sprintf("concordat: limiting the concurrency of the transaction %s to %d (this client has rejected %d runs so far). The cause: %s; see docs/operate/runbook.md#overload",
+	return fmt.Sprintf("concordat: limiting the concurrency of the transaction %s to %d (this client has rejected %d runs so far). The cause: %s; see docs/operate/runbook.md#overload [overloaded]",
 		p.name, int(p.limit.value(now)), ls.rejected, p.limit.resource)
 }
 

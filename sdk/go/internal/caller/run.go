@@ -126,7 +126,7 @@ func (t *transaction) admit(ctx context.Context) (*permit, error) {
 	}
 
 	t.rejections.add(name, 1)
-	return nil, &wire.Error{ID: t.ID, Kind: wire.ErrOverloaded, Message: "the transaction was not started, because its concurrency limit was reached; try again later. The cause: " + resource}
+	return nil, &wire.Error{ID: t.ID, Kind: wire.ErrOverloaded, Name: "overloaded", Message: "the transaction was not started, because its concurrency limit was reached; try again later. The cause: " + resource}
 }
 
 // maxWait returns how long a run may wait for its permit. A first run gives up early, which bounds the backlog after a
@@ -206,13 +206,13 @@ func (t *transaction) work(ctx context.Context, r *request.Request, f func(conte
 			t.repeatedCalls = t.repeatedCalls + 1
 			retry = true
 		}
-		return retry, (&wire.Error{ID: t.ID, Participant: failure.Participant(), Message: failure.Message, Kind: failure.Kind}).Because(failure.Cause).Because(own)
+		return retry, failure.AsError(t.ID).Because(own)
 	}
 
 	if r.Remaining() <= 0 && !over(ctx) { // the run's own timeout expired, not the application's context
 		message := fmt.Sprintf("the run took longer than its timeout of %v and was rolled back; raise it with WithTimeout, to at most 60s", cmp.Or(t.Timeout, defaultTimeout))
 		message += r.Calls.Log.AdviceAfterTimeout(cmp.Or(t.Timeout, defaultTimeout))
-		return false, (&wire.Error{ID: t.ID, Message: message}).Because(context.DeadlineExceeded).Because(own)
+		return false, (&wire.Error{Name: "transaction-timeout", ID: t.ID, Message: message}).Because(context.DeadlineExceeded).Because(own)
 	}
 	if own != nil {
 		return false, own

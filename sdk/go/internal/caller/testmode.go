@@ -26,7 +26,7 @@ type testCluster struct {
 
 func (c *testCluster) get(id string) (cluster.Result, error) {
 	if _, ok := c.committed.Load(id); !ok {
-		return cluster.Result{ID: id}, &wire.Error{ID: id, Reason: "NOT_FOUND", Kind: wire.ErrNotFound}
+		return cluster.Result{ID: id}, &wire.Error{Name: "not-found", ID: id, Reason: "NOT_FOUND", Kind: wire.ErrNotFound}
 	}
 	return cluster.Result{ID: id, Committed: true}, nil
 }

@@ -53,19 +53,19 @@ func (t *transaction) join(ctx context.Context, r *request.Request, f func(conte
 	err = errPanicked // replaced by any normal return
 	defer func() {
 		if err != nil {
-			_ = r.SetRollbackOnly(wire.NestedFunctionFailed, err)
+			_ = r.SetRollbackOnly("rolled-back-by-code", wire.NestedFunctionFailed, err)
 		}
 	}()
 
 	// The outer run has already begun, so reject options that it cannot honor.
 	if t.ChosenID && t.ID != r.ID {
-		return &wire.Error{ID: r.ID, Message: "a nested transaction joins the run, so it cannot choose the id " + t.ID + "; remove WithID, or use a context from concordat.Outside if this function may commit independently"}
+		return &wire.Error{ID: r.ID, Name: "wrong-context", Message: "a nested transaction joins the run, so it cannot choose the id " + t.ID + "; remove WithID, or use a context from concordat.Outside if this function may commit independently"}
 	}
 	if t.Hold && !r.AskedToHold() && t.test == nil {
-		return r.Failures.Fail(wire.RollbackOnly("a nested transaction has the hold option, but joins a transaction without it; set WithHold on the outermost one", nil))
+		return r.Failures.Fail(wire.RollbackOnly("wrong-context", "a nested transaction has the hold option, but joins a transaction without it; set WithHold on the outermost one", nil))
 	}
 	if t.isSerializable() && !r.IsSerializable() {
-		return r.Failures.Fail(wire.RollbackOnly("a nested transaction asks for SERIALIZABLE, but joins a "+
+		return r.Failures.Fail(wire.RollbackOnly("wrong-context", "a nested transaction asks for SERIALIZABLE, but joins a "+
 			"transaction that is not serializable; set WithIsolation on the outermost one. To use that level in only "+
 			"one database, ask for it in BeginTx or with Route.Isolation", nil))
 	}

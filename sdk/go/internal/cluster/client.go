@@ -5,7 +5,6 @@ package cluster
 
 import (
 	"context"
-	"fmt"
 	"net"
 	"net/http"
 	"sync"
@@ -52,7 +51,7 @@ func NewClient(config Config) (*Client, error) {
 		return nil, err
 	}
 	if _, err := config.tls(); err != nil {
-		return nil, fmt.Errorf("concordat: %w", err)
+		return nil, wire.Errorf("credentials", "concordat: %w", err)
 	}
 
 	c := &Client{nodes: config.Nodes, token: wire.NewSecret(config.Token), tracer: config.Tracer}

@@ -2,8 +2,6 @@ package cluster
 
 import (
 	"cmp"
-	"errors"
-	"fmt"
 	"net/url"
 	"os"
 	"strings"
@@ -34,21 +32,21 @@ func (c Config) resolve() (Config, error) {
 
 	c.Nodes = strings.Fields(strings.ReplaceAll(strings.Join(c.Nodes, " "), ",", " "))
 	if len(c.Nodes) == 0 {
-		return c, errors.New("concordat: the client has no nodes; set Config.Nodes or CONCORDAT_HTTP_NODES, which 'concordat dev' prints")
+		return c, wire.Errorf("client-not-configured", "concordat: the client has no nodes; set Config.Nodes or CONCORDAT_HTTP_NODES, which 'concordat dev' prints")
 	}
 	if strings.ContainsFunc(c.Token, func(r rune) bool { return r < '!' || r > '~' }) {
-		return c, errors.New("concordat: the token must be one word of printable ASCII characters")
+		return c, wire.Errorf("client-not-configured", "concordat: the token must be one word of printable ASCII characters")
 	}
 
 	for i, node := range c.Nodes {
 		u, err := url.Parse(node)
 		switch public, _, hasQuery := strings.Cut(node, "?"); {
 		case hasQuery: // the query may contain a secret, and error messages quote the URL
-			return c, fmt.Errorf("concordat: remove the query string from the URL of the node %s", public)
+			return c, wire.Errorf("client-not-configured", "concordat: remove the query string from the URL of the node %s", public)
 		case err != nil || u.Hostname() == "" || u.Scheme != "https" && u.Scheme != "http":
-			return c, fmt.Errorf("concordat: the node %q is not a URL such as https://HOST:7201", node)
+			return c, wire.Errorf("client-not-configured", "concordat: the node %q is not a URL such as https://HOST:7201", node)
 		case u.Scheme == "http" && c.Token != "":
-			return c, fmt.Errorf("concordat: %s would receive the token without encryption; use https://, or remove the token", node)
+			return c, wire.Errorf("client-not-configured", "concordat: %s would receive the token without encryption; use https://, or remove the token", node)
 		}
 		c.Nodes[i] = strings.TrimRight(u.String(), "/")
 	}

@@ -156,7 +156,7 @@ func (c *Client) Ready(ctx context.Context, outwait bool) (*Status, *wire.Error)
 	var last *TryError
 	for tries := 0; ; tries++ {
 		if c.closed.Err() != nil {
-			return nil, &wire.Error{Message: "the client is closed"}
+			return nil, &wire.Error{Name: "client-not-configured", Message: "the client is closed"}
 		}
 		if err := c.outageError(); err != nil && !outwait {
 			return nil, err.AsError("", nil)
@@ -173,7 +173,7 @@ func (c *Client) Ready(ctx context.Context, outwait bool) (*Status, *wire.Error)
 			case <-time.After(outageInterval):
 				continue
 			case <-ctx.Done():
-				return nil, (&wire.Error{Reason: "NO_LEADER", Message: "no run was started, because the cluster has not answered an earlier Submit"}).Because(ctx.Err())
+				return nil, (&wire.Error{Reason: "NO_LEADER", Name: "no-leader", Message: "no run was started, because the cluster has not answered an earlier Submit"}).Because(ctx.Err())
 			}
 		}
 

@@ -46,16 +46,16 @@ func (r *Response) IsHeuristic() bool { return r.Heuristic != "" && r.Heuristic 
 func (r *Response) Result(id string) (Result, error) {
 	result := Result{ID: id}
 	if r.IsHeuristic() {
-		return result, &wire.Error{ID: id, Reason: r.Heuristic, Kind: wire.ErrUnknownOutcome, Message: "the decision is " + r.Outcome +
+		return result, &wire.Error{ID: id, Reason: r.Heuristic, Kind: wire.ErrUnknownOutcome, Name: "unknown-outcome-heuristic", Message: "the decision is " + r.Outcome +
 			", but a branch was lost or settled by hand. Do not repeat the work; an operator must check the data: see 'concordat tx explain " + asArgument(id) + "'"}
 	}
 
 	switch r.Outcome {
 	case "COMMIT":
 	case "ABORT":
-		return result, &wire.Error{ID: id, Reason: r.Reason.Code, Participant: r.Reason.Participant, Message: r.Reason.Message, Kind: wire.ErrAborted}
+		return result, &wire.Error{Name: "aborted", ID: id, Reason: r.Reason.Code, Participant: r.Reason.Participant, Message: r.Reason.Message, Kind: wire.ErrAborted}
 	default:
-		return result, &wire.Error{ID: id, Message: "the transaction is still undecided", Kind: wire.ErrUnknownOutcome}
+		return result, &wire.Error{ID: id, Name: "unknown-outcome", Message: "the transaction is still undecided", Kind: wire.ErrUnknownOutcome}
 	}
 
 	result.Committed = true

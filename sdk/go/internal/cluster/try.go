@@ -75,7 +75,20 @@ func (e *TryError) permanent() bool {
 
 // AsError returns the error for the application. kind may be nil.
 func (e *TryError) AsError(id string, kind error) *wire.Error {
-	return (&wire.Error{ID: id, Reason: e.reason(), Participant: e.Details.Participant, Message: e.Message, Kind: kind}).Because(e.cause)
+	err := &wire.Error{ID: id, Reason: e.reason(), Participant: e.Details.Participant, Message: e.Message, Kind: kind}
+	switch noNodeAnswered := e.Details.Action == "" && e.resend(); {
+	case kind == wire.ErrUnknownOutcome:
+		err.Name = "unknown-outcome"
+	case kind == wire.ErrNotFound:
+		err.Name = "not-found"
+	case e.status == 0 && e.permanent():
+		err.Name = "credentials"
+	case noNodeAnswered, e.reason() == "NO_LEADER", e.reason() == "NOT_READY":
+		err.Name = "no-leader"
+	default:
+		err.Name = "cluster-error"
+	}
+	return err.Because(e.cause)
 }
 
 // try sends one request, and decodes the response into out. The request is a GET if body is nil, and a POST otherwise.

@@ -72,7 +72,7 @@ func (e Exchange) Run(ctx context.Context) (wire.Reply, wire.Response, error) {
 		switch {
 		case reply.Status == http.StatusMisdirectedRequest && strings.HasPrefix(response.Value, "elsewhere ") && e.From.Holding:
 			if misses++; misses == maxMisses {
-				return reply, response, wire.HoldLost(fmt.Sprintf("%d attempts failed to reach the replica that holds this transaction's work. Either that replica has "+
+				return reply, response, wire.HoldLost("holder-unreachable", fmt.Sprintf("%d attempts failed to reach the replica that holds this transaction's work. Either that replica has "+
 					"stopped, the load balancer does not hash the %s header, or two services have the same name", misses, wire.RunName), nil)
 			}
 			if response.Value != lastMiss {
@@ -86,7 +86,7 @@ func (e Exchange) Run(ctx context.Context) (wire.Reply, wire.Response, error) {
 
 		case reply.Status == http.StatusTooManyRequests && response.Value == "busy":
 			if !e.Repeatable || e.From.Remaining() < giveUpAt {
-				return reply, response, wire.Exhaustion("the service is busy: it is stopping, or has no free thread for this transaction", nil)
+				return reply, response, wire.Exhaustion("service-busy", "the service is busy: it is stopping, or has no free thread for this transaction", nil)
 			}
 
 			// Back off exponentially, with jitter.
@@ -143,8 +143,8 @@ func (e Exchange) try(ctx context.Context, newConnection bool) (wire.Reply, wire
 
 	reply := e.Send(ctx, wire.Try{Header: headers, KeepBody: from.Holding, NewConnection: newConnection})
 	if reply.IsRefusal() { // a service's refusal to join the run is unsigned, so use only its explanation
-		reason, _ := wire.ParseRefusal(reply.Receipts)
-		return reply, wire.Response{Reason: reason}
+		why, _ := wire.ParseRefusal(reply.Receipts)
+		return reply, why
 	}
 	return reply, wire.ParseResponse(signed.VerifyResponse(reply.Receipts))
 }

@@ -93,7 +93,7 @@ func workOf(steps []step) (all Work) {
 
 // hasEnded returns the failure for a request whose ticket refers to a hold or step that no longer exists.
 func hasEnded() *wire.Failure {
-	return wire.HoldLost("a service lost its hold on the transaction's earlier calls; it timed out, lost its connection or stopped, or a proxy "+
+	return wire.HoldLost("hold-lost", "a service lost its hold on the transaction's earlier calls; it timed out, lost its connection or stopped, or a proxy "+
 		"repeated a call", nil)
 }
 

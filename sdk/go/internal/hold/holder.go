@@ -2,7 +2,6 @@ package hold
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"maps"
 	"slices"
@@ -19,8 +18,8 @@ import (
 
 // These errors ask the sender to try again. The handler has not run, and the run has not failed.
 var (
-	ErrElsewhere = errors.New("concordat: another replica holds the work of this transaction")
-	ErrBusy      = errors.New("concordat: this replica is stopping")
+	ErrElsewhere = wire.Errorf("holder-unreachable", "concordat: another replica holds the work of this transaction")
+	ErrBusy      = wire.Errorf("service-busy", "concordat: this replica is stopping")
 )
 
 // A Holder tracks one service's holds in this process. It is safe for concurrent use.
@@ -51,7 +50,7 @@ func NewHolder(name string, maxHolds *int, rolledBack func(run string, callbacks
 			return nil, fmt.Errorf("concordat: ServiceConfig.MaxHolds must not be negative, got %d", h.maxHolds)
 		}
 		if h.maxHolds > 0 && name == "" {
-			return nil, errors.New("concordat: this service cannot hold transactions open, because it has no name; set ServiceConfig.Name, or remove MaxHolds")
+			return nil, wire.Errorf("holds-not-supported", "concordat: this service cannot hold transactions open, because it has no name; set ServiceConfig.Name, or remove MaxHolds")
 		}
 	}
 	return h, nil
@@ -103,7 +102,7 @@ func (h *Holder) Admit(run wire.Run) (Admission, *wire.Failure) {
 	case h.maxHolds == 0:
 		return Admission{SecondCallAdvice: wire.AdviceMaxHolds}, nil
 	case h.name == "":
-		return Admission{}, wire.RollbackOnly("this service cannot hold transactions open, because it has no name; set ServiceConfig.Name for concordat.NewService", nil)
+		return Admission{}, wire.RollbackOnly("holds-not-supported", "this service cannot hold transactions open, because it has no name; set ServiceConfig.Name for concordat.NewService", nil)
 	case ticket.State == wire.Busy:
 		// This service called another one, which is now calling back. The first request still has the hold locked, so
 		// waiting for it would deadlock. Serve this request without a hold.

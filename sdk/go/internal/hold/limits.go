@@ -18,11 +18,11 @@ const (
 )
 
 func tooManyTickets() *wire.Failure {
-	return wire.RollbackOnly(fmt.Sprintf("more than %d services would hold work for this transaction; split it", maxTickets), nil)
+	return wire.RollbackOnly("transaction-too-large", fmt.Sprintf("more than %d services would hold work for this transaction; split it", maxTickets), nil)
 }
 
 func tooManySteps() *wire.Failure {
-	return wire.RollbackOnly(fmt.Sprintf("a transaction can call one service at most %d times; do more in each call", maxSteps), nil)
+	return wire.RollbackOnly("transaction-too-large", fmt.Sprintf("a transaction can call one service at most %d times; do more in each call", maxSteps), nil)
 }
 
 // acquireSlot waits until the pool has fewer than limit held branches, and returns a function that frees the slot. A
@@ -35,7 +35,7 @@ func acquireSlot(ctx context.Context, p *branch.Pool, limit int) (free func(), e
 		}
 	}
 	if limit == 0 {
-		return nil, wire.RollbackOnly("this service cannot hold transactions open, because its pool has only one "+
+		return nil, wire.RollbackOnly("holds-not-supported", "this service cannot hold transactions open, because its pool has only one "+
 			"connection; raise the size of the pool with SetMaxOpenConns or pool_max_conns", nil)
 	}
 

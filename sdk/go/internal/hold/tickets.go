@@ -84,7 +84,7 @@ func (r *Remotes) Take() []*Remote {
 func (r *Remotes) CheckDone() *wire.Failure {
 	for _, t := range r.Known() {
 		if t.State != wire.Done {
-			return wire.RollbackOnly("the service "+t.Name+" did not prepare the work that it holds; check that gateways send "+
+			return wire.RollbackOnly("hold-not-prepared", "the service "+t.Name+" did not prepare the work that it holds; check that gateways send "+
 				"OPTIONS to the same service as the other methods of that URL", nil)
 		}
 	}

@@ -148,7 +148,7 @@ func (b *Branch) EndWork() {
 	for len(b.open) > 0 && b.Lost == nil && b.scope.Failures.Failure() == nil {
 		tx := b.open[0]
 		if unsaved, _ := tx.hasWritten(); unsaved {
-			b.scope.Failures.ForbidSuccess(wire.RollbackOnly("a local transaction was still open when the request ended, so its work would be lost; "+
+			b.scope.Failures.ForbidSuccess(wire.RollbackOnly("transaction-left-open", "a local transaction was still open when the request ended, so its work would be lost; "+
 				"commit it or roll it back before the handler or the transaction function returns", nil))
 			return
 		}

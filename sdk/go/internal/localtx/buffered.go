@@ -24,6 +24,6 @@ func noteBuffered(result bufferedRows) {
 	}
 	bufferingWarning.Do(func() {
 		log.Printf("concordat: %d rows with the columns %q were read into memory, because the request sent another statement while they were open. "+
-			"Read such a result in pages, or send the statement after it. This is logged once", rows, columns)
+			"Read such a result in pages, or send the statement after it. This is logged once [buffered-result]", rows, columns)
 	})
 }

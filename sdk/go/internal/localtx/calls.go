@@ -27,7 +27,7 @@ func (b *Branch) PassTo(scope *Scope) {
 // CheckRestored fails the run if the next call would inherit an earlier call's session state.
 func (b *Branch) CheckRestored() error {
 	if b.session.unrestorable {
-		return b.scope.Failures.Fail(wire.RollbackOnly("an earlier call changed the database session in a way that the library cannot restore, and this "+
+		return b.scope.Failures.Fail(wire.RollbackOnly("cannot-restore-setting", "an earlier call changed the database session in a way that the library cannot restore, and this "+
 			"call would inherit it. In PostgreSQL, use SET or set_config with a literal name and scope. In MariaDB and MySQL, set session variables when "+
 			"the pool connects, or pass the values as arguments. Both pgx's Tx.Conn and concordat.Raw count as such a change, so use them in the last call", nil))
 	}
@@ -139,6 +139,6 @@ func (b *Branch) CheckHiddenWrite() error {
 }
 
 func writeWithoutLock() *wire.Failure {
-	return wire.RollbackOnly("this call could lose an update: an earlier call did a locking read, such as FOR UPDATE, and then released the lock by rolling back; "+
+	return wire.RollbackOnly("lock-released", "this call could lose an update: an earlier call did a locking read, such as FOR UPDATE, and then released the lock by rolling back; "+
 		"call Commit in that handler, or set ServiceConfig.Default.Isolation to REPEATABLE READ", nil)
 }

@@ -30,12 +30,12 @@ func NextCheckout() uint64 { return checkouts.Add(1) }
 func (s *Statement) checkLastValues(h *Handle) error {
 	b := s.branch
 	if s.traits.ReadsID && !b.mayRead(h, insertID) || s.traits.ReadsSequence && !b.mayRead(h, sequenceValue) {
-		return b.scope.Failures.Fail(wire.RollbackOnly("LAST_INSERT_ID, currval or lastval could return an id that another connection of this "+
+		return b.scope.Failures.Fail(wire.RollbackOnly("last-value-overwritten", "LAST_INSERT_ID, currval or lastval could return an id that another connection of this "+
 			"request generated, because they share one session; get the id from the INSERT itself, with "+
 			"RETURNING or the driver's generated keys", nil))
 	}
 	if s.traits.ReadsDiagnostics && (b.SentOwnSQL || !b.mayRead(h, diagnostics)) {
-		return b.scope.Failures.Fail(wire.RollbackOnly("FOUND_ROWS(), ROW_COUNT() or SHOW WARNINGS would describe the wrong statement, because the "+
+		return b.scope.Failures.Fail(wire.RollbackOnly("last-value-overwritten", "FOUND_ROWS(), ROW_COUNT() or SHOW WARNINGS would describe the wrong statement, because the "+
 			"library or another connection has used the session in between; send both statements in one "+
 			"local transaction, with no other statement of the request between them", nil))
 	}

@@ -17,7 +17,6 @@ package localtx
 //     and a write fails with a conflict.
 
 import (
-	"fmt"
 	"slices"
 	"time"
 
@@ -29,7 +28,7 @@ const besideSavepoint = "concordat_read"
 
 // Overlap returns the failure for local transactions that cannot be isolated on one connection.
 func Overlap(what string) *wire.Failure {
-	return wire.RollbackOnly("local transactions in the same request overlap: "+what+
+	return wire.RollbackOnly("transactions-overlap", "local transactions in the same request overlap: "+what+
 		". They share one connection, so run them one after the other, or use one transaction. A statement on the pool is a transaction too", nil)
 }
 
@@ -97,7 +96,7 @@ func (s *Statement) awaitWriter() (*Tx, error) {
 		// If the writer is still current, the wait has timed out.
 		writer.overdue = b.current == writer
 		if writer.overdue && !s.canRunBeside() {
-			return nil, b.Fail(wire.Conflict(wire.LockTimeout, fmt.Errorf("local transactions in the same request overlap: one had uncommitted writes and did not end within "+
+			return nil, b.Fail(wire.Conflict(wire.LockTimeout, wire.Errorf("transactions-overlap", "local transactions in the same request overlap: one had uncommitted writes and did not end within "+
 				"%v, while another goroutine waited to write. If the first waits for the second, run them one after the other, or use one transaction",
 				b.scope.ConnectionTimeout().Round(time.Millisecond))))
 		}

@@ -4,10 +4,10 @@ package localtx
 // that default, for example in a maintenance mode, the library applies it to subsequent local transactions itself.
 
 import (
-	"errors"
 	"slices"
 
 	"github.com/concordat-tx/concordat/sdk/go/internal/localtx/sqltext"
+	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
 // mayChangeReadOnlyDefault reports whether a statement with these traits could change the session's read-only default.
@@ -29,7 +29,7 @@ func (s *Statement) checkAccessMode() error {
 		return err
 	}
 	if s.traits.DML && s.tx.ReadOnly && s.branch.Dialect.SetReadOnly == "" {
-		return errors.New("concordat: cannot write in a read-only transaction")
+		return wire.Errorf("read-with-side-effects", "concordat: cannot write in a read-only transaction")
 	}
 	return nil
 }

@@ -3,8 +3,6 @@ package localtx
 import (
 	"context"
 	"database/sql"
-	"errors"
-	"fmt"
 	"slices"
 
 	"github.com/concordat-tx/concordat/sdk/go/internal/branch"
@@ -20,7 +18,7 @@ import (
 // suspended; see overlap.go. The request lock, which serializes a request's statements, is in turns.go.
 
 // ErrTxAborted is returned by a Commit that had to roll back instead.
-var ErrTxAborted = errors.New("concordat: the transaction was rolled back, because one of its statements had failed")
+var ErrTxAborted = wire.Errorf("ignored-error", "concordat: the transaction was rolled back, because one of its statements had failed")
 
 // txSavepoint marks the start of the current local transaction.
 const txSavepoint = "concordat_tx"
@@ -193,7 +191,7 @@ func (tx *Tx) checkReadOnly() error {
 	if wrote, err := b.HasWritten(&tx.Writes); err != nil || !wrote {
 		return err
 	}
-	return b.scope.Failures.Fail(wire.RollbackOnly("a read-only local transaction wrote data through a stored routine; remove the write, or make the transaction and its session "+
+	return b.scope.Failures.Fail(wire.RollbackOnly("read-with-side-effects", "a read-only local transaction wrote data through a stored routine; remove the write, or make the transaction and its session "+
 		"read-write", nil))
 }
 
@@ -301,7 +299,7 @@ func (tx *Tx) planSavepoints(statements []sqltext.Savepoint) ([]savepoint, error
 			nested = append(nested, tx.mark(s.Name))
 		case i < 0 && tx.branch.Dialect.NestsSavepoints: // unknown name, which PostgreSQL reports itself
 		case i < 0: // reject an unknown name, which in MariaDB or MySQL could match an earlier transaction's savepoint
-			return nil, fmt.Errorf("concordat: savepoint %s does not exist in this transaction", s.Name)
+			return nil, wire.Errorf("unsupported-driver-feature", "concordat: savepoint %s does not exist in this transaction", s.Name)
 		case s.Action == sqltext.Release:
 			nested = nested[:i]
 		case nested[i].inexact:

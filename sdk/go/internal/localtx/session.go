@@ -92,7 +92,7 @@ func (s *sessionState) use(h *Handle, tx *Tx, traits sqltext.Traits) *wire.Failu
 		return Overlap("one changed the session state, which the other would inherit")
 	}
 	if s.unknownSetter != nil && s.unknownSetter != tx {
-		return wire.RollbackOnly("another local transaction changed a setting that the library cannot restore, and this one would inherit it; use a "+
+		return wire.RollbackOnly("cannot-restore-setting", "another local transaction changed a setting that the library cannot restore, and this one would inherit it; use a "+
 			"literal or a positional parameter for the name and scope of set_config, and give each setting one scope. Both pgx's Tx.Conn and concordat.Raw "+
 			"count as such a change, so use them in the request's last transaction", nil)
 	}

@@ -73,7 +73,7 @@ func (s *Statement) endSharedRead() {
 	}
 	wrote, err := b.Ask(fmt.Sprintf(b.Dialect.SelectSharedWrites, b.Depth))
 	if b.LoseAfter(err) == nil && wrote != "false" {
-		_ = b.Fail(wire.RollbackOnly("a read had a side effect, such as a write through a view, which was undone "+
+		_ = b.Fail(wire.RollbackOnly("read-with-side-effects", "a read had a side effect, such as a write through a view, which was undone "+
 			"when a later read failed; run the read with the side effect in its own local "+
 			"transaction", branch.Final(s.err)))
 	}

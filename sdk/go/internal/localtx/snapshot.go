@@ -85,5 +85,5 @@ func (b *Branch) requireDeclaredLevel(problem string) error {
 	if b.HasEarlierCalls {
 		where = "for the whole service, with ServiceConfig.Default.Isolation"
 	}
-	return b.scope.Failures.Fail(wire.RollbackOnly(problem+"; check the code as docs/guides/mysql.md describes, and then declare READ COMMITTED or REPEATABLE READ "+where, nil))
+	return b.scope.Failures.Fail(wire.RollbackOnly("isolation-not-declared", problem+"; check the code as docs/guides/mysql.md describes, and then declare READ COMMITTED or REPEATABLE READ "+where, nil))
 }

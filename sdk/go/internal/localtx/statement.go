@@ -221,11 +221,11 @@ func (s *Statement) checkText(batch []sqltext.SQL) error {
 	b := s.branch
 	switch {
 	case s.traits.Control:
-		return b.scope.Failures.Fail(wire.RollbackOnly(fmt.Sprintf("%.60q would begin, end or reset a transaction inside the branch, and was not sent; use the pool's BeginTx", batch[0].Text), nil))
+		return b.scope.Failures.Fail(wire.RollbackOnly("transaction-control", fmt.Sprintf("%.60q would begin, end or reset a transaction inside the branch, and was not sent; use the pool's BeginTx", batch[0].Text), nil))
 	case s.traits.Notify:
-		return b.scope.Failures.Fail(wire.RollbackOnly("PostgreSQL cannot prepare NOTIFY or LISTEN; "+branch.AdviceNotify, nil))
+		return b.scope.Failures.Fail(wire.RollbackOnly("cannot-prepare", "PostgreSQL cannot prepare NOTIFY or LISTEN; "+branch.AdviceNotify, nil))
 	case s.traits.SessionLock:
-		return b.scope.Failures.Fail(wire.RollbackOnly(b.Dialect.SessionLockAdvice, nil))
+		return b.scope.Failures.Fail(wire.RollbackOnly("session-lock", b.Dialect.SessionLockAdvice, nil))
 	}
 	return b.RequireIsolation(s.traits.Isolation)
 }
@@ -330,7 +330,7 @@ func (s *Statement) End(err error, seen bool) {
 func (s *Statement) MarkSeen() { s.unseen.Store(false) }
 
 func (s *Statement) unseenFailure() *wire.Failure {
-	return wire.RollbackOnly("a statement failed in a part of its result that the application did not read; read all "+
+	return wire.RollbackOnly("ignored-error", "a statement failed in a part of its result that the application did not read; read all "+
 		"rows, and then check for an error", branch.Final(s.err))
 }
 
@@ -362,7 +362,7 @@ func (b *Branch) CompleteStatement() {
 	tx := s.tx
 	switch {
 	case s.unseen.Load() && branch.SQLState(s.err) == "": // a driver error leaves the connection's state unknown
-		b.Lost = wire.RollbackOnly("a statement failed while its result was being closed or buffered, so the application may not have seen it", branch.Final(s.err))
+		b.Lost = wire.RollbackOnly("ignored-error", "a statement failed while its result was being closed or buffered, so the application may not have seen it", branch.Final(s.err))
 	case s.err != nil:
 		if s.unseen.Load() {
 			b.unseen = append(b.unseen, s)
@@ -416,7 +416,7 @@ func (s *Statement) assessError() {
 	case branch.IsAborted(err):
 		s.tx.aborted = true
 	case err != nil && interrupted:
-		b.Lost = wire.RollbackOnly("a statement's context ended, so the driver closed the branch's connection", s.err)
+		b.Lost = wire.RollbackOnly("cancelled", "a statement's context ended, so the driver closed the branch's connection", s.err)
 	case err != nil:
 		_ = b.LoseAfter(s.err)
 	}

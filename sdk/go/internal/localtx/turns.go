@@ -2,7 +2,7 @@ package localtx
 
 import (
 	"context"
-	"fmt"
+	"errors"
 	"sync"
 	"sync/atomic"
 
@@ -82,13 +82,13 @@ func (t *Turns) refusal(tooLate bool) error {
 		return nil
 	}
 
-	err := fmt.Errorf("%w: the request in transaction %s has ended; finish its work before the response starts. %s, together with context.WithoutCancel",
+	err := wire.Errorf("request-ended", "%w: the request in transaction %s has ended; finish its work before the response starts. %s, together with context.WithoutCancel",
 		wire.ErrNoTransaction, t.id, wire.JobAdvice)
 	if t.failures.Failure() == nil {
 		_ = t.failures.Survey.Refuse(err)
 	}
 	if cause != nil {
-		return fmt.Errorf("%w: %w", err, cause)
+		return wire.Errorf("request-ended", "%w: %w", errors.Unwrap(err), cause)
 	}
 	return err
 }

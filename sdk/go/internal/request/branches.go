@@ -3,7 +3,6 @@ package request
 import (
 	"cmp"
 	"context"
-	"errors"
 	"log"
 	"sync"
 	"time"
@@ -57,7 +56,7 @@ func (bs *Branches) Begin(ctx context.Context, from localtx.Source, mode sqltext
 // transaction, so Do does not execute them, and fails the request that ctx belongs to.
 func (bs *Branches) Do(ctx context.Context, from localtx.Source, batch []sqltext.SQL, send func(*localtx.Statement) error) error {
 	if other := From(ctx); other != nil && other.Branches != bs {
-		return other.Failures.Fail(wire.RollbackOnly("a statement in this request used a connection or database "+
+		return other.Failures.Fail(wire.RollbackOnly("connection-shared", "a statement in this request used a connection or database "+
 			"transaction that belongs to another request or run; take it from the pool inside the handler or the "+
 			"transaction function", nil))
 	}
@@ -124,7 +123,7 @@ func WarnOfSubtransactions(who string) {
 	log.Printf("concordat: %s wrote data in so many local transactions or single statements that PostgreSQL no "+
 		"longer caches their subtransactions. Until it ends, snapshots in other sessions are slower, especially on "+
 		"standbys: put one local transaction around the loop, or write in a batch; see "+
-		"docs/operate/databases.md#subtransactions. This is logged once", who)
+		"docs/operate/databases.md#subtransactions. This is logged once [many-subtransactions]", who)
 }
 
 func (bs *Branches) hasUsedPool() bool {
@@ -150,7 +149,7 @@ func (bs *Branches) Independent() error {
 		defer bs.mu.Unlock()
 
 		if bs.usedPool && !bs.independent {
-			return errors.New("concordat: the request has already used a database; call Independent before the first statement")
+			return wire.Errorf("wrong-context", "concordat: the request has already used a database; call Independent before the first statement")
 		}
 		bs.independent = true
 		return nil

@@ -135,12 +135,12 @@ func (cs *Calls) do(ctx context.Context, c Call) error {
 func (cs *Calls) checkCall(c Call) *wire.Failure {
 	switch {
 	case len(cs.sender.Keys) == 0:
-		return wire.RollbackOnly("a call in a transaction needs a signing key; set Config.SigningKeys or "+wire.KeysVariable+", which 'concordat dev' prints", nil)
+		return wire.RollbackOnly("no-signing-key", "a call in a transaction needs a signing key; set Config.SigningKeys or "+wire.KeysVariable+", which 'concordat dev' prints", nil)
 	case c.CrossOrigin: // the other origin could use the signed header to call any of our services
-		return wire.RollbackOnly("a redirect leads to another origin, which must not receive the transaction's signed header; "+
+		return wire.RollbackOnly("redirect", "a redirect leads to another origin, which must not receive the transaction's signed header; "+
 			"call that URL directly, with concordat.Outside if its work may commit independently", nil)
 	case cs.sender.Holding && c.EndHold == nil:
-		return wire.RollbackOnly("the adapter of this client cannot hold transactions open, because it does not set Call.EndHold; use concordat.Transport, or remove WithHold", nil)
+		return wire.RollbackOnly("holds-not-supported", "the adapter of this client cannot hold transactions open, because it does not set Call.EndHold; use concordat.Transport, or remove WithHold", nil)
 	}
 	return nil
 }
@@ -232,7 +232,7 @@ func (cs *Calls) readResponse(reply wire.Reply, response wire.Response) (callRes
 	case verb == "failed":
 		return callResult{}, wire.ParseFailure(response, func(participant string) string { return cs.secondCallAdvice(participant, response) })
 	case reply.IsRefusal():
-		return callResult{}, wire.RollbackOnly("the service refused to join the transaction", nil)
+		return callResult{}, wire.RollbackOnly(cmp.Or(response.ErrorName, "service-failed"), "the service refused to join the transaction", nil)
 	case response.Malformed:
 		return callResult{}, missingReceipt()
 	case !wire.Succeeded(status) && response.ReadOnly:
@@ -272,7 +272,7 @@ func (cs *Calls) secondCallAdvice(participant string, response wire.Response) st
 }
 
 func missingReceipt() *wire.Failure {
-	return &wire.Failure{Kind: wire.ErrMissingReceipt, Message: "the response has no valid Concordat-Receipts header, so the service's work may have committed outside the transaction; put the middleware " +
+	return &wire.Failure{Kind: wire.ErrMissingReceipt, Name: "missing-receipt", Message: "the response has no valid Concordat-Receipts header, so the service's work may have committed outside the transaction; put the middleware " +
 		"around the service's router, bypass any cache for requests with the Concordat-Transaction header, or make the call with concordat.Outside if its work may commit independently"}
 }
 

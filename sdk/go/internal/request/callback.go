@@ -28,7 +28,7 @@ func (es *Effects) AfterRollback(f func()) error { return es.addCallback(f, true
 // and registered f.
 func (es *Effects) addCallback(f func(), onRollback bool) error {
 	if es.inService && freezesAfterResponse() {
-		return es.failures.FailIfFirst(wire.RollbackOnly("a service's callback runs after the response, when AWS Lambda has frozen the process, so it could be lost; "+
+		return es.failures.FailIfFirst(wire.RollbackOnly("lambda-callback", "a service's callback runs after the response, when AWS Lambda has frozen the process, so it could be lost; "+
 			"enqueue a job in the database (see docs/guides/job-queues.md), or register the callback in the caller", nil))
 	}
 	return es.add(&effect{callback: f, onRollback: onRollback, goroutine: localtx.GoroutineID()}, nil)
@@ -92,7 +92,7 @@ func RunCallbacks(callbacks []hold.Callback, committed bool) {
 // LogPanic recovers from a panic in a transaction's callback and logs it. Call it with defer.
 func LogPanic(id string) {
 	if p := recover(); p != nil {
-		log.Printf("concordat: panic in a callback of transaction %s: %v\n%s", id, p, debug.Stack())
+		log.Printf("concordat: panic in a callback of transaction %s: %v [callback-failed]\n%s", id, p, debug.Stack())
 	}
 }
 
@@ -140,7 +140,7 @@ func watch(id string, b *localtx.Branch, callbacks []hold.Callback) {
 		if committed, known := b.AwaitOutcome(); known {
 			RunCallbacks(callbacks, committed)
 		} else {
-			log.Printf("concordat: transaction %s: the outcome is still unknown, so its callbacks are dropped", id)
+			log.Printf("concordat: transaction %s: the outcome is still unknown, so its callbacks are dropped [callback-failed]", id)
 		}
 	})
 }

@@ -2,7 +2,6 @@ package request
 
 import (
 	"context"
-	"fmt"
 	"sync/atomic"
 
 	"github.com/concordat-tx/concordat/sdk/go/internal/branch"
@@ -78,10 +77,10 @@ func ForPool(ctx context.Context, p *branch.Pool) (*Request, error) {
 		}
 		return nil, err
 	case inRequest: // the transaction's function has probably captured the wrong context
-		return nil, fmt.Errorf("%w: the pool is strict, and the handler has begun a transaction; pass the context that the "+
+		return nil, wire.Errorf("context-lost", "%w: the pool is strict, and the handler has begun a transaction; pass the context that the "+
 			"transaction function receives. %s", wire.ErrNoTransaction, wire.JobAdvice)
 	}
-	return nil, surveyed(fmt.Errorf("%w: the pool is strict, and this context belongs neither to a request that passed through the middleware nor to a "+
+	return nil, surveyed(wire.Errorf("context-lost", "%w: the pool is strict, and this context belongs neither to a request that passed through the middleware nor to a "+
 		"transaction; pass the context of the request or transaction (with gin: c.Request.Context()). %s. To find all such places in existing code, wrap "+
 		"the pool with the option concordat.Lenient(), which logs them and lets them commit independently", wire.ErrNoTransaction, wire.JobAdvice))
 }
@@ -90,7 +89,7 @@ func ForPool(ctx context.Context, p *branch.Pool) (*Request, error) {
 // opened outside a run, because they would commit on their own.
 func RefuseRun(ctx context.Context) error {
 	if r := From(ctx); r != nil {
-		return r.Failures.Fail(wire.RollbackOnly("a database transaction or connection was opened without the request's context, and would commit outside the transaction; pass the context to BeginTx or Acquire", nil))
+		return r.Failures.Fail(wire.RollbackOnly("context-lost", "a database transaction or connection was opened without the request's context, and would commit outside the transaction; pass the context to BeginTx or Acquire", nil))
 	}
 	return nil
 }

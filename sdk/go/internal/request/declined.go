@@ -35,7 +35,7 @@ func (cs *Calls) noteOmission(reply wire.Reply, response wire.Response) {
 	case cs.inService:
 		cs.omitted.CompareAndSwap(nil, &call)
 	default:
-		cs.sender.Failures.ForbidSuccess(wire.RollbackOnly("a service committed a write and then declined the call, so the transaction would commit without that write ("+call+"); "+
+		cs.sender.Failures.ForbidSuccess(wire.RollbackOnly("write-before-decline", "a service committed a write and then declined the call, so the transaction would commit without that write ("+call+"); "+
 			"return an error after that response, or make the handler roll back before it declines. If the write may be lost, give its route the option to "+
 			"discard declined writes (in Go: Route.DiscardDeclinedWrites)", nil))
 	}

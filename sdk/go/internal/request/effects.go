@@ -1,7 +1,6 @@
 package request
 
 import (
-	"errors"
 	"slices"
 	"sync"
 
@@ -102,7 +101,7 @@ func (es *Effects) add(e *effect, note func(*Summary)) error {
 // AddPayload adds a payload to be submitted when the run commits.
 func (r *Request) AddPayload(p wire.Payload) error {
 	if r.config.isHandler() {
-		return r.Failures.Survey.Refuse(errors.New("concordat: only the caller can add a payload; call AddBranch in the function passed to Client.Transaction"))
+		return r.Failures.Survey.Refuse(wire.Errorf("wrong-context", "concordat: only the caller can add a payload; call AddBranch in the function passed to Client.Transaction"))
 	}
 	if r.IsSerializable() {
 		return r.Failures.Fail(payloadInSerializable())
@@ -186,7 +185,7 @@ func (es *Effects) failRedirects(headers []string) (hadWork bool) {
 		// Work in a hold shares its database transaction with other calls, which may already depend on it. It cannot be
 		// discarded separately, so the request must not succeed.
 		if e.hasWork {
-			es.failures.ForbidSuccess(wire.RollbackOnly("a call wrote data and then failed after a redirect, but its writes would commit; "+
+			es.failures.ForbidSuccess(wire.RollbackOnly("failed-call-wrote", "a call wrote data and then failed after a redirect, but its writes would commit; "+
 				"return the error, or do not follow the redirect", nil))
 		}
 	}

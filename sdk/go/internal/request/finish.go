@@ -69,15 +69,15 @@ func (r *Request) check() error {
 	case lost != nil, veto != nil:
 		f = cmp.Or(lost, veto)
 	case callInProgress: // its receipts would be missing from the commit
-		f = wire.RollbackOnly("a call is still in progress; wait for all calls before you return", nil)
+		f = wire.RollbackOnly("call-in-progress", "a call is still in progress; wait for all calls before you return", nil)
 	case r.Effects.any((*effect).survivesLocalRollback):
-		f = wire.RollbackOnly("a local transaction or savepoint was rolled back, but a call or payload inside it would commit; "+
+		f = wire.RollbackOnly("rollback-around-call", "a local transaction or savepoint was rolled back, but a call or payload inside it would commit; "+
 			"return an error, make the call outside that transaction, or declare the transaction ReadOnly", nil)
 	case unnoticed != nil:
-		f = wire.RollbackOnly("a call returned an error after its service had succeeded, so its writes would commit; return "+
+		f = wire.RollbackOnly("failed-call-wrote", "a call returned an error after its service had succeeded, so its writes would commit; return "+
 			"that error instead of continuing or retrying the call", unnoticed)
 	case r.config.isHandler() && r.Effects.hasCallbacks() && r.Branches.isEmpty():
-		f = wire.RollbackOnly("a service learns the outcome from its database, but this request did not use a database; AfterCommit and AfterRollback need a "+
+		f = wire.RollbackOnly("wrong-context", "a service learns the outcome from its database, but this request did not use a database; AfterCommit and AfterRollback need a "+
 			"statement on a wrapped pool", nil)
 	default:
 		return r.checkBranchCount()
@@ -88,7 +88,7 @@ func (r *Request) check() error {
 // checkBranchCount ensures that a service's receipts fit in its response header.
 func (r *Request) checkBranchCount() error {
 	if r.config.inService() && len(r.Effects.Summary().Receipts)+len(r.Branches.list) > MaxReceipts {
-		return r.Failures.Fail(wire.RollbackOnly(fmt.Sprintf("the request has more than %d branches; merge its calls", MaxReceipts), nil))
+		return r.Failures.Fail(wire.RollbackOnly("transaction-too-large", fmt.Sprintf("the request has more than %d branches; merge its calls", MaxReceipts), nil))
 	}
 	return nil
 }

@@ -2,7 +2,6 @@ package request
 
 import (
 	"context"
-	"fmt"
 	"sync"
 	"sync/atomic"
 
@@ -64,7 +63,7 @@ func CheckLostContext(ctx context.Context) error {
 	}
 
 	if r, claimed := claims.Load(localtx.GoroutineID()); claimed && r.(*Request).Active() {
-		return surveyed(fmt.Errorf("%w: this statement or call lacks the context of transaction %s, and would commit outside it; pass the context that the handler or the "+
+		return surveyed(wire.Errorf("context-lost", "%w: this statement or call lacks the context of transaction %s, and would commit outside it; pass the context that the handler or the "+
 			"transaction function receives (with gin: c.Request.Context()), or mark the work with concordat.Outside if it may commit independently. For code that "+
 			"takes no context, such as a session store, use a pool or client that is not wrapped; its writes then commit independently", wire.ErrNoTransaction, r.(*Request).ID))
 	}

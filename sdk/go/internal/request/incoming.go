@@ -76,7 +76,7 @@ func (in *Incoming) expectWork(status int) (missing bool) {
 	if HasWrapped.Load() {
 		return in.failure == nil && r.Remaining() > 0 // otherwise the handler's statements may have been refused
 	}
-	r.Failures.ForbidSuccess(wire.RollbackOnly("this service has not wrapped any pool or client, so the handler's work may have committed outside the "+
+	r.Failures.ForbidSuccess(wire.RollbackOnly("not-wrapped", "this service has not wrapped any pool or client, so the handler's work may have committed outside the "+
 		"transaction; use concordat.WrapDB, concordatpgx.Wrap or concordat.Transport", nil))
 	return false
 }
@@ -96,7 +96,7 @@ func (in *Incoming) warnOfNoWork() {
 		return
 	}
 	log.Printf("concordat: %s %s succeeded in transaction %s without using a wrapped pool or calling a service. Anything that it wrote was committed outside the "+
-		"transaction: wrap the pool, and pass the request's context to every statement (with gin: c.Request.Context()). This is logged once for each route",
+		"transaction: wrap the pool, and pass the request's context to every statement (with gin: c.Request.Context()). This is logged once for each route [not-wrapped]",
 		in.method, in.path, in.request.ID)
 }
 
@@ -115,7 +115,7 @@ func (in *Incoming) Withdraw(status int) Answer {
 }
 
 func hiddenFailure() *wire.Failure {
-	return wire.RollbackOnly("the handler failed after a write or a callback, but the response reports success; respond to errors with a status of 400 or more", nil)
+	return wire.RollbackOnly("handler-failed", "the handler failed after a write or a callback, but the response reports success; respond to errors with a status of 400 or more", nil)
 }
 
 // Close cancels the request's context, and rolls back any work that Finish has not prepared or left in a hold.

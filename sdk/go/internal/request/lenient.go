@@ -33,7 +33,7 @@ func logUnmarkedContext() {
 	place := describeCallSite(s[:depth])
 	if _, logged := loggedCallSites.LoadOrStore(place, true); !logged {
 		log.Printf("concordat: a statement reached a lenient pool without the context of its request or transaction, so it commits independently. "+
-			"If the request waits for it, pass that context. %s. This is logged once for each call site:%s", wire.JobAdvice, place)
+			"If the request waits for it, pass that context. %s. This is logged once for each call site:%s [context-lost]", wire.JobAdvice, place)
 	}
 }
 

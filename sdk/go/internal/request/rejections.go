@@ -24,7 +24,7 @@ func (l *rejectionLog) add(method, path string) {
 	if l.admit(route, time.Now()) {
 		log.Printf("concordat: %q was rejected, because it requires a transaction and has no Concordat-Transaction header. Usually the caller "+
 			"is outside a transaction function, uses a client that is not wrapped for this host, or has lost its context on another thread; "+
-			"or a proxy drops the header. This is logged at most once a minute", route)
+			"or a proxy drops the header. This is logged at most once a minute [transaction-required]", route)
 	}
 }
 

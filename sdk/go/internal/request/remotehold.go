@@ -71,13 +71,13 @@ func (cs *Calls) prepareRemote(h *hold.Remote) error {
 		return cs.sender.Ctx.Err()
 	case !unsigned && failure != nil: // the service's signed header reports a failure or is malformed
 	case reply.Status == 0, reply.Status >= http.StatusInternalServerError:
-		failure = wire.HoldLost("the service "+h.Name()+" did not respond to the prepare request", nil)
+		failure = wire.HoldLost("hold-lost", "the service "+h.Name()+" did not respond to the prepare request", nil)
 	case unsigned, !wire.Succeeded(reply.Status):
-		failure = wire.RollbackOnly("the prepare request did not reach the library in the service "+h.Name()+". A "+
+		failure = wire.RollbackOnly("hold-not-prepared", "the prepare request did not reach the library in the service "+h.Name()+". A "+
 			"gateway, a router, or a CORS or authentication handler around the middleware responded instead. Configure it to "+
 			"forward OPTIONS requests with the Concordat-Transaction header", nil)
 	case cs.sender.Serializable && !response.Serializable:
-		failure = wire.RollbackOnly("the service "+h.Name()+" prepared its work without confirming that it is serializable; upgrade its library", nil)
+		failure = wire.RollbackOnly("not-serializable", "the service "+h.Name()+" prepared its work without confirming that it is serializable; upgrade its library", nil)
 	default:
 		// The hold is prepared. Its read-only branches have ended, so a later write based on their reads could lose an
 		// update. Record their databases, so that such a write can be rejected.

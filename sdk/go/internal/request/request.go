@@ -124,12 +124,12 @@ func (r *Request) AskedToHold() bool { return r.config.Run.Hold }
 
 // SetRollbackOnly fails the request on the application's behalf. An earlier failure is kept, because the application is
 // probably just reacting to it, and a conflict must still trigger a retry.
-func (r *Request) SetRollbackOnly(message string, cause error) error {
+func (r *Request) SetRollbackOnly(name, message string, cause error) error {
 	if r.Failures.Failure() != nil {
 		return nil
 	}
 	return r.scope.Turns.IfActive(func() error {
-		_ = r.Failures.FailIfFirst(wire.RollbackOnly(message, cause))
+		_ = r.Failures.FailIfFirst(wire.RollbackOnly(name, message, cause))
 		return nil
 	})
 }

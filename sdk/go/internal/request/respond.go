@@ -46,7 +46,7 @@ func (in *Incoming) respond(status int) (string, error) {
 	// then miss our receipts. A caller with such a client sets NoRedirect in its request header, to make the service
 	// fail the run instead of redirecting.
 	if isRedirect := wire.Moved(status) || status == http.StatusFound || status == http.StatusSeeOther; isRedirect && r.config.Run.NoRedirect {
-		r.Failures.ForbidSuccess(wire.RollbackOnly("the handler responded with a redirect, which the caller's HTTP client could follow without seeing its receipts. Call the "+
+		r.Failures.ForbidSuccess(wire.RollbackOnly("redirect", "the handler responded with a redirect, which the caller's HTTP client could follow without seeing its receipts. Call the "+
 			"final URL, or turn off redirects in that client and add the adapter described in docs/guides/java.md#redirects", nil))
 	}
 
@@ -90,7 +90,7 @@ func (in *Incoming) prepareHold() (string, error) {
 	})
 	if err != nil {
 		// Fail the whole run. The caller saw the earlier calls succeed, so it must not continue without their work.
-		f := cmp.Or(r.Failures.Failure(), wire.RollbackOnly("the work of this transaction's calls could not be prepared", err))
+		f := cmp.Or(r.Failures.Failure(), wire.RollbackOnly("hold-not-prepared", "the work of this transaction's calls could not be prepared", err))
 		return in.failedResponse(f), f
 	}
 

@@ -78,9 +78,9 @@ var ambiguousPath = &routeEntry{}
 // whyNot returns the error that explains why the route refuses transactions.
 func (e *routeEntry) whyNot(method, path string) error {
 	if e == ambiguousPath {
-		return fmt.Errorf(`routers disagree about the path %s, so its route is unknown; send it without "%%2F", "/./" and "/../"`, path)
+		return wire.Errorf("route-not-enabled", `routers disagree about the path %s, so its route is unknown; send it without "%%2F", "/./" and "/../"`, path)
 	}
-	return fmt.Errorf("%s %s does not accept transactions; list it in ServiceConfig.Routes with Incoming: concordat.Require, or call it as outside work if it may commit independently", method, path)
+	return wire.Errorf("route-not-enabled", "%s %s does not accept transactions; list it in ServiceConfig.Routes with Incoming: concordat.Require, or call it as outside work if it may commit independently", method, path)
 }
 
 // neverMatches detects patterns that ServeMux accepts, but that would silently match nothing here: patterns with a

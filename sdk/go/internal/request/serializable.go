@@ -12,8 +12,6 @@ package request
 
 import (
 	"database/sql"
-	"errors"
-	"fmt"
 
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
@@ -29,10 +27,10 @@ func (r *Request) IsSerializable() bool { return r.config.Run.Serializable }
 // PostgreSQL would therefore detect no conflict if the handler missed one of their writes.
 func (route Route) checkSerializable(method, path string) error {
 	if route.Independent {
-		return errors.New(independentInSerializable().Message)
+		return wire.Errorf("not-serializable", "%s", independentInSerializable().Message)
 	}
 	if route.Isolation != sql.LevelSerializable {
-		return fmt.Errorf("the transaction is serializable, but %s %s does not declare that level. "+
+		return wire.Errorf("not-serializable", "the transaction is serializable, but %s %s does not declare that level. "+
 			"In PostgreSQL, first move every writer of the route's tables to SERIALIZABLE, with retries, including ordinary requests and jobs; "+
 			"otherwise the route can miss their writes. Only then set Route.Isolation to sql.LevelSerializable. See docs/guides/isolation.md", method, path)
 	}
@@ -74,7 +72,7 @@ func (cs *Calls) checkConfirmation(reply wire.Reply, response wire.Response, kep
 // the application returns its own error, that error takes precedence.
 func (cs *Calls) forbidSuccessAfter(answer string) {
 	cs.unconfirmed.Store(true)
-	cs.sender.Failures.ForbidSuccess(wire.RollbackOnly("a serializable transaction cannot continue after this call: "+answer, nil))
+	cs.sender.Failures.ForbidSuccess(wire.RollbackOnly("not-serializable", "a serializable transaction cannot continue after this call: "+answer, nil))
 }
 
 // confirmsLevel reports whether the response may be marked as serializable. keepsWork is true if the request's branches
@@ -86,12 +84,12 @@ func (r *Request) confirmsLevel(keepsWork bool) bool {
 }
 
 func independentInSerializable() *wire.Failure {
-	return wire.RollbackOnly("a serializable transaction cannot have independent work, because two branches in one "+
+	return wire.RollbackOnly("not-serializable", "a serializable transaction cannot have independent work, because two branches in one "+
 		"database cannot be ordered. Remove the declaration (Route.Independent or concordat.Independent), and let "+
 		"one service do all the work in that database, using the hold option if that requires several calls", nil)
 }
 
 func payloadInSerializable() *wire.Failure {
-	return wire.RollbackOnly("a serializable transaction cannot have a payload, because nothing would validate its reads. "+
+	return wire.RollbackOnly("not-serializable", "a serializable transaction cannot have a payload, because nothing would validate its reads. "+
 		"Run SQL on a wrapped pool instead, or ask for a weaker level", nil)
 }

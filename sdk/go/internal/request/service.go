@@ -3,7 +3,6 @@ package request
 import (
 	"context"
 	"errors"
-	"fmt"
 	"maps"
 	"net/http"
 	"slices"
@@ -65,8 +64,8 @@ func NewService(config ServiceConfig) (_ *Service, err error) {
 		return nil, err
 	}
 	if len(s.keys) == 0 && config.takesPart() && !TestMode.Load() {
-		return nil, errors.New("concordat: this service has no signing key, but a route takes part in transactions; set ServiceConfig.SigningKeys or " +
-			wire.KeysVariable + ", which 'concordat dev' prints. A test needs no key if it calls concordat.NewTestClient first")
+		return nil, wire.Errorf("no-signing-key", "concordat: this service has no signing key, but a route takes part in transactions; set ServiceConfig.SigningKeys or "+
+			wire.KeysVariable+", which 'concordat dev' prints. A test needs no key if it calls concordat.NewTestClient first")
 	}
 	if s.holder, err = hold.NewHolder(config.Name, config.MaxHolds, rolledBack); err != nil {
 		return nil, err
@@ -122,7 +121,7 @@ func (s *Service) Join(ctx context.Context, method, path string, headers http.He
 	if len(transaction) == 0 || route.Incoming == Ignore {
 		if route.Incoming == Require && !TestMode.Load() {
 			s.rejections.add(method, path)
-			return ctx, nil, newAnswer(0, "", fmt.Errorf("%w: this route requires a transaction, and the request has no %s header", wire.ErrNoTransaction, wire.TransactionName))
+			return ctx, nil, newAnswer(0, "", wire.Errorf("transaction-required", "%w: this route requires a transaction, and the request has no %s header", wire.ErrNoTransaction, wire.TransactionName))
 		}
 		if file := surveyFile(); file != "" && route.Incoming != Ignore {
 			return beginSurvey(ctx, file, route.Route, method, path)
@@ -143,7 +142,7 @@ func (s *Service) Join(ctx context.Context, method, path string, headers http.He
 	case err != nil:
 		return ctx, nil, Refusal(err)
 	case run.End != "" && method != http.MethodOptions:
-		return ctx, nil, Refusal(errors.New("only an OPTIONS request can end a hold"))
+		return ctx, nil, Refusal(wire.Errorf("invalid-header", "only an OPTIONS request can end a hold"))
 	case s.holder.IsElsewhere(run): // another replica owns the hold, and the caller will resend the request
 		return ctx, nil, &Answer{http.StatusMisdirectedRequest, signed.SignResponse("elsewhere " + s.holder.ID), hold.ErrElsewhere}
 	case run.End == wire.Drop:
@@ -196,7 +195,7 @@ func (s *Service) joinAgain(r *Request, method, path string) *Answer {
 		err = route.checkSerializable(method, path)
 	}
 	if err != nil {
-		_ = r.SetRollbackOnly("the request reached a second middleware, which refuses the transaction", err)
+		_ = r.SetRollbackOnly("middleware-twice", "the request reached a second middleware, which refuses the transaction", err)
 		return Refusal(err)
 	}
 
@@ -208,5 +207,5 @@ func (s *Service) joinAgain(r *Request, method, path string) *Answer {
 
 // Refusal returns the answer to a request whose transaction the service will not join.
 func Refusal(why error) *Answer {
-	return &Answer{http.StatusForbidden, wire.Refusal(why.Error()), fmt.Errorf("concordat: the transaction is refused: %w", why)}
+	return &Answer{http.StatusForbidden, wire.Refusal(why), wire.Errorf("route-not-enabled", "concordat: the transaction is refused: %w", why)}
 }

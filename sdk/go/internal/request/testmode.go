@@ -61,7 +61,7 @@ func (in *requestFromTest) Finish(status int) Answer {
 
 func (in *requestFromTest) Withdraw(status int) Answer {
 	if countChanges(in.run) > in.changesBefore {
-		in.run.Failures.ForbidSuccess(wire.RollbackOnly("a request failed after a write or a callback, and test mode cannot roll back a single request; "+
+		in.run.Failures.ForbidSuccess(wire.RollbackOnly("test-request-failed", "a request failed after a write or a callback, and test mode cannot roll back a single request; "+
 			"let the transaction function fail too, or run this test against 'concordat dev'", nil))
 	}
 	return Answer{Status: status, Receipts: "none"}

@@ -1,6 +1,7 @@
 package wire
 
 import (
+	"context"
 	"errors"
 	"strings"
 )
@@ -31,6 +32,7 @@ const JobAdvice = "For a background job, use concordat.AfterCommit or a job queu
 // Error describes the failure of a transaction or of a request to the cluster. Package concordat converts it to
 // concordat.Error, which documents the fields.
 type Error struct {
+	Name                             string // if it is empty, the causes determine the name
 	ID, Reason, Participant, Message string
 
 	Kind   error // the matching sentinel error, or nil
@@ -57,11 +59,32 @@ func (e *Error) Error() string {
 
 	// Append each cause, unless it would repeat what the text already says.
 	for _, cause := range e.Causes {
-		if cause := strings.TrimPrefix(cause.Error(), "concordat: "); !strings.Contains(text, cause) && (e.Message == "" || !strings.Contains(cause, e.Message)) {
+		if cause := strings.TrimPrefix(Unnamed(cause), "concordat: "); !strings.Contains(text, cause) && (e.Message == "" || !strings.Contains(cause, e.Message)) {
 			text += ": " + cause
 		}
 	}
-	return text
+	return withName(text, e.ErrorName())
+}
+
+// ErrorName returns the name of the error, or "" if it has none.
+func (e *Error) ErrorName() string {
+	if e.Name != "" {
+		return e.Name
+	}
+	for _, cause := range e.Causes {
+		name := NameOf(cause)
+		switch {
+		case name != "":
+		case errors.Is(cause, context.Canceled):
+			name = "cancelled"
+		case errors.Is(cause, context.DeadlineExceeded):
+			name = "transaction-timeout"
+		default:
+			continue
+		}
+		return name
+	}
+	return ""
 }
 
 // Unwrap returns the kind and the causes.
@@ -82,5 +105,5 @@ func (e *Error) Because(cause error) *Error {
 
 // AlreadyCommitted returns the error for a transaction whose id, set with WithID, has already committed.
 func AlreadyCommitted(id string) error {
-	return &Error{ID: id, Message: "another call has already committed this transaction id", Kind: ErrAlreadyCommitted}
+	return &Error{Name: "already-committed", ID: id, Message: "another call has already committed this transaction id", Kind: ErrAlreadyCommitted}
 }

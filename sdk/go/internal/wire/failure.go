@@ -1,6 +1,7 @@
 package wire
 
 import (
+	"cmp"
 	"slices"
 	"strings"
 )
@@ -26,16 +27,17 @@ const (
 	Exhausted     = "exhausted"
 )
 
-var conflictMessages = map[string]string{
-	LockTimeout:   "a branch waited longer than its lock timeout",
-	Deadlock:      "a branch was involved in a deadlock",
-	Serialization: "a branch had a serialization failure",
-	LostHold:      "a service lost its hold on the transaction's earlier calls",
-	Exhausted:     "a resource was exhausted",
+var conflicts = map[string]Failure{
+	LockTimeout:   {Name: "lock-timeout", Message: "a branch waited longer than its lock timeout"},
+	Deadlock:      {Name: "deadlock", Message: "a branch was involved in a deadlock"},
+	Serialization: {Name: "serialization-failure", Message: "a branch had a serialization failure"},
+	LostHold:      {Name: "hold-lost", Message: "a service lost its hold on the transaction's earlier calls"},
+	Exhausted:     {Name: "pool-exhausted", Message: "a resource was exhausted"},
 }
 
 // Failure describes why a run cannot commit.
 type Failure struct {
+	Name     string // see errorname.go
 	Kind     error
 	Conflict string // the kind of conflict, if it is known
 	Message  string
@@ -59,13 +61,23 @@ func (f *Failure) Participant() string {
 	return f.At
 }
 
-func (f *Failure) Error() string { return f.Kind.Error() + ": " + f.reason() }
+func (f *Failure) Error() string { return withName(f.Kind.Error()+": "+f.reason(), f.Name) }
+
+// ErrorName returns the name of the failure.
+func (f *Failure) ErrorName() string { return f.Name }
+
+// AsError returns the error for the application. id may be empty.
+func (f *Failure) AsError(id string) *Error {
+	return (&Error{Name: f.Name, ID: id, Participant: f.Participant(), Message: f.Message, Kind: f.Kind}).Because(f.Cause)
+}
+
+func (f *Failure) As(target any) bool { return AsPublic(f.AsError(""), target) }
 
 func (f *Failure) reason() string {
 	if f.Cause == nil {
 		return f.Message
 	}
-	return f.Message + ": " + f.Cause.Error()
+	return f.Message + ": " + Unnamed(f.Cause)
 }
 
 func (f *Failure) Is(target error) bool { return target == f.Kind }
@@ -73,28 +85,28 @@ func (f *Failure) Is(target error) bool { return target == f.Kind }
 func (f *Failure) Unwrap() error { return f.Cause }
 
 // RollbackOnly returns a failure of kind ErrRollbackOnly.
-func RollbackOnly(message string, cause error) *Failure {
-	return &Failure{Kind: ErrRollbackOnly, Message: message, Cause: cause}
+func RollbackOnly(name, message string, cause error) *Failure {
+	return &Failure{Name: cmp.Or(NameOf(cause), name), Kind: ErrRollbackOnly, Message: message, Cause: cause}
 }
 
 // Conflict returns a failure of kind ErrConflict. An unrecognized kind yields a generic conflict.
 func Conflict(kind string, cause error) *Failure {
-	message, known := conflictMessages[kind]
+	f, known := conflicts[kind]
 	if !known {
 		kind = ""
-		message = "the transaction had a conflict"
+		f = Failure{Name: "conflict", Message: "the transaction had a conflict"}
 	}
-	return &Failure{Kind: ErrConflict, Conflict: kind, Message: message, Cause: cause}
+	return &Failure{Name: cmp.Or(NameOf(cause), f.Name), Kind: ErrConflict, Conflict: kind, Message: f.Message, Cause: cause}
 }
 
 // HoldLost returns the conflict for a service that has lost the work of earlier calls.
-func HoldLost(message string, cause error) *Failure {
-	return &Failure{Kind: ErrConflict, Conflict: LostHold, Message: message, Cause: cause}
+func HoldLost(name, message string, cause error) *Failure {
+	return &Failure{Name: name, Kind: ErrConflict, Conflict: LostHold, Message: message, Cause: cause}
 }
 
 // Exhaustion returns the conflict for a run that found no free connection, thread or prepared transaction slot.
-func Exhaustion(message string, cause error) *Failure {
-	return &Failure{Kind: ErrConflict, Conflict: Exhausted, Message: message, Cause: cause}
+func Exhaustion(name, message string, cause error) *Failure {
+	return &Failure{Name: name, Kind: ErrConflict, Conflict: Exhausted, Message: message, Cause: cause}
 }
 
 // ForLaterWork returns the error for statements and calls that the application attempts after f.
@@ -125,9 +137,9 @@ func (f *Failure) outranks(other *Failure) bool {
 func (f *Failure) Response() Response {
 	value := "failed " + words[slices.Index(kinds, f.Kind)] + " "
 	if f.Kind == ErrSecondCall {
-		return Response{Value: value + f.At, Reason: f.reason()}
+		return Response{Value: value + f.At, Reason: f.reason(), ErrorName: f.Name}
 	}
-	return Response{Value: strings.TrimSpace(value + f.Conflict), Participant: f.Participant(), Reason: f.reason()}
+	return Response{Value: strings.TrimSpace(value + f.Conflict), Participant: f.Participant(), Reason: f.reason(), ErrorName: f.Name}
 }
 
 // ParseFailure is the inverse of Failure.Response. advice returns the remedy to include in an ErrSecondCall.
@@ -138,11 +150,12 @@ func ParseFailure(response Response, advice func(participant string) string) (f 
 	case kind == "conflict":
 		f = Conflict(detail, nil)
 	case kind == "missing-receipt":
-		f = &Failure{Kind: ErrMissingReceipt, Message: "a call made by the service succeeded without receipts"}
+		f = &Failure{Kind: ErrMissingReceipt, Name: "missing-receipt", Message: "a call made by the service succeeded without receipts"}
 	default:
-		f = RollbackOnly("the service cannot commit", nil)
+		f = RollbackOnly("service-failed", "the service cannot commit", nil)
 	}
 
+	f.Name = cmp.Or(response.ErrorName, f.Name)
 	f.At = response.Participant
 	return f
 }

@@ -23,16 +23,16 @@ func Printable(text string) string {
 }
 
 // Refusal returns the header with which a service refuses to join. It is unsigned, since the service may lack the key.
-func Refusal(reason string) string {
-	return Response{Value: refused, Reason: reason}.String()
+func Refusal(why error) string {
+	return Response{Value: refused, Reason: Unnamed(why), ErrorName: NameOf(why)}.String()
 }
 
-// ParseRefusal is the inverse of Refusal. Anyone can forge a refusal, so only its reason is used.
-func ParseRefusal(values []string) (reason string, ok bool) {
+// ParseRefusal is the inverse of Refusal. Anyone can forge a refusal, so only its reason and name are used.
+func ParseRefusal(values []string) (why Response, ok bool) {
 	if len(values) != 1 {
-		return "", false
+		return Response{}, false
 	}
 
 	response := ParseResponse(values[0])
-	return response.Reason, response.Value == refused
+	return Response{Reason: response.Reason, ErrorName: response.ErrorName}, response.Value == refused
 }

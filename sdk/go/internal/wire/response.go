@@ -21,6 +21,7 @@ type Response struct {
 
 	Participant string // the participant in which a failure occurred
 	Reason      string // a human-readable explanation of a failure or refusal
+	ErrorName   string // the name of the error that Reason describes; may be empty
 	Tickets     Tickets
 	ReadOnly    bool // the call added no writes to the holds in Tickets
 	Unavailable bool // a database or service could not take part in the request or its calls
@@ -102,6 +103,9 @@ func (r Response) String() string {
 			text += ";leaf"
 		}
 	}
+	if r.ErrorName != "" {
+		text += ";error=" + r.ErrorName
+	}
 	if reason := Printable(r.Reason); reason != "" {
 		text += ";reason=" + reasonEncoder.Replace(reason)
 	}
@@ -119,6 +123,9 @@ func ParseResponse(text string) Response {
 	if name := strings.Join(parameters["service"], ","); ValidServiceName(name) {
 		r.Service = name
 		r.Leaf = parameters["leaf"] != nil
+	}
+	if name := strings.Join(parameters["error"], ","); validErrorName.MatchString(name) {
+		r.ErrorName = name
 	}
 	r.Reason = Printable(reasonDecoder.Replace(strings.Join(parameters["reason"], " ")))
 	r.Discarded = parameters["discarded"] != nil

@@ -39,7 +39,7 @@ const (
 
 // SecondCall returns a failure of kind ErrSecondCall, with advice such as one of the constants above.
 func SecondCall(participant, problem, advice string) *Failure {
-	return &Failure{Kind: ErrSecondCall, At: participant, Message: "participant " + participant + " " + problem + ". " + advice}
+	return &Failure{Name: "second-call", Kind: ErrSecondCall, At: participant, Message: "participant " + participant + " " + problem + ". " + advice}
 }
 
 // Describe extends the failure's message with a description of the response that caused it.

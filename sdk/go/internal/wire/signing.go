@@ -6,7 +6,6 @@ import (
 	"crypto/hmac"
 	"crypto/sha256"
 	"encoding/hex"
-	"errors"
 	"fmt"
 	"net/http"
 	"os"
@@ -148,22 +147,22 @@ func requestMessage(method, text string) string { return requestPrefix + method 
 // must not reveal secrets.
 func (keys Keys) Verify(method string, values []string, now time.Time) (Run, Signed, error) {
 	if len(keys) == 0 {
-		return Run{}, Signed{}, errors.New("this service has no signing key; give it the " + KeysVariable + " of its callers")
+		return Run{}, Signed{}, Errorf("no-signing-key", "this service has no signing key; give it the "+KeysVariable+" of its callers")
 	}
 	if len(values) != 1 {
-		return Run{}, Signed{}, errors.New("the Concordat-Transaction header must appear only once")
+		return Run{}, Signed{}, Errorf("invalid-header", "the Concordat-Transaction header must appear only once")
 	}
 
 	text, signature, _ := strings.Cut(values[0], ";sig=")
 	signer := slices.IndexFunc(keys, func(key Secret) bool { return verify(key, requestMessage(method, text), signature) })
 	if signer < 0 {
-		return Run{}, Signed{}, errors.New("the Concordat-Transaction header has no valid signature; the caller's first key must be among the " + KeysVariable + " of this service, and no " +
+		return Run{}, Signed{}, Errorf("invalid-header", "the Concordat-Transaction header has no valid signature; the caller's first key must be among the "+KeysVariable+" of this service, and no "+
 			"gateway or redirect may change the method. If a gateway copied the header to a subrequest, give this route Incoming: concordat.Ignore; its writes then commit independently")
 	}
 
 	run, ok := parse(text)
 	if !ok {
-		return Run{}, Signed{}, errors.New("the Concordat-Transaction header is malformed; it must be ID:RUN;timeout=MS;lock-timeout=MS;expires=TIME;call=NONCE[;hold=TICKETS[;end=prepare|drop]];sig=SIGNATURE. If the caller has CONCORDAT_DEBUG_TIMEOUTS, the service needs it too")
+		return Run{}, Signed{}, Errorf("invalid-header", "the Concordat-Transaction header is malformed; it must be ID:RUN;timeout=MS;lock-timeout=MS;expires=TIME;call=NONCE[;hold=TICKETS[;end=prepare|drop]];sig=SIGNATURE. If the caller has CONCORDAT_DEBUG_TIMEOUTS, the service needs it too")
 	}
 
 	// Anyone who has seen a header can replay it, so accept it only during the run's maximum lifetime, with an
@@ -171,7 +170,7 @@ func (keys Keys) Verify(method string, values []string, now time.Time) (Run, Sig
 	validFrom := run.Expires.Add(-MaxTimeout - DebugAllowance - clockSkew)
 	validUntil := run.Expires.Add(clockSkew)
 	if now.Before(validFrom) || !now.Before(validUntil) {
-		return Run{}, Signed{}, fmt.Errorf("the Concordat-Transaction header has expired or is not valid yet; check that the clocks of the caller and the service differ by less than %v", clockSkew)
+		return Run{}, Signed{}, Errorf("invalid-header", "the Concordat-Transaction header has expired or is not valid yet; check that the clocks of the caller and the service differ by less than %v", clockSkew)
 	}
 	run.Timeout = min(run.Timeout, validUntil.Sub(now))
 

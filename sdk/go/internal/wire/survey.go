@@ -39,7 +39,7 @@ func surveyMessage(err error) string {
 	if f, ok := err.(*Failure); ok {
 		return f.reason()
 	} else if err != nil {
-		return strings.TrimPrefix(err.Error(), ErrNoTransaction.Error()+": ")
+		return strings.TrimPrefix(Unnamed(err), ErrNoTransaction.Error()+": ")
 	}
 	return ""
 }
@@ -56,7 +56,7 @@ func (s *Survey) record(event string, fields map[string]any) {
 		err = errors.Join(json.NewEncoder(file).Encode(fields), file.Close())
 	}
 	if err != nil {
-		log.Printf("concordat: the survey is incomplete: %v", err)
+		log.Printf("concordat: the survey is incomplete: %v [survey-incomplete]", err)
 	}
 }
 

@@ -60,7 +60,8 @@ export async function serve(
   // options and signing keys.
   if (begun?.joined && services.get(begun) !== service) {
     begun.run(setRollbackOnly);
-    const body = "the Concordat middleware is installed twice; keep one, and list all routes in its routes option\n";
+    const body =
+      "the Concordat middleware is installed twice; keep one, and list all routes in its routes option [middleware-twice]\n";
     return send({ status: 500, headers: { "content-type": "text/plain; charset=utf-8" }, body }, req, res);
   }
 

@@ -26,7 +26,7 @@ export function wrap<K extends Pick<Knex, "client">>(knex: K, options: PoolOptio
   checkVersion("knex");
   const { client } = knex;
   if (!["pg", "mysql2"].includes(client.driverName)) {
-    throw new TypeError(`the Knex client must be pg or mysql2, got ${client.driverName}`);
+    throw new TypeError(`the Knex client must be pg or mysql2, got ${client.driverName} [cannot-wrap]`);
   }
   if (wrapped.has(client)) return knex;
   checkNotReplaced(client, "acquireConnection");

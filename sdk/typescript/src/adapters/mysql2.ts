@@ -18,7 +18,7 @@ export function wrap<P extends mysql.Pool | PromisePool>(pool: P, options: PoolO
     throw new TypeError(
       "the pool comes from another copy of mysql2 than the one that concordat imports, so its statements " +
         "could escape a transaction; install only one version, and bundle both packages or neither. " +
-        "In Next.js, list both in serverExternalPackages",
+        "In Next.js, list both in serverExternalPackages [cannot-wrap]",
     );
   }
   wrapMysql2Pool(core, options);

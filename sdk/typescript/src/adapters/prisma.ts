@@ -42,7 +42,9 @@ export function wrap<Prisma extends { $transaction: unknown }>(prisma: Prisma, o
 
   const pool = config?.adapter?.externalPool;
   if (!pool)
-    throw new TypeError("wrap() needs Prisma's pool; create the adapter with new PrismaPg(new pg.Pool(config))");
+    throw new TypeError(
+      "wrap() needs Prisma's pool; create the adapter with new PrismaPg(new pg.Pool(config)) [cannot-wrap]",
+    );
   wrapPool(pool, options);
   if (!markWrapped(handler)) return prisma;
 

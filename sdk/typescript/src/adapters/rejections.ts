@@ -1,5 +1,5 @@
 import { current } from "../request/context.js";
-import { messageOf } from "../wire/errors.js";
+import { because } from "../wire/errors.js";
 import { markWrapped } from "./wrapped.js";
 
 /**
@@ -23,7 +23,7 @@ export function tolerateRefusedWork(): void {
     const request = event === "unhandledRejection" ? current() : undefined;
     if (!request?.hasRefusedWork) return emit.call(this, event, ...args);
 
-    const message = `work that was not awaited failed in transaction ${request.id}: ${messageOf(args[0])}`;
+    const message = because(`work that was not awaited failed in transaction ${request.id} [request-ended]`, args[0]);
     process.emitWarning(message, "ConcordatWarning");
     return true;
   });

@@ -29,7 +29,9 @@ export function wrap(dataSource: DataSource, options: PoolOptions = {}): DataSou
   checkVersion("typeorm");
   const { type, replication } = dataSource.options as { type: string; replication?: unknown };
   if (!["postgres", "mysql", "mariadb"].includes(type) || replication) {
-    throw new TypeError(`the DataSource must be postgres, mysql or mariadb, without replication; got ${type}`);
+    throw new TypeError(
+      `the DataSource must be postgres, mysql or mariadb, without replication; got ${type} [cannot-wrap]`,
+    );
   }
 
   const driver = dataSource.driver as PostgresDriver | MysqlDriver;

@@ -36,7 +36,7 @@ export function unsupportedVersion(name: Package, version = installedVersion(nam
   const [first, tooNew] = SUPPORTED[name];
   return new TypeError(
     `concordat cannot work with ${version ? `version ${version}` : "this version"} of ${name}; ` +
-      `it supports >=${first} <${tooNew}, and its README names a tested version`,
+      `it supports >=${first} <${tooNew}, and its README names a tested version [unsupported-framework]`,
   );
 }
 

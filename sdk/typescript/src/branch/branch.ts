@@ -27,7 +27,7 @@
 
 import type { EventEmitter } from "node:events";
 import { race } from "../support/time.js";
-import { messageOf } from "../wire/errors.js";
+import { because, NamedError } from "../wire/errors.js";
 import type { InvalidSql } from "../wire/failures.js";
 import { MAX_TIMEOUT, millis, qualifierOf } from "../wire/names.js";
 import type { BranchState, Dialect, Protocol } from "./dialect.js";
@@ -250,7 +250,9 @@ export class Branch implements BranchState {
 
   /** Closes the connection, which rolls back a running branch. */
   readonly disconnect = (cause: unknown): void => {
-    this.lost ??= new Error(`the branch was lost with its connection: ${messageOf(cause)}`, { cause });
+    this.lost ??= new NamedError(because("the branch was lost with its connection [connection-lost]", cause), {
+      cause,
+    });
     this.#rejectQuery?.(cause);
     this.release(true);
   };
@@ -395,7 +397,7 @@ export class Branch implements BranchState {
 
   setReceipt(receipt: string): void {
     const qualifier = qualifierOf(receipt, this.scope.run);
-    if (!qualifier) throw new Error(`the database returned the malformed receipt "${receipt}"`);
+    if (!qualifier) throw new Error(`the database returned the malformed receipt "${receipt}" [internal-error]`);
     this.receipt = receipt;
     this.qualifier = qualifier;
   }
@@ -436,7 +438,7 @@ export class Branch implements BranchState {
     throw scope.failures.fail(
       "rollback-only",
       `the isolation level was set too late: this work needs ${level}, but ${fixedBy} already set it to ` +
-        `${this.knownIsolation}; give ${owner} the option isolation: "${level}"`,
+        `${this.knownIsolation}; give ${owner} the option isolation: "${level}" [isolation-too-late]`,
     );
   }
 

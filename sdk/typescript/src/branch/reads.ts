@@ -28,7 +28,10 @@ export async function noteProtectedReads(branch: Branch): Promise<void> {
   } catch (cause) {
     // Without an answer, a later write could lose an update unnoticed, so fail the run and close the connection.
     if (branch.lost) failures.failConflict("other", branch.lost);
-    else failures.fail("rollback-only", "the isolation level of the request's reads is unknown", { cause });
+    else
+      failures.fail("rollback-only", "the isolation level of the request's reads is unknown [connection-lost]", {
+        cause,
+      });
     branch.disconnect(cause);
   }
 }

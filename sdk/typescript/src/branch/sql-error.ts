@@ -4,7 +4,7 @@
 // errors that a retry would not fix. SQLSTATEs that start with YC are raised by the stored routines that Concordat
 // installs in each database.
 
-import { messageOf } from "../wire/errors.js";
+import { because, messageOf, NamedError } from "../wire/errors.js";
 import type { ConflictKind } from "../wire/failures.js";
 import { SAME_DATABASE } from "../wire/second-call.js";
 import type { BranchScope } from "./scope.js";
@@ -169,6 +169,7 @@ export function explain(cause: unknown, step: Step, scope: BranchScope, hasEarli
   const noSlotToPrepare = state === "53200" && step === "prepare";
   const lostHold = hasEarlierCalls && isDisconnection(cause) && !signal.aborted;
   const conflict = lostHold ? "lost-hold" : noSlotToPrepare ? "exhausted" : conflictOf(cause);
+  if (conflict === "exhausted") return failures.failConflict(conflict, cause, "too-many-prepared");
   if (conflict) return failures.failConflict(conflict, cause);
 
   // Next, the errors from Concordat's routines. YC002 means that the database cannot accept branches at the moment.
@@ -178,9 +179,10 @@ export function explain(cause: unknown, step: Step, scope: BranchScope, hasEarli
     return failures.failSecondCall(participant, undefined, scope.inCaller ? SAME_DATABASE : undefined);
   }
   if (state === "YC005")
-    return failures.fail("rollback-only", "the database rejected a change of a setting", { cause });
+    return failures.fail("rollback-only", "the database rejected a change of a setting [setting-changed]", { cause });
   const isHiddenWrite = state === "YC007";
-  if (isRefusedLock(cause) || isHiddenWrite) return failures.fail("rollback-only", messageOf(cause), { cause });
+  if (isRefusedLock(cause)) return failures.fail("rollback-only", `${messageOf(cause)} [session-lock]`, { cause });
+  if (isHiddenWrite) return failures.fail("rollback-only", `${messageOf(cause)} [transactions-overlap]`, { cause });
 
   // A serializable branch needs a writable session. On a standby, beginning the branch fails with 0A000 ("feature not
   // supported"). In a read-only session, preparing it fails. Leave the database's error out of the message, because
@@ -190,30 +192,30 @@ export function explain(cause: unknown, step: Step, scope: BranchScope, hasEarli
     return failures.fail(
       "rollback-only",
       "a serializable transaction prepares every branch, even one that only reads, which a read replica or a " +
-        "read-only session cannot do; use a read-write pool on the primary",
+        "read-only session cannot do; use a read-write pool on the primary [not-serializable]",
     );
   }
   if (step === "prepare" && state === "0A000" && messageOf(cause).includes("NOTIFY")) {
-    const message = `a trigger or function sent NOTIFY, which PostgreSQL cannot prepare; ${NOTIFY_ADVICE}`;
+    const message = `a trigger or function sent NOTIFY, which PostgreSQL cannot prepare; ${NOTIFY_ADVICE} [cannot-prepare]`;
     return failures.fail("rollback-only", message, { cause });
   }
   if (step === "prepare" && state === "0A000") {
     const message =
       `PostgreSQL cannot prepare the branch: ${messageOf(cause)}. Use ordinary tables and cursors instead of ` +
       "temporary tables, foreign tables and cursors WITH HOLD. REFRESH MATERIALIZED VIEW CONCURRENTLY uses a " +
-      "temporary table too. Release session locks before the request ends";
+      "temporary table too. Release session locks before the request ends [cannot-prepare]";
     return failures.fail("rollback-only", message, { cause });
   }
 
   // The application tried to commit (YC003), an error aborted the transaction (25P02), or the connection failed.
   if (step !== "use" && ["YC003", "25P02", ""].includes(state)) {
-    return failures.fail("rollback-only", `the branch was lost before its ${step}`, { cause });
+    return failures.fail("rollback-only", `the branch was lost before its ${step} [connection-lost]`, { cause });
   }
 
   // A deferred trigger has rejected an earlier call's work. A hold that broke without a failure would count as lost, and
   // the caller would retry in vain.
   if (step === "use" && hasEarlierCalls && isFromDatabase(cause) && !isDisconnection(cause)) {
-    return failures.fail("rollback-only", `cannot ${step} the branch: ${messageOf(cause)}`, { cause });
+    return failures.fail("rollback-only", `cannot ${step} the branch [connection-lost]`, { cause });
   }
 
   // A schema or routine is missing or inaccessible. MariaDB and MySQL also use 1305 for an unknown savepoint.
@@ -221,7 +223,9 @@ export function explain(cause: unknown, step: Step, scope: BranchScope, hasEarli
   const problem =
     isMissing && step === "use" && !messageOf(cause).includes("SAVEPOINT")
       ? "the database is not set up for this user; run 'concordat database setup' with --app-user" +
-        " (for rotating users, see docs/operate/databases.md), or restart 'concordat dev' if you use that"
-      : `cannot ${step} the branch`;
-  return new Error(`${problem}: ${messageOf(cause)}`, { cause });
+        " (for rotating users, see docs/operate/databases.md), or restart 'concordat dev' if you use that [not-set-up]"
+      : step === "use"
+        ? "cannot use the branch [connection-lost]"
+        : `cannot ${step} the branch [cannot-prepare]`;
+  return new NamedError(because(problem, cause), { cause });
 }

@@ -54,7 +54,7 @@ class TestProtocol implements Protocol {
   }
 
   async commitOnePhase(): Promise<void> {
-    throw new Error("test mode ignores one-phase commit");
+    throw new Error("test mode ignores one-phase commit [internal-error]");
   }
 
   rollBack(): Promise<void> {

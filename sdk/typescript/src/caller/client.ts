@@ -105,14 +105,14 @@ export class Client {
       if ((options.id ?? id) !== id) {
         throw new TypeError(
           "a nested transaction joins the run, so it cannot choose the id; remove it, or use outside() if this " +
-            "function may commit independently",
+            "function may commit independently [wrong-context]",
         );
       }
       if (options.hold && request.failures.holdMode === "not asked" && request.role !== "test") {
         throw request.failures.fail(
           "rollback-only",
           "a nested transaction has the hold option, but joins one without it; give the outermost transaction that " +
-            "option",
+            "option [wrong-context]",
         );
       }
       if (isolation === "serializable" && !request.serializable) {
@@ -137,7 +137,8 @@ export class Client {
   async submit(branches: Payload[], options: SubmitOptions = {}): Promise<Result> {
     if (current())
       throw new Error(
-        "Submit inside a run would commit independently; use addBranch(), or outside() if it may commit independently",
+        "Submit inside a run would commit independently; use addBranch(), or outside() if it may commit " +
+          "independently [wrong-context]",
       );
     if (branches.length === 0) throw new RangeError("Submit needs 1 to 64 branches, got none");
 

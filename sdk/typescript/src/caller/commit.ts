@@ -91,7 +91,9 @@ class ClusterDecision implements Decision {
       checkHeuristic(id, transaction);
       if (transaction.outcome === "ABORT") throw aborted(id, transaction);
       if (transaction.outcome === "COMMIT") {
-        throw new ConcordatError("already-committed", `another call has already committed ${id}`, { id });
+        throw new ConcordatError("already-committed", `another call has already committed ${id} [already-committed]`, {
+          id,
+        });
       }
       if (!(await pause(n, signal))) throw new TryError("the transaction is still undecided").as("unknown-outcome", id);
     }
@@ -265,17 +267,25 @@ function onePhaseResult(id: string, { outcome, cause }: OnePhase): Result {
     `transaction ${id}: the one-phase commit returned an error, but the database did not confirm a rollback. The ` +
     "cluster cannot tell whether the transaction committed, because it keeps no record of one-phase commits; check " +
     "the data before you repeat the work";
-  throw new ConcordatError("unknown-outcome", `${message}: ${messageOf(cause)}`, { id, reason: "ONE_PHASE", cause });
+  throw new ConcordatError("unknown-outcome", `${message}: ${messageOf(cause)} [unknown-outcome-one-phase]`, {
+    id,
+    reason: "ONE_PHASE",
+    cause,
+  });
 }
 
 function aborted(id: string, { reason }: Answer): ConcordatError {
   const message = `transaction ${id} was aborted: ${[reason?.code, reason?.participant, reason?.message].filter(Boolean).join(": ")}`;
-  return new ConcordatError("aborted", message, { id, reason: reason?.code, participant: reason?.participant });
+  return new ConcordatError("aborted", `${message} [aborted]`, {
+    id,
+    reason: reason?.code,
+    participant: reason?.participant,
+  });
 }
 
 /** Throws if the outcome is heuristic, which means that a branch was lost or settled by hand. */
 function checkHeuristic(id: string, { heuristic, outcome }: Answer): void {
   if (!heuristic || heuristic === "HEURISTIC_NONE") return;
-  const message = `${heuristic}: the decision is ${outcome}, but a branch was lost or settled by hand. Do not repeat the work; an operator must check the data: see 'concordat tx explain ${id.replace(/^-/, "-- -")}'`;
+  const message = `${heuristic}: the decision is ${outcome}, but a branch was lost or settled by hand. Do not repeat the work; an operator must check the data: see 'concordat tx explain ${id.replace(/^-/, "-- -")}' [unknown-outcome-heuristic]`;
   throw new ConcordatError("unknown-outcome", message, { id, reason: heuristic });
 }

@@ -90,7 +90,7 @@ export class Limiter {
       this.#rejected++;
       const message =
         "the transaction was not started, because its concurrency limit was reached; try again later. " +
-        `The cause: ${limit.resource}`;
+        `The cause: ${limit.resource} [overloaded]`;
       throw new ConcordatError("overloaded", message, { id });
     } finally {
       clearInterval(growthCheck);
@@ -104,7 +104,7 @@ export class Limiter {
     process.emitWarning(
       `limiting the concurrency of the transaction ${limit.name} to ${Math.floor(limit.value(now))} ` +
         `(this client has rejected ${this.#rejected} runs so far). The cause: ${limit.resource}; see ` +
-        "docs/operate/runbook.md#overload",
+        "docs/operate/runbook.md#overload [overloaded]",
       "ConcordatWarning",
     );
   }

@@ -11,7 +11,7 @@ import { Request } from "../request/request.js";
 import { enter } from "../support/storage.js";
 import { race } from "../support/time.js";
 import type { LoggedCall } from "../wire/call-log.js";
-import { ConcordatError } from "../wire/errors.js";
+import { ConcordatError, withoutName } from "../wire/errors.js";
 import { DEFAULT_TIMEOUT, participantOf, randomName, TEST_TIMEOUT } from "../wire/names.js";
 import type { Unreported } from "./counts.js";
 import type { Limiter, Permit } from "./limiter.js";
@@ -69,7 +69,7 @@ function redirectAfterWrite(id: string): ConcordatError {
   const message =
     "the transaction function called redirect() after a write, which rolled the transaction back; call redirect() " +
     "after the transaction has returned. To roll back on purpose, throw another error, catch it outside, and redirect " +
-    "there";
+    "there [nextjs-redirect]";
   return new ConcordatError("rollback-only", message, { id });
 }
 
@@ -185,7 +185,7 @@ export class Run<T> {
       await request.prepare();
 
       const forcesRetry = this.client.coordinator.forceRetry && this.attempt.isFirst && this.attempt.mayRetry;
-      if (forcesRetry) throw request.failures.fail("conflict", "test mode forced a retry");
+      if (forcesRetry) throw request.failures.fail("conflict", "test mode forced a retry [conflict]");
       return value;
     } finally {
       options.signal?.removeEventListener("abort", cancel);
@@ -199,7 +199,10 @@ export class Run<T> {
     this.client.warned.add(label);
 
     const warning = subtransactionsWarning(`the transaction ${label}`);
-    process.emitWarning(`${warning}. This is logged once for each name`, "ConcordatWarning");
+    process.emitWarning(
+      `${withoutName(warning)}. This is logged once for each name [many-subtransactions]`,
+      "ConcordatWarning",
+    );
   }
 
   /**

@@ -20,7 +20,9 @@ export class TestCluster implements Coordinator {
   async begin({ id = `test-${randomName(20)}`, onlyPayloads }: RunPlan): Promise<Decision> {
     const repeated = this.#committed.has(id);
     if (repeated && !onlyPayloads) {
-      throw new ConcordatError("already-committed", `another call has already committed ${id}`, { id });
+      throw new ConcordatError("already-committed", `another call has already committed ${id} [already-committed]`, {
+        id,
+      });
     }
 
     return {
@@ -37,7 +39,7 @@ export class TestCluster implements Coordinator {
 
   async get(id: string): Promise<Outcome> {
     if (this.#committed.has(id)) return { id, outcome: "COMMIT", onePhase: false, pending: [], results: {} };
-    throw new ConcordatError("cluster", `transaction ${id} was not found`, { id, reason: "NOT_FOUND" });
+    throw new ConcordatError("cluster", `transaction ${id} was not found [not-found]`, { id, reason: "NOT_FOUND" });
   }
 }
 

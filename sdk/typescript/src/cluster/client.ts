@@ -124,7 +124,7 @@ export class Cluster {
         await race(Promise.all(this.unanswered), signal, 500).catch(() => {
           if (!signal.aborted) return;
 
-          const message = "no run was started, because the cluster has not answered an earlier Submit";
+          const message = "no run was started, because the cluster has not answered an earlier Submit [no-leader]";
           throw new ConcordatError("cluster", message, { id, reason: "NO_LEADER" });
         });
         continue;

@@ -31,7 +31,7 @@ export interface ClusterOptions {
 export function tlsOptions({ credentials, token, ca }: ClusterOptions): tls.ConnectionOptions {
   for (const [what, path] of Object.entries({ credentials, CAs: ca })) {
     if (path && !existsSync(path))
-      throw new Error(`cannot find the ${what}; the path is not shown, because it may be a secret`);
+      throw new Error(`cannot find the ${what}; the path is not shown, because it may be a secret [credentials]`);
   }
 
   const options: tls.ConnectionOptions = { rejectUnauthorized: true };
@@ -68,13 +68,13 @@ export function explainUnknownAuthority(error: NodeJS.ErrnoException): Error {
 function readPem(path: string): string {
   const content = readFileSync(path);
   if (["fffe", "feff"].includes(content.toString("hex", 0, 2)))
-    throw new Error(`${path} is encoded in UTF-16; save it as UTF-8`);
+    throw new Error(`${path} is encoded in UTF-16; save it as UTF-8 [credentials]`);
   return content.toString();
 }
 
 function readCertificates(path: string): X509Certificate[] {
   const blocks = readPem(path).match(/-----BEGIN CERTIFICATE-----[^-]+-----END CERTIFICATE-----/g);
-  if (!blocks) throw new Error(`${path} contains no certificate in PEM format`);
+  if (!blocks) throw new Error(`${path} contains no certificate in PEM format [credentials]`);
   return blocks.map((block) => new X509Certificate(block));
 }
 

@@ -17,21 +17,27 @@ export function checkOptions(options: ClusterOptions): ClusterOptions {
   if (!urls) {
     throw new TypeError(
       "the client has no nodes; set CONCORDAT_HTTP_NODES, which 'concordat dev' prints, or pass the nodes option; " +
-        "in a test, first call enableTestMode() from concordat/testing",
+        "in a test, first call enableTestMode() from concordat/testing [client-not-configured]",
     );
   }
   const token = options.token?.trim();
-  if (token && !/^[!-~]+$/.test(token)) throw new TypeError("the token must be one word of printable ASCII characters");
+  if (token && !/^[!-~]+$/.test(token))
+    throw new TypeError("the token must be one word of printable ASCII characters [client-not-configured]");
 
   const nodes = urls.map((url) => {
     // Reject query strings, because they may contain secrets and the URL appears in error messages.
-    if (url.includes("?")) throw new TypeError(`remove the query string from the URL of the node ${url.split("?")[0]}`);
+    if (url.includes("?"))
+      throw new TypeError(
+        `remove the query string from the URL of the node ${url.split("?")[0]} [client-not-configured]`,
+      );
 
     const node = url.replace(/^\w+/, (scheme) => scheme.toLowerCase()).replace(/\/+$/, "");
     if (!/^https?:\/\//.test(node) || !URL.canParse(node))
-      throw new TypeError(`the node "${url}" is not a URL such as https://HOST:7201`);
+      throw new TypeError(`the node "${url}" is not a URL such as https://HOST:7201 [client-not-configured]`);
     if (token && node.startsWith("http:"))
-      throw new TypeError(`${url} would receive the token without encryption; use https://, or remove the token`);
+      throw new TypeError(
+        `${url} would receive the token without encryption; use https://, or remove the token [client-not-configured]`,
+      );
     return node;
   });
   return { ...options, nodes, token };

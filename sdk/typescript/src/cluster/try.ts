@@ -61,7 +61,18 @@ export class TryError extends Error {
         : "";
     const { reason, participant } = this.details;
     const message = prefix + this.message + (reason ? ` (${reason})` : "");
-    return new ConcordatError(kind, message, { id, reason, participant });
+    return new ConcordatError(kind, this.#named(kind, message), { id, reason, participant });
+  }
+
+  #named(kind: ErrorKind, message: string): string {
+    const { action, reason } = this.details;
+    if (kind === "unknown-outcome") return `${message} [unknown-outcome]`;
+    if (reason === "NOT_FOUND") return `${message} [not-found]`;
+    if (this.status === 0 && this.permanent) return `${message} [credentials]`;
+
+    const noNodeAnswered = !action && this.action === "RESEND";
+    const lacksLeader = noNodeAnswered || reason === "NO_LEADER" || reason === "NOT_READY";
+    return lacksLeader ? `${message} [no-leader]` : `${message} [cluster-error]`;
   }
 }
 

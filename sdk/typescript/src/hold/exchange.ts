@@ -8,6 +8,7 @@
 import { setTimeout as delay } from "node:timers/promises";
 import { withoutContext } from "../support/storage.js";
 import { race, within } from "../support/time.js";
+import { NamedError, nameIn, withName, withoutName } from "../wire/errors.js";
 import { isConflictKind } from "../wire/failures.js";
 import { isParticipant, MAX_RECEIPTS, qualifierOf } from "../wire/names.js";
 import { parseReceipts, printable, type Receipts } from "../wire/response.js";
@@ -94,7 +95,7 @@ export class Exchange<T> {
         if (sender.remaining < giveUpAt) {
           throw this.#giveUp(
             "exhausted",
-            "the service is busy: it is stopping, or has no free thread for this transaction",
+            "the service is busy: it is stopping, or has no free thread for this transaction [service-busy]",
           );
         }
         await delay(Math.min(2 * 2 ** busy++, 50) * (0.5 + Math.random()));
@@ -105,7 +106,7 @@ export class Exchange<T> {
             "lost-hold",
             `${misses} attempts failed to reach the replica that holds this transaction's work. Either that replica ` +
               "has stopped, the load balancer does not hash the Concordat-Run header, or two services have the same " +
-              "name",
+              "name [holder-unreachable]",
           );
         }
         if (misses >= MISSES_WITHOUT_PAUSE) await delay(2 * Math.random());
@@ -123,8 +124,8 @@ export class Exchange<T> {
    * not fail the run here, because some rollbacks are best effort. RemoteHold.drop decides whether the run must fail.
    */
   #giveUp(kind: "exhausted" | "lost-hold", reason: string): Error {
-    const cause = new Error(`${reason} (${this.describe()})`);
-    return this.hold.end === "drop" ? cause : this.sender.failures.failConflict(kind, cause);
+    const cause = new NamedError(withName(`${withoutName(reason)} (${this.describe()})`, nameIn(reason)));
+    return this.hold.end === "drop" ? cause : this.sender.failures.failConflict(kind, cause, cause.errorName);
   }
 
   /** Sends the request. In a hold, resends it if connecting fails: the load balancer may have picked a dead replica. */
@@ -158,7 +159,7 @@ export class Exchange<T> {
       throw sender.failures.fail(
         "rollback-only",
         "a call in a transaction needs a signing key; set CONCORDAT_SIGNING_KEYS to the same value as in the " +
-          `services (${this.describe()})`,
+          `services (${this.describe()}) [no-signing-key]`,
       );
     }
 
@@ -209,9 +210,13 @@ export class Exchange<T> {
 
     sender.failures.participant ??= receipts?.participant;
     const what = this.describe(response);
-    const reason = (refused ?? receipts)?.reason;
+    const { reason, errorName } = refused ?? receipts ?? {};
     if (kind === "conflict") {
-      sender.failures.failConflict(isConflictKind(detail) ? detail : "other", reason ? `${what}: ${reason}` : what);
+      sender.failures.failConflict(
+        isConflictKind(detail) ? detail : "other",
+        reason ? `${what}: ${reason}` : what,
+        errorName,
+      );
       return;
     }
 
@@ -230,7 +235,9 @@ export class Exchange<T> {
 
     const failure = kind === "missing-receipt" ? kind : "rollback-only";
     const verb = refused ? "refused the transaction" : `reported ${failure}`;
-    throw sender.failures.fail(failure, `the service ${verb} (${what})`, { cause });
+    const problem = `the service ${verb} (${what})`;
+    const message = failure === "missing-receipt" ? `${problem} [missing-receipt]` : `${problem} [service-failed]`;
+    throw sender.failures.fail(failure, message, { cause }, errorName);
   }
 
   /** Returns a response's receipts, or undefined if the list is incomplete or does not belong to this run. */
@@ -253,11 +260,11 @@ function isConnectError(error: unknown): boolean {
 
 /**
  * Detects a response that refuses the transaction. Refusals are unsigned, because the service may not have our signing
- * key. Since the header cannot be verified, only its reason is used.
+ * key. Since the header cannot be verified, only its reason and name are used.
  */
-function refusalIn(response: CallResponse<unknown>): { reason?: string } | undefined {
+function refusalIn(response: CallResponse<unknown>): Pick<Receipts, "reason" | "errorName"> | undefined {
   const header = response.status === 403 ? parseReceipts(response.header(RECEIPTS_HEADER) ?? "") : undefined;
-  return header?.words.join(" ") === "refused" ? { reason: header.reason } : undefined;
+  return header?.words.join(" ") === "refused" ? { reason: header.reason, errorName: header.errorName } : undefined;
 }
 
 /**

@@ -55,7 +55,8 @@ export class HeldBranch {
         "rollback-only",
         "an earlier call changed the database session in a way that cannot be undone, so this call would inherit its " +
           "tenant or role; " +
-          branch.dialect.irreversibleChangeAdvice,
+          branch.dialect.irreversibleChangeAdvice +
+          " [cannot-restore-setting]",
       );
     }
 
@@ -84,7 +85,7 @@ export class HeldBranch {
       "rollback-only",
       "this write could lose an update: an earlier call did a locking read, such as FOR UPDATE, and then released " +
         "the lock by rolling back; commit in that handler, or give the whole service the option isolation: " +
-        '"repeatable read"',
+        '"repeatable read" [lock-released]',
     );
   }
 

@@ -142,7 +142,7 @@ export class Hold<Callback> {
       throw scope.failures.fail(
         "rollback-only",
         "this service cannot hold transactions open, because its pool has only one connection; raise the pool's size " +
-          "(max or connectionLimit)",
+          "(max or connectionLimit) [holds-not-supported]",
       );
     }
 
@@ -179,7 +179,7 @@ export class Hold<Callback> {
     if (this.#steps.length === MAX_STEPS) {
       throw work.turns.failures.fail(
         "rollback-only",
-        `a transaction can call one service at most ${MAX_STEPS} times; use fewer calls`,
+        `a transaction can call one service at most ${MAX_STEPS} times; use fewer calls [transaction-too-large]`,
       );
     }
 

@@ -62,7 +62,7 @@ export class RemoteHold {
         "rollback-only",
         `the prepare request did not reach the library in the service ${this.firstTicket[0]}; a gateway, a router, ` +
           "or a CORS or authentication handler around the middleware responded instead. Configure it to forward " +
-          `OPTIONS requests with the Concordat-Transaction header (${what})`,
+          `OPTIONS requests with the Concordat-Transaction header (${what}) [hold-not-prepared]`,
         { cause: body },
       );
     }
@@ -70,7 +70,7 @@ export class RemoteHold {
       throw sender.failures.fail(
         "rollback-only",
         `the service ${this.firstTicket[0]} prepared its work without confirming that it is serializable; upgrade ` +
-          `its library (${what})`,
+          `its library (${what}) [not-serializable]`,
       );
     }
 
@@ -126,7 +126,7 @@ export class RemoteHolds {
       throw sender.failures.fail(
         "rollback-only",
         `the service ${open} did not prepare the work that it holds; check that gateways send OPTIONS requests to ` +
-          "the same service as other requests",
+          "the same service as other requests [hold-not-prepared]",
       );
     }
   }

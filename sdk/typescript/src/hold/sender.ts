@@ -90,7 +90,7 @@ export class Sender {
     if ((this.tickets?.size ?? 0) <= MAX_TICKETS) return;
     throw this.failures.fail(
       "rollback-only",
-      `more than ${MAX_TICKETS} services would hold work for this transaction; split it`,
+      `more than ${MAX_TICKETS} services would hold work for this transaction; split it [transaction-too-large]`,
     );
   }
 }

@@ -77,7 +77,7 @@ export class LocalBranch implements SharedConnection {
 
     // If the branch contained earlier calls of a hold, report a conflict, so that a retry can redo those calls.
     if (this.branch.hasEarlierCalls) failures.failConflict("lost-hold", lost);
-    else failures.fail("rollback-only", "a branch cannot commit", { cause: lost });
+    else failures.fail("rollback-only", "a branch cannot commit [connection-lost]", { cause: lost });
   }
 
   /** Rolls back every session's open transaction, continuing after errors. Returns the first error. */

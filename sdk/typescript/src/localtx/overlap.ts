@@ -27,6 +27,7 @@
 
 import { isRefusedWrite } from "../branch/sql-error.js";
 import { Mutex } from "../support/mutex.js";
+import { NamedError } from "../wire/errors.js";
 import { applyReadOnlyDefault, checkReadOnly } from "./read-only.js";
 import type { Savepoints } from "./savepoint.js";
 import type { Statement } from "./sqltext/sqltext.js";
@@ -272,7 +273,7 @@ export class Scheduler {
     if (isRead) return false;
 
     const problem = `one had uncommitted writes and did not end within ${poolTimeout} ms, while another waited to write`;
-    throw this.turns.failures.failConflict("lock-timeout", overlapMessage(problem));
+    throw this.turns.failures.failConflict("lock-timeout", new NamedError(overlapMessage(problem)));
   }
 
   /**

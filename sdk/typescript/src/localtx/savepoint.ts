@@ -160,7 +160,7 @@ export class Savepoints {
     throw this.turns.failures.fail(
       "rollback-only",
       "a read had a side effect, such as a write through a view, which may have been undone when a later read " +
-        "failed; run the read with the side effect in its own local transaction",
+        "failed; run the read with the side effect in its own local transaction [read-with-side-effects]",
       { cause },
     );
   }
@@ -282,7 +282,8 @@ export class Savepoints {
     if (!matters || !(await this.hasWritten(transaction))) return;
 
     if (mustNotWrite) {
-      const message = "a read-only local transaction wrote data; make it and its session read-write";
+      const message =
+        "a read-only local transaction wrote data; make it and its session read-write [read-with-side-effects]";
       throw this.turns.failures.fail("rollback-only", message);
     }
     if (transaction.stale && (await this.branch.preventsLostUpdates())) {

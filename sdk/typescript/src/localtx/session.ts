@@ -176,7 +176,7 @@ export class Session {
         throw this.#failures.fail(
           "rollback-only",
           "an object passed as a statement parameter was changed before the statement was sent; await the statement " +
-            "first, or give it a copy",
+            "first, or give it a copy [unsupported-driver-feature]",
         );
       }
 
@@ -205,12 +205,16 @@ export class Session {
       throw this.#failures.fail(
         "rollback-only",
         "a savepoint command has a parameter or is embedded in a longer SQL string, so it was not sent: send " +
-          "SAVEPOINT, RELEASE and ROLLBACK TO as separate statements, with the name in their text",
+          "SAVEPOINT, RELEASE and ROLLBACK TO as separate statements, with the name in their " +
+          "text [transaction-control]",
       );
     }
     if (traits.has("session-lock")) throw this.#failures.failSessionLock();
     if (traits.has("notify")) {
-      throw this.#failures.fail("rollback-only", `PostgreSQL cannot prepare NOTIFY or LISTEN; ${NOTIFY_ADVICE}`);
+      throw this.#failures.fail(
+        "rollback-only",
+        `PostgreSQL cannot prepare NOTIFY or LISTEN; ${NOTIFY_ADVICE} [cannot-prepare]`,
+      );
     }
   }
 
@@ -219,7 +223,7 @@ export class Session {
       "rollback-only",
       `"${text.slice(0, 60)}" would begin, end or reset a transaction inside the branch, and was not sent; take a ` +
         "connection, and send BEGIN and then COMMIT or ROLLBACK on it, each as a separate statement; reset settings " +
-        "and close cursors by name",
+        "and close cursors by name [transaction-control]",
     );
   }
 
@@ -230,7 +234,7 @@ export class Session {
         "rollback-only",
         "connections in the same request overlap: they share a session, and another connection changed its state, " +
           "such as the schema or the role; use them one after the other, and reset the state before you release " +
-          "each, or use only one",
+          "each, or use only one [transactions-overlap]",
       );
     }
     if (traits.has("advisory-lock")) this.#noteSessionLock();
@@ -306,7 +310,7 @@ export class Session {
       throw unknownSavepointError(savepoint);
     }
     if (!target) {
-      const message = `savepoint ${savepoint} does not exist; send SAVEPOINT first, as a separate statement`;
+      const message = `savepoint ${savepoint} does not exist; send SAVEPOINT first, as a separate statement [unsupported-driver-feature]`;
       throw this.#failures.fail("rollback-only", message);
     }
 
@@ -316,7 +320,7 @@ export class Session {
       this.#failures.forbidSuccess(
         "a local transaction wrote data and ignored a later error, so it was rolled back instead of committed; let " +
           "that error end the transaction, or put a savepoint (a nested transaction) around the statement that may " +
-          "fail and catch the error outside it",
+          "fail and catch the error outside it [ignored-error]",
       );
     }
 
@@ -356,7 +360,8 @@ export class Session {
     if (transaction.written || (await savepoints.hasWritten(transaction))) {
       this.#failures.forbidSuccess(
         "a local transaction was still open when the request ended, so its work would be lost; " +
-          "commit it or roll it back before you release its connection, send the response or return from the transaction function",
+          "commit it or roll it back before you release its connection, send the response or return from the " +
+          "transaction function [transaction-left-open]",
       );
     }
     await savepoints.rollBack(transaction.root);

@@ -26,7 +26,7 @@ export class Settings {
         "rollback-only",
         "another local transaction changed a setting that cannot be restored, so this statement would inherit it; " +
           "give set_config a literal or a parameter as its name and scope, and use one scope for a setting in each " +
-          "statement",
+          "statement [cannot-restore-setting]",
       );
     }
   }

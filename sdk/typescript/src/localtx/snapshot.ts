@@ -81,7 +81,7 @@ export class Snapshot {
     return this.branch.scope.failures.fail(
       "rollback-only",
       `${problem}; check the code as docs/guides/mysql.md describes, and then give ${owner} the option ` +
-        'isolation: "read committed" or "repeatable read"',
+        'isolation: "read committed" or "repeatable read" [isolation-not-declared]',
     );
   }
 }

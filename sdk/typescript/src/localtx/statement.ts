@@ -80,7 +80,9 @@ export class Statements {
       }
 
       if (isRefusedCommit(cause)) {
-        const message = "a statement tried to commit, as DDL does implicitly; run it before or after the transaction";
+        const message =
+          "a statement tried to commit, as DDL does implicitly; run it before or after the " +
+          "transaction [transaction-control]";
         branch.lost = branch.scope.failures.fail("rollback-only", message, { cause });
       }
       throw cause;

@@ -18,6 +18,6 @@ export function subtransactionsWarning(subject: string): string {
   return (
     `${subject} created 64 or more subtransactions in PostgreSQL, because each write outside a local transaction ` +
     "needs a savepoint. That slows down snapshots in other sessions, especially on standbys. Put one local " +
-    "transaction around the loop, or send a batch"
+    "transaction around the loop, or send a batch [many-subtransactions]"
   );
 }

@@ -105,6 +105,6 @@ export class Scope {
 export function overlapMessage(problem: string): string {
   return (
     `local transactions in the same request overlap: ${problem}. They share one connection, so run them one after ` +
-    "the other, or do all the work in one of them"
+    "the other, or do all the work in one of them [transactions-overlap]"
   );
 }

@@ -76,7 +76,7 @@ export class Turns {
     this.wasUsedTooLate = true;
     const message =
       `the request in transaction ${this.id} has ended; await its work before the response starts or the function ` +
-      `returns. ${JOB_ADVICE}`;
+      `returns. ${JOB_ADVICE} [request-ended]`;
     this.failures.survey?.note("refusal", message);
     return new ConcordatError("no-transaction", message, { id: this.id, cause: this.signal.reason });
   }

@@ -140,7 +140,7 @@ class Call<T> {
       "rollback-only",
       `a call leaves its client's base URL for ${url.origin}, which may not be meant to receive the transaction's ` +
         "signed header; call a third party with a client that is not wrapped, and another of your services with a " +
-        "wrapped client of its own",
+        "wrapped client of its own [outside-base-url]",
     );
   }
 
@@ -192,7 +192,8 @@ class Call<T> {
         throw request.failures.fail(
           "rollback-only",
           `a redirect leads to another origin, ${target.url.origin}, which must not receive the transaction's signed ` +
-            `header; call that URL directly, or turn off redirects for this call (${exchange.describe(response)})`,
+            "header; call that URL directly, or turn off redirects for this call " +
+            `(${exchange.describe(response)}) [redirect]`,
         );
       }
     }
@@ -258,7 +259,7 @@ class Call<T> {
         "the response has no valid Concordat-Receipts header, so the service's work may have committed outside the " +
           "transaction; add the middleware to the service, bypass any cache for requests with the " +
           "Concordat-Transaction header, or make the call in outside() if its work may commit independently " +
-          `(${exchange.describe(response)})`,
+          `(${exchange.describe(response)}) [missing-receipt]`,
       );
     }
 

@@ -51,7 +51,8 @@ export function withoutUndone(callbacks: ScopedCallback[], failures: Failures): 
     if (!certainlyUndone) {
       failures.forbidSuccess(
         "a local transaction was rolled back, and an afterCommit() or afterRollback() callback may belong to it or " +
-          "to work that overlapped it; add the callback after the local commit, when no local transaction is open",
+          "to work that overlapped it; add the callback after the local commit, when no local transaction is " +
+          "open [transactions-overlap]",
       );
     }
     callback.undone = true;
@@ -67,7 +68,7 @@ export async function runCallbacks(callbacks: Callback[], ending: Ending, owner:
     try {
       await run();
     } catch (error) {
-      process.emitWarning(`a callback of ${owner} failed: ${messageOf(error)}`, "ConcordatWarning");
+      process.emitWarning(`a callback of ${owner} failed: ${messageOf(error)} [callback-failed]`, "ConcordatWarning");
     }
   }
 }

@@ -50,12 +50,13 @@ export function setRollbackOnly(): void {
   if (!request || request.ended) {
     throw new ConcordatError(
       "no-transaction",
-      "there is no transaction to roll back; check inTransaction() before you call setRollbackOnly()",
+      "there is no transaction to roll back; check inTransaction() before you call setRollbackOnly() [wrong-context]",
     );
   }
 
   // Keep an earlier failure. An error handler may call this in response to a conflict, which must remain retryable.
-  if (!request.failure) request.failures.fail("rollback-only", "the application called setRollbackOnly()");
+  if (!request.failure)
+    request.failures.fail("rollback-only", "the application called setRollbackOnly() [set-rollback-only]");
 }
 
 /**
@@ -138,7 +139,9 @@ export function independent(): void {
   if (request?.serializable) throw request.failures.fail("rollback-only", REFUSALS.independent);
   if (!request || request.independent) return;
   if (request.usedPool)
-    throw new Error("the request has already used a database; call independent() before the first statement");
+    throw new Error(
+      "the request has already used a database; call independent() before the first statement [wrong-context]",
+    );
   request.independent = true;
 }
 
@@ -154,7 +157,7 @@ export function addBranch({ participant, payload }: Payload): void {
     const error = new ConcordatError(
       "no-transaction",
       "a payload needs a transaction function; call addBranch() in the function passed to transaction(), or use " +
-        "submit()",
+        "submit() [wrong-context]",
     );
     request?.failures.survey?.note("refusal", error.message);
     throw error;
@@ -174,7 +177,8 @@ export function checkSender(request: Request, session: Session): void {
   const sender = current();
   if (sender && sender !== request) {
     const message =
-      "a statement used a connection that belongs to another request; take the connection inside this request";
+      "a statement used a connection that belongs to another request; take the connection inside this " +
+      "request [connection-shared]";
     throw sender.failures.fail("rollback-only", message);
   }
 
@@ -184,7 +188,7 @@ export function checkSender(request: Request, session: Session): void {
   if (isOutside() && !session.scope && !request.ended) {
     const message =
       "outside work used a connection that belongs to the transaction, so it cannot commit independently; use the " +
-      "pool in outside()";
+      "pool in outside() [connection-shared]";
     throw request.failures.fail("rollback-only", message);
   }
 }

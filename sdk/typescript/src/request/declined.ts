@@ -32,6 +32,7 @@ export function noteOmission(request: Request, { response, receipts }: Answer<un
   request.failures.forbidSuccess(
     "a service committed a write and then declined the call, so the transaction would commit without that write " +
       `(${call}); throw an error after that response, or make the handler roll back before it declines. If the write ` +
-      "may be lost, give its route the option to discard declined writes (in TypeScript: discardDeclinedWrites)",
+      "may be lost, give its route the option to discard declined writes (in TypeScript: " +
+      "discardDeclinedWrites) [write-before-decline]",
   );
 }

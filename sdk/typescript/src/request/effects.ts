@@ -64,13 +64,13 @@ export class Effects {
     if (this.#remoteWrites.some(({ response }) => response?.bodyFailed?.())) {
       failures.forbidSuccess(
         "a response body was cut off, so the call appeared to fail, but its writes would commit; let the request " +
-          "fail, and run the whole transaction again instead of retrying that call",
+          "fail, and run the whole transaction again instead of retrying that call [failed-call-wrote]",
       );
     }
     if (this.#remoteWrites.some(({ scopes }) => scopes.some((scope) => scope.undone))) {
       failures.forbidSuccess(
         "a local transaction or savepoint was rolled back, but a call or payload made while it was open would still " +
-          "commit; let the request fail, or make the call when no such transaction is open",
+          "commit; let the request fail, or make the call when no such transaction is open [rollback-around-call]",
       );
     }
   }
@@ -81,7 +81,8 @@ export class Effects {
       throw this.turns.failures.fail(
         "rollback-only",
         "a service's callback runs after the response, when AWS Lambda has frozen the process, so it could be lost; " +
-          "enqueue a job in the database (see docs/guides/job-queues.md), or register the callback in the caller",
+          "enqueue a job in the database (see docs/guides/job-queues.md), or register the callback in the " +
+          "caller [lambda-callback]",
       );
     }
 
@@ -101,7 +102,10 @@ export class Effects {
       const ending = await awaitOutcome(watched);
       if (ending) await runCallbacks(callbacks, ending, owner);
       else
-        process.emitWarning(`${owner}: the outcome is still unknown, so its callbacks are dropped`, "ConcordatWarning");
+        process.emitWarning(
+          `${owner}: the outcome is still unknown, so its callbacks are dropped [callback-failed]`,
+          "ConcordatWarning",
+        );
     };
     trackCallbacks(withoutContext(watch));
   }

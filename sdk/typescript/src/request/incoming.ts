@@ -8,7 +8,7 @@ import type { Hold } from "../hold/hold.js";
 import type { Holder } from "../hold/holder.js";
 import { subtransactionsWarning } from "../localtx/subtransactions.js";
 import { enter } from "../support/storage.js";
-import { ConcordatError, messageOf } from "../wire/errors.js";
+import { ConcordatError, messageOf, nameOf, withName } from "../wire/errors.js";
 import { type Reply, reply, transactionHeaders } from "../wire/reply.js";
 import { formatReceipts } from "../wire/response.js";
 import { type CallSignature, signResponse } from "../wire/signing.js";
@@ -149,7 +149,7 @@ export class JoinedRequest implements IncomingRequest {
       request.failures.forbidSuccess(
         "the handler responded with a redirect, which the caller's HTTP client could follow without seeing its " +
           "receipts. Call the final URL, or turn off redirects in that client and add the adapter described in " +
-          "docs/guides/java.md#redirects",
+          "docs/guides/java.md#redirects [redirect]",
       );
     }
     await request.endWork();
@@ -225,7 +225,8 @@ export class JoinedRequest implements IncomingRequest {
       } catch (cause) {
         // The application saw its calls succeed, so the run must not commit without their work.
         if (request.signal.aborted) request.failures.failConflict("lost-hold", cause);
-        if (!request.failure) request.failures.fail("rollback-only", "the hold could not be prepared", { cause });
+        if (!request.failure)
+          request.failures.fail("rollback-only", "the hold could not be prepared [hold-not-prepared]", { cause });
         return this.reject(cause);
       }
     });
@@ -237,7 +238,7 @@ export class JoinedRequest implements IncomingRequest {
 
     const error = this.request.failure ?? cause;
     const isConflict = error instanceof ConcordatError && ["conflict", "second-call"].includes(error.kind);
-    return reply(isConflict ? 409 : 500, messageOf(error), this.#headers());
+    return reply(isConflict ? 409 : 500, withName(messageOf(error), nameOf(error)), this.#headers());
   }
 
   /** Rolls back whatever is neither prepared nor held. After a failure, also starts the afterRollback callbacks. */
@@ -275,13 +276,13 @@ export class JoinedRequest implements IncomingRequest {
       const message =
         `${head.method} ${head.path} succeeded in transaction ${request.id} without using a wrapped pool or calling ` +
         "a service. Anything that it wrote was committed outside the transaction: wrap the pool, and keep the " +
-        "context with AsyncResource.bind";
+        "context with AsyncResource.bind [not-wrapped]";
       route.warnOnce("no work", head.method, message, this.matched);
     } else {
       request.failures.forbidSuccess(
         "this service has not wrapped any pool or HTTP client, so the handler's work may have committed outside the " +
           "transaction; wrap its pool. If it has none and only makes calls with fetch, call registerClient() from " +
-          "concordat/adapter at startup",
+          "concordat/adapter at startup [not-wrapped]",
       );
     }
   }
@@ -305,7 +306,8 @@ export class JoinedRequest implements IncomingRequest {
       // Tells the caller that this request made no calls and used at most one database. The caller uses this to improve
       // its error messages.
       leaf: !request.sender.madeCall && request.branches.size <= 1,
-      reason: request.failure?.message,
+      reason: request.failure && messageOf(request.failure),
+      errorName: request.failure?.errorName,
     });
     return transactionHeaders(signResponse(this.call, value));
   }
@@ -342,6 +344,6 @@ export async function refuseHiddenFailure(request: Request): Promise<void> {
   throw request.failures.fail(
     "rollback-only",
     "the handler failed after a write or a callback, but its response reports success, so the caller would not " +
-      "know that its work was rolled back; respond to errors with a status of 400 or more",
+      "know that its work was rolled back; respond to errors with a status of 400 or more [handler-failed]",
   );
 }

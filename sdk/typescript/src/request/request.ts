@@ -223,7 +223,11 @@ export class Request {
         ? "the caller's timeout option, and maxTimeout if this service sets it"
         : "the timeout option, to at most 60000, and the deadline option";
     const message = `the run took longer than its timeout of ${millis(this.#timeout)} ms and was rolled back; raise ${advice}`;
-    return new ConcordatError("timeout", message + this.sender.log.adviceAfterTimeout(this.#timeout), { id: this.id });
+    return new ConcordatError(
+      "timeout",
+      `${message}${this.sender.log.adviceAfterTimeout(this.#timeout)} [transaction-timeout]`,
+      { id: this.id },
+    );
   }
 
   /** Throws unless the request accepts new work. */
@@ -241,7 +245,7 @@ export class Request {
         "rollback-only",
         `the isolation level was set too late: the option isolation: "${level}" follows the request's first ` +
           "statement; set it on the outermost transaction function, or on the route before any middleware that uses " +
-          "the database",
+          "the database [isolation-too-late]",
       );
     }
   }
@@ -286,7 +290,10 @@ export class Request {
 
     // An unfinished call's receipts would arrive too late, and the run would commit without its work.
     if (this.turns.calls > 0) {
-      throw this.failures.fail("rollback-only", "a call is still in progress; await all calls before you return");
+      throw this.failures.fail(
+        "rollback-only",
+        "a call is still in progress; await all calls before you return [call-in-progress]",
+      );
     }
 
     this.turns.ended = true;
@@ -298,7 +305,7 @@ export class Request {
     if (this.isHandler && this.effects.callbacks.length > 0 && hasNoBranch) {
       this.failures.forbidSuccess(
         "a service learns the outcome from its database, but this request did not use a database; afterCommit() and " +
-          "afterRollback() need a statement on a wrapped pool",
+          "afterRollback() need a statement on a wrapped pool [wrong-context]",
       );
     }
 
@@ -391,7 +398,10 @@ export class Request {
     clearTimeout(this.#timer);
 
     if (this.role === "service" && this.sender.receipts.size + this.branches.size > MAX_RECEIPTS) {
-      throw this.failures.fail("rollback-only", `the request has more than ${MAX_RECEIPTS} branches; merge its calls`);
+      throw this.failures.fail(
+        "rollback-only",
+        `the request has more than ${MAX_RECEIPTS} branches; merge its calls [transaction-too-large]`,
+      );
     }
 
     const inOnePhase = this.#mayCommitInOnePhase;
@@ -484,7 +494,9 @@ export class Request {
     clearTimeout(this.#timer);
     if (!wasWorking) return;
 
-    this.#controller.abort(new ConcordatError("no-transaction", "the request has ended", { id: this.id }));
+    this.#controller.abort(
+      new ConcordatError("no-transaction", "the request has ended [request-ended]", { id: this.id }),
+    );
     for (const branch of this.#databaseBranches) branch.interrupt();
   }
 

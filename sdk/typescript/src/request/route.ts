@@ -2,6 +2,7 @@
 // must also apply to SQL statements issued by the application's middleware.
 
 import { checkIsolation } from "../branch/isolation.js";
+import { nameIn, withName, withoutName } from "../wire/errors.js";
 import type { RouteOptions, ServiceOptions } from "./options.js";
 
 /** The validated options of one configured route. */
@@ -43,7 +44,10 @@ export class Route {
     if (warned.has(key)) return;
     this.#warned.set(matched, warned.add(key));
 
-    process.emitWarning(`${message}. This is logged once for each route`, "ConcordatWarning");
+    process.emitWarning(
+      withName(`${withoutName(message)}. This is logged once for each route`, nameIn(message)),
+      "ConcordatWarning",
+    );
   }
 }
 

@@ -81,7 +81,9 @@ function adviceAfter({ failures }: Sender, hasValidHeader: boolean): string {
  */
 export function forbidSuccessAfter(sender: Sender, answer: string): void {
   sender.hasUnvalidatedReads = true;
-  sender.failures.forbidSuccess(`a serializable transaction cannot continue after this call: ${answer}`);
+  sender.failures.forbidSuccess(
+    `a serializable transaction cannot continue after this call: ${answer} [not-serializable]`,
+  );
 }
 
 /**
@@ -99,7 +101,8 @@ export function whyNotSerializable(route: Route, target: string): string | undef
   return (
     `the transaction is serializable, but ${target} does not declare that level. ` +
     "In PostgreSQL, first move every writer of the route's tables to SERIALIZABLE, with retries, including ordinary requests and jobs; " +
-    'otherwise the route can miss their writes. Only then give the route isolation: "serializable". See docs/guides/isolation.md'
+    'otherwise the route can miss their writes. Only then give the route isolation: "serializable". See ' +
+    "docs/guides/isolation.md [not-serializable]"
   );
 }
 
@@ -107,13 +110,13 @@ export function whyNotSerializable(route: Route, target: string): string | undef
 export const REFUSALS = {
   payload:
     "a serializable transaction cannot have a payload, because nothing would validate its reads. " +
-    "Run SQL on a wrapped pool instead, or ask for a weaker level",
+    "Run SQL on a wrapped pool instead, or ask for a weaker level [not-serializable]",
   independent:
     "a serializable transaction cannot have independent work, because two branches in one database cannot be " +
     "ordered. Remove the declaration (the route's independent option, or independent()), and let one service do all " +
-    "the work in that database, using the hold option if that requires several calls",
+    "the work in that database, using the hold option if that requires several calls [not-serializable]",
   nested:
     "a nested transaction asks for SERIALIZABLE, but joins one that is not serializable; give the outermost " +
     "transaction that level. To use that level in only one database, ask for it in a local transaction, or in the " +
-    "options of the route",
+    "options of the route [wrong-context]",
 };

@@ -48,7 +48,8 @@ export interface RequestHead {
   header(name: string): string | null | undefined;
 }
 
-const INSTALLED_TWICE = "the Concordat middleware is installed twice; keep the outer one, and list all routes there";
+const INSTALLED_TWICE =
+  "the Concordat middleware is installed twice; keep the outer one, and list all routes there [middleware-twice]";
 
 /** A request with a valid transaction header. */
 interface Verified {
@@ -85,7 +86,8 @@ export class Service {
     }
     if (maxHolds && !serviceName) {
       throw new TypeError(
-        "this service cannot hold transactions open, because it has no name; set serviceName, or remove maxHolds",
+        "this service cannot hold transactions open, because it has no name; set serviceName, or remove " +
+          "maxHolds [holds-not-supported]",
       );
     }
 
@@ -95,7 +97,7 @@ export class Service {
       throw new TypeError(
         "this service has no signing key, but a route takes part in transactions; set CONCORDAT_SIGNING_KEYS or the " +
           "signingKeys option to the value that its callers use. In a test, or a script that serves nothing, first " +
-          "call enableTestMode() from concordat/testing",
+          "call enableTestMode() from concordat/testing [no-signing-key]",
       );
     }
 
@@ -156,7 +158,9 @@ export class Service {
 
     if (hasDotSegment(head.path)) {
       const advice = 'send it without the segments "." and ".."';
-      return { refusal: `routers disagree about the path ${head.path}, so its route is unknown; ${advice}` };
+      return {
+        refusal: `routers disagree about the path ${head.path}, so its route is unknown; ${advice} [route-not-enabled]`,
+      };
     }
     if (route.incoming === "ignore") return undefined;
 
@@ -164,7 +168,7 @@ export class Service {
     if ("refusal" in verified) return verified;
 
     const { end, tickets } = verified.parameters;
-    if (end && head.method !== "OPTIONS") return { refusal: "only an OPTIONS request can end a hold" };
+    if (end && head.method !== "OPTIONS") return { refusal: "only an OPTIONS request can end a hold [invalid-header]" };
     return { ...verified, head, route, ticket: this.#holder && tickets?.get(this.#holder.name) };
   }
 
@@ -190,7 +194,11 @@ export class Service {
     if (isElsewhere) {
       const headers = signed(call, `elsewhere ${this.#holder?.id}`);
       return Promise.resolve({
-        ...reply(421, "another replica holds the work of this transaction; send the request again", headers),
+        ...reply(
+          421,
+          "another replica holds the work of this transaction; send the request again [holder-unreachable]",
+          headers,
+        ),
         holder,
       });
     }
@@ -207,7 +215,7 @@ export class Service {
     // the affected databases, and the run must not write to them. If the list is unavailable, the run must fail.
     const reads = await hold?.drop({ needsReads: true });
     if (!reads) {
-      const reason = "the hold has ended, but its reads are unknown";
+      const reason = "the hold has ended, but its reads are unknown [hold-lost]";
       return reply(409, reason, signed(verified.call, formatReason("failed conflict lost-hold", reason)));
     }
 
@@ -220,7 +228,9 @@ export class Service {
     const holder = this.#holder;
     const { call, ticket } = verified;
     if (holder?.stopping && !ticket) {
-      return answered(reply(429, "this replica is stopping; send the request again", signed(call, "busy")));
+      return answered(
+        reply(429, "this replica is stopping; send the request again [service-busy]", signed(call, "busy")),
+      );
     }
 
     const found = this.#find(verified);
@@ -231,7 +241,7 @@ export class Service {
         throw request.failures.fail(
           "rollback-only",
           "this service cannot hold transactions open, because it has no name; give the middleware the serviceName " +
-            "option, or maxHolds: 0 if no transaction calls it twice",
+            "option, or maxHolds: 0 if no transaction calls it twice [holds-not-supported]",
         );
       }
 
@@ -275,7 +285,7 @@ export class Service {
 function takesNoPart({ method, effectiveMethod = method, path }: RequestHead): IncomingRequest {
   const advice =
     'list it in the routes option with incoming: "require", or call it as outside work if it may commit independently';
-  return answered(refusal(`${effectiveMethod} ${path} does not accept transactions; ${advice}`));
+  return answered(refusal(`${effectiveMethod} ${path} does not accept transactions; ${advice} [route-not-enabled]`));
 }
 
 /** In test mode, lets a test client's request run directly in the test's transaction, if the route allows it. */
@@ -309,7 +319,12 @@ function withoutTransaction(head: RequestHead, route: Route, rejections: Rejecti
   if (route.incoming !== "require" || application.isInTestMode) return new OrdinaryRequest();
 
   rejections.add(head.effectiveMethod ?? head.method, head.path);
-  return answered(reply(400, "this route requires a transaction; call it with the Concordat-Transaction header"));
+  return answered(
+    reply(
+      400,
+      "this route requires a transaction; call it with the Concordat-Transaction header [transaction-required]",
+    ),
+  );
 }
 
 function runRollbackCallbacks(callbacks: ScopedCallback[], run: string): void {

@@ -30,7 +30,7 @@ export class RequestFromTest implements IncomingRequest {
 
     this.request.failures.forbidSuccess(
       "a request failed after a write or a callback, and test mode cannot roll back a single request; let the " +
-        "transaction function fail too, or run this test against 'concordat dev'",
+        "transaction function fail too, or run this test against 'concordat dev' [test-request-failed]",
     );
   }
 

@@ -20,7 +20,7 @@ const firstVersion = processWide<string>("version", VERSION);
 if (firstVersion !== VERSION) {
   throw new Error(
     `this process has loaded concordat ${firstVersion} and ${VERSION}, which cannot share transactions; ` +
-      "find them with 'npm ls concordat', and install the same version everywhere",
+      "find them with 'npm ls concordat', and install the same version everywhere [unsupported-framework]",
   );
 }
 
@@ -30,6 +30,6 @@ const otherRuntime = ["Bun", "Deno"].find((name) => name.toLowerCase() in proces
 if (otherRuntime) {
   throw new Error(
     `concordat cannot run on ${otherRuntime}, where a repeated call could commit twice; ` +
-      "run the application with Node.js 26 or newer",
+      "run the application with Node.js 26 or newer [unsupported-runtime]",
   );
 }

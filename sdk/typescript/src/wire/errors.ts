@@ -52,12 +52,17 @@ export interface Details {
 /**
  * An error thrown by this library. An ORM may wrap it, but `Client.transaction` always throws it unwrapped.
  *
- * For the cause of each error message and how to fix it, see
+ * For the cause of each error and how to fix it, by its name, see
  * https://github.com/concordat-tx/concordat/blob/main/docs/reference/errors.md.
  */
 export class ConcordatError<Kind extends ErrorKind = ErrorKind> extends Error {
   override readonly name = "ConcordatError";
   readonly kind: Kind;
+  /**
+   * The stable name of the error, such as `second-call`. The message ends with it, and it is the heading of an entry in
+   * the error reference.
+   */
+  readonly errorName?: string;
   /** The id of the transaction, if there is one. */
   readonly id?: string;
   /** The cluster's code for an abort, such as CONDITION, or for an error, such as PERMISSION_DENIED. */
@@ -75,6 +80,7 @@ export class ConcordatError<Kind extends ErrorKind = ErrorKind> extends Error {
   constructor(kind: Kind, message: string, details: Details = {}) {
     super(message, details.cause === undefined ? undefined : { cause: details.cause });
     this.kind = kind;
+    this.errorName = nameIn(message);
     this.id = details.id;
     this.reason = details.reason;
     this.participant = details.participant;
@@ -82,8 +88,42 @@ export class ConcordatError<Kind extends ErrorKind = ErrorKind> extends Error {
   }
 }
 
+const FINAL_NAME = / \[([a-z0-9-]{1,48})\]$/;
+
+export const isErrorName = (word: string): boolean => /^[a-z0-9-]{1,48}$/.test(word);
+
+/** Returns the name with which one of this library's messages ends. */
+export const nameIn = (message: string): string | undefined => FINAL_NAME.exec(message)?.[1];
+
+export const withoutName = (message: string): string => message.replace(FINAL_NAME, "");
+
+/** Replaces the name with which a message ends, unless `name` is undefined. */
+export const withName = (message: string, name?: string): string =>
+  name ? `${withoutName(message)} [${name}]` : message;
+
+/** Returns the name of an error from this library or from a SQL routine. */
+export function nameOf(error: unknown): string | undefined {
+  if (!(error instanceof Error)) return undefined;
+  const isOurs =
+    error instanceof ConcordatError || error instanceof NamedError || error.message.startsWith("concordat:");
+  return isOurs ? nameIn(error.message) : undefined;
+}
+
+/** An error that has a name but no kind, because it does not fail the run by itself. */
+export class NamedError extends Error {
+  readonly errorName = nameIn(this.message);
+}
+
+/** Returns an error's message without its name, for use in another message. */
 export function messageOf(error: unknown): string {
-  return error instanceof Error ? error.message || String((error as NodeJS.ErrnoException).code) : String(error);
+  if (!(error instanceof Error)) return String(error);
+  return nameOf(error) ? withoutName(error.message) : error.message || String((error as NodeJS.ErrnoException).code);
+}
+
+/** Appends a cause to a message. By default, the result has the name of the cause, or else that of the message. */
+export function because(message: string, cause: unknown, name = nameOf(cause)): string {
+  if (!cause) return withName(message, name);
+  return `${withoutName(message)}: ${messageOf(cause)} [${name ?? nameIn(message)}]`;
 }
 
 /** Appended to every error message that a background job can receive. */

@@ -2,20 +2,29 @@
 // catch the error and carry on. Each failure is therefore also recorded here, and checked before further work and
 // before the prepare. Permanent failures take precedence over conflicts, so that a hopeless transaction is not retried.
 
-import { ConcordatError, type Details, FAILURES, type FailureKind, messageOf } from "./errors.js";
+import {
+  because,
+  ConcordatError,
+  type Details,
+  FAILURES,
+  type FailureKind,
+  messageOf,
+  nameIn,
+  withName,
+} from "./errors.js";
 import { type HoldMode, SECOND_CALL_ADVICE } from "./second-call.js";
 import type { Survey } from "./survey.js";
 
 /** Messages for the retryable failures, keyed by their name in the Concordat-Receipts header. `other` is never sent. */
 export const CONFLICTS = {
-  "lock-timeout": "a branch waited longer than its lock timeout",
-  deadlock: "a branch was involved in a deadlock",
-  serialization: "a branch had a serialization failure",
+  "lock-timeout": "a branch waited longer than its lock timeout [lock-timeout]",
+  deadlock: "a branch was involved in a deadlock [deadlock]",
+  serialization: "a branch had a serialization failure [serialization-failure]",
   "lost-hold":
     "a service lost its hold on the transaction's earlier calls, for example because it restarted or reached its " +
-    "maxTimeout",
-  exhausted: "a resource was exhausted",
-  other: "the transaction had a conflict",
+    "maxTimeout [hold-lost]",
+  exhausted: "a resource was exhausted [pool-exhausted]",
+  other: "the transaction had a conflict [conflict]",
 };
 export type ConflictKind = keyof typeof CONFLICTS;
 
@@ -63,23 +72,29 @@ export class Failures {
   get exhaustedResource(): string | undefined {
     const { conflict, failure, participant } = this;
     if (failure?.kind === "conflict" && conflict === "exhausted") {
-      return failure.message + (participant ? ` (at ${participant})` : "");
+      return messageOf(failure) + (participant ? ` (at ${participant})` : "");
     }
     return this.slowPool ? "the caller's pool had no free connection for over a second" : undefined;
   }
 
-  /** Creates and returns a failure. It is recorded unless one of equal or higher precedence already exists. */
-  fail(kind: FailureKind, message: string, details: Details = {}): ConcordatError {
-    const text = details.cause ? `${message}: ${messageOf(details.cause)}` : message;
+  /**
+   * Creates and returns a failure. It is recorded unless one of equal or higher precedence already exists. `message`
+   * ends with the error's name, which `name` or the name of the cause replaces.
+   */
+  fail(kind: FailureKind, message: string, details: Details = {}, name?: string): ConcordatError {
+    const text = because(message, details.cause, name);
     const failure = new ConcordatError(kind, text, { ...details, id: this.id });
     if (kind !== "conflict") this.survey?.note("refusal", text);
     if (!this.failure || FAILURES.indexOf(kind) > FAILURES.indexOf(this.failure.kind)) this.failure = failure;
     return failure;
   }
 
-  failConflict(kind: ConflictKind, cause?: unknown): ConcordatError {
+  failConflict(kind: ConflictKind, cause?: unknown, name?: string): ConcordatError {
     if (!this.conflict || kind === "lock-timeout") this.conflict = kind;
-    return this.fail("conflict", CONFLICTS[kind], { cause });
+
+    // A lost hold keeps its name whatever ended it, because the remedy is the same.
+    const message = CONFLICTS[kind];
+    return this.fail("conflict", message, { cause }, name ?? (kind === "lost-hold" ? nameIn(message) : undefined));
   }
 
   /** Records that the run tried to open a second branch in the same database. */
@@ -87,13 +102,18 @@ export class Failures {
     const message =
       `second call to participant ${participant}: this transaction has already used that database, in a separate ` +
       `database transaction; ${advice}`;
-    return this.fail("second-call", detail ? `${message} (${detail.trim()})` : message, { participant });
+    const source = detail ? ` (${detail.trim()})` : "";
+    return this.fail("second-call", `${message}${source} [second-call]`, { participant });
   }
 
   /** Marks the run as rollback-only, because the outer function might catch the error and return normally. */
   failNestedFunction(cause: unknown): void {
     if (this.failure) return;
-    this.#nestedFunctionFailure = this.fail("rollback-only", "a nested transaction function failed", { cause });
+    this.#nestedFunctionFailure = this.fail(
+      "rollback-only",
+      "a nested transaction function failed [rolled-back-by-code]",
+      { cause },
+    );
   }
 
   /**
@@ -118,14 +138,15 @@ export class Failures {
     const message =
       "this run already failed because of an earlier conflict; let this error propagate, so that the caller can " +
       "retry the whole transaction";
-    throw new ConcordatError("conflict", message, { id });
+    throw new ConcordatError("conflict", withName(message, failure.errorName), { id });
   }
 
   failSessionLock(): ConcordatError {
     return this.fail(
       "rollback-only",
       "this session lock would be released before the global commit, and so would protect nothing; use a row lock " +
-        "(SELECT … FOR UPDATE). In PostgreSQL, you can also send the lock and the unlock as separate statements",
+        "(SELECT … FOR UPDATE). In PostgreSQL, you can also send the lock and the unlock as separate " +
+        "statements [session-lock]",
     );
   }
 

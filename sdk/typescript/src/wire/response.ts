@@ -2,6 +2,7 @@
 // call's work. The main value lists the receipts of the prepared branches, or is "none", or reports a failure. Optional
 // parameters follow, separated by semicolons, as in `failed conflict deadlock;participant=orders`.
 
+import { isErrorName, nameIn, withoutName } from "./errors.js";
 import { isParticipant } from "./names.js";
 import { formatTickets, isServiceName, parseTickets, type Tickets } from "./ticket.js";
 
@@ -37,6 +38,8 @@ export interface Receipts {
   leaf?: boolean;
   /** The human-readable reason for a failure or refusal. */
   reason?: string;
+  /** The name of the error that `reason` describes. */
+  errorName?: string;
 }
 
 /** Sanitizes text for headers, logs and terminals, by reducing it to one bounded line of printable ASCII. */
@@ -49,9 +52,10 @@ export function printable(text: string): string {
 const encodeText = (text: string) => printable(text).replace(/[%,;]/g, encodeURIComponent);
 const decodeText = (text: string) => printable(text.replace(/%(25|2C|3B)/g, decodeURIComponent)) || undefined;
 
-/** Formats a header that consists only of a value, such as "refused", and a reason. */
-export function formatReason(value: string, reason: string): string {
-  return formatReceipts({ words: [value], tickets: new Map(), readOnly: false, reads: [], reason });
+/** Formats a header that consists only of a value, such as "refused", and the reason and name in a message. */
+export function formatReason(value: string, message: string): string {
+  const [reason, errorName] = [withoutName(message), nameIn(message)];
+  return formatReceipts({ words: [value], tickets: new Map(), readOnly: false, reads: [], reason, errorName });
 }
 
 export function formatReceipts({
@@ -67,6 +71,7 @@ export function formatReceipts({
   service,
   leaf,
   reason,
+  errorName,
 }: Receipts): string {
   const parts = [words.join(" ")];
   if (tickets.size > 0) parts.push(`hold=${formatTickets(tickets)}`);
@@ -79,6 +84,7 @@ export function formatReceipts({
   if (omitted) parts.push(`omitted=${encodeText(omitted)}`);
   if (service) parts.push(`service=${service}`);
   if (service && leaf) parts.push("leaf");
+  if (errorName) parts.push(`error=${errorName}`);
   if (reason) parts.push(`reason=${encodeText(reason)}`);
   return parts.join(";");
 }
@@ -111,5 +117,6 @@ export function parseReceipts(value: string): Receipts | undefined {
     service,
     leaf: service !== undefined && parts.includes("leaf"),
     reason: decodeText(parameter("reason")),
+    errorName: [parameter("error")].find(isErrorName),
   };
 }

@@ -108,7 +108,9 @@ export function verifyRequest(
 ): { parameters: RunParameters; call: CallSignature } | { refusal: string } {
   if (keys.length === 0) {
     return {
-      refusal: "this service has no signing key; set CONCORDAT_SIGNING_KEYS to the value that its callers use",
+      refusal:
+        "this service has no signing key; set CONCORDAT_SIGNING_KEYS to the value that its callers " +
+        "use [no-signing-key]",
     };
   }
 
@@ -119,7 +121,8 @@ export function verifyRequest(
       refusal:
         "the Concordat-Transaction header has no valid signature, or is repeated; send it once, make sure that no " +
         "gateway or redirect changes the method, and give caller and service the same CONCORDAT_SIGNING_KEYS. If a " +
-        'gateway copied it to a subrequest, give this route incoming: "ignore"; its writes then commit independently',
+        'gateway copied it to a subrequest, give this route incoming: "ignore"; its writes then commit ' +
+        "independently [invalid-header]",
     };
   }
 
@@ -128,7 +131,7 @@ export function verifyRequest(
     return {
       refusal:
         "the Concordat-Transaction header is malformed; send it with one of Concordat's libraries. " +
-        "If the caller has CONCORDAT_DEBUG_TIMEOUTS, the service needs it too",
+        "If the caller has CONCORDAT_DEBUG_TIMEOUTS, the service needs it too [invalid-header]",
     };
   }
 
@@ -138,7 +141,7 @@ export function verifyRequest(
     return {
       refusal:
         "the Concordat-Transaction header has expired or is not valid yet; check that the clocks of the caller and " +
-        "the service differ by less than 30 s",
+        "the service differ by less than 30 s [invalid-header]",
     };
   }
   return { parameters: { ...parameters, timeout: Math.min(parameters.timeout, validFor) }, call: { key, signature } };

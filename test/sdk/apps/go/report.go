@@ -52,6 +52,7 @@ func (r *report) finish(result concordat.Result, err error) error {
 func (r *report) fail(err error) {
 	fields := map[string]string{"kind": kind(err), "message": err.Error()}
 	if e, ok := errors.AsType[*concordat.Error](err); ok {
+		fields["name"] = e.ErrorName
 		fields["id"] = e.ID
 		fields["code"] = e.Reason
 	}
@@ -82,8 +83,10 @@ func kind(err error) string {
 			return k.name
 		}
 	}
-	if _, ok := errors.AsType[*concordat.Error](err); ok {
-		return "cluster"
+	for ; err != nil; err = errors.Unwrap(err) { // errors.As would also convert a statement's error
+		if _, ok := err.(*concordat.Error); ok {
+			return "cluster"
+		}
 	}
 	return "other"
 }

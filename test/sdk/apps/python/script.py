@@ -184,6 +184,7 @@ def describe(error):
     return {
         "kind": KINDS.get(type(known), "other"),
         "message": ": ".join(f"{type(cause).__name__}: {cause}" for cause in causes),
+        "name": getattr(known, "error_name", ""),
         "id": getattr(known, "id", None),
         "code": getattr(known, "code", None) or getattr(known, "reason", None),
     }

@@ -46,7 +46,7 @@ interface Report {
   pending?: string[];
   one_phase?: boolean;
   returned?: Record<string, unknown>;
-  error?: { kind: string; message: string; id?: string; code?: string };
+  error?: { kind: string; name?: string; message: string; id?: string; code?: string };
 }
 
 /** What steps inherit from those around them. */
@@ -96,7 +96,12 @@ function describe(error: unknown): NonNullable<Report["error"]> {
   if (causes(error).some((cause) => cause instanceof Panic)) throw error;
   const own = causes(error).find((cause) => cause instanceof concordat.ConcordatError);
   const kind = own && own.kind !== "timeout" ? own.kind : "other";
-  return { kind, message: causes(error).join(": "), id: own?.id, code: own?.reason };
+  const name =
+    own?.errorName ??
+    causes(error)
+      .map((cause) => Object(cause).errorName)
+      .find(Boolean);
+  return { kind, name, message: causes(error).join(": "), id: own?.id, code: own?.reason };
 }
 
 /** Returns the status and the body of the response. */

@@ -2,13 +2,14 @@ package nethttp
 
 import (
 	"context"
-	"errors"
 	"net/http"
 	"reflect"
 	"regexp"
 	"runtime"
 	"strings"
 	"sync/atomic"
+
+	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
 // The middleware normally decides from the HTTP status whether a handler's work may commit. That is not enough with gin
@@ -37,7 +38,7 @@ type handlerOutcome struct {
 
 type handlerOutcomeKey struct{}
 
-var errHiddenFailures = errors.New("concordat: rollback-only: gin and Echo hide the failure of a handler that has written its status, so partial work could commit; " +
+var errHiddenFailures = wire.Errorf("handler-failed", "concordat: rollback-only: gin and Echo hide the failure of a handler that has written its status, so partial work could commit; "+
 	"add router.Use(concordatgin.ReportErrors) after the recovery middleware and before the routes, or call concordatecho.ReportErrors(e) with Echo 4. Echo 5 is not supported")
 
 // frameworkCode matches stack frames from gin and Echo. It is also applied to file names, because an inlined closure
@@ -64,7 +65,7 @@ func (o *handlerOutcome) lacksAdapter() bool {
 	}
 }
 
-var errFiber = errors.New("this service uses Fiber, which runs its handlers after the middleware has returned, so their writes would commit outside the transaction; serve this route with net/http")
+var errFiber = wire.Errorf("unsupported-framework", "this service uses Fiber, which runs its handlers after the middleware has returned, so their writes would commit outside the transaction; serve this route with net/http")
 
 // isFiberAdaptor reports whether next is the placeholder that Fiber's adaptor.HTTPMiddleware passes to a middleware.
 func isFiberAdaptor(next http.Handler) bool {

@@ -96,7 +96,7 @@ func (c *connector) connectBranch(ctx context.Context) (branch.Conn, error) {
 	err = taken.Raw(func(driverConn any) error {
 		// If the inner pool is a wrapper too, it would route the branch's own SQL back to the request, and deadlock.
 		if _, wrapped := driverConn.(*conn); wrapped {
-			return wire.RollbackOnly("the pool was wrapped twice; call WrapDB once", nil)
+			return wire.RollbackOnly("cannot-wrap", "the pool was wrapped twice; call WrapDB once", nil)
 		}
 		return nil
 	})

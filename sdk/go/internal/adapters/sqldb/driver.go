@@ -2,11 +2,11 @@ package sqldb
 
 import (
 	"database/sql/driver"
-	"fmt"
 	"reflect"
 	"regexp"
 
 	"github.com/concordat-tx/concordat/sdk/go/internal/request"
+	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
 // otherDatabases matches the import paths of well-known drivers for unsupported databases, so that they can be rejected
@@ -34,6 +34,6 @@ func checkDriver(importPath string) error {
 	if !otherDatabases.MatchString(importPath) || request.TestMode.Load() {
 		return nil
 	}
-	return fmt.Errorf("concordat: WrapDB needs a PostgreSQL, MariaDB or MySQL pool, but its driver is %s. A test may use "+
+	return wire.Errorf("cannot-wrap", "concordat: WrapDB needs a PostgreSQL, MariaDB or MySQL pool, but its driver is %s. A test may use "+
 		"it if it calls concordat.NewTestClient first", importPath)
 }

@@ -25,7 +25,7 @@ func (c *connector) checkLimits() {
 	if sign := signOfMisplacedLimits(c.wrapped.Stats(), c.db.Stats()); sign != "" && !c.warnedOfLimits.Swap(true) {
 		log.Printf("concordat: %s. Limits that are set on the result of WrapDB, or on GORM's db.DB(), do not affect "+
 			"the underlying connections: call SetMaxOpenConns, SetMaxIdleConns and the others on your own pool, "+
-			"before you wrap it. This is logged once", sign)
+			"before you wrap it. This is logged once [pool-limits]", sign)
 	}
 }
 

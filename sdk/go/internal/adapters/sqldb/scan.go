@@ -5,9 +5,10 @@ import (
 	"database/sql"
 	"database/sql/driver"
 	"errors"
-	"fmt"
 	"reflect"
 	"time"
+
+	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
 // A driver can scan into the application's destination itself. pgx uses this for arrays, JSON and
@@ -35,7 +36,7 @@ func (r *rows) ScanColumn(scan driver.ScanContext, index int, dest any) error {
 	}
 
 	if err := sql.ConvertAssign(scan, dest, r.current[index]); err != nil {
-		return fmt.Errorf("concordat: these rows were buffered to free the connection for another statement, so the "+
+		return wire.Errorf("buffered-rows", "concordat: these rows were buffered to free the connection for another statement, so the "+
 			"driver can no longer convert them; read all rows before the next statement, or scan into a sql.Scanner: %w", err)
 	}
 	return nil

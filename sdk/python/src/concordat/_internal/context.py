@@ -14,7 +14,7 @@ if sys.flags.thread_inherit_context:
     raise RuntimeError(
         "concordat cannot run while threads inherit their creator's context, because requests that share a thread pool "
         "could lose writes: set the environment variable PYTHON_THREAD_INHERIT_CONTEXT=0, or start Python with "
-        "-X thread_inherit_context=0"
+        "-X thread_inherit_context=0 [unsupported-runtime]"
     )
 
 OUTSIDE: Final = "outside"

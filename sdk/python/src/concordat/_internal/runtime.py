@@ -50,7 +50,7 @@ def drive[T](step: Step[T]) -> T:
         step.send(None)
     except StopIteration as stop:
         return cast(T, stop.value)
-    raise AssertionError("a blocking step has suspended")
+    raise AssertionError("a blocking step has suspended [internal-error]")
 
 
 def _then_clean_up[T](function: Callable[[], T]) -> T:
@@ -133,7 +133,7 @@ class Threads:
         value = function()
         if inspect.iscoroutine(value):
             value.close()
-            raise TypeError("the transaction function is async: use Client.arun")
+            raise TypeError("the transaction function is async: use Client.arun [wrong-context]")
         return value
 
     async def call_back(self, callback: Callback, variables: contextvars.Context) -> None:
@@ -202,7 +202,7 @@ class Asyncio:
             if task.cancel():
                 await asyncio.wait([task])
         if not done and task.cancelled():
-            raise TimeoutError("the transaction function was cancelled at the timeout")
+            raise TimeoutError("the transaction function was cancelled at the timeout [transaction-timeout]")
         return task.result()
 
     async def call_back(self, callback: Callback, variables: contextvars.Context) -> None:

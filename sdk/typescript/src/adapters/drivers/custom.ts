@@ -47,5 +47,5 @@ function driverOf(module: object): Driver<EventEmitter> {
     instrumentMysql2(module);
     return mysql2Driver;
   }
-  throw new TypeError("the pool's driver must be the pg or mysql2 module");
+  throw new TypeError("the pool's driver must be the pg or mysql2 module [cannot-wrap]");
 }

@@ -55,7 +55,7 @@ export function refuseEscapes(
       "a statement would commit outside the transaction, because its pool is not wrapped or its connection was taken " +
       "outside the run; wrap the pool or the ORM (for Sequelize and others, see joinPool from concordat/adapter) and " +
       "take the connection inside the run. For a job queue's client, see docs/guides/job-queues.md. If the statement " +
-      "may commit independently, use outside()";
+      "may commit independently, use outside() [not-wrapped]";
     return refuse(request.failures.fail("rollback-only", message), args);
   });
 }

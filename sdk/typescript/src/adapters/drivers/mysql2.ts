@@ -55,7 +55,7 @@ function noteBuffered(rows: number, fields: unknown[] = []): void {
   const columns = (fields as mysql.FieldPacket[]).map((field) => field.name).join(", ");
   process.emitWarning(
     `a stream of ${rows} rows with the columns ${columns} was read into memory, because it would block the branch's ` +
-      "connection; read such a result in pages, or before the transaction. This is logged once",
+      "connection; read such a result in pages, or before the transaction. This is logged once [buffered-result]",
     "ConcordatWarning",
   );
 }
@@ -138,7 +138,7 @@ export const mysql2Driver: Driver<mysql.Connection> = {
       addCommand() {
         throw new Error(
           "prepare(), changeUser() and reset() cannot run in a branch; use execute(), or outside() if the work may " +
-            "commit independently",
+            "commit independently [unsupported-driver-feature]",
         );
       },
       // The rows are already in memory, and pausing the shared socket would block the request's other statements.
@@ -185,7 +185,7 @@ export function wrapMysql2Pool(pool: mysql.Pool, options: PoolOptions): void {
   if (!pool.releaseConnection) {
     throw new TypeError(
       "wrap() needs a pool from the mysql2 package, created with createPool(); a single connection or another driver " +
-        "cannot take part",
+        "cannot take part [cannot-wrap]",
     );
   }
   if (wrapped.has(pool)) return;

@@ -54,7 +54,7 @@ export const pgDriver: Driver<Client> = {
         if (isCursor(config)) {
           throw new Error(
             "a cursor or stream would block the branch's connection; read in pages, or in outside(), where " +
-              "statements commit independently and cannot see the transaction's writes",
+              "statements commit independently and cannot see the transaction's writes [unsupported-driver-feature]",
           );
         }
 
@@ -103,11 +103,12 @@ export function instrumentPg(pg: { Client: typeof Client; Pool: typeof Pool }): 
 
 /** Makes a pool hand out proxies during a transaction. */
 export function wrapPgPool(pool: Pool, options: PoolOptions): void {
-  if ("connectionParameters" in pool) throw new TypeError("wrap() needs a pool; replace new Client() with new Pool()");
+  if ("connectionParameters" in pool)
+    throw new TypeError("wrap() needs a pool; replace new Client() with new Pool() [cannot-wrap]");
   if (!("idleCount" in pool)) {
     throw new TypeError(
       "wrap() needs a Pool from the pg package, and another driver, such as postgres.js, cannot take part; connect " +
-        "with pg instead (with Drizzle, import drizzle from drizzle-orm/node-postgres)",
+        "with pg instead (with Drizzle, import drizzle from drizzle-orm/node-postgres) [cannot-wrap]",
     );
   }
   if (wrapped.has(pool)) return;

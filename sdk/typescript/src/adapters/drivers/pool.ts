@@ -92,7 +92,8 @@ export function join<Connection extends EventEmitter>(
       throw request.failures.fail(
         "rollback-only",
         "a listener for the pool's acquire or release event sends statements, but a transaction acquires one session " +
-          "for all of its work; send them yourself after you take a connection, or once when the pool opens it",
+          "for all of its work; send them yourself after you take a connection, or once when the pool opens " +
+          "it [tenant-changed]",
       );
     }
     checkedOut.add(branch);
@@ -116,7 +117,7 @@ export function join<Connection extends EventEmitter>(
       }
       if (store === "outside" || !strict) return undefined;
 
-      const message = `the pool is strict, and this work belongs to no transaction or request; keep its context with AsyncResource.bind, and await it. ${JOB_ADVICE}`;
+      const message = `the pool is strict, and this work belongs to no transaction or request; keep its context with AsyncResource.bind, and await it. ${JOB_ADVICE} [context-lost]`;
       return Promise.reject(new ConcordatError("no-transaction", message));
     },
 
@@ -158,7 +159,8 @@ function watchCheckouts(pool: EventEmitter): { sendStatements: boolean } {
 export function checkNotReplaced(pool: object, method: string): void {
   if (!Object.hasOwn(pool, method)) return;
   throw new TypeError(
-    `the pool's ${method}() has been replaced, and a transaction would call the replacement only once; call wrap() before you replace it`,
+    `the pool's ${method}() has been replaced, and a transaction would call the replacement only once; call wrap() ` +
+      "before you replace it [tenant-changed]",
   );
 }
 

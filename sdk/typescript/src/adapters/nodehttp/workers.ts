@@ -52,7 +52,7 @@ function warn(cause: unknown): void {
 
   const message =
     "workers cannot forward calls to each other, so calls to a hold need more attempts; set TMPDIR to a short, " +
-    `writable path: ${cause}`;
+    `writable path: ${cause} [workers-cannot-forward]`;
   process.emitWarning(message, "ConcordatWarning");
 }
 

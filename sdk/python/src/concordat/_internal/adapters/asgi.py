@@ -164,7 +164,7 @@ async def _read_body(receive: Receive) -> bytes:
         parts.append(message.get("body", b""))
         if not message.get("more_body"):
             return b"".join(parts)
-    raise ConnectionError("the caller closed the connection before the end of the request body")
+    raise ConnectionError("the caller closed the connection before the end of the request body [cancelled]")
 
 
 def _encode(headers: Headers) -> list[tuple[bytes, bytes]]:

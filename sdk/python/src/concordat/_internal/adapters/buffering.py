@@ -16,7 +16,7 @@ _FEW_ROWS: Final = 1000  # an ORM fetches about this many at a time anyway
 
 _BUFFERED: Final = (
     "%s asked to stream a large result in transaction %s, but all of its rows were read into memory: read it in "
-    "pages, or before the transaction. This is logged once for each place"
+    "pages, or before the transaction. This is logged once for each place [buffered-result]"
 )
 _warnings: Final = Warnings()
 

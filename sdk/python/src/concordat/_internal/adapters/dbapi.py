@@ -46,26 +46,27 @@ _UNSEEN = Statement({"write"})  # stands for driver operations whose SQL the lib
 
 _LOST_BATCH = (
     "executemany failed in autocommit mode, and the rows before the error were rolled back, although psycopg2 "
-    "would have kept them: put a local transaction around it, or execute each row separately"
+    "would have kept them: put a local transaction around it, or execute each row separately [ignored-error]"
 )
 
 # The kinds of statement that cannot run in a branch, with the error message for each.
 _REFUSALS: dict[Trait, str] = {
     "control": (
         "a statement such as BEGIN, COMMIT, ROLLBACK or RESET ALL would split the transaction, so the SQL was not "
-        "sent: begin and end local transactions through the ORM, and reset settings by name"
+        "sent: begin and end local transactions through the ORM, and reset settings by name [transaction-control]"
     ),
     "untracked-savepoint": (
         "a savepoint command has a parameter or is embedded in a longer SQL string, so it was not sent: send "
-        "SAVEPOINT, RELEASE and ROLLBACK TO as separate statements, with the name in their text"
+        "SAVEPOINT, RELEASE and ROLLBACK TO as separate statements, with the name in their text [transaction-control]"
     ),
     "notify": (
         "PostgreSQL cannot prepare NOTIFY or LISTEN: have the receiver poll a table instead, as described in "
-        "docs/guides/job-queues.md for job queues"
+        "docs/guides/job-queues.md for job queues [cannot-prepare]"
     ),
     "session-lock": (
         "this session lock would be released before the global commit, and so would protect nothing: use a row lock "
-        "(SELECT ... FOR UPDATE). In PostgreSQL, you can also send the lock and the unlock as separate statements"
+        "(SELECT ... FOR UPDATE). In PostgreSQL, you can also send the lock and the unlock as separate "
+        "statements [session-lock]"
     ),
 }
 
@@ -118,7 +119,10 @@ class Connection:
         """Forward other attributes to the driver's connection, but keep their SQL from escaping the branch."""
         attribute = getattr(self._driver, name)
         if name in _REFUSED_METHODS:
-            raise Error(f"the driver's {name} cannot be part of a run: use an ordinary ORM transaction")
+            raise Error(
+                f"the driver's {name} cannot be part of a run: use an ordinary ORM "
+                "transaction [unsupported-driver-feature]"
+            )
 
         if name in _RAW_METHODS:
             self.lend_driver()
@@ -288,7 +292,10 @@ class Connection:
 
         # Reject use from another request or from inside ``outside()``: the statement would wrongly join this run.
         if context.get() not in (request, None):
-            raise Error("this session or connection takes part in a run: open another for other work", request.id)
+            raise Error(
+                "this session or connection takes part in a run: open another for other work [connection-shared]",
+                request.id,
+            )
         for trait, refusal in _REFUSALS.items():
             if trait in statement.traits:
                 raise request.state.forbid(refusal)
@@ -446,7 +453,9 @@ class Cursor:
                 self._cursor.close()
             except Exception as error:
                 branch.notice(error)
-                raise branch.state.forbid(f"a statement failed after its first result: {error}", error) from error
+                raise branch.state.forbid(
+                    f"a statement failed after its first result: {error} [ignored-error]", error
+                ) from error
 
     def _analyze(self, query: Any, parameters: object = None) -> Statement:
         sql, dialect = sql_text(query, self._cursor), self._connection.branch.dialect

@@ -43,7 +43,8 @@ def _refuse(request: Request, connection: object, writes: Callable[[], bool]) ->
     check_handover()
     raise request.state.forbid(
         f"the write at {call_site()} uses a driver's own connection, and would commit outside the run: send it through "
-        "a wrapped SQLAlchemy engine or Django; or do the work in concordat.outside() if it may commit independently"
+        "a wrapped SQLAlchemy engine or Django; or do the work in concordat.outside() if it may commit "
+        "independently [not-wrapped]"
     )
 
 

@@ -36,4 +36,4 @@ def check_django() -> None:
     """
     settings = getattr(sys.modules.get("django.conf"), "settings", None)
     if settings is not None and settings.configured and "concordat.django" not in sys.modules:
-        raise Error('Django\'s ORM would commit immediately: add "concordat.django" to INSTALLED_APPS')
+        raise Error('Django\'s ORM would commit immediately: add "concordat.django" to INSTALLED_APPS [not-wrapped]')

@@ -35,7 +35,9 @@ def wrap[ClientT](client: ClientT) -> ClientT:
     # the constructor silently discards the verify, limits and proxy settings.
     select = getattr(client, "_transport_for_url", None)
     if select is None:
-        raise TypeError(f"{type(client)} is not a Client or AsyncClient of httpx 0.x or httpx2 2.x")
+        raise TypeError(
+            f"{type(client)} is not a Client or AsyncClient of httpx 0.x or httpx2 2.x [unsupported-framework]"
+        )
 
     register_client()
     if not isinstance(select, _Selector):
@@ -97,7 +99,9 @@ def _is_connect_error(error: Exception) -> bool:
 def _current_call() -> OutgoingCall:
     if call := OutgoingCall.current():
         return call
-    raise Error("this call bypassed the send method of the wrapped client: wrap the client before it is passed on")
+    raise Error(
+        "this call bypassed the send method of the wrapped client: wrap the client before it is passed on [not-wrapped]"
+    )
 
 
 def _without_header(request: Any) -> Any:

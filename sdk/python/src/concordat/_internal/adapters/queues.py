@@ -25,7 +25,7 @@ def _guard(owner: type, name: str, queue: str, deferred_form: str) -> None:
             raise request.state.forbid(
                 f"the {queue} task at {call_site()} would start before the global commit, and also after a rollback; "
                 f"in Django, {deferred_form} waits for the global commit, as an after-commit callback does. "
-                f"{JOB_ADVICE}"
+                f"{JOB_ADVICE} [early-side-effect]"
             )
         check_handover()
         return send(*args, **options)

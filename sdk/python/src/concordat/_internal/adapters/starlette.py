@@ -25,7 +25,9 @@ from . import versions
 
 def install() -> None:
     if "__call__" not in vars(Response) or not hasattr(Response(), "background"):
-        raise RuntimeError(f"{versions.needs('starlette')}, which sends responses in another way")
+        raise RuntimeError(
+            f"{versions.needs('starlette')}, which sends responses in another way [unsupported-framework]"
+        )
     _watch_exceptions()
 
     # Patch every subclass that overrides __call__, such as StreamingResponse and FileResponse.

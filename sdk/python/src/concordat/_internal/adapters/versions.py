@@ -24,7 +24,7 @@ def check(module: str) -> None:
     """Raise ImportError if a framework is too old."""
     numbers = tuple(int(number) for number in re.findall(r"\d+", _version(module)))
     if numbers < _SUPPORTED[module][0]:
-        raise ImportError(needs(module), name=module)
+        raise ImportError(f"{needs(module)} [unsupported-framework]", name=module)
 
 
 def _version(module: str) -> str:

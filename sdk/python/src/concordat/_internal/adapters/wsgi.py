@@ -52,7 +52,8 @@ class Middleware:
         if options.get("max_holds") and not options.get("threads"):
             raise ValueError(
                 "this service cannot hold transactions open, because WSGI does not report the number of threads: give "
-                "the middleware the threads option, with the value of the server's --threads, or remove max_holds"
+                "the middleware the threads option, with the value of the server's --threads, or remove "
+                "max_holds [holds-not-supported]"
             )
 
         self._service.check_holding(self._default_name())

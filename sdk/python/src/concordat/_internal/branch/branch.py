@@ -27,8 +27,9 @@ from typing import Any
 
 from ..context import OUTSIDE, Bound
 from ..log import logger
+from ..wire.error_names import unnamed
 from ..wire.errors import ConflictError, Error, SecondCallError
-from ..wire.failure import EXHAUSTED, LOCK_TIMEOUT, SAME_DATABASE, TWO_ENGINES, Failure, lost_hold
+from ..wire.failure import EXHAUSTED, LOCK_TIMEOUT, SAME_DATABASE, TWO_ENGINES, Failure, conflict, lost_hold
 from ..wire.names import PARTICIPANT, milliseconds
 from .driver import Lease, PoolTimeoutError
 from .isolation import Isolation, parse_level, strictest
@@ -190,7 +191,7 @@ class Branch(ABC):
                 if holds_no_locks:
                     state.unavailable = True
                     raise error.__cause__ or error from None
-                message = f"the pool had no free connection for {wait:.1f} s"
+                message = f"the pool had no free connection for {wait:.1f} s [pool-exhausted]"
                 raise state.fail(Failure(ConflictError, message, error.__cause__, EXHAUSTED)) from error.__cause__
             except Exception as error:
                 state.unavailable |= not isinstance(error, Error)
@@ -311,7 +312,7 @@ class Branch(ABC):
         if self.unrestorable_session:
             raise self.state.forbid(
                 "this call would inherit the database session of an earlier call, perhaps with another tenant, "
-                f"because {self.unrestorable_session}"
+                f"because {self.unrestorable_session} [cannot-restore-setting]"
             )
 
         self._enter_call()
@@ -418,7 +419,9 @@ class Branch(ABC):
                     "run `concordat database setup` with --app-user (for rotating users, see docs/operate/databases.md)"
                     ", or restart `concordat dev` if you use that"
                 )
-                raise self.state.forbid(f"the database is not set up for this user: {advice}", error) from error
+                raise self.state.forbid(
+                    f"the database is not set up for this user: {advice} [not-set-up]", error
+                ) from error
             self.notice(error)
             raise
 
@@ -487,13 +490,15 @@ class Branch(ABC):
         """Fail the run if a database error requires it. The application might otherwise catch and hide the error."""
         code = error_code(error)
         if code in CONFLICTS:
-            self.fail(Failure(ConflictError, f"the transaction had a conflict: {error}", error, CONFLICTS[code]))
+            self.fail(conflict(CONFLICTS[code], f"the transaction had a conflict: {error}", error))
         elif code == COMMITTED_BY_APPLICATION:  # the transaction has ended, so further statements would autocommit
-            self.state.forbid(str(error), error)
+            self.state.forbid(f"{error} [transaction-control]", error)
         elif code == IMPLICIT_COMMIT:
             # The statement would have succeeded without Concordat, so the application cannot be expecting this error.
             advice = "run DDL, TRUNCATE or such a procedure before or after the transaction"
-            self.state.forbid(f"a statement tried to commit, as DDL does implicitly: {advice} ({error})", error)
+            self.state.forbid(
+                f"a statement tried to commit, as DDL does implicitly: {advice} ({error}) [transaction-control]", error
+            )
 
     def defer(self, *statements: str) -> None:
         """Queue statements to be sent before the next query, in a single round trip if the driver allows."""
@@ -674,7 +679,7 @@ class Branch(ABC):
             if not isinstance(error, Exception):  # a cancellation
                 self._broken = error
             elif error_code(error) in REFUSED:
-                raise self.state.forbid(str(error), error) from error
+                raise self.state.forbid(f"{error}{REFUSED[error_code(error)]}", error) from error
             raise
 
     def _batch(self, *statements: str) -> None:
@@ -698,7 +703,7 @@ class Branch(ABC):
         """
         return self.state.forbid(
             "a serializable transaction prepares every branch, even one that only reads, which a read replica or a "
-            "read-only session cannot do: use a read-write connection to the primary"
+            "read-only session cannot do: use a read-write connection to the primary [not-serializable]"
         )
 
     def _lost(self) -> Error:
@@ -706,10 +711,10 @@ class Branch(ABC):
 
         In a hold, a lost connection is reported as a conflict, so that a retry can redo the earlier calls.
         """
-        message = f"the branch was lost with its connection or its transaction: {self._broken!r}"
+        message = f"the branch was lost with its connection or its transaction: {self._broken!r} [connection-lost]"
         in_hold = self.step is not None or self.held
         if in_hold and self._broken and is_disconnection(self._broken):
-            return self.state.fail(self.state.failure or lost_hold(message, self._broken))
+            return self.state.fail(self.state.failure or lost_hold(unnamed(message), self._broken))
         return Error(message) if self.state.ended else self.state.forbid(message, self._broken)
 
     def note_protected_reads(self) -> None:
@@ -736,7 +741,9 @@ class Branch(ABC):
             with self.breaking_on_error():
                 participants = self.query(self._routine_query("protected_reads", argument))[0][0]
         except Exception as error:
-            raise state.forbid(f"the isolation level of the request's reads is unknown: {error}") from error
+            raise state.forbid(
+                f"the isolation level of the request's reads is unknown: {error} [connection-lost]", error
+            ) from error
         state.protected_reads.update(filter(None, participants.split("+")))
 
     def _begin_arguments(self, schema_version: int) -> str:
@@ -766,7 +773,7 @@ class Branch(ABC):
         advice = SAME_DATABASE if self.state.in_caller else self.state.second_call_advice
         if self.state.has_begun_branch:
             advice = f"{TWO_ENGINES}; otherwise {advice}"
-        message = f"second call to participant {participant}: {advice}"
+        message = f"second call to participant {participant}: {advice} [second-call]"
         return self.state.fail(Failure(SecondCallError, message, cause, participant=participant))
 
     def _session_level(self) -> Isolation | None:
@@ -781,7 +788,7 @@ class Branch(ABC):
             owner = "the whole service" if self.held else "its route or transaction"
             raise self.state.forbid(
                 f"the isolation level was set too late: the database transaction began with {actual}, which cannot "
-                f'change: give {owner} the option isolation="{wanted}"'
+                f'change: give {owner} the option isolation="{wanted}" [isolation-too-late]'
             )
 
     def _abort(self) -> None:

@@ -33,7 +33,7 @@ _SUSPEND_SETTINGS = "SELECT concordat.suspend_settings()"
 _WRITE_WITHOUT_LOCK = (
     "this write could lose an update: an earlier call did a locking read, such as FOR UPDATE, and then released the "
     "lock by rolling back or by closing its session. Commit in that handler, or give the service the option "
-    'isolation="REPEATABLE READ"'
+    'isolation="REPEATABLE READ" [lock-released]'
 )
 
 
@@ -115,7 +115,7 @@ class PostgresBranch(Branch):
         if _has_left_transaction(self.lease.driver):
             raise self.state.forbid(
                 "the application ended the transaction on the underlying driver connection, for example with "
-                "cursor.connection.rollback(): end local transactions through the ORM"
+                "cursor.connection.rollback(): end local transactions through the ORM [transaction-control]"
             )
 
         if changes_rows and self._lost_locks:
@@ -143,7 +143,7 @@ class PostgresBranch(Branch):
             if statement.names_session_lock or self._locks_changed:
                 self._kept_locks = self.query(f"SELECT concordat.keep_locks({self._lock_arguments()})")[0][0]
         except Exception as error:
-            raise self.state.forbid(f"the database rejected a session lock: {error}", error) from error
+            raise self.state.forbid(f"the database rejected a session lock: {error} [session-lock]", error) from error
         self._locks_changed = statement.names_session_lock
 
     def _find_exempt_locks(self) -> str:
@@ -384,7 +384,7 @@ class PostgresBranch(Branch):
             self.fail(
                 Failure(
                     ConflictError,
-                    f"the database has no room for another prepared transaction: {error}",
+                    f"the database has no room for another prepared transaction: {error} [too-many-prepared]",
                     error,
                     EXHAUSTED,
                 )
@@ -392,14 +392,15 @@ class PostgresBranch(Branch):
         elif error_code(error) == NOT_SUPPORTED and "NOTIFY" in str(error):
             self.state.forbid(
                 "a trigger or function sent NOTIFY, which PostgreSQL cannot prepare: have the receiver poll a table "
-                "instead, as described in docs/guides/job-queues.md for job queues such as Procrastinate",
+                "instead, as described in docs/guides/job-queues.md for job queues such as "
+                "Procrastinate [cannot-prepare]",
                 error,
             )
         elif error_code(error) == NOT_SUPPORTED:
             self.state.forbid(
                 f"PostgreSQL cannot prepare the branch: {error}. Use ordinary tables and cursors instead of "
                 "temporary tables, foreign tables and cursors WITH HOLD. REFRESH MATERIALIZED VIEW CONCURRENTLY uses "
-                "a temporary table too. Release session locks before the request ends",
+                "a temporary table too. Release session locks before the request ends [cannot-prepare]",
                 error,
             )
 

@@ -70,4 +70,5 @@ def _recording_failure(branch: Branch, goal: str) -> Iterator[None]:
         if branch.held and not branch.state.failure and is_disconnection(error):
             branch.fail(lost_hold(f"its database connection was closed: {error}", error))
         if not branch.state.failure:
-            branch.fail(Failure(RollbackOnlyError, f"the branch could not be {goal}: {error}", error))
+            name = " [connection-lost]" if is_disconnection(error) else " [cannot-prepare]"
+            branch.fail(Failure(RollbackOnlyError, f"the branch could not be {goal}: {error}{name}", error))

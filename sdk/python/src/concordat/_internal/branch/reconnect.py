@@ -18,7 +18,10 @@ def pin_session(driver: Any) -> Callable[[], None]:
     ping = driver.ping
 
     def refuse(*args: object, **options: object) -> None:
-        raise Error("the driver cannot replace the session of a run: reconnect before the transaction begins")
+        raise Error(
+            "the driver cannot replace the session of a run: reconnect before the transaction "
+            "begins [unsupported-driver-feature]"
+        )
 
     overrides: dict[str, Any] = {name: refuse for name in ("connect", "change_user") if hasattr(driver, name)}
     overrides["ping"] = lambda reconnect=False: ping(False)

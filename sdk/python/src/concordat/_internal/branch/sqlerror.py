@@ -15,7 +15,8 @@ CONFLICTS: dict[object, str] = {
 }
 # The database cannot take part right now. MariaDB and MySQL drivers report every SIGNAL from a routine as 1644.
 NOT_READY = ("YC002", 1644)
-REFUSED = ("YC004", "YC005")  # a routine has found a lock or a setting that a savepoint cannot handle
+# A routine has found a lock or a setting that a savepoint cannot handle. The name applies if its message has none.
+REFUSED: dict[object, str] = {"YC004": " [session-lock]", "YC005": " [setting-changed]"}
 # An administrator has listed settings that the application's stored functions may change. This is not a failure. The
 # library must begin the branch again, this time calling remember_settings first to save their values.
 LISTS_SETTINGS = "YC006"

@@ -52,7 +52,7 @@ class RunState:
         # ``protected_reads`` below). This matters only if the run may still write after the request ends.
         self.reports_reads = False
         self.expires = time.monotonic() + header.timeout_ms / 1000
-        self.timeout = Failure(RunTimeoutError, f"the run took longer than {limit}")
+        self.timeout = Failure(RunTimeoutError, f"the run took longer than {limit} [transaction-timeout]")
         self.mutex = threading.RLock()  # never held while waiting
 
         self.has_begun_branch = False
@@ -108,7 +108,7 @@ class RunState:
         with self.mutex:
             if self.may_commit():
                 self._failed_in_nested_function = True
-                self.forbid(f"a nested transaction function failed: {raised!r}", raised)
+                self.forbid(f"a nested transaction function failed: {raised!r} [rolled-back-by-code]", raised)
 
     def failure_overrides(self, raised: BaseException) -> bool:
         """Return whether to raise the run's failure in place of the transaction function's own exception.
@@ -126,7 +126,7 @@ class RunState:
         if self.ended:
             raise NoTransactionError(
                 "the request has ended, or has begun to stream its response: do this work earlier. "
-                f"{JOB_ADVICE}, in a new session",
+                f"{JOB_ADVICE}, in a new session [request-ended]",
                 self.id,
             )
         self.check_failure()

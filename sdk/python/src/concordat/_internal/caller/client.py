@@ -245,7 +245,7 @@ def transaction(
 
     def decorate(function: Callable[..., Any]) -> Callable[..., Any]:
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
-            raise TypeError("the body of a generator would run after the commit: return a list")
+            raise TypeError("the body of a generator would run after the commit: return a list [wrong-context]")
         options = Options(
             None, name or _name(function), max_retries, hold, one_phase_commit, isolation, timeout, deadline
         )
@@ -312,13 +312,16 @@ async def _join(request: Request, runtime: Runtime, options: Options, function: 
         advice = (
             "let the outermost caller choose it, or use concordat.outside() if this function may commit independently"
         )
-        raise Error(f"a nested transaction joins the run, so it cannot choose the id; {advice}", request.id)
+        raise Error(
+            f"a nested transaction joins the run, so it cannot choose the id; {advice} [wrong-context]", request.id
+        )
     request.state.check()
 
     # ``tickets``, which identifies the run's holds, is None unless the outermost function enabled holds.
     if options.hold and request.header.tickets is None and not request.in_test_mode:
         raise request.state.forbid(
-            "a nested transaction has the hold option, but joins a transaction without it: set it on the outermost one"
+            "a nested transaction has the hold option, but joins a transaction without it: set it on the outermost "
+            "one [wrong-context]"
         )
     if options.serializable and not request.header.serializable:
         raise request.state.forbid(NESTED_REFUSAL)

@@ -15,6 +15,7 @@ from ..branch.branch import OnePhaseOutcome
 from ..cluster.client import TRY_TIMEOUT, Cluster, Tries
 from ..cluster.nodes import Json, Status
 from ..runtime import Backoff
+from ..wire.error_names import unnamed
 from ..wire.errors import AbortedError, AlreadyCommittedError, ClusterError, ConflictError, Error, UnknownOutcomeError
 from ..wire.names import participant_of
 from .counts import Unreported
@@ -26,7 +27,10 @@ from .run import Attempts, RequestedCommit, RetryError, Run
 def _aborted(id: str, answer: Json) -> AbortedError:
     reason = answer.get("reason") or {}
     code, participant = reason.get("code", ""), reason.get("participant", "")
-    message = f"transaction {id} was aborted by {participant or 'the cluster'} ({code}): {reason.get('message', '')}"
+    message = (
+        f"transaction {id} was aborted by {participant or 'the cluster'} ({code}): "
+        f"{reason.get('message', '')} [aborted]"
+    )
     return AbortedError(message, id, code, participant)
 
 
@@ -35,7 +39,9 @@ def _outcome(id: str, answer: Json) -> Outcome:
     heuristic = answer.get("heuristic", "HEURISTIC_NONE")
     if heuristic != "HEURISTIC_NONE":
         advice = "a branch was lost or settled by hand, so an operator must check the data"
-        raise UnknownOutcomeError(f"transaction {id} has the outcome {heuristic}: {advice}", id, heuristic)
+        raise UnknownOutcomeError(
+            f"transaction {id} has the outcome {heuristic}: {advice} [unknown-outcome-heuristic]", id, heuristic
+        )
     return Outcome(answer["outcome"]) if answer.get("outcome") in ("COMMIT", "ABORT") else Outcome.UNDECIDED
 
 
@@ -94,13 +100,15 @@ class Committer:
             other = answer.get("transaction") or {}
             outcome = _outcome(id, other)
             if outcome is Outcome.COMMIT:
-                raise AlreadyCommittedError(f"another call has already committed {id}", id)
+                raise AlreadyCommittedError(f"another call has already committed {id} [already-committed]", id)
             if outcome is Outcome.ABORT:
                 raise _aborted(id, other)
 
             seen_undecided = True
             if not await backoff.pause():
-                raise UnknownOutcomeError(f"another call began transaction {id}, which is still undecided", id)
+                raise UnknownOutcomeError(
+                    f"another call began transaction {id}, which is still undecided [unknown-outcome]", id
+                )
 
     async def submit_payloads(self, branches: list[Json], id: str, since: str) -> Result[None]:
         """Commit a transaction that consists only of payloads."""
@@ -178,7 +186,8 @@ class Committer:
         message = (
             f"transaction {run.id}: the one-phase commit returned an error, but the database did not confirm a "
             "rollback. The cluster cannot tell whether the transaction committed, because it keeps no record of "
-            f"one-phase commits: check the data before you repeat the work ({cause})"
+            f"one-phase commits: check the data before you repeat the work ({unnamed(str(cause))})"
+            " [unknown-outcome-one-phase]"
         )
         error = UnknownOutcomeError(message, run.id, "ONE_PHASE")
         error.__cause__ = cause
@@ -257,7 +266,7 @@ class Committer:
         self.report.note_failure("OTHER_CONFLICT", error.details.get("participant", ""))
         # Make the next run fetch the cluster's current status.
         self._cluster.invalidate_status()
-        conflict = ConflictError(str(error), error.id)
+        conflict = ConflictError(f"{unnamed(str(error))} [database-interrupted]", error.id)
         conflict.__cause__ = error
         return RetryError(conflict)
 
@@ -274,7 +283,7 @@ class Committer:
         answer = await self._cluster.submit(self._attempts.runtime, self._start, body, deadline, tries)
         if answer.get("outcome") not in ("COMMIT", "ABORT"):
             tries.sent = tries.unanswered = True
-            raise ClusterError("the response has no outcome", id)
+            raise ClusterError("the response has no outcome [unknown-outcome]", id)
         return answer
 
     async def _release(self, run: Run) -> str | None:
@@ -302,7 +311,7 @@ class Committer:
             error = _aborted(id, answer)
             if error.code == "CONFLICT" and not self._chosen_id:  # an aborted idempotency key cannot be reused
                 self.report.note_failure("OTHER_CONFLICT", error.participant)
-                raise RetryError(ConflictError(str(error), id))
+                raise RetryError(ConflictError(f"{unnamed(str(error))} [conflict]", id))
             raise error
 
         results = {
@@ -316,6 +325,6 @@ class Committer:
     def _unknown(self, error: ClusterError) -> UnknownOutcomeError:
         message = (
             f"the outcome of transaction {error.id} is unknown: look it up with Client.get before you repeat the work "
-            f"({error})"
+            f"({unnamed(str(error))}) [unknown-outcome]"
         )
         return UnknownOutcomeError(message, error.id)

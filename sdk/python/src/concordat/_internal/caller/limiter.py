@@ -83,7 +83,7 @@ class Limiter:
             if warning_is_due:
                 logger.warning(
                     "limiting the concurrency of the transaction %s to %d (this client has rejected %d runs so far). "
-                    "The cause: %s; see docs/operate/runbook.md#overload",
+                    "The cause: %s; see docs/operate/runbook.md#overload [overloaded]",
                     name,
                     value,
                     self._rejected,
@@ -107,7 +107,7 @@ class Limiter:
                     self._rejected += 1
                     raise OverloadedError(
                         "the transaction was not started, because its concurrency limit was reached; try again later. "
-                        f"The cause: {limit.resource}"
+                        f"The cause: {limit.resource} [overloaded]"
                     )
                 limit.grant_waiting(now)  # the limit grows even if no run arrives or ends
 

@@ -19,6 +19,7 @@ from ..request.context import current
 from ..request.handover import check_handover
 from ..request.warnings import MANY_SUBTRANSACTIONS, Warnings
 from ..runtime import MAX_PAUSE, Step, drive
+from ..wire.error_names import extended, unnamed
 from ..wire.errors import (
     ClusterError,
     ConflictError,
@@ -54,7 +55,7 @@ def _add_note(error: Exception, note: str) -> None:
 
 
 def _extend_message(error: Error, text: str) -> None:
-    error.args = (f"{error}; {text}",)
+    error.args = (extended(str(error), f"; {text}"),)
 
 
 def _error_of(run: Run, failure: Failure, raised: BaseException | None) -> Error:
@@ -132,9 +133,10 @@ class Transaction:
             return
 
         advice = "check the data" if commit.in_one_phase else "call Client.get"
+        name = " [unknown-outcome-one-phase]" if commit.in_one_phase else " [unknown-outcome]"
         unknown = UnknownOutcomeError(
             f"the outcome of transaction {commit.id} is unknown, because {type(error).__name__} interrupted its "
-            f"commit: {advice} before you repeat the work",
+            f"commit: {advice} before you repeat the work{name}",
             commit.id,
             "ONE_PHASE" if commit.in_one_phase else "",
         )
@@ -153,7 +155,7 @@ class Transaction:
         if request := current():
             raise Error(
                 "Submit inside a run would commit independently: use add_payload, or concordat.outside() if it may "
-                "commit independently",
+                "commit independently [wrong-context]",
                 request.id,
             )
         branches = [payload_branch(participant, payload) for participant, payload in payloads.items()]
@@ -315,7 +317,7 @@ class Transaction:
             self._report.was_raised_by_function = True
             self._report.note_unexplained_failure(run.state, "APPLICATION_ERROR")
             if isinstance(raised, Exception) and not run.in_test_mode:
-                _add_note(raised, f"concordat: transaction {id} was rolled back")
+                _add_note(raised, f"concordat: transaction {id} was rolled back [rolled-back-by-code]")
             raise raised
 
         assert run.state.failure
@@ -338,6 +340,8 @@ class Transaction:
             raise error
         if run.retry_obstacle:
             _extend_message(error, f"it cannot be retried, because {run.retry_obstacle}")
+            if self._attempts.may_retry:
+                error.args = (f"{unnamed(str(error))} [cannot-retry]",)
             raise error
         raise RetryError(error)
 

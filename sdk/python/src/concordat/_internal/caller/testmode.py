@@ -25,7 +25,7 @@ class CommitterInTestMode(Committer):
 
     async def get(self, id: str) -> Outcome:
         if id not in self._mode._committed_ids:
-            raise ClusterError(f"transaction {id} was not found", id, {"reason": "NOT_FOUND"})
+            raise ClusterError(f"transaction {id} was not found [not-found]", id, {"reason": "NOT_FOUND"})
         return Outcome.COMMIT
 
     async def admit(self) -> tuple[str, str]:
@@ -34,7 +34,7 @@ class CommitterInTestMode(Committer):
 
     async def await_unused(self, id: str) -> None:
         if id in self._mode._committed_ids:
-            raise AlreadyCommittedError(f"another call has already committed {id}", id)
+            raise AlreadyCommittedError(f"another call has already committed {id} [already-committed]", id)
 
     async def _release(self, run: Run) -> str | None:
         """Do nothing, because there are no prepared branches for a cluster to roll back."""
@@ -48,7 +48,7 @@ class CommitterInTestMode(Committer):
 
     async def _commit(self, run: Run) -> Result[None]:
         if self._mode.force_retry and self._attempts.may_retry and not self._attempts.retries:
-            raise RetryError(ConflictError("test mode forced a retry", run.id))
+            raise RetryError(ConflictError("test mode forced a retry [conflict]", run.id))
 
         for branch in run.branches:
             assert isinstance(branch, OrdinaryBranch)

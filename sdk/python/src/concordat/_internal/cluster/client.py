@@ -74,7 +74,7 @@ class Cluster:
         if not self.nodes:
             raise ClusterError(
                 "the client has no nodes: set CONCORDAT_HTTP_NODES, or pass their URLs to Client; "
-                "in a test, use concordat.testing.enable()"
+                "in a test, use concordat.testing.enable() [client-not-configured]"
             )
 
         backoff, problem = Backoff(runtime, deadline), ""
@@ -86,12 +86,12 @@ class Cluster:
                     return self._fresh() or await runtime.block(functools.partial(self._find, deadline))
             except TryError as error:
                 if not error.repeatable:
-                    raise ClusterError(str(error), None, error.details) from error
+                    raise error.as_cluster_error(None) from error
                 if not problem or time.monotonic() < deadline:  # keep the real cause, rather than the deadline's effect
                     problem = str(error)
             if not await backoff.pause():
                 problem = problem or "an earlier Submit from this client is still unanswered"
-                raise ClusterError(f"no leader was found before the deadline: {problem}")
+                raise TryError(f"no leader was found before the deadline: {problem}").as_cluster_error(None)
 
     async def submit(self, runtime: Runtime, start: Status | None, body: Json, deadline: float, tries: Tries) -> Json:
         """Ask the cluster to commit the transaction described in the body."""
@@ -154,7 +154,7 @@ class Cluster:
                 if not outwait:
                     self.outage.check()
                 if not last.repeatable or not await backoff.pause():
-                    raise ClusterError(str(last), id, last.details) from last.__cause__
+                    raise last.as_cluster_error(id) from last.__cause__
                 status = None
         finally:
             self._unanswered[os.getpid()].discard(token)

@@ -30,10 +30,12 @@ def check_files(credentials: StrPath | None, ca: StrPath | None) -> None:
         if not path:
             continue
         if not os.path.exists(path):
-            raise FileNotFoundError(f"cannot find the {what}; the path is not shown, because it may be a secret")
+            raise FileNotFoundError(
+                f"cannot find the {what}; the path is not shown, because it may be a secret [credentials]"
+            )
         for file in _files(path):
             if file.is_file() and file.read_bytes().startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-                raise ValueError(f"{file} is encoded in UTF-16; save it as UTF-8")
+                raise ValueError(f"{file} is encoded in UTF-16; save it as UTF-8 [credentials]")
 
 
 def _files(credentials: StrPath) -> list[Path]:
@@ -67,7 +69,7 @@ def connect_securely(
         if getattr(error, "verify_code", None) in _UNKNOWN_AUTHORITY:
             raise ConnectionError(
                 f"{error}; if the server is a proxy with another CA's certificate, set CONCORDAT_CA to a file with "
-                "only that CA"
+                "only that CA [credentials]"
             ) from error
         raise
     return connection
@@ -83,10 +85,10 @@ def verify_node(uri: str, domain: str | None) -> None:
         return
     identity = _IDENTITY.fullmatch(uri)
     if not identity or identity["role"] != "node":
-        raise ConnectionError(f"the server is not a node: its certificate names {uri}")
+        raise ConnectionError(f"the server is not a node: its certificate names {uri} [credentials]")
     if domain and identity["domain"] != domain:
         raise ConnectionError(
-            f"the server is not a node of this client's cluster, {domain}: its certificate names {uri}"
+            f"the server is not a node of this client's cluster, {domain}: its certificate names {uri} [credentials]"
         )
 
 

@@ -20,6 +20,8 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from .. import workers
+from ..wire.error_names import renamed
+from ..wire.errors import ClusterError
 from ..wire.secret import Secret
 from ..wire.trace import missing_trace_headers
 from .credentials import StrPath, connect_securely
@@ -48,6 +50,19 @@ class TryError(Exception):
         # A node's error response has an "action" field. If it is missing, the error came from the network or a proxy.
         action = self.details.get("action")
         self.repeatable = action == "RESEND" if action else status in (0, 429, 502, 503, 504)
+
+    def as_cluster_error(self, id: str | None) -> ClusterError:
+        """Return the error for the application, once there will be no further try."""
+        reason = self.details.get("reason")
+        if not self.status and " [credentials]" in str(self):  # the text may combine the errors of several nodes
+            message = renamed(str(self), "credentials")
+        elif reason == "NOT_FOUND":
+            message = f"{self} [not-found]"
+        elif reason in ("NO_LEADER", "NOT_READY") or (self.repeatable and not self.details):
+            message = f"{self} [no-leader]"
+        else:
+            message = f"{self} [cluster-error]"
+        return ClusterError(message, id, self.details)
 
 
 @dataclass(frozen=True)
@@ -84,16 +99,21 @@ class Node:
 
     def __init__(self, url: str, credentials: StrPath | None, token: str | None, ca: StrPath | None) -> None:
         if "?" in url:  # the query string may contain a secret, and the URL appears in error messages
-            raise ValueError(f"remove the query string from the URL of the node {url.partition('?')[0]}")
+            raise ValueError(
+                f"remove the query string from the URL of the node {url.partition('?')[0]} [client-not-configured]"
+            )
         self._address = urlsplit(url)
         self.url = self._address.geturl().rstrip("/")
         if self._address.scheme not in ("http", "https") or not _HOST_AND_PORT.fullmatch(self._address.netloc):
-            raise ValueError(f"the node {url!r} is not a URL such as https://HOST:7201")
+            raise ValueError(f"the node {url!r} is not a URL such as https://HOST:7201 [client-not-configured]")
         token = token and token.removeprefix("\ufeff").strip()
         if token and self._address.scheme == "http":
-            raise ValueError(f"{url} would receive the token without encryption: use https://, or remove the token")
+            raise ValueError(
+                f"{url} would receive the token without encryption: use https://, or remove the "
+                "token [client-not-configured]"
+            )
         if token and not re.fullmatch("[!-~]+", token):  # the error of http.client would quote it
-            raise ValueError("the token must be one word of printable ASCII characters")
+            raise ValueError("the token must be one word of printable ASCII characters [client-not-configured]")
         self._credentials = credentials
         self._authorization = Secret(f"Bearer {token}") if token else None
         self._ca = ca

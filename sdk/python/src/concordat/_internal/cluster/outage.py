@@ -62,7 +62,8 @@ class OutageWatch:
 
         now = outage.needed = time.monotonic()
         if outage.confirmed - outage.since >= _OUTAGE_AFTER and now - outage.confirmed <= _EVIDENCE:
-            problem = f"no run was started, because no node has reported a leader for 5 s or more: {outage.cause}"
+            cause = outage.cause.replace(" [credentials]", "")
+            problem = f"no run was started, because no node has reported a leader for 5 s or more: {cause} [no-leader]"
             raise ClusterError(problem, None, {"reason": "NO_LEADER"})
 
     def _search_during(self, outage: _Outage) -> None:

@@ -16,8 +16,9 @@ from typing import Any
 
 from ..branch.state import RunState
 from ..runtime import Runtime, resolve
+from ..wire.error_names import name_in, unnamed
 from ..wire.errors import ConflictError, MissingReceiptError, RollbackOnlyError, SecondCallError
-from ..wire.failure import CONFLICT_KINDS, EXHAUSTED, Failure, lost_hold
+from ..wire.failure import CONFLICT_KINDS, EXHAUSTED, Failure, conflict, lost_hold
 from ..wire.names import PARTICIPANT, milliseconds
 from ..wire.reason import printable
 from ..wire.response import ReceiptsHeader
@@ -72,10 +73,12 @@ def _refusal(answer: Answer[Any]) -> ReceiptsHeader | None:
     """Return the receipts header if the service refused the transaction, or None otherwise.
 
     Refusals are unsigned, because the service may not have our key. Anyone could forge one, so every parameter except
-    the reason is ignored.
+    the reason and the error's name is ignored.
     """
     header = ReceiptsHeader.parse(answer.receipts) if answer.status == 403 else None
-    return ReceiptsHeader("refused", reason=header.reason) if header and header.value == "refused" else None
+    if not header or header.value != "refused":
+        return None
+    return ReceiptsHeader("refused", reason=header.reason, error_name=header.error_name)
 
 
 def _is_outage(answer: Answer[Any]) -> bool:
@@ -191,9 +194,11 @@ class Exchange:
             message = (
                 f"{misses} attempts failed to reach the replica that holds this transaction's work at {self.target}. "
                 f"Either that replica has stopped, the load balancer does not hash the {RUN_HEADER} header, or two "
-                "services have the same name"
+                "services have the same name [holder-unreachable]"
             )
-            raise UndeliverableError(lost_hold(message))
+            failure = lost_hold(unnamed(message))
+            failure.adopt_name(name_in(message))
+            raise UndeliverableError(failure)
 
         # Add jitter, because concurrent calls can fall into lockstep at a round-robin load balancer and keep missing.
         if misses >= 32:
@@ -202,15 +207,24 @@ class Exchange:
     async def _after_rejection(self, rejections: int, give_up_at: float) -> None:
         """Back off after status 429. Raise UndeliverableError if the request cannot be resent in time."""
         if not self.repeatable or time.monotonic() >= give_up_at:
-            message = f"the service is busy: it is stopping, or has no free thread for this transaction ({self.target})"
+            message = (
+                "the service is busy: it is stopping, or has no free thread for this transaction "
+                f"({self.target}) [service-busy]"
+            )
             raise UndeliverableError(Failure(ConflictError, message, None, EXHAUSTED))
         await self.runtime.sleep(min(0.001 * 2 ** min(rejections, 6), 0.05) * random.uniform(0.5, 1.5))
 
     def failure(self, answer: Answer[Any], receipts: ReceiptsHeader | None) -> Failure | None:
-        """Return the failure reported in the service's response, if any."""
+        """Return the failure reported in the service's response, if any, under the name that the service gave it."""
+        failure = self._reported_failure(answer, receipts)
+        if failure and receipts:
+            failure.adopt_name(receipts.error_name)
+        return failure
+
+    def _reported_failure(self, answer: Answer[Any], receipts: ReceiptsHeader | None) -> Failure | None:
         source = f"{self.target} responded with status {answer.status}"
         if _refusal(answer):
-            return Failure(RollbackOnlyError, f"{source}, and refused the transaction")
+            return Failure(RollbackOnlyError, f"{source}, and refused the transaction [service-failed]")
         if not receipts or receipts.value.split(" ")[0] != "failed":
             return None
 
@@ -218,11 +232,16 @@ class Exchange:
         # that the run already has a branch in the database that DETAIL names.
         kind, _, detail = receipts.value.removeprefix("failed ").partition(" ")
         if kind == "second-call" and re.fullmatch(PARTICIPANT, detail):
-            return Failure(SecondCallError, f"{source} to a second call to participant {detail}", participant=detail)
+            return Failure(
+                SecondCallError, f"{source} to a second call to participant {detail} [second-call]", participant=detail
+            )
 
-        failure = Failure(RollbackOnlyError, f"{source} and '{receipts.value}'", participant=receipts.participant)
+        message = f"{source} and '{receipts.value}'"
         if kind == "conflict":
-            failure.kind, failure.conflict = ConflictError, detail if detail in CONFLICT_KINDS else ""
+            failure = conflict(detail if detail in CONFLICT_KINDS else "", message)
         elif kind == "missing-receipt":
-            failure.kind = MissingReceiptError
+            failure = Failure(MissingReceiptError, f"{message} [missing-receipt]")
+        else:
+            failure = Failure(RollbackOnlyError, f"{message} [service-failed]")
+        failure.participant = receipts.participant
         return failure

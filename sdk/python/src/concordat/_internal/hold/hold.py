@@ -216,7 +216,10 @@ class Hold:
         if not (self._steps or self._branches or begun_holds or self._ended):
             return None
         if len(self._steps) >= _MAX_STEPS:
-            state.forbid(f"a transaction can call one service at most {_MAX_STEPS} times: merge some calls")
+            state.forbid(
+                f"a transaction can call one service at most {_MAX_STEPS} times: merge some "
+                "calls [transaction-too-large]"
+            )
 
         step = _Step(random_name(16), callbacks, begun_holds)
         with self._mutex:

@@ -80,7 +80,8 @@ def lease_for_hold(
     if size == 1:
         raise state.forbid(
             "this service cannot hold transactions open, because its pool has only one connection, which ordinary "
-            "requests need too: raise the pool's size (pool_size in SQLAlchemy, max_size in Django)"
+            "requests need too: raise the pool's size (pool_size in SQLAlchemy, max_size in "
+            "Django) [holds-not-supported]"
         )
 
     # ``held_branches`` acts as a semaphore with ``limit`` slots. The future that ``join`` returns completes when this
@@ -92,7 +93,10 @@ def lease_for_hold(
             database.wait(slot, seconds)
         if not slot.done():
             state.check()
-            message = f"the pool was at its max holds limit ({limit}) for {seconds:.1f} s: raise its size or max_holds"
+            message = (
+                f"the pool was at its max holds limit ({limit}) for {seconds:.1f} s: raise its size or "
+                "max_holds [pool-exhausted]"
+            )
             raise state.fail(Failure(ConflictError, message, None, EXHAUSTED))
         taken = lease(max(0.001, deadline - time.monotonic()))
     except BaseException:

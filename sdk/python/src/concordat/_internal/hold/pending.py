@@ -30,4 +30,4 @@ async def run_callbacks(callbacks: Iterable[PendingCallback], committed: bool, i
             await callback.call()
         except Exception:
             outcome = "committed" if committed else "was rolled back"
-            logger.exception("transaction %s %s, but a callback failed", id, outcome)
+            logger.exception("transaction %s %s, but a callback failed [callback-failed]", id, outcome)

@@ -99,7 +99,9 @@ class Relay:
         except OSError as error:
             if not self._has_warned:
                 logger.warning(
-                    "workers cannot forward calls to each other, so calls to a hold need more attempts: %s", error
+                    "workers cannot forward calls to each other, so calls to a hold need more attempts: "
+                    "%s [workers-cannot-forward]",
+                    error,
                 )
             self._has_warned = True
 
@@ -181,4 +183,4 @@ def _serve(connection: socket.socket, worker: Worker) -> None:
         try:
             worker.serve(request, body, lambda value: connection.sendall(marshal.dumps(value)))
         except Exception:
-            logger.exception("a request from another worker failed")
+            logger.exception("a request from another worker failed [workers-cannot-forward]")

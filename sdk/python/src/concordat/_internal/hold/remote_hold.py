@@ -69,7 +69,8 @@ class RemoteHold:
         body = await discard(answer, read=outcome is not None or answer.status >= 400)
         if failure := self._exchange.failure(answer, outcome):
             reason = outcome.reason if outcome else ""
-            return replace(failure, message=f"{failure.message}: {reason or body}")
+            failure.extend(f": {reason or body}")
+            return failure
 
         receipts = outcome.receipts(header) if outcome else None
         if outcome and receipts is not None and answer.status < 400:
@@ -77,7 +78,7 @@ class RemoteHold:
                 problem = (
                     f"the service {self._exchange.target} prepared its work without confirming that it is serializable"
                 )
-                return Failure(RollbackOnlyError, f"{problem}: upgrade its library")
+                return Failure(RollbackOnlyError, f"{problem}: upgrade its library [not-serializable]")
             keep(receipts, outcome.tickets)
             return None
 
@@ -90,7 +91,10 @@ class RemoteHold:
             "a gateway, a router, or a CORS or authentication handler around the middleware responded instead. "
             "Configure it to forward OPTIONS requests with the Concordat-Transaction header"
         )
-        return Failure(RollbackOnlyError, f"the prepare request did not reach the library ({problem}): {advice}")
+        return Failure(
+            RollbackOnlyError,
+            f"the prepare request did not reach the library ({problem}): {advice} [hold-not-prepared]",
+        )
 
     async def drop(self, state: RunState, runtime: Runtime, deadline: float) -> set[str] | None:
         """Ask the service to roll back its hold.

@@ -31,14 +31,14 @@ class LastValues:
             raise branch.state.forbid(
                 "LAST_INSERT_ID, currval or lastval could return an id that another connection of this "
                 "request generated, because they share one session; get the id from the INSERT itself, with "
-                "RETURNING or the driver's generated keys"
+                "RETURNING or the driver's generated keys [last-value-overwritten]"
             )
 
         if "reads-diagnostics" in traits and (branch.sent_own_sql or not self._may_read(checkout, "diagnostics")):
             raise branch.state.forbid(
                 "FOUND_ROWS(), ROW_COUNT() or SHOW WARNINGS would describe the wrong statement, because the "
                 "library or another connection has used the session in between; send both statements in one "
-                "local transaction, with no other statement of the request between them"
+                "local transaction, with no other statement of the request between them [last-value-overwritten]"
             )
 
         self.statements += 1

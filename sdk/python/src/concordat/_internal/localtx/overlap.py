@@ -107,7 +107,7 @@ class Scheduler:
             # happen if the failed statement ran in ``_beside``, which clears the error by rolling back to a savepoint.
             # Emulate PostgreSQL's behavior for that case.
             if transaction.aborted and not is_current:
-                raise Error("current transaction is aborted: roll it back first", self._state.id)
+                raise Error("current transaction is aborted: roll it back first [ignored-error]", self._state.id)
 
             if not transaction.aborted:
                 self.savepoints.begin_branch(transaction, statement)
@@ -250,7 +250,7 @@ class Scheduler:
             if branch.read_only_may_differ and not (transaction.last_statement or transaction.read_write):
                 transaction.read_only |= branch.is_read_only_by_default()
             if transaction.read_only and statement.is_dml:
-                raise Error("cannot write in a read-only transaction", self._state.id)
+                raise Error("cannot write in a read-only transaction [read-with-side-effects]", self._state.id)
 
         self._history.snapshot.check(branch, transaction, statement)
 

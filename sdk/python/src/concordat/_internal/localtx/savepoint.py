@@ -258,7 +258,9 @@ class Savepoints:
                 "prevent",
             )
         if transaction.read_only and not self._dialect.read_only and self.has_written(transaction):
-            raise self._state.forbid("a read-only local transaction wrote data: make it and its session read-write")
+            raise self._state.forbid(
+                "a read-only local transaction wrote data: make it and its session read-write [read-with-side-effects]"
+            )
 
         readers = [other for other in self.open if 0 < other.first_read < transaction.last_statement]
         if not all(reader.stale for reader in readers) and self.has_written(transaction):

@@ -36,7 +36,8 @@ class Settings:
         if self._unknown_settings or any(other.unknown_settings for other in open_transactions - {transaction}):
             raise self._state.forbid(
                 "another local transaction changed a setting whose name or scope is not clear from the SQL text, so it "
-                "cannot be restored: give set_config a literal name and scope, and use one scope in each SQL string"
+                "cannot be restored: give set_config a literal name and scope, and use one scope in each SQL "
+                "string [cannot-restore-setting]"
             )
 
     def before_savepoint(self, statement: Statement) -> None:

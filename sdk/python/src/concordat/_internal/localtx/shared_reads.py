@@ -75,5 +75,6 @@ class SharedReads:
         if have_written:
             raise branch.state.forbid(
                 "a read had a side effect, such as a write through a view, which was undone when a later read failed "
-                "in the savepoint that they shared: run the read with the side effect in its own local transaction"
+                "in the savepoint that they shared: run the read with the side effect in its own local "
+                "transaction [read-with-side-effects]"
             )

@@ -76,5 +76,5 @@ def _require_declared_level(branch: Branch, problem: str) -> Error:
     owner = "the whole service" if branch.held else "the route or transaction"
     return branch.state.forbid(
         f"{problem}: check the code as docs/guides/mysql.md describes, and then give {owner} the option "
-        'isolation="READ COMMITTED" or "REPEATABLE READ"'
+        'isolation="READ COMMITTED" or "REPEATABLE READ" [isolation-not-declared]'
     )

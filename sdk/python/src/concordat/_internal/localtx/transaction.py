@@ -18,12 +18,13 @@ from .scope import Scope
 
 LEFT_OPEN: Final = (
     "a local transaction was still open when the request ended, so its work would be lost: commit it or "
-    "roll it back before the handler or the transaction function returns, and before a response begins to stream"
+    "roll it back before the handler or the transaction function returns, and before a response begins to "
+    "stream [transaction-left-open]"
 )
 LOST_WRITES: Final = (
     "a local transaction wrote data and ignored a later error, so it was rolled back instead of committed: let that "
     "error end the transaction, or put a savepoint around the statement that may fail (a nested atomic block, or "
-    "begin_nested) and catch the error outside it"
+    "begin_nested) and catch the error outside it [ignored-error]"
 )
 
 # Something that a session remembers of earlier statements; see ``last_values``.
@@ -134,7 +135,7 @@ class LocalTransaction:
 def describe_overlap(problem: str) -> str:
     return (
         f"local transactions in the same request overlap: {problem}. They share one connection to the database, so run "
-        "them one after the other, or use one for both"
+        "them one after the other, or use one for both [transactions-overlap]"
     )
 
 

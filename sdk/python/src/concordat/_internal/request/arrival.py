@@ -165,7 +165,7 @@ def _read_wsgi(environ: dict[str, Any]) -> bytes:
     stream, length = environ["wsgi.input"], int(environ.get("CONTENT_LENGTH") or 0)
     body: bytes = stream.read() if environ.get("wsgi.input_terminated") else stream.read(length)
     if len(body) < length:
-        raise ConnectionError("the caller closed the connection before the end of the request body")
+        raise ConnectionError("the caller closed the connection before the end of the request body [cancelled]")
     return body
 
 

@@ -108,7 +108,7 @@ class OutgoingCall:
             raise self._request.state.forbid(
                 f"a call leaves its client's base URL for {target.scheme}://{target.netloc.rpartition('@')[2]}, which "
                 "may not be meant to receive the transaction's signed header: call a third party with a client that is "
-                "not wrapped, and another of your services with a wrapped client of its own"
+                "not wrapped, and another of your services with a wrapped client of its own [outside-base-url]"
             )
 
     @contextmanager
@@ -133,7 +133,8 @@ class OutgoingCall:
         if self._kept_writes:
             self._request.state.forbid(
                 f"a service wrote data and responded with a success status, but the call then raised {kind.__name__}, "
-                "perhaps while reading the body. That write cannot be undone separately: repeat the whole transaction"
+                "perhaps while reading the body. That write cannot be undone separately: repeat the whole "
+                "transaction [failed-call-wrote]"
             )
 
     @staticmethod
@@ -244,14 +245,14 @@ class OutgoingCall:
         # will be rolled back regardless. Every other failure is raised.
         reason = outcome.reason if outcome else ""
         if failure.kind is ConflictError:
-            failure.message += f": {reason}" if reason else ""
+            failure.extend(f": {reason}" if reason else "")
             return answer.response
 
         # Read the body only for an error status. Other bodies explain nothing, and may be endless streams.
         body = await discard(answer, read=answer.status >= 400)
         explanation = reason or body
         if explanation and failure.kind is not SecondCallError:  # a second-call message already includes advice
-            failure.message += f": {explanation}"
+            failure.extend(f": {explanation}")
         raise failure.error(request.id)
 
     def _check_sendable(self, exchange: Exchange) -> None:
@@ -260,20 +261,22 @@ class OutgoingCall:
         if not self._request.state.keys:
             raise forbid(
                 "a call in a transaction needs a signing key: give the caller and its services the same "
-                f"{KEYS_VARIABLE}"
+                f"{KEYS_VARIABLE} [no-signing-key]"
             )
 
         if self.holding and not exchange.repeatable:
             raise forbid(
                 f"the call to {exchange.target} cannot hold transactions open, because its adapter cannot send it "
-                "again if it reaches the wrong replica: pass the body as bytes, or remove the hold option"
+                "again if it reaches the wrong replica: pass the body as bytes, or remove the hold "
+                "option [holds-not-supported]"
             )
 
         # A third party could use the signed header to make our services lock rows or undo held work.
         if self._redirected_by and not _keeps_credentials(self._redirected_by, exchange.url):
             raise forbid(
                 f"a redirect leads to another origin, {exchange.target}, which must not receive the transaction's "
-                "signed header: call that URL directly, or in concordat.outside() if its work may commit independently"
+                "signed header: call that URL directly, or in concordat.outside() if its work may commit "
+                "independently [redirect]"
             )
 
     async def _take_tickets(self, exchange: Exchange) -> Tickets | None:
@@ -318,9 +321,9 @@ class OutgoingCall:
             # branch, it assumes that a proxy duplicated the call, and retries the run. Here, a retry would only fail in
             # the same way.
             self._request.keep(self._work.receipts, {})
-            failure.message += f": {self._second_call_advice(logged, failure.participant)}"
+            failure.extend(f": {self._second_call_advice(logged, failure.participant)}")
             if self._work.wrote:
-                failure.message += (
+                failure.extend(
                     ". Alternatively, do not follow redirects after a write (requests: allow_redirects=False)"
                 )
         return failure
@@ -372,7 +375,7 @@ class OutgoingCall:
                 "the response has no valid Concordat-Receipts header, so the service's work may have committed outside "
                 f"the transaction ({exchange.target} responded with status {answer.status}): add the middleware to "
                 "that service, bypass any cache for requests with the Concordat-Transaction header, or make the call "
-                "in concordat.outside() if its work may commit independently",
+                "in concordat.outside() if its work may commit independently [missing-receipt]",
             )
 
         self._work.receipts += receipts

@@ -43,7 +43,7 @@ def follow_local_transaction(callback: Callback, on_rollback: bool) -> bool:
         try:
             call_now(callback)
         except Exception:
-            logger.exception("a callback of a local transaction failed")
+            logger.exception("a callback of a local transaction failed [callback-failed]")
 
     return any(follow(call, on_rollback) for follow in orm_hooks)
 

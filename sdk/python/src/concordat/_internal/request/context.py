@@ -22,7 +22,9 @@ def require_request(what: str) -> Request:
     """Return the current request, or raise NoTransactionError. ``what`` names the function that needs it."""
     request = current()
     if request is None:
-        raise NoTransactionError(f"{what} works only in a transaction: check concordat.in_transaction() first")
+        raise NoTransactionError(
+            f"{what} works only in a transaction: check concordat.in_transaction() first [wrong-context]"
+        )
     return request
 
 
@@ -31,7 +33,7 @@ def check_strict() -> None:
     if context.get() is None:
         raise NoTransactionError(
             "this database is strict, and the work is outside a transaction: pass the context to the thread with "
-            f"contextvars.copy_context().run, and wait for it. {JOB_ADVICE}"
+            f"contextvars.copy_context().run, and wait for it. {JOB_ADVICE} [context-lost]"
         )
 
 
@@ -65,7 +67,7 @@ def set_rollback_only(reason: str = "the application called set_rollback_only") 
     with request.state.mutex:
         if request.state.ended:
             request.state.check()
-        request.state.forbid(reason)
+        request.state.forbid(f"{reason} [set-rollback-only]")
 
 
 def outside() -> AbstractContextManager[None]:
@@ -99,7 +101,8 @@ def independent() -> None:
             raise request.state.forbid(INDEPENDENT_REFUSAL)
         if request.state.has_begun_branch and not request.state.independent:
             raise Error(
-                "the request has already used a database: call concordat.independent() before the first statement",
+                "the request has already used a database: call concordat.independent() before the first "
+                "statement [wrong-context]",
                 request.id,
             )
         request.state.independent = True

@@ -31,6 +31,6 @@ def note_omission(request: Request, source: str, status: int, outcome: ReceiptsH
             "a service committed a write and then declined the call, so the transaction would commit without that "
             f"write ({call}): raise an error after that response, or make the handler roll back before it declines. "
             "If the write may be lost, give its route the option to discard declined writes (in Python: "
-            "discard_declined_writes)"
+            "discard_declined_writes) [write-before-decline]"
         )
         request.state.before_vote.append(lambda: request.state.forbid(problem))

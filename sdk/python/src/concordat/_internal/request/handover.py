@@ -58,7 +58,8 @@ def check_handover() -> None:
 
     message = (
         f"this work was handed to another thread at {mark.call_site} without its transaction, and would commit outside "
-        f"it: start it with asyncio.to_thread or contextvars.copy_context().run, and wait for it. {JOB_ADVICE}"
+        "it: start it with asyncio.to_thread or contextvars.copy_context().run, and wait for it. "
+        f"{JOB_ADVICE} [context-lost]"
     )
     with mark.request.state.mutex:
         if not mark.request.state.ended:

@@ -116,7 +116,7 @@ class IncomingRequest:
 
     def cancel(self) -> None:
         """Start rolling back when the caller disconnects, to release locks early. You must still call ``end``."""
-        failure = Failure(RollbackOnlyError, "the caller closed the connection")
+        failure = Failure(RollbackOnlyError, "the caller closed the connection [cancelled]")
         self._request.runtime.spawn(self._request.abandon(failure))
 
     def end(self, status: int | None, headers: Headers = (), *, responds: bool = True) -> Reply | None:
@@ -128,7 +128,7 @@ class IncomingRequest:
             responds: False if the adapter re-raises an exception to the server, and so cannot send any headers.
         """
         if isinstance(self._request.runtime, Asyncio):
-            raise TypeError("the request is asynchronous: use aend")
+            raise TypeError("the request is asynchronous: use aend [wrong-context]")
         return drive(self.aend(status, headers, responds=responds))
 
     async def aend(self, status: int | None, headers: Headers = (), *, responds: bool = True) -> Reply | None:
@@ -252,7 +252,7 @@ class IncomingRequest:
             request.state.forbid(
                 f"the handler failed after a write or a callback: it raised {type(self._exception).__name__}, "
                 f"but an exception handler responded with status {status}: respond with a status of 400 or "
-                "more, or catch the exception in the handler if it is harmless"
+                "more, or catch the exception in the handler if it is harmless [handler-failed]"
             )
 
     def _check_success(self, status: int | None) -> Branch | None:
@@ -271,14 +271,14 @@ class IncomingRequest:
                 request.state.forbid(
                     "this service has not wrapped any database or HTTP client, so the handler's work may have "
                     "committed outside the transaction: use concordat.sqlalchemy.wrap, concordat.httpx.wrap or "
-                    "concordat.requests.wrap"
+                    "concordat.requests.wrap [not-wrapped]"
                 )
 
         if request.header.no_redirect and status in REDIRECTS:
             request.state.forbid(
                 "the handler responded with a redirect, which the caller's HTTP client could follow without seeing its "
                 "receipts: call the final URL, or turn off redirects in that client and add the adapter described in "
-                "docs/guides/java.md#redirects"
+                "docs/guides/java.md#redirects [redirect]"
             )
 
         # Callbacks need a branch whose outcome the service can poll.
@@ -292,7 +292,7 @@ class IncomingRequest:
         if not used:
             request.state.forbid(
                 "a service learns the outcome from its database, but this request did not use a database: run a "
-                "statement, or move the callback or the background task to the caller"
+                "statement, or move the callback or the background task to the caller [wrong-context]"
             )
             return None
 
@@ -326,7 +326,9 @@ class IncomingRequest:
                 await request.run_callbacks(committed=outcome == "committed")
                 return
 
-        logger.warning("transaction %s: the outcome is still unknown, so its callbacks are dropped", request.id)
+        logger.warning(
+            "transaction %s: the outcome is still unknown, so its callbacks are dropped [callback-failed]", request.id
+        )
 
 
 class RequestFromTest(IncomingRequest):
@@ -362,7 +364,7 @@ class RequestFromTest(IncomingRequest):
         if has_failed and self._count_changes() > self._changes_before:
             problem = (
                 "a request failed after a write or a callback, and test mode cannot roll back a single request: let "
-                "the transaction function fail too, or run this test against 'concordat dev'"
+                "the transaction function fail too, or run this test against 'concordat dev' [test-request-failed]"
             )
             state.before_vote.append(lambda: state.forbid(problem))
         return text_reply(500, "the handler failed") if status is None else None

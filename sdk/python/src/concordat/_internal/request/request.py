@@ -166,7 +166,7 @@ class Request:
         self._callbacks += [(callback, set()) for callback in work.callbacks]
 
     def add_payload(self, participant: str, payload: object) -> None:
-        raise Error("only the caller can add a payload: return it to the caller", self.id)
+        raise Error("only the caller can add a payload: return it to the caller [wrong-context]", self.id)
 
     def keep(self, receipts: list[str], tickets: Tickets) -> None:
         """Record the receipts and tickets returned by a call."""
@@ -177,7 +177,8 @@ class Request:
                 self.changed_tickets |= tickets
                 if len(self.tickets) > MAX_TICKETS:
                     self.state.forbid(
-                        f"more than {MAX_TICKETS} services would hold work for this transaction: split it"
+                        f"more than {MAX_TICKETS} services would hold work for this transaction: split "
+                        "it [transaction-too-large]"
                     )
 
     def check_protected_reads(self) -> Failure | None:
@@ -205,7 +206,7 @@ class Request:
 
         message = (
             f"second call to participant {min(participants)}: one call read from that database and another wrote to "
-            f"it, so the isolation level cannot prevent a lost update: {advice}"
+            f"it, so the isolation level cannot prevent a lost update: {advice} [second-call]"
         )
         failure = Failure(SecondCallError, message, participant=min(participants))
         self.state.fail(failure)
@@ -229,7 +230,7 @@ class Request:
             raise self.state.forbid(
                 "a service's callback runs after the response, when AWS Lambda has frozen the process, so it could be "
                 "lost: enqueue a job in the database (see docs/guides/job-queues.md), or move the callback or the "
-                "background task to the caller"
+                "background task to the caller [lambda-callback]"
             )
 
         for decorate in callback_decorators:
@@ -343,7 +344,9 @@ class Request:
             # data will not be checked for serialization conflicts.
             self.has_unvalidated_reads |= self.calls_in_progress > 0
             if succeeded and self.calls_in_progress:  # the call's receipts would arrive too late
-                self.state.forbid("a call is still in progress: wait for all calls before you return")
+                self.state.forbid(
+                    "a call is still in progress: wait for all calls before you return [call-in-progress]"
+                )
 
     async def _prepare(self) -> None:
         """Prepare the holds in other services, and then the request's own branches."""
@@ -382,7 +385,7 @@ class Request:
         if self.is_caller and unprepared:
             self.state.forbid(
                 f"the service {unprepared[0]} did not prepare the work that it holds: every service in the call chain "
-                "must use a library that supports holds, and have a unique name"
+                "must use a library that supports holds, and have a unique name [hold-not-prepared]"
             )
 
     async def _conclude(self, succeeded: bool) -> bool:
@@ -418,10 +421,12 @@ class Request:
             self.state.forbid(
                 "a local transaction or savepoint was rolled back, but a call or payload inside it cannot be undone "
                 "separately: let the whole request fail, or make the call outside any local transaction that may roll "
-                "back"
+                "back [rollback-around-call]"
             )
         if len(self.all_receipts()) > MAX_RECEIPTS:
-            self.state.forbid(f"the request has more than {MAX_RECEIPTS} branches: merge some calls")
+            self.state.forbid(
+                f"the request has more than {MAX_RECEIPTS} branches: merge some calls [transaction-too-large]"
+            )
         self.check_protected_reads()
 
     async def close(self, commit: bool | None = None) -> bool:

@@ -29,16 +29,17 @@ from .route import Route
 # in the same database), and in a nested transaction whose outer transaction is not serializable.
 PAYLOAD_REFUSAL: Final = (
     "a serializable transaction cannot have a payload, because nothing would validate its reads: run SQL on a wrapped "
-    "database instead, or ask for a weaker level"
+    "database instead, or ask for a weaker level [not-serializable]"
 )
 INDEPENDENT_REFUSAL: Final = (
     "a serializable transaction cannot have independent work, because two branches in one database cannot be ordered: "
     "remove the declaration (the route's independent option, or concordat.independent()), and let one service do all "
-    "the work in that database, using the hold option if that requires several calls"
+    "the work in that database, using the hold option if that requires several calls [not-serializable]"
 )
 NESTED_REFUSAL: Final = (
     "a nested transaction asks for SERIALIZABLE, but joins a transaction that is not serializable: set it on the "
-    "outermost one. To use that level in only one database, ask for it in a local transaction or on the route"
+    "outermost one. To use that level in only one database, ask for it in a local transaction or on the "
+    "route [not-serializable]"
 )
 
 
@@ -57,7 +58,7 @@ def check_route(route: Route, method: str, path: str) -> None:
             f"the transaction is serializable, but {method} {path} does not declare that level. In PostgreSQL, first "
             "move every writer of the route's tables to SERIALIZABLE, with retries, including ordinary requests and "
             "jobs; otherwise the route can miss their writes. Only then give the route isolation='SERIALIZABLE'. See "
-            "docs/guides/isolation.md"
+            "docs/guides/isolation.md [not-serializable]"
         )
 
 
@@ -110,7 +111,7 @@ def forbid_success(request: Request, problem: str) -> None:
     and that error is more useful. The functions in ``before_vote`` run only when a request is about to succeed.
     """
     request.has_unvalidated_reads = True
-    message = f"a serializable transaction cannot continue after this call: {problem}"
+    message = f"a serializable transaction cannot continue after this call: {problem} [not-serializable]"
     request.state.before_vote.append(lambda: request.state.forbid(message))
 
 

@@ -30,6 +30,7 @@ from typing import Unpack
 from ..branch.isolation import strictest
 from ..hold.holder import Holder
 from ..runtime import Asyncio, Runtime, Threads, drive, resolve
+from ..wire.error_names import name_in, unnamed
 from ..wire.failure import INDEPENDENT_CALLS, lost_hold
 from ..wire.names import BUSY, DEBUG_ALLOWANCE, MAX_TICKETS, MAX_TIMEOUT, SERVICE_NAME, milliseconds
 from ..wire.reply import Reply, text_reply
@@ -61,14 +62,17 @@ def _outer_request() -> IncomingRequest | None:
 
 
 def _installed_twice(outer: IncomingRequest) -> Reply:
-    problem = "the Concordat middleware is installed twice: remove the inner one, and list its routes in the outer one"
+    problem = (
+        "the Concordat middleware is installed twice: remove the inner one, and list its routes in the outer "
+        "one [middleware-twice]"
+    )
     return text_reply(500, str(outer._request.state.forbid(problem)))
 
 
 def _takes_no_part(method: str, path: str) -> str:
     return (
         f"{method} {normalize(path)} does not accept transactions: list it in the routes option with "
-        "incoming='require', or call it as outside work if it may commit independently"
+        "incoming='require', or call it as outside work if it may commit independently [route-not-enabled]"
     )
 
 
@@ -111,7 +115,7 @@ class Service:
         if self._max_holds and self._threads == 1:
             raise ValueError(
                 "this service cannot hold transactions open, because it has a single thread: raise threads, or remove "
-                "max_holds"
+                "max_holds [holds-not-supported]"
             )
 
         self._ordinal = next(_ordinals)
@@ -145,7 +149,8 @@ class Service:
         if takes_part and not self._keys and not testmode.active:
             raise ValueError(
                 f"this service has no signing key, but a route takes part in transactions: set {KEYS_VARIABLE} or the "
-                "signing_keys option. In a test, turn on concordat.testing before the application starts"
+                "signing_keys option. In a test, turn on concordat.testing before the application "
+                "starts [no-signing-key]"
             )
 
     def check_holding(self, default_name: str, obstacle: str = "") -> None:
@@ -156,11 +161,14 @@ class Service:
             obstacle: Why the framework's configuration prevents holds, as in ``Arrival.obstacle``.
         """
         if self._max_holds and obstacle:
-            raise ValueError(f"this service cannot hold transactions open, because {obstacle}; or remove max_holds")
+            raise ValueError(
+                f"this service cannot hold transactions open, because {obstacle}; or remove "
+                "max_holds [holds-not-supported]"
+            )
         if self._max_holds and not (self._name or default_name):
             raise ValueError(
                 "this service cannot hold transactions open, because it has no name: set the service_name option, or "
-                "remove max_holds"
+                "remove max_holds [holds-not-supported]"
             )
 
     def begin(self, method: str, path: str, arrival: Arrival | None) -> IncomingRequest | Reply | None:
@@ -219,7 +227,11 @@ class Service:
 
         if route.incoming == "require" and not testmode.active:
             self._rejections.add(method, normalize(path))
-            return text_reply(400, f"this route requires a transaction, and the {TRANSACTION_HEADER} header is missing")
+            return text_reply(
+                400,
+                f"this route requires a transaction, and the {TRANSACTION_HEADER} header is "
+                "missing [transaction-required]",
+            )
         return None
 
     async def _begin(
@@ -233,7 +245,9 @@ class Service:
         try:
             header, signature = self._verify(method, path, route, arrival)
         except ValueError as error:
-            return text_reply(403, str(error), str(ReceiptsHeader("refused", reason=str(error))))
+            message = str(error)
+            refusal = ReceiptsHeader("refused", reason=unnamed(message), error_name=name_in(message))
+            return text_reply(403, message, str(refusal))
 
         if (outer := _outer_request()) and outer._signature.digest == signature.digest:
             return _installed_twice(outer)  # the outer middleware would overwrite this one's receipts
@@ -254,11 +268,11 @@ class Service:
 
         # ``header.end`` is "prepare" or "drop" in the request that ends a hold, and empty in all other requests.
         if header.end and method != "OPTIONS":
-            raise ValueError("only an OPTIONS request can end a hold")
+            raise ValueError("only an OPTIONS request can end a hold [invalid-header]")
         if has_dot_segment(path):
             raise ValueError(
                 f"routers disagree about the path {normalize(path)}, so its route is unknown: send it without the "
-                "segments '.' and '..'"
+                "segments '.' and '..' [route-not-enabled]"
             )
         if not route.incoming and not header.end:  # OPTIONS must be able to end a hold on a POST-only route
             raise ValueError(_takes_no_part(method, path))
@@ -376,7 +390,9 @@ class _Admission:
         """Admit the first call of a new hold, and let the other worker processes forward calls to it."""
         if obstacle := self._why_cannot_hold():
             request = self._new_request(holding=False)
-            request.state.forbid(f"this service cannot hold transactions open, because {obstacle}")
+            request.state.forbid(
+                f"this service cannot hold transactions open, because {obstacle} [holds-not-supported]"
+            )
             return await self._end_without_handler(request)
 
         # Reserve a thread for forwarding. Suppose that a hold in another worker has locked a row. New holds in this
@@ -476,7 +492,9 @@ class _Admission:
             await self._read_body()
             elsewhere = self.signature.sign_response(f"elsewhere {self.holder.name}")
             return text_reply(
-                421, "another replica holds the work of this transaction: send the request again", elsewhere
+                421,
+                "another replica holds the work of this transaction: send the request again [holder-unreachable]",
+                elsewhere,
             )
 
         # Forwarding blocks this thread while the holder's handler waits for locks, so it must not take the last free
@@ -500,7 +518,8 @@ class _Admission:
         """Respond with status 429, which makes the sender try again after a short delay."""
         await self._read_body()
         problem = (
-            "this replica is stopping, or is reserving its last thread for held transactions: send the request again"
+            "this replica is stopping, or is reserving its last thread for held transactions: send the request "
+            "again [service-busy]"
         )
         return text_reply(429, problem, self.signature.sign_response("busy"))
 

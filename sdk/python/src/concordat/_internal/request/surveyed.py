@@ -12,6 +12,7 @@ from ..branch.testmode import OrdinaryBranch
 from ..context import Bound
 from ..runtime import Runtime
 from ..wire import errors
+from ..wire.error_names import unnamed
 from ..wire.names import random_name
 from ..wire.reply import Reply, text_reply
 from ..wire.signing import TransactionHeader
@@ -37,7 +38,7 @@ def _observe(error: errors.Error) -> None:
     request = current()
     survey = _surveys.get(error.id or (request.id if request else ""))
     if survey and not isinstance(error, errors.ConflictError):
-        survey.record("refusal", message=str(error), site=site())
+        survey.record("refusal", message=unnamed(str(error)), site=site())
 
 
 class SurveyedRequest(IncomingRequest):
@@ -108,7 +109,7 @@ class SurveyedRequest(IncomingRequest):
             route=f"{self._method} {self.pattern or self._path}",
             status=status or 500,
             database=used_database,
-            message=failure.message if failure and succeeded else "",
+            message=unnamed(failure.message) if failure and succeeded else "",
         )
 
         await request.run_callbacks(committed)

@@ -8,12 +8,12 @@ MANY_SUBTRANSACTIONS: Final = (
     "%s wrote data in 64 or more local transactions, single statements or calls in transaction %s. In PostgreSQL "
     "these are subtransactions, and having this many slows down snapshots in other sessions, especially on standbys: "
     "put one local transaction around the loop, or send a batch. This is logged once for each route or "
-    "transaction name"
+    "transaction name [many-subtransactions]"
 )
 NO_WORK: Final = (
     "%s succeeded in transaction %s without using a wrapped database or calling a service. Anything that it wrote was "
     "committed outside the transaction: wrap the database, and pass the context on to other threads. This is logged "
-    "once for each route"
+    "once for each route [not-wrapped]"
 )
 
 

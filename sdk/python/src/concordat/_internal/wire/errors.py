@@ -2,6 +2,8 @@
 
 from collections.abc import Callable
 
+from .error_names import name_in
+
 # Appended to every error message that a background job can receive.
 JOB_ADVICE = (
     "For a background job, use concordat.after_commit or a job queue in the database, because the request's rows are "
@@ -16,7 +18,7 @@ observers: set[Callable[[Error], object]] = set()
 class Error(Exception):
     """The base class of the library's exceptions. ``id`` is the transaction id, or None if there is no transaction.
 
-    For the cause of each error message and how to fix it, see
+    For the cause of each error and how to fix it, look up its ``error_name`` in
     https://github.com/concordat-tx/concordat/blob/main/docs/reference/errors.md.
     """
 
@@ -25,6 +27,11 @@ class Error(Exception):
         self.id = id
         for observe in observers:
             observe(self)
+
+    @property
+    def error_name(self) -> str:
+        """The stable name of the error, such as "second-call". The message ends with it, in brackets."""
+        return name_in(str(self))
 
 
 class ConflictError(Error):

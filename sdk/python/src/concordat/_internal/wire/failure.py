@@ -8,6 +8,7 @@ that a permanent problem is not retried as if it were a transient conflict.
 from dataclasses import dataclass
 from typing import Final
 
+from .error_names import extended, name_in, renamed, routine_error_name, unnamed
 from .errors import ConflictError, Error, MissingReceiptError, RollbackOnlyError, RunTimeoutError, SecondCallError
 from .response import ReceiptsHeader
 
@@ -68,6 +69,13 @@ CONFLICT_KINDS: Final = {
     "lost-hold": "LOST_HOLD",
     EXHAUSTED: "EXHAUSTED",
 }
+_CONFLICT_NAMES: Final = {
+    LOCK_TIMEOUT: " [lock-timeout]",
+    "deadlock": " [deadlock]",
+    "serialization": " [serialization-failure]",
+    "lost-hold": " [hold-lost]",
+    EXHAUSTED: " [pool-exhausted]",
+}
 
 
 @dataclass
@@ -75,10 +83,23 @@ class Failure:
     """The reason why a run cannot commit."""
 
     kind: type[Error]
-    message: str
+    message: str  # ends with the name of the error
     cause: BaseException | None = None
     conflict: str = ""  # one of CONFLICT_KINDS, if known
     participant: str = ""  # where the failure occurred, if known
+
+    def __post_init__(self) -> None:
+        own_name = name_in(self.message)
+        self.adopt_name(_name_of(self.cause))
+        if self.conflict == "lost-hold":  # the remedy does not depend on the cause
+            self.adopt_name(own_name)
+
+    def adopt_name(self, name: str) -> None:
+        """Take the name of an underlying error, if it has one."""
+        self.message = renamed(self.message, name)
+
+    def extend(self, text: str) -> None:
+        self.message = extended(self.message, text)
 
     @property
     def is_lock_timeout(self) -> bool:
@@ -97,7 +118,9 @@ class Failure:
         """The response header with which a service reports this failure to its caller."""
         detail = self.participant if self.kind is SecondCallError else self.conflict
         value = f"failed {_FAILURES[self.kind][0]} {detail}".rstrip()
-        return ReceiptsHeader(value, participant=self.participant, reason=self.message)
+        return ReceiptsHeader(
+            value, participant=self.participant, reason=unnamed(self.message), error_name=name_in(self.message)
+        )
 
     @property
     def reported_kind(self) -> str:
@@ -112,11 +135,11 @@ class Failure:
         """
         if self.kind is not ConflictError or not self.cause:
             return self
-        return Failure(
-            ConflictError,
+        message = (
             "this run already failed because of an earlier conflict: let this error propagate, so that the caller can "
-            "retry the whole transaction",
+            "retry the whole transaction"
         )
+        return Failure(ConflictError, renamed(message, name_in(self.message)))
 
     def error(self, id: str) -> Error:
         error = self.kind(self.message, id)
@@ -125,8 +148,18 @@ class Failure:
         return error
 
 
+def _name_of(error: BaseException | None) -> str:
+    """Return the name of an error of the library or of a SQL routine. Any other error has none, whatever its text."""
+    if isinstance(error, Error):
+        return error.error_name
+    return routine_error_name(error) if error else ""
+
+
+def conflict(kind: str, message: str, cause: BaseException | None = None) -> Failure:
+    """Return a conflict that is named after its kind, which is one of CONFLICT_KINDS or empty."""
+    return Failure(ConflictError, message + _CONFLICT_NAMES.get(kind, " [conflict]"), cause, kind)
+
+
 def lost_hold(message: str, cause: BaseException | None = None) -> Failure:
     """Return the retryable failure for a service that no longer has the open transaction from earlier calls."""
-    return Failure(
-        ConflictError, f"a service lost its hold on the transaction's earlier calls: {message}", cause, "lost-hold"
-    )
+    return conflict("lost-hold", f"a service lost its hold on the transaction's earlier calls: {message}", cause)

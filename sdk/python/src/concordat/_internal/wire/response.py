@@ -9,6 +9,7 @@ import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
+from .error_names import ERROR_NAME
 from .names import MAX_RECEIPTS, PARTICIPANT, SERVICE_NAME, Tickets
 from .reason import format_reason, parse_reason
 from .signing import TransactionHeader
@@ -40,6 +41,7 @@ class ReceiptsHeader:
     # True if the request failed, and its rollback undid a write that its handler had committed (L19).
     discarded: bool = False
     omitted: str = ""  # a downstream call that was declined with a 4xx status, and whose response was ``discarded``
+    error_name: str = ""  # the name of the error that ``reason`` describes
 
     @property
     def has_writes(self) -> bool:
@@ -63,7 +65,7 @@ class ReceiptsHeader:
             text += format_tickets(self.tickets) + (";read-only" if self.read_only else "")
         if self.service:
             text += f";service={self.service}" + (";leaf" if self.leaf else "")
-        return text + format_reason(self.reason)
+        return text + format_reason(self.reason) + (f";error={self.error_name}" if self.error_name else "")
 
     @staticmethod
     def parse(text: str | None) -> ReceiptsHeader | None:
@@ -79,11 +81,12 @@ class ReceiptsHeader:
         reads = joined("read").split("+") if joined("read") else []
         tickets = parse_tickets(joined("hold"))
         reason = parse_reason(joined("reason"))
+        error_name = joined("error") if re.fullmatch(ERROR_NAME, joined("error")) else ""
 
         # A malformed list of tickets or reads invalidates a successful response, but a reported failure must still take
         # effect.
         if tickets is None or not all(re.fullmatch(PARTICIPANT, name) for name in reads):
-            return ReceiptsHeader(value, reason=reason) if value.startswith("failed ") else None
+            return ReceiptsHeader(value, reason=reason, error_name=error_name) if value.startswith("failed ") else None
 
         participant = joined("participant") if re.fullmatch(PARTICIPANT, joined("participant")) else ""
         service = joined("service") if re.fullmatch(SERVICE_NAME, joined("service")) else ""
@@ -100,6 +103,7 @@ class ReceiptsHeader:
             leaf=bool(service) and "leaf" in parameters,
             discarded="discarded" in parameters,
             omitted=parse_reason(joined("omitted")),
+            error_name=error_name,
         )
 
     def receipts(self, request: TransactionHeader) -> list[str] | None:

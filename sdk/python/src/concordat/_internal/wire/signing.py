@@ -122,11 +122,11 @@ def verify_request(method: str, value: str, keys: Sequence[str], now_ms: int) ->
     """Verify and parse a transaction header. If it is invalid, raise a ValueError with advice for the sender."""
     advice = f"give the caller and this service the same {KEYS_VARIABLE}"
     if not keys:
-        raise ValueError(f"this service has no signing key: {advice}")
+        raise ValueError(f"this service has no signing key: {advice} [no-signing-key]")
 
     parts = _split(value)
     if not parts:
-        raise ValueError(f"the {TRANSACTION_HEADER} header is malformed or unsigned: {advice}")
+        raise ValueError(f"the {TRANSACTION_HEADER} header is malformed or unsigned: {advice} [invalid-header]")
     signed, digest = parts
 
     # Repeated headers arrive joined by commas, so they fail the signature check.
@@ -136,7 +136,7 @@ def verify_request(method: str, value: str, keys: Sequence[str], now_ms: int) ->
         raise ValueError(
             f"the {TRANSACTION_HEADER} header has no valid signature: send it once and unchanged, make sure that no "
             f"gateway or redirect changes the method, and {advice}. If a gateway copied it to a subrequest, give this "
-            "route the option incoming='ignore'; its writes then commit independently"
+            "route the option incoming='ignore'; its writes then commit independently [invalid-header]"
         )
 
     header = _parse(signed)
@@ -145,7 +145,7 @@ def verify_request(method: str, value: str, keys: Sequence[str], now_ms: int) ->
     if not 0 < header.valid_for(now_ms) <= MAX_TIMEOUT + DEBUG_ALLOWANCE + 2 * CLOCK_SKEW:
         raise ValueError(
             f"the {TRANSACTION_HEADER} header has expired or is not valid yet: the clocks of the caller and this "
-            f"service must agree within {CLOCK_SKEW:g} s"
+            f"service must agree within {CLOCK_SKEW:g} s [invalid-header]"
         )
     return header, Signature(key, digest)
 
@@ -154,7 +154,7 @@ def _parse(signed: str) -> TransactionHeader:
     malformed = ValueError(
         f"the {TRANSACTION_HEADER} header is malformed: send "
         "ID:RUN;timeout=MS;lock-timeout=MS;expires=MS;call=CALL;sig=SIGNATURE, with timeouts of 1 to 60000 ms. "
-        "If the caller has CONCORDAT_DEBUG_TIMEOUTS, the service needs it too"
+        "If the caller has CONCORDAT_DEBUG_TIMEOUTS, the service needs it too [invalid-header]"
     )
     name, *parameters = signed.split(";")
 
@@ -177,9 +177,13 @@ def _parse(signed: str) -> TransactionHeader:
 
     tickets = parse_tickets(values["hold"]) if "hold" in values else None
     if "hold" in values and (tickets is None or len(tickets) > MAX_TICKETS):
-        raise ValueError(f"the {TRANSACTION_HEADER} header is malformed: pass its tickets on unchanged")
+        raise ValueError(
+            f"the {TRANSACTION_HEADER} header is malformed: pass its tickets on unchanged [invalid-header]"
+        )
     if "end" in values and (values["end"] not in ("prepare", "drop") or tickets is None):
-        raise ValueError(f"the {TRANSACTION_HEADER} header is malformed: send end=prepare or end=drop, with tickets")
+        raise ValueError(
+            f"the {TRANSACTION_HEADER} header is malformed: send end=prepare or end=drop, with tickets [invalid-header]"
+        )
     return TransactionHeader(
         names[1],
         names[2],

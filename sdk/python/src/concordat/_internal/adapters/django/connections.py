@@ -102,7 +102,7 @@ def _refusal(alias: str) -> str:
     return (
         f"the database {alias!r} is not PostgreSQL, MariaDB or MySQL, and cannot take part: use one of those. In a "
         "test, call concordat.testing.start() in the settings. If all its writes may commit independently, keep it out "
-        'with "CONCORDAT": {"OUTSIDE": True} in DATABASES'
+        'with "CONCORDAT": {"OUTSIDE": True} in DATABASES [cannot-wrap]'
     )
 
 
@@ -160,7 +160,9 @@ def _extend(wrapper: Any) -> Any:
         return wrapper
 
     if missing := [name for name in (*_blank_state(), "_close", "_set_autocommit") if not hasattr(wrapper, name)]:
-        raise ImproperlyConfigured(f"{versions.needs('django')}, whose DatabaseWrapper lacks {missing}")
+        raise ImproperlyConfigured(
+            f"{versions.needs('django')}, whose DatabaseWrapper lacks {missing} [unsupported-framework]"
+        )
     wrapper.__class__ = _with_mixin(wrapper.__class__)
     wrapper._init_mixin()
     return wrapper
@@ -267,7 +269,7 @@ class _Mixin(_Backend):  # type: ignore[misc]
                 branch.lease.pooled.adapt(held, self)
             except Exception as error:  # fail the run, or the handler could continue with the first call's tenant
                 raise request.state.forbid(
-                    f"the held session could not be given this call's settings: {error}"
+                    f"the held session could not be given this call's settings: {error} [tenant-changed]", error
                 ) from error
             finally:
                 held.close()
@@ -434,7 +436,8 @@ def _refuse_open_transaction(wrapper: _Mixin, request: Request) -> None:
     if is_open:
         raise request.state.forbid(
             f"an atomic block on {wrapper.alias!r} is older than the transaction, which cannot commit inside it: move "
-            "the block into the transaction function. With ATOMIC_REQUESTS, mark the view with non_atomic_requests"
+            "the block into the transaction function. With ATOMIC_REQUESTS, mark the view with "
+            "non_atomic_requests [connection-shared]"
         )
 
 
@@ -455,14 +458,14 @@ def _guard(execute: Callable[..., Any], sql: str, params: Any, many: bool, detai
         raise request.state.forbid(
             f"this cursor of {wrapper.alias!r} is older than the transaction, and would commit outside it: open a "
             "cursor inside the transaction, or both open and use it in concordat.outside() if its work may commit "
-            "independently"
+            "independently [connection-shared]"
         )
     elif wrapper.atomic_blocks and wrapper.atomic_blocks[0].durable and not request.defers_durable_blocks:
         raise request.state.forbid(
             f"atomic(durable=True) at {request.storage.get(wrapper.atomic_blocks[0])} promises a commit at its end, "
             "but the transaction commits later: move the work that relies on the commit into a job, as described in "
             "docs/guides/job-queues.md, or to on_commit if it may be lost. Then remove durable, or give the service's "
-            "route defer_durable_blocks=True"
+            "route defer_durable_blocks=True [early-side-effect]"
         )
     return execute(sql, params, many, details)
 
@@ -553,7 +556,7 @@ class _Alias(Database):
             f"the aliases {other._alias!r} and {self._alias!r} refer to the same database, where they cannot share a "
             "transaction. Use only one alias while concordat.in_transaction() is true. As a last resort, give a "
             'replica "CONCORDAT": {"OUTSIDE": True} in DATABASES: it then misses the writes of the transaction, its '
-            "own writes commit independently, and a serializable transaction does not validate its reads"
+            "own writes commit independently, and a serializable transaction does not validate its reads [second-call]"
         )
 
     def pool_size(self) -> int | None:

@@ -224,7 +224,9 @@ def _check_rest_framework() -> None:
     if importlib.util.find_spec("rest_framework"):
         version = importlib.import_module("rest_framework").VERSION
         if not version.startswith("3."):
-            raise ImproperlyConfigured(f"concordat needs Django REST framework 3.x, but found {version}")
+            raise ImproperlyConfigured(
+                f"concordat needs Django REST framework 3.x, but found {version} [unsupported-framework]"
+            )
 
 
 @functools.cache

@@ -80,7 +80,8 @@ class FirstSession:
         if others != self.changes.others or repr(wrapper.settings_dict["OPTIONS"]) != self._options:
             raise request.state.forbid(
                 f"this call expects a different session of {wrapper.alias!r} from the one that the transaction's first "
-                "call opened, perhaps with another tenant: use one alias for each tenant, or one transaction for each"
+                "call opened, perhaps with another tenant: use one alias for each tenant, or one transaction for "
+                "each [tenant-changed]"
             )
 
         for name, value in values.items():
@@ -112,7 +113,7 @@ class FirstSession:
         try:
             wrapper._connect_within(request.state.connection_timeout)
         except PoolTimeoutError as error:
-            message = "the pool had no free connection to copy this call's settings from"
+            message = "the pool had no free connection to copy this call's settings from [pool-exhausted]"
             raise request.state.fail(Failure(ConflictError, message, error.__cause__, EXHAUSTED)) from error.__cause__
 
         try:

@@ -85,7 +85,7 @@ def wrap[EngineT: (Engine, AsyncEngine)](
     """
     sync = engine if isinstance(engine, Engine) else engine.sync_engine
     if wrapped_database(sync):
-        raise ValueError("the engine or its pool is already wrapped")
+        raise ValueError("the engine or its pool is already wrapped [cannot-wrap]")
     if sync.driver not in _DRIVERS and not testmode.active:
         raise ValueError(_refusal(sync))
     _check_internals(sync)
@@ -112,7 +112,7 @@ def _refusal(engine: Engine) -> str:
     return (
         f"{engine.name}+{engine.driver} cannot take part: use PostgreSQL, MariaDB or MySQL with one of "
         f"{', '.join(_DRIVERS)}. In a test, turn on concordat.testing before the engine is wrapped. If all its writes "
-        "may commit independently, do not wrap this engine, and use it in concordat.outside()"
+        "may commit independently, do not wrap this engine, and use it in concordat.outside() [cannot-wrap]"
     )
 
 
@@ -125,7 +125,7 @@ def _check_internals(engine: Engine) -> None:
         parts += [(engine.pool, "_timeout"), (engine.pool, "_max_overflow")]
 
     if missing := [name for owner, name in parts if not hasattr(owner, name)]:
-        raise RuntimeError(f"{versions.needs('sqlalchemy')}, which lacks {missing}")
+        raise RuntimeError(f"{versions.needs('sqlalchemy')}, which lacks {missing} [unsupported-framework]")
 
 
 class _Engine(Database):
@@ -146,7 +146,7 @@ class _Engine(Database):
             f"two engines reach the database {self.engine.url.database!r}, where they cannot share a transaction. Use "
             "only one engine while concordat.in_transaction() is true. As a last resort, use a replica in "
             "concordat.outside(): it then misses the writes of the transaction, its own writes commit independently, "
-            "and a serializable transaction does not validate its reads"
+            "and a serializable transaction does not validate its reads [second-call]"
         )
 
     @property
@@ -193,7 +193,7 @@ class _Engine(Database):
         if destination != self._destination:
             raise Error(
                 "the engine's creator or do_connect listener chose a different database, user or schema, but a request "
-                "has one connection for each engine: use one engine for each"
+                "has one connection for each engine: use one engine for each [tenant-changed]"
             )
 
 
@@ -205,7 +205,8 @@ class _AsyncEngine(_Engine):
     def new_lock(self, state: RunState) -> AbstractContextManager[object]:
         if not isinstance(state.runtime, Asyncio) or state.runtime.loop is not asyncio.get_running_loop():
             raise state.forbid(
-                "an asyncio engine needs the ASGI middleware or an async transaction function on its loop"
+                "an asyncio engine needs the ASGI middleware or an async transaction function on its "
+                "loop [wrong-context]"
             )
         return _GreenletLock()
 
@@ -359,7 +360,9 @@ def _check_out_in_hold(pool: Pool, connection: PooledConnection, begins_call: bo
             (state.variables.copy() if begins_call else copy_context()).run(check_in)
             pool.dispatch.checkout(connection, record, connection)
     except Exception as error:  # fail the run, or the handler could catch the error and use the wrong tenant
-        raise request.state.forbid(f"a pool listener failed on the held session: {error}") from error
+        raise request.state.forbid(
+            f"a pool listener failed on the held session: {error} [tenant-changed]", error
+        ) from error
 
     # In MariaDB and MySQL, a SET normally makes the hold's next call fail, because the library cannot undo the change.
     # The listeners' statements are exempt, since the listeners undo their own changes, as they do between any two
@@ -486,7 +489,7 @@ class PooledConnection(Connection):
     def detach(self) -> None:
         raise Error(
             "a connection that takes part in a run cannot be detached: if its work may commit independently, open it "
-            "in concordat.outside()"
+            "in concordat.outside() [unsupported-driver-feature]"
         )
 
 

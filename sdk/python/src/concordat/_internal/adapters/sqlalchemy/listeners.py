@@ -143,7 +143,8 @@ class CommitListeners:
         if not declared:
             self._request.state.forbid(
                 "the session has after_commit listeners, which would run while the transaction can still roll back: "
-                f"{_REMEDY}. If they keep their data only on the session, pass delay_commit_listeners=True instead"
+                f"{_REMEDY}. If they keep their data only on the session, pass delay_commit_listeners=True "
+                "instead [early-side-effect]"
             )
         if self._request.state.failure:  # do not raise here: that would leave the session in mid-commit
             return
@@ -171,7 +172,7 @@ class CommitListeners:
         if any(collected != _collected(self._session) for collected in self._at_commits):
             self._request.state.forbid(
                 "the session's after_commit listeners must wait for the global commit, but session.info or an "
-                f"attribute has changed since their local commit: commit once, or {_REMEDY}"
+                f"attribute has changed since their local commit: commit once, or {_REMEDY} [early-side-effect]"
             )
 
     def detach(self) -> None:

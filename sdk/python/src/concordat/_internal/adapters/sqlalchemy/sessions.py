@@ -76,7 +76,9 @@ class _Sessions:
             for listeners in list(self.begun.values()):
                 listeners.check()
         except Exception as error:
-            self.request.state.forbid(f"a session was still in use when the request ended: {error!r}", error)
+            self.request.state.forbid(
+                f"a session was still in use when the request ended: {error!r} [request-ended]", error
+            )
 
     def _detach_listeners(self) -> None:
         for listeners in list(self.begun.values()):
@@ -119,7 +121,7 @@ class _Sessions:
                 if inserted and state.session:
                     state.session.expunge(state.obj())
         except Exception:
-            logger.warning("transaction %s: a session is still in use", self.request.id, exc_info=True)
+            logger.warning("transaction %s: a session is still in use [request-ended]", self.request.id, exc_info=True)
 
 
 def _sessions(request: Request) -> _Sessions:
@@ -178,7 +180,7 @@ def _refuse_older(request: Request, session: Session) -> _Sessions:
     # does not end it automatically, because that would silently discard its SET LOCAL values and its snapshot.
     sessions = _sessions(request)
     if session not in sessions.begun:
-        raise request.state.forbid(f"this session's transaction is older than the run: {_OLDER}")
+        raise request.state.forbid(f"this session's transaction is older than the run: {_OLDER} [connection-shared]")
     return sessions
 
 
@@ -190,7 +192,7 @@ def _refuse_older_objects(owner: type, method: str, state_position: int) -> None
     """
     original = getattr(owner, method, None)
     if not original:
-        raise RuntimeError(f"{versions.needs('sqlalchemy')}, which lacks {[method]}")
+        raise RuntimeError(f"{versions.needs('sqlalchemy')}, which lacks {[method]} [unsupported-framework]")
 
     @functools.wraps(original)
     def checked(*args: Any, **options: Any) -> Any:
@@ -200,7 +202,7 @@ def _refuse_older_objects(owner: type, method: str, state_position: int) -> None
                 raise request.state.forbid(
                     f"the change to this {state.class_.__name__} at {call_site()} would commit outside the run, "
                     "because its session's transaction is older: load it inside the transaction function with a new "
-                    "session, or commit its session before the function"
+                    "session, or commit its session before the function [connection-shared]"
                 )
         return original(*args, **options)
 
@@ -252,7 +254,7 @@ def _refuse_undone(session: Session, state: InstanceState[Any]) -> None:
         if state.has_identity and state in _undone:
             raise request.state.forbid(
                 f"a failed run already wrote this {state.class_.__name__}, so SQLAlchemy would not write it again: "
-                "create or load it inside the transaction function"
+                "create or load it inside the transaction function [cannot-retry]"
             )
 
 
@@ -277,5 +279,5 @@ def _refuse_bypass(cursor: object, *statement_and_context: Any) -> None:
         advice = _OLDER
     raise request.state.forbid(
         f"this connection would commit outside the run: {advice}; or do the work in concordat.outside() if it may "
-        "commit independently"
+        "commit independently [not-wrapped]"
     )

@@ -137,7 +137,7 @@ final class Script {
         ObjectNode error = report.putObject("error").put("kind", kind(e)).put("message", message.toString());
         ConcordatException own = find(e);
         if (own != null) {
-            error.put("id", own.id());
+            error.put("id", own.id()).put("name", own.errorName());
         }
         if (own instanceof ConcordatException.Aborted aborted) {
             error.put("code", aborted.code());

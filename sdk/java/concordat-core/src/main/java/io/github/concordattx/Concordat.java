@@ -124,14 +124,18 @@ public final class Concordat {
      * @throws ConcordatException.NoTransaction if there is no transaction to roll back; see {@link #inTransaction}
      */
     public static void setRollbackOnly(String reason) {
+        markRollbackOnly(reason + " [set-rollback-only]");
+    }
+
+    static void markRollbackOnly(String message) {
         Request request = Context.currentRequest();
         if (request == null) {
             throw new ConcordatException.NoTransaction(
                     null,
                     "there is no transaction to roll back; check Concordat.inTransaction() before"
-                            + " setRollbackOnly");
+                            + " setRollbackOnly [wrong-context]");
         }
-        request.run.setRollbackOnly("marked as rollback-only: " + reason);
+        request.run.setRollbackOnly("marked as rollback-only: " + message);
     }
 
     /** Returns the id of the transaction that this thread takes part in. */
@@ -222,7 +226,8 @@ public final class Concordat {
         Request request = Context.currentRequest();
         if (request == null) {
             throw new ConcordatException.NoTransaction(
-                    null, "a payload needs a transaction function; call addPayload in one, or use submit");
+                    null,
+                    "a payload needs a transaction function; call addPayload in one, or use submit [wrong-context]");
         }
         request.addPayload(participant, Json.parse(json).toString());
     }
@@ -306,11 +311,12 @@ public final class Concordat {
 
         private static URI parseNode(String url) {
             if (url.contains("?")) { // The query string may contain a secret, and error messages quote the URL.
-                throw new IllegalArgumentException(
-                        "remove the query string from the URL of the node " + url.substring(0, url.indexOf('?')));
+                throw new IllegalArgumentException("remove the query string from the URL of the node "
+                        + url.substring(0, url.indexOf('?')) + " [client-not-configured]");
             }
             if (!url.matches("(?i)https?://([^/]*@)?([^:/]+|\\[.+])(:[0-9]*)?(/.*)?")) {
-                throw new IllegalArgumentException("the node \"" + url + "\" is not a URL such as https://HOST:7201");
+                throw new IllegalArgumentException(
+                        "the node \"" + url + "\" is not a URL such as https://HOST:7201 [client-not-configured]");
             }
             int colon = url.indexOf(':');
             String scheme = url.substring(0, colon).toLowerCase(Locale.ROOT);
@@ -357,12 +363,14 @@ public final class Concordat {
 
         public Concordat build() {
             if (token != null && !token.matches("\\p{Graph}+")) { // The HTTP client's error would quote it.
-                throw new IllegalArgumentException("the token must be one word of printable ASCII characters");
+                throw new IllegalArgumentException(
+                        "the token must be one word of printable ASCII characters [client-not-configured]");
             }
             if (token != null
                     && nodes.stream().anyMatch(node -> node.getScheme().equals("http"))) {
                 throw new IllegalArgumentException(
-                        "an http:// node would receive the token without encryption; use https://, or remove the token");
+                        "an http:// node would receive the token without encryption; use https://, or remove the"
+                                + " token [client-not-configured]");
             }
             return new Concordat(new ClusterCoordinator(
                     new ClusterClient(nodes, credentials, ca, token, tracing), signingKeys.keys, tracing));

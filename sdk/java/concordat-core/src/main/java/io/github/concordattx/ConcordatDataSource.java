@@ -52,14 +52,15 @@ public final class ConcordatDataSource implements DataSource {
             throw new IllegalArgumentException(pool.getClass().getName() + " belongs to JTA, whose transactions cannot"
                     + " take part in Concordat's. Replace it with an ordinary pool, such as HikariCP, as described in"
                     + " docs/guides/from-jta.md. Quarkus is not supported, because its Hibernate would bypass that pool"
-                    + " and commit independently");
+                    + " and commit independently [unsupported-framework]");
         }
 
         KnownPools.unsupportedDriver(pool).ifPresent(driver -> {
             throw new IllegalArgumentException("the URL of this pool starts with " + driver + ", but only PostgreSQL,"
                     + " MariaDB and MySQL can take part in transactions. A test can use @ConcordatTestMode in Spring,"
                     + " and otherwise ConcordatDataSource.ofAnyDatabase. If all statements on this pool may commit"
-                    + " independently, do not wrap it; in Spring, set concordat.data-sources.BEAN.enabled=false");
+                    + " independently, do not wrap it; in Spring, set"
+                    + " concordat.data-sources.BEAN.enabled=false [cannot-wrap]");
         });
         return pool;
     }
@@ -127,7 +128,7 @@ public final class ConcordatDataSource implements DataSource {
         if (!Context.isOutside() && (strict || Context.current() != null)) {
             String problem =
                     "a connection with its own credentials would commit outside the transaction; give that user"
-                            + " a pool, or use Concordat.outside if its work may commit independently";
+                            + " a pool, or use Concordat.outside if its work may commit independently [not-wrapped]";
             if (Context.current() != null) {
                 Context.current().request().run.noteRefusal(problem);
             }

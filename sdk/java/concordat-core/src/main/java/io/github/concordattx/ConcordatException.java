@@ -1,14 +1,18 @@
 package io.github.concordattx;
 
+import io.github.concordattx.internal.support.ErrorNames;
+import javax.net.ssl.SSLHandshakeException;
+
 /**
  * The base class of this library's exceptions. Every subclass except {@link UnknownOutcome} and
  * {@link AlreadyCommitted} means that the transaction did not commit. JDBC methods wrap these exceptions in an
  * {@code SQLException}.
  *
  * <p>The <a href="https://github.com/concordat-tx/concordat/blob/main/docs/reference/errors.md">error reference</a>
- * gives the cause and remedy for each message.
+ * gives the cause and remedy for each {@link #errorName name}.
  *
- * <p>The constructors are public for use in application tests. The id and the cause may be null.
+ * <p>The constructors are public for use in application tests. The id and the cause may be null. Unless
+ * the type determines the name, it is taken from the end of the message.
  */
 @SuppressWarnings("serial")
 public abstract sealed class ConcordatException extends RuntimeException {
@@ -25,14 +29,28 @@ public abstract sealed class ConcordatException extends RuntimeException {
         return id;
     }
 
-    /** Sets a sentence to append to the message, for example to explain why the transaction was not retried. */
+    /**
+     * Returns the stable name of the error, such as {@code second-call}. The message ends with it, in brackets.
+     */
+    public String errorName() {
+        return ErrorNames.in(String.valueOf(getMessage()));
+    }
+
+    /**
+     * Sets a sentence to append to the message, for example to explain why the transaction was not retried. If it ends
+     * with a name in brackets, that becomes the name of the error.
+     */
     public void setNote(String sentence) {
         note = sentence;
     }
 
     @Override
     public String getMessage() {
-        return note == null ? super.getMessage() : super.getMessage() + ". " + note;
+        if (note == null) {
+            return super.getMessage();
+        }
+        String message = ErrorNames.extended(super.getMessage(), ". " + ErrorNames.unnamed(note));
+        return ErrorNames.renamed(message, ErrorNames.in(note));
     }
 
     /**
@@ -100,7 +118,8 @@ public abstract sealed class ConcordatException extends RuntimeException {
         public Aborted(String id, String code, String participant, String message) {
             super(
                     id,
-                    "aborted" + (participant.isEmpty() ? "" : " by " + participant) + ": " + code + ": " + message,
+                    "aborted" + (participant.isEmpty() ? "" : " by " + participant) + ": " + code + ": " + message
+                            + " [aborted]",
                     null);
             this.code = code;
             this.participant = participant;
@@ -120,7 +139,7 @@ public abstract sealed class ConcordatException extends RuntimeException {
     /** A transaction with the id passed to {@link Transaction#id} has already committed. This call changed nothing. */
     public static final class AlreadyCommitted extends ConcordatException {
         public AlreadyCommitted(String id) {
-            super(id, "another call has already committed this transaction id", null);
+            super(id, "another call has already committed this transaction id [already-committed]", null);
         }
     }
 
@@ -132,8 +151,16 @@ public abstract sealed class ConcordatException extends RuntimeException {
         private final String reason;
 
         public UnknownOutcome(String id, String reason, String message, Throwable cause) {
-            super(id, reason == null ? message : reason + ": " + message, cause);
+            super(id, (reason == null ? message : reason + ": " + message) + nameFor(reason), cause);
             this.reason = reason;
+        }
+
+        private static String nameFor(String reason) {
+            return switch (reason) {
+                case null -> " [unknown-outcome]";
+                case "ONE_PHASE" -> " [unknown-outcome-one-phase]";
+                default -> " [unknown-outcome-heuristic]";
+            };
         }
 
         /**
@@ -166,8 +193,20 @@ public abstract sealed class ConcordatException extends RuntimeException {
         private final String reason;
 
         public ClusterError(String id, String reason, String message, Throwable cause) {
-            super(id, reason + ": " + message, cause);
+            super(id, reason + ": " + message + nameFor(reason, cause), cause);
             this.reason = reason;
+        }
+
+        /** An error has a cause only if it arose in this client, and not in a node. */
+        private static String nameFor(String reason, Throwable cause) {
+            if (cause instanceof SSLHandshakeException || (cause != null && "UNAUTHENTICATED".equals(reason))) {
+                return " [credentials]";
+            }
+            return switch (reason) {
+                case "NOT_FOUND" -> " [not-found]";
+                case "NO_LEADER", "NOT_READY", "UNAVAILABLE" -> " [no-leader]";
+                case null, default -> " [cluster-error]";
+            };
         }
 
         /**

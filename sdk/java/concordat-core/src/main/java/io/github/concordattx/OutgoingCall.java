@@ -98,7 +98,11 @@ public final class OutgoingCall implements AutoCloseable {
         call.bodyFailed(error);
     }
 
-    /** Ends a call that must not be sent, and makes the run rollback-only. Returns the exception to throw. */
+    /**
+     * Ends a call that must not be sent, and makes the run rollback-only. Returns the exception to throw.
+     *
+     * @param reason a message that ends with the {@link ConcordatException#errorName name of the error} in brackets
+     */
     public ConcordatException refuse(String reason) {
         return call.refuse(reason);
     }

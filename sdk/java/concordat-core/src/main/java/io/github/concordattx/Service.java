@@ -5,6 +5,7 @@ import io.github.concordattx.internal.hold.Holder;
 import io.github.concordattx.internal.request.Admission;
 import io.github.concordattx.internal.request.Joined;
 import io.github.concordattx.internal.request.SurveyedRequest;
+import io.github.concordattx.internal.support.ErrorNames;
 import io.github.concordattx.internal.wire.Keys;
 import io.github.concordattx.internal.wire.Survey;
 import io.github.concordattx.internal.wire.Ticket;
@@ -29,14 +30,16 @@ public final class Service {
                     "this service has no signing key, so it would refuse every transaction. Set "
                             + Keys.VARIABLE
                             + " (in Spring also concordat.signing-keys) to the value that its callers use. A test can"
-                            + " use @ConcordatTestMode in Spring, and otherwise Service.Builder.testMode(true)");
+                            + " use @ConcordatTestMode in Spring, and otherwise"
+                            + " Service.Builder.testMode(true) [no-signing-key]");
         }
 
         Holder holder = new Holder(builder.name, builder.maxHolds, builder.threads);
         Optional<String> obstacle = holder.obstacle();
         boolean isMeantToHold = builder.maxHolds != null && builder.maxHolds > 0;
         if (isMeantToHold && obstacle.isPresent()) {
-            throw new IllegalStateException(Holder.cannotHold(obstacle.get()) + ". Or remove max holds");
+            throw new IllegalStateException(
+                    ErrorNames.extended(Holder.cannotHold(obstacle.get()), ". Or remove max holds"));
         }
         admission = new Admission(keys, builder.tracing, holder, builder.testMode);
         surveys = builder.testMode && !Survey.file.isEmpty();

@@ -261,7 +261,7 @@ public final class Transaction {
         if (Context.currentRequest() != null) {
             throw new IllegalStateException(
                     "Submit inside a run would commit independently: use Concordat.addPayload, or Concordat.outside if"
-                            + " it may commit independently");
+                            + " it may commit independently [wrong-context]");
         }
         if (options.isSerializable()) {
             throw Failure.payloadInSerializable().toException(options.id(), null);

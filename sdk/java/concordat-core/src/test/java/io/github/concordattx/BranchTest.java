@@ -273,7 +273,7 @@ class BranchTest {
         try (Connection connection = source.getConnection();
                 Statement statement = connection.createStatement()) {
             assertThatThrownBy(() -> serve(() -> statement.execute("UPDATE 1")))
-                    .hasMessageContaining("Create it where you execute it");
+                    .hasMessageEndingWith("[connection-shared]");
         }
         assertThat(database.trips).isEmpty();
     }
@@ -281,7 +281,7 @@ class BranchTest {
     @Test
     void aPoolOverAWrappedDataSourceIsRefused() {
         DataSource twice = new ConcordatDataSource(source).withPlainPool(true);
-        assertThatThrownBy(() -> serve(twice::getConnection)).hasMessageContaining("wrap only the pool");
+        assertThatThrownBy(() -> serve(twice::getConnection)).hasMessageEndingWith("[cannot-wrap]");
     }
 
     @ParameterizedTest

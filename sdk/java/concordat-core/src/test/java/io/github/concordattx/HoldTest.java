@@ -80,7 +80,7 @@ class HoldTest {
         });
         database.trips.clear();
 
-        assertThatThrownBy(() -> kept.get(0).execute("UPDATE 2")).hasMessageContaining("has ended");
+        assertThatThrownBy(() -> kept.get(0).execute("UPDATE 2")).hasMessageEndingWith("[request-ended]");
         kept.get(0).getConnection().rollback();
         call(
                 service,

@@ -38,7 +38,7 @@ class ServiceTest {
         for (String path : List.of("/a/../b", "/a/./b", "/a/..", "/a/%2e%2E/b", "/a/..;x=1/b", "/a%2F..%2fb")) {
             for (Route route : List.of(Route.ACCEPT, ignoring)) {
                 assertThatThrownBy(() -> service.join(route, "GET", path, Fixtures.headers(null)), path)
-                        .hasMessageContaining("routers disagree");
+                        .hasMessageEndingWith("[route-not-enabled]");
             }
             assertThat(service.join(Route.ACCEPT, "GET", path, name -> List.of()))
                     .isNull();
@@ -54,7 +54,7 @@ class ServiceTest {
         Context context = Context.of(Fixtures.requestOf(outer));
         Work<IncomingRequest, Service.Answered> inner = () -> service.join(Route.ACCEPT, "GET", "/", name -> List.of());
 
-        assertThatThrownBy(() -> Context.call(context, inner)).hasMessageContaining("installed twice");
+        assertThatThrownBy(() -> Context.call(context, inner)).hasMessageEndingWith("[middleware-twice]");
         assertThat(outer.finish(200).receipts()).startsWith("failed rollback-only");
     }
 

@@ -85,7 +85,7 @@ class TestModeTest {
 
     @Test
     void aRequestOfATestClientJoinsTheRun() throws Exception {
-        assertThatThrownBy(() -> transaction.run(() -> post(409))).hasMessageContaining("fail too");
+        assertThatThrownBy(() -> transaction.run(() -> post(409))).hasMessageEndingWith("[test-request-failed]");
         assertThatThrownBy(() -> transaction.run(() -> {
                     post(200, 409);
                     throw new IllegalStateException("declined");
@@ -94,8 +94,7 @@ class TestModeTest {
         transaction.run(() -> post(200, 404));
         assertThat(rows()).containsExactly("1");
 
-        assertThatThrownBy(() -> transaction.run(() -> join(null)))
-                .hasMessageContaining("does not accept transactions");
+        assertThatThrownBy(() -> transaction.run(() -> join(null))).hasMessageEndingWith("[route-not-enabled]");
         assertThat(join(Route.ACCEPT.withIncoming(Route.Incoming.REQUIRE))).isNull();
     }
 
@@ -111,7 +110,7 @@ class TestModeTest {
                         request.run(handler::run);
                         request.finish(410);
                     }))
-                    .hasMessageContaining("fail too");
+                    .hasMessageEndingWith("[test-request-failed]");
         }
     }
 
@@ -135,7 +134,7 @@ class TestModeTest {
                 Dialect.run(connection, "INSERT INTO t VALUES (1)");
             }
         };
-        assertThatThrownBy(() -> transaction.run(withCredentials)).hasMessageContaining("give that user a pool");
+        assertThatThrownBy(() -> transaction.run(withCredentials)).hasMessageEndingWith("[not-wrapped]");
 
         JdbcDataSource pool = new JdbcDataSource();
         pool.setURL(h2.getURL());
@@ -203,7 +202,7 @@ class TestModeTest {
     @Test
     void aFunctionThatJoinsCannotChooseAnId() {
         assertThatThrownBy(() -> transaction.run(() -> transaction.id("key").run(() -> {})))
-                .hasMessageContaining("commit twice");
+                .hasMessageEndingWith("[wrong-context]");
     }
 
     @Test

@@ -153,7 +153,7 @@ final class GrpcTransport<Q, R> implements Transport<GrpcTransport.Outcome<R>> {
         }
         if (interrupted) {
             Thread.currentThread().interrupt();
-            throw new InterruptedIOException("the call was interrupted");
+            throw new InterruptedIOException("the call was interrupted [cancelled]");
         }
         return collector.outcome;
     }
@@ -182,7 +182,8 @@ final class GrpcTransport<Q, R> implements Transport<GrpcTransport.Outcome<R>> {
         @Override
         public void onClose(Status status, Metadata trailers) {
             Status checked = status.isOk() && messages != 1
-                    ? Status.INTERNAL.withDescription("a unary call received " + messages + " messages")
+                    ? Status.INTERNAL.withDescription(
+                            "a unary call received " + messages + " messages [internal-error]")
                     : status;
             outcome = new Outcome<>(headers, checked.isOk() ? message : null, checked, trailers);
         }

@@ -2,6 +2,7 @@ package io.github.concordattx.grpc;
 
 import io.github.concordattx.Concordat;
 import io.github.concordattx.IncomingRequest;
+import io.github.concordattx.Refusals;
 import io.github.concordattx.Route;
 import io.github.concordattx.Service;
 import io.grpc.Metadata;
@@ -68,7 +69,9 @@ final class ServiceInterceptor implements ServerInterceptor {
             public void onHalfClose() {
                 try {
                     service.endHold(null, "OPTIONS", Wire.headers(headers));
-                    call.close(Status.INVALID_ARGUMENT.withDescription("this method only ends a hold"), new Metadata());
+                    call.close(
+                            Status.INVALID_ARGUMENT.withDescription("this method only ends a hold [invalid-header]"),
+                            new Metadata());
                 } catch (Service.Answered answered) {
                     if (answered.reply().status() < 400) {
                         call.sendHeaders(new Metadata());
@@ -204,8 +207,8 @@ final class ServiceInterceptor implements ServerInterceptor {
             if (!buffered.isClosed() && !BufferedCall.isCancelledNow()) {
                 String problem = "an asynchronous response cannot take part in a transaction, and work on its other"
                         + " thread may have committed outside the transaction. Do the work on the method's thread, and"
-                        + " respond before the method returns";
-                Concordat.setRollbackOnly(problem);
+                        + " respond before the method returns [streamed-response]";
+                Refusals.failRun(problem);
                 buffered.close(Status.INTERNAL.withDescription(problem), new Metadata());
             }
         }

@@ -19,7 +19,7 @@ final class Wire {
 
     static final Status STREAM = Status.FAILED_PRECONDITION.withDescription(
             "a stream cannot take part in a transaction; use a unary call, or open it inside Concordat.outside if its"
-                    + " work may commit independently");
+                    + " work may commit independently [streamed-response]");
 
     /** An empty message. It encodes to zero bytes, so this adapter needs no Protocol Buffers dependency. */
     enum Empty {

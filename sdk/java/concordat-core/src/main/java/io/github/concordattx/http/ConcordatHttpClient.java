@@ -139,7 +139,7 @@ public final class ConcordatHttpClient extends HttpClient {
         if (!canCopy) {
             throw new IllegalStateException(client.getClass().getName()
                     + " would follow redirects internally, and lose the work done before each redirect. Build it with"
-                    + " Redirect.NEVER, or put ConcordatHttpClient directly around the JDK's client");
+                    + " Redirect.NEVER, or put ConcordatHttpClient directly around the JDK's client [redirect]");
         }
 
         if (twin == null) {

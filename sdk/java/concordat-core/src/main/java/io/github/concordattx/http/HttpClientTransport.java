@@ -74,7 +74,7 @@ final class HttpClientTransport<T> implements Transport<HttpResponse<T>> {
                     response, response.statusCode(), response.headers()::allValues, text::get, () -> discard(response));
         } catch (InterruptedException e) {
             Thread.currentThread().interrupt();
-            throw new InterruptedIOException("the call was interrupted");
+            throw new InterruptedIOException("the call was interrupted [cancelled]");
         }
     }
 

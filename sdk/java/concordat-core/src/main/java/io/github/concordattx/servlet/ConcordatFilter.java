@@ -3,6 +3,7 @@ package io.github.concordattx.servlet;
 import io.github.concordattx.Concordat;
 import io.github.concordattx.IncomingRequest;
 import io.github.concordattx.OutgoingCall;
+import io.github.concordattx.Refusals;
 import io.github.concordattx.Route;
 import io.github.concordattx.Service;
 import io.github.concordattx.Transport;
@@ -148,7 +149,7 @@ public final class ConcordatFilter implements Filter {
         // If the filter is installed twice, the first instance hides the transaction header, so the second would run
         // the handler outside the transaction.
         if (request.getAttribute(RESPONSE) != null) {
-            throw failRun("ConcordatFilter is installed twice. Remove one");
+            throw failRun("ConcordatFilter is installed twice. Remove one [middleware-twice]");
         }
 
         try {
@@ -197,7 +198,7 @@ public final class ConcordatFilter implements Filter {
     }
 
     private static IllegalStateException failRun(String message) {
-        Concordat.setRollbackOnly(message);
+        Refusals.failRun(message);
         return new IllegalStateException(message);
     }
 
@@ -242,7 +243,7 @@ public final class ConcordatFilter implements Filter {
             throw failRun(
                     "an asynchronous or streaming response cannot take part in a transaction, and work on its other"
                             + " thread may have committed outside the transaction. Do the work on the handler's thread,"
-                            + " and return the result");
+                            + " and return the result [streamed-response]");
         }
 
         @Override

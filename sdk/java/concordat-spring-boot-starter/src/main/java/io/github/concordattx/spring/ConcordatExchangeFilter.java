@@ -2,6 +2,7 @@ package io.github.concordattx.spring;
 
 import io.github.concordattx.Concordat;
 import io.github.concordattx.OutgoingCall;
+import io.github.concordattx.Refusals;
 import io.github.concordattx.spring.WebClientTransport.RedirectPolicy;
 import io.github.concordattx.spring.internal.support.Destinations;
 import io.github.concordattx.spring.internal.threads.Runs;
@@ -46,7 +47,7 @@ public final class ConcordatExchangeFilter implements ExchangeFilterFunction {
     private static final String UNKNOWN_CONNECTOR =
             "this WebClient has a custom connector, which may have followed a redirect and lost the work done before"
                     + " it. Turn off redirects there, and add the filter"
-                    + " ConcordatExchangeFilter.forConnectorWithoutRedirects()";
+                    + " ConcordatExchangeFilter.forConnectorWithoutRedirects() [redirect]";
 
     /**
      * The threads that send calls. Sending is a blocking operation, so using Reactor's bounded shared pool could
@@ -63,8 +64,7 @@ public final class ConcordatExchangeFilter implements ExchangeFilterFunction {
      * @param refuseConnector fails the run because the connector may have followed a redirect
      */
     private record Caller(Callable<OutgoingCall> begin, Runnable refuseConnector) {
-        static final Caller THIS_THREAD =
-                new Caller(OutgoingCall::begin, () -> Concordat.setRollbackOnly(UNKNOWN_CONNECTOR));
+        static final Caller THIS_THREAD = new Caller(OutgoingCall::begin, () -> Refusals.failRun(UNKNOWN_CONNECTOR));
     }
 
     static {

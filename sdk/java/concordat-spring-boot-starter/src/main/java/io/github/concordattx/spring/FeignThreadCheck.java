@@ -5,6 +5,7 @@ import feign.InvocationHandlerFactory.MethodHandler;
 import feign.Target;
 import io.github.concordattx.Concordat;
 import io.github.concordattx.OutgoingCall;
+import io.github.concordattx.Refusals;
 import java.lang.reflect.InvocationHandler;
 import java.lang.reflect.Method;
 import java.util.LinkedHashMap;
@@ -21,7 +22,8 @@ import org.springframework.util.ReflectionUtils;
 final class FeignThreadCheck implements InvocationHandler {
     private static final String REFUSAL = "a circuit breaker moved the call to another thread, where it would commit"
             + " outside the transaction. Set spring.cloud.circuitbreaker.resilience4j.disable-thread-pool=true, and"
-            + " limit the call's time with Feign's read timeout. If you use a bulkhead, make it a semaphore bulkhead";
+            + " limit the call's time with Feign's read timeout. If you use a bulkhead, make it a semaphore"
+            + " bulkhead [context-lost]";
 
     private final InvocationHandlerFactory factory;
     private final Target<?> target;
@@ -61,7 +63,7 @@ final class FeignThreadCheck implements InvocationHandler {
 
     private static MethodHandler onThisThreadOnly(MethodHandler send) {
         Thread owner = Thread.currentThread();
-        Runnable failRun = Concordat.propagate(() -> Concordat.setRollbackOnly(REFUSAL));
+        Runnable failRun = Concordat.propagate(() -> Refusals.failRun(REFUSAL));
 
         return args -> {
             if (!Thread.currentThread().equals(owner)) {

@@ -63,7 +63,7 @@ final class HttpClientConfiguration {
             String version = SpringBootVersion.getVersion();
             Assert.state(
                     Stream.of("3.4.", "3.5.", "4.").anyMatch(version::startsWith),
-                    "Concordat needs Spring Boot 3.4.4 to 4.x, not " + version);
+                    "Concordat needs Spring Boot 3.4.4 to 4.x, not " + version + " [unsupported-framework]");
 
             if (REST_CLIENT) {
                 for (String place : List.of("web.client.", "restclient.")) {

@@ -109,7 +109,8 @@ final class Transports<T> {
         Assert.state(
                 otherSetter == null,
                 () -> otherSetter + " was called on a request factory or connector that Spring Boot had built, and the"
-                        + " calls of a transaction cannot use that setting. Set it in a customizer of its builder");
+                        + " calls of a transaction cannot use that setting. Set it in a customizer of its"
+                        + " builder [redirect]");
 
         if (newConnection && !canCloseConnections()) {
             return spares.next();

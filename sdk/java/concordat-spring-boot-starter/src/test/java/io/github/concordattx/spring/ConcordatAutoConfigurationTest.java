@@ -405,7 +405,7 @@ class ConcordatAutoConfigurationTest {
                                 .run(() -> context.getBean(TaskDecorator.class)
                                         .decorate(OutgoingCall::begin)
                                         .run()))
-                        .hasMessageContaining("another thread"));
+                        .hasMessageEndingWith("[context-lost]"));
         assertThat(decorated).hasValue(1);
     }
 

@@ -330,7 +330,7 @@ class HttpClientBeansTest {
             runner.run(context -> {
                 RestTemplate template = context.getBean("template", RestTemplate.class);
                 assertThatThrownBy(() -> failureOf(() -> template.getForObject(toOtherOrigin, String.class)))
-                        .hasMessageContaining("another origin");
+                        .hasMessageEndingWith("[redirect]");
                 assertThat(posts).isEmpty();
 
                 assertThat(failureOf(() -> template.getForObject(url + "/moved", String.class)))

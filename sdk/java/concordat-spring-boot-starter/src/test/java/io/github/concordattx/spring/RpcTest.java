@@ -174,7 +174,7 @@ class RpcTest {
 
     @Test
     void aDubboProviderDoesNotStartWithoutAKey() throws IOException {
-        withDubbo().run(context -> assertThat(context).getFailure().hasMessageContaining("signing key"));
+        withDubbo().run(context -> assertThat(context).getFailure().hasMessageEndingWith("[no-signing-key]"));
     }
 
     @Test
@@ -187,7 +187,7 @@ class RpcTest {
     void onTheClassPathTheyNeedNoKeyUntilAServerAsks() {
         runner.run(context -> {
             assertThat(context).hasNotFailed();
-            assertThatThrownBy(() -> context.getBean(ConcordatGrpc.class)).hasMessageContaining("signing key");
+            assertThatThrownBy(() -> context.getBean(ConcordatGrpc.class)).hasMessageEndingWith("[no-signing-key]");
         });
         runner.withPropertyValues(KEY)
                 .run(context -> assertThat(context.getBean(ConcordatGrpc.class)

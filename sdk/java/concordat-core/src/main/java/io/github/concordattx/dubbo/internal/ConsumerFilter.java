@@ -2,6 +2,7 @@ package io.github.concordattx.dubbo.internal;
 
 import io.github.concordattx.Concordat;
 import io.github.concordattx.OutgoingCall;
+import io.github.concordattx.Refusals;
 import java.io.IOException;
 import java.net.URI;
 import java.util.Arrays;
@@ -71,7 +72,7 @@ public final class ConsumerFilter implements ClusterFilter, Filter {
                         + " transactions, so the call was not sent. If it is your own service, add it to"
                         + " concordat.destinations, or without Spring to ConcordatDubbo.restrict. A third party must not"
                         + " get the transaction's signed header: if its work may commit independently, wrap the call in"
-                        + " Concordat.outside");
+                        + " Concordat.outside [destination-not-listed]");
             }
             return call == null ? callWithoutTransaction(next, invocation) : callInRun(call, next, invocation);
         }
@@ -144,8 +145,8 @@ public final class ConsumerFilter implements ClusterFilter, Filter {
     static RpcException refuse(URL url, Invocation invocation, String reason) {
         String message = Wire.path(url, invocation) + " cannot take part in a transaction: " + reason
                 + ". Make it an ordinary call. If its work may commit independently, wrap the call in"
-                + " Concordat.outside";
-        Concordat.setRollbackOnly(message);
+                + " Concordat.outside [streamed-response]";
+        Refusals.failRun(message);
         return new RpcException(RpcException.BIZ_EXCEPTION, message);
     }
 }

@@ -172,7 +172,7 @@ final class DubboTransport implements Transport<Supplier<Result>> {
             result = request.get();
         } catch (RpcException e) {
             if (Thread.currentThread().isInterrupted()) {
-                throw new InterruptedIOException("the call was interrupted");
+                throw new InterruptedIOException("the call was interrupted [cancelled]");
             }
             return response(tries, e, () -> {
                 throw e;
@@ -185,7 +185,7 @@ final class DubboTransport implements Transport<Supplier<Result>> {
             return response(tries, e.getCause(), () -> result);
         } catch (InterruptedException e) {
             Thread.currentThread().interrupt();
-            throw new InterruptedIOException("the call was interrupted");
+            throw new InterruptedIOException("the call was interrupted [cancelled]");
         }
     }
 

@@ -1,7 +1,7 @@
 package io.github.concordattx.dubbo.internal;
 
-import io.github.concordattx.Concordat;
 import io.github.concordattx.IncomingRequest;
+import io.github.concordattx.Refusals;
 import io.github.concordattx.Service;
 import io.github.concordattx.Transport;
 import java.util.List;
@@ -79,8 +79,8 @@ final class ProviderCall {
         if (result instanceof AsyncRpcResult async && !async.getResponseFuture().isDone()) {
             String problem = "an asynchronous response cannot take part in a transaction, and work on its other thread"
                     + " may have committed outside the transaction. Do the work on the method's thread, before the"
-                    + " method returns, and return CompletableFuture.completedFuture";
-            Concordat.setRollbackOnly(problem);
+                    + " method returns, and return CompletableFuture.completedFuture [streamed-response]";
+            Refusals.failRun(problem);
             return AsyncRpcResult.newDefaultAsyncResult(new IllegalStateException(problem), invocation);
         }
         if (result.hasException()) {

@@ -57,7 +57,7 @@ public final class ResponseFilter implements Filter, BaseFilter.Listener {
         if (settings.provider == null) {
             return "this provider does not accept transactions. Enable Concordat's starter in it, or without Spring"
                     + " call ConcordatDubbo.serve. If its work may commit independently, wrap the call in"
-                    + " Concordat.outside";
+                    + " Concordat.outside [route-not-enabled]";
         }
 
         // Suppose that A calls B, which does not use this library, and B calls this provider. Dubbo forwards A's header
@@ -67,7 +67,8 @@ public final class ResponseFilter implements Filter, BaseFilter.Listener {
         String sender = invocation.getAttachment(CommonConstants.REMOTE_APPLICATION_KEY);
         if (signer != null && sender != null && !signer.equals(sender)) {
             return "the application " + sender + " forwarded a transaction from " + signer
-                    + " without taking part, so its own work commits independently. Add Concordat to " + sender;
+                    + " without taking part, so its own work commits independently. Add Concordat to " + sender
+                    + " [not-wrapped]";
         }
         return null;
     }

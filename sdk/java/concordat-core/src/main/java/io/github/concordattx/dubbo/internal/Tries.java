@@ -86,7 +86,7 @@ final class Tries {
         }
         if (Thread.currentThread().isInterrupted()) {
             // BIZ_EXCEPTION stops the failover strategy from retrying.
-            throw new RpcException(RpcException.BIZ_EXCEPTION, "the call was interrupted");
+            throw new RpcException(RpcException.BIZ_EXCEPTION, "the call was interrupted [cancelled]");
         }
 
         long left = Math.max(1, Duration.ofNanos(deadline - System.nanoTime()).toMillis());

@@ -381,7 +381,8 @@ public final class Branch {
             attach(connection, false);
         } catch (TimeoutException e) {
             run.check();
-            throw run.fail(Failure.exhausted("the pool had no free connection for " + wait + " ms", e));
+            throw run.fail(
+                    Failure.exhausted("the pool had no free connection for " + wait + " ms [pool-exhausted]", e));
         } finally {
             if (Timers.now() - waitingSince > 1000) {
                 run.markSlowPool();
@@ -408,7 +409,7 @@ public final class Branch {
         if (Pool.isWrapped(connection)) {
             throw run.refuse("this pool takes its connections from a wrapped data source; wrap only the pool. In"
                     + " Spring, set concordat.data-sources.BEAN.enabled=false for the inner one; statements that use it"
-                    + " directly then commit independently");
+                    + " directly then commit independently [cannot-wrap]");
         }
         initialAutoCommit = connection.getAutoCommit();
         dialect = Dialect.of(connection, pool, run, inTransaction);
@@ -420,12 +421,13 @@ public final class Branch {
             if (!free.tryAcquire(wait, TimeUnit.MILLISECONDS)) {
                 run.check();
                 throw run.fail(Failure.exhausted(
-                        "the pool was at its max holds limit for " + wait + " ms. Raise the pool's size or max holds",
+                        "the pool was at its max holds limit for " + wait
+                                + " ms. Raise the pool's size or max holds [pool-exhausted]",
                         null));
             }
         } catch (InterruptedException e) {
             Thread.currentThread().interrupt();
-            throw new SQLException("interrupted while waiting for a connection", e);
+            throw new SQLException("interrupted while waiting for a connection [cancelled]", e);
         }
         holdPermits = free;
     }
@@ -497,7 +499,7 @@ public final class Branch {
                     : "a request has one transaction in each database. Set the isolation option of the route or of the"
                             + " transaction";
             throw run.refuse("the isolation level was set too late: it cannot become " + IsolationLevels.sql(needed)
-                    + ", because " + reason);
+                    + ", because " + reason + " [isolation-too-late]");
         }
     }
 
@@ -526,7 +528,8 @@ public final class Branch {
                 ? "concordat.service.isolation=read-committed"
                 : "@ConcordatTransaction(isolation = Isolation.READ_COMMITTED)";
         return run.refuse(problem + ". Check the code as docs/guides/mysql.md describes, and then set the isolation"
-                + " option of " + owner + " to READ COMMITTED or REPEATABLE READ (in Spring, " + inSpring + ")");
+                + " option of " + owner + " to READ COMMITTED or REPEATABLE READ (in Spring, " + inSpring
+                + ") [isolation-not-declared]");
     }
 
     /** Returns whether the branch's isolation level prevents lost updates. */
@@ -730,7 +733,10 @@ public final class Branch {
             // connection.
             kill = dialect.killStatement();
             if (mayHaveProtectedRead()) {
-                run.failUnlessFailed("the isolation level of the request's reads is unknown: " + e.getMessage(), e);
+                run.failUnlessFailed(
+                        "the isolation level of the request's reads is unknown: " + e.getMessage()
+                                + " [connection-lost]",
+                        e);
             }
         } finally {
             dialect = null;

@@ -108,7 +108,7 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
             case OTHER ->
                 throw state.refuse(name + " cannot take part in a Concordat transaction. A test can use TestMode, or"
                         + " @ConcordatTestMode in Spring. If this work may commit independently, wrap it in"
-                        + " Concordat.outside");
+                        + " Concordat.outside [cannot-wrap]");
         };
     }
 
@@ -551,7 +551,7 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
                         Failure.rollbackOnly(
                                 "a statement tried to commit, as DDL does implicitly; run it before or after the"
                                         + " transaction: "
-                                        + e.getMessage(),
+                                        + e.getMessage() + " [transaction-control]",
                                 error);
                     default -> null;
                 };
@@ -589,7 +589,7 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
         }
 
         if (sqlState.equals("53200")) { // The server has reached max_prepared_transactions.
-            return Failure.exhausted(message, e);
+            return Failure.exhausted(message + " [too-many-prepared]", e);
         } else if (sqlState.equals("YC001") && secondCall.find()) {
             // The run has tried to begin a second branch in this database. A service can usually avoid this by using a
             // hold. A caller needs different advice, because it cannot share a branch that a service is holding.
@@ -600,15 +600,19 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
         } else if (state.terms.serializable() && (sqlState.equals("25006") || isRefusalOfStandby(e))) {
             // Replace the message, because PostgreSQL's hint recommends a weaker isolation level.
             message = "a serializable transaction prepares every branch, even one that only reads, which a read replica"
-                    + " or a read-only session cannot do; use a read-write pool on the primary";
+                    + " or a read-only session cannot do; use a read-write pool on the primary [not-serializable]";
         } else if (routineIsMissing) {
-            message = NOT_SET_UP + ": " + message;
+            message = NOT_SET_UP + ": " + message + " [not-set-up]";
         } else if (sqlState.equals("0A000") && message.contains("NOTIFY")) {
-            message += ". A trigger or function sent it; " + ADVICE_FOR_NOTIFY;
+            message += ". A trigger or function sent it; " + ADVICE_FOR_NOTIFY + " [cannot-prepare]";
         } else if (sqlState.equals("0A000")) {
             message += ". Use ordinary tables and cursors instead of temporary tables, foreign tables and cursors"
                     + " WITH HOLD. REFRESH MATERIALIZED VIEW CONCURRENTLY uses a temporary table too."
-                    + " Release session locks before the request ends";
+                    + " Release session locks before the request ends [cannot-prepare]";
+        } else {
+            message += sqlState.startsWith("08") || sqlState.startsWith("57P")
+                    ? " [connection-lost]"
+                    : " [cannot-prepare]";
         }
         return Objects.requireNonNullElse(classify(e), Failure.rollbackOnly(message, e));
     }
@@ -645,7 +649,7 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
     final void setReceipt(String text) throws SQLException {
         receipt = Receipt.parse(text);
         if (receipt == null) {
-            throw new SQLException("the agent's routine returned the malformed receipt " + text);
+            throw new SQLException("the agent's routine returned the malformed receipt " + text + " [internal-error]");
         }
     }
 

@@ -170,7 +170,7 @@ public final class KnownPools {
                     .getDeclaringClass()
                     .getName();
         } catch (NoSuchMethodException e) {
-            throw new LinkageError("every DataSource has getConnection", e);
+            throw new LinkageError("every DataSource has getConnection [internal-error]", e);
         }
     }
 }

@@ -433,7 +433,7 @@ final class Mysql extends Dialect {
         if (conflict != null) {
             state.fail(conflict);
         }
-        state.failUnlessFailed("reading a result failed: " + error.getMessage(), error);
+        state.failUnlessFailed("reading a result failed: " + error.getMessage() + " [ignored-error]", error);
         try {
             connection.abort(Runnable::run);
         } catch (SQLException e) {

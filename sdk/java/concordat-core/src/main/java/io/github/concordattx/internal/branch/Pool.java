@@ -137,7 +137,7 @@ public final class Pool {
                             + " Spring make them beans. ShardingSphere is not supported either way. If all its"
                             + " connections are alike, call withPlainPool(true), or in Spring set"
                             + " concordat.data-sources.BEAN.plain-pool=true; all statements in a request then use its"
-                            + " first connection");
+                            + " first connection [tenant-changed]");
         }
     }
 

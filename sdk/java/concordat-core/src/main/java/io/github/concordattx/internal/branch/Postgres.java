@@ -637,7 +637,8 @@ final class Postgres extends Dialect {
         }
         if (!begun) { // Stop here, or the next statement could run outside a branch.
             throw new SQLException(
-                    "the first statement failed in the driver, so the branch may not have begun", carrierError);
+                    "the first statement failed in the driver, so the branch may not have begun [ignored-error]",
+                    carrierError);
         }
         return statements.isEmpty() ? List.of() : run(connection, statements.toArray(String[]::new));
     }
@@ -713,7 +714,7 @@ final class Postgres extends Dialect {
             byte[] hash = MessageDigest.getInstance("SHA-256").digest(run.getBytes(StandardCharsets.UTF_8));
             return ByteBuffer.wrap(hash).getLong();
         } catch (NoSuchAlgorithmException e) {
-            throw new IllegalStateException("the JVM cannot compute SHA-256", e);
+            throw new IllegalStateException("the JVM cannot compute SHA-256 [internal-error]", e);
         }
     }
 }

@@ -58,12 +58,12 @@ final class TestModeDialect extends Dialect {
 
     @Override
     void commitOnePhase() {
-        throw new UnsupportedOperationException("test mode ignores one-phase commit");
+        throw new UnsupportedOperationException("test mode ignores one-phase commit [internal-error]");
     }
 
     @Override
     void endRead() {
-        throw new UnsupportedOperationException("test mode prepares every branch");
+        throw new UnsupportedOperationException("test mode prepares every branch [internal-error]");
     }
 
     @Override
@@ -97,7 +97,7 @@ final class TestModeDialect extends Dialect {
         try {
             connection.commit();
         } catch (SQLException e) {
-            state.failUnlessFailed("the commit failed: " + e.getMessage(), e);
+            state.failUnlessFailed("the commit failed: " + e.getMessage() + " [cannot-prepare]", e);
             throw e;
         }
     }

@@ -107,7 +107,7 @@ final class Limiter {
         } catch (InterruptedException e) {
             release(permit);
             Thread.currentThread().interrupt();
-            throw new CancellationException("the thread was interrupted");
+            throw new CancellationException("the thread was interrupted [cancelled]");
         }
 
         synchronized (this) {
@@ -116,7 +116,7 @@ final class Limiter {
                 throw new ConcordatException.Overloaded(
                         id,
                         "the transaction was not started, because its concurrency limit was reached; try again later."
-                                + " The cause: " + permit.limit.resource);
+                                + " The cause: " + permit.limit.resource + " [overloaded]");
             }
             return permit;
         }
@@ -152,7 +152,7 @@ final class Limiter {
         long value = (long) limit.value(now);
         return Optional.of("limiting the concurrency of the transaction " + limit.name + " to " + value
                 + " (this client has rejected " + rejected + " runs so far). The cause: " + limit.resource
-                + "; see docs/operate/runbook.md#overload");
+                + "; see docs/operate/runbook.md#overload [overloaded]");
     }
 
     private void await(Permit permit, long deadline) throws InterruptedException {

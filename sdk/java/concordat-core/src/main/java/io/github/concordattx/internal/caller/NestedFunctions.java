@@ -21,18 +21,18 @@ public final class NestedFunctions {
             throw request.run.refuse(
                     "a nested transaction joins the run, so it cannot choose the id " + options.id() + ": it could then"
                             + " commit twice. Let the outermost caller choose the id, or wrap this function in"
-                            + " Concordat.outside if it may commit independently");
+                            + " Concordat.outside if it may commit independently [wrong-context]");
         }
         if (options.hold() && !request.sender.tickets.areUsed() && request.run.role != RunState.Role.TEST) {
             throw request.run.refuse(
                     "a nested transaction has the hold option, but joins a transaction that has no hold in this"
                             + " service. Set the option on the outermost transaction; every service in the call chain"
-                            + " must allow holds");
+                            + " must allow holds [wrong-context]");
         }
         if (options.isSerializable() && !request.run.terms.serializable()) {
             throw request.run.refuse("a nested transaction asks for SERIALIZABLE, but joins a transaction that is not"
                     + " serializable. Set the isolation option on the outermost transaction. To use that level in only"
-                    + " one database, set it on the route or on the local transaction");
+                    + " one database, set it on the route or on the local transaction [not-serializable]");
         }
 
         request.branches.options.requireIsolation(options.isolation());

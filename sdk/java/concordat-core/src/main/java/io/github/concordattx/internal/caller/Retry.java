@@ -7,6 +7,7 @@ import io.github.concordattx.Work;
 import io.github.concordattx.internal.cluster.ClusterClient;
 import io.github.concordattx.internal.hold.Tickets;
 import io.github.concordattx.internal.request.Request;
+import io.github.concordattx.internal.support.ErrorNames;
 import io.github.concordattx.internal.support.Timers;
 import io.github.concordattx.internal.wire.Failure;
 import io.github.concordattx.internal.wire.Holding;
@@ -144,7 +145,8 @@ final class Retry {
             if (!mayRetry) {
                 String limit = "maxRetries is " + maxRetries + "; raise it if the function can safely run again."
                         + " A retry repeats the side effects of the function and of the handlers that it calls";
-                last.setNote("It was not retried, because " + obstacle.orElse(limit));
+                String name = obstacle.isPresent() && options.maxRetries() > 0 ? " [cannot-retry]" : "";
+                last.setNote("It was not retried, because " + obstacle.orElse(limit) + name);
             }
             throw last;
         }
@@ -202,7 +204,8 @@ final class Retry {
         if (warned.add(name + " " + remark)) {
             LOG.log(
                     Level.WARNING,
-                    "transaction " + id + ": " + name + " " + remark + ". This is logged once for each name");
+                    "transaction " + id + ": " + name + " "
+                            + ErrorNames.extended(remark, ". This is logged once for each name"));
         }
     }
 

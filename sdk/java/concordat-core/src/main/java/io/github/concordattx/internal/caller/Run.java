@@ -158,7 +158,8 @@ final class Run {
 
     private void checkInterrupt() {
         if (Thread.currentThread().isInterrupted()) {
-            throw new CancellationException("transaction " + request.run.id + ": cancelled by an interrupt");
+            throw new CancellationException(
+                    "transaction " + request.run.id + ": cancelled by an interrupt [cancelled]");
         }
     }
 

@@ -211,7 +211,10 @@ public final class ClusterClient {
         /** Returns the exception for a Submit that the cluster has refused with the action RETRY. */
         public ConcordatException toConflict(String id) {
             return new ConcordatException.Conflict(
-                    id, reason() + ": " + text("/message"), text("/details/participant"), null);
+                    id,
+                    reason() + ": " + text("/message") + " [database-interrupted]",
+                    text("/details/participant"),
+                    null);
         }
     }
 
@@ -286,7 +289,8 @@ public final class ClusterClient {
         if (nodes.isEmpty()) {
             throw new IllegalStateException(
                     "the client has no nodes: set CONCORDAT_HTTP_NODES to the URLs of their HTTP interfaces."
-                            + " A test can use TestMode instead, or @ConcordatTestMode in Spring");
+                            + " A test can use TestMode instead, or @ConcordatTestMode in"
+                            + " Spring [client-not-configured]");
         }
         for (long pause = 10; ; pause = nextPause(pause)) {
             if (!outwait) {
@@ -462,7 +466,7 @@ public final class ClusterClient {
             if (last == null) {
                 throw new ConcordatException.ClusterError(id, "UNAUTHENTICATED", message, e);
             }
-            Log.LOG.log(Level.WARNING, message);
+            Log.LOG.log(Level.WARNING, message + " [credentials]");
         }
     }
 

@@ -32,7 +32,7 @@ import java.util.concurrent.Semaphore;
 final class CallSeparation implements CallBoundary {
     private static final String LOST_LOCKS = "this write could lose an update: an earlier call did a locking read, such"
             + " as FOR UPDATE, and then released the lock by rolling back. Commit in that handler, or set the isolation"
-            + " of the whole service to REPEATABLE READ";
+            + " of the whole service to REPEATABLE READ [lock-released]";
 
     private final Hold hold;
     /** The steps that have used the branch. Each started with a savepoint that is still open. */
@@ -93,7 +93,7 @@ final class CallSeparation implements CallBoundary {
             throw branch.run.refuse(
                     "an earlier call changed the database session in a way that cannot be restored, such as a MySQL"
                             + " variable or a setting with a computed name, and this call would inherit that. Pass such"
-                            + " values as statement parameters");
+                            + " values as statement parameters [cannot-restore-setting]");
         }
         if (inheritsConnection && branch.pool.mayChangeSessionAtCheckout()) {
             throw branch.run.refuse(Holder.cannotHold(

@@ -237,11 +237,11 @@ public final class Exchange<R> {
         List<String> values = received.values(ResponseHeader.HEADER);
 
         // A service that refuses to join the transaction does not sign its response, because it may not have the key.
-        // Keep only the reason for the refusal, and ignore the rest of the unsigned header.
+        // Keep only the refusal's reason and name, and ignore the rest of the unsigned header.
         if (status == 403 && values.size() == 1) {
             ResponseHeader unsigned = ResponseHeader.parse(values.get(0));
             if (unsigned.value().equals(ResponseHeader.REFUSED)) {
-                return ResponseHeader.of(ResponseHeader.REFUSED).withReason(unsigned.reason());
+                return ResponseHeader.of(ResponseHeader.REFUSED).withReason(unsigned.reason(), unsigned.errorName());
             }
         }
 
@@ -283,10 +283,11 @@ public final class Exchange<R> {
     private void afterMiss(String replica) throws IOException, NotAccepted {
         misses++;
         if (misses >= MAX_MISSES || Timers.now() >= deadline) {
-            throw new NotAccepted(Failure.lostHold(
+            throw new NotAccepted(Failure.namedConflict(
+                    Failure.Kind.LOST_HOLD,
                     misses + " attempts failed to reach the replica that holds this transaction's work at " + target
                             + ". Either that replica has stopped, the load balancer does not hash the header " + RUN
-                            + ", or two services have the same name",
+                            + ", or two services have the same name [holder-unreachable]",
                     null));
         }
 
@@ -304,7 +305,8 @@ public final class Exchange<R> {
     private void afterBusy() throws IOException, NotAccepted {
         if (Timers.now() >= busyDeadline) {
             throw new NotAccepted(Failure.exhausted(
-                    "the service is busy: it is stopping, or has no free thread for this transaction (" + target + ")",
+                    "the service is busy: it is stopping, or has no free thread for this transaction (" + target
+                            + ") [service-busy]",
                     null));
         }
 

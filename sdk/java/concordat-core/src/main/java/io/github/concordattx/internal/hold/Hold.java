@@ -159,7 +159,8 @@ public final class Hold {
                 throw call.run.fail(lost());
             }
             if (steps.size() == MAX_STEPS) {
-                throw call.run.refuse("a transaction can call one service at most " + MAX_STEPS + " times");
+                throw call.run.refuse(
+                        "a transaction can call one service at most " + MAX_STEPS + " times [transaction-too-large]");
             }
 
             // Even a service without open branches needs a hold if it began holds in other services, because it must

@@ -70,7 +70,7 @@ public final class Holder {
     }
 
     public static String cannotHold(String reason) {
-        return "this service cannot hold transactions open, because " + reason;
+        return "this service cannot hold transactions open, because " + reason + " [holds-not-supported]";
     }
 
     /** Creates the token that a caller presents to resume its hold. It identifies this replica and the call. */

@@ -65,7 +65,8 @@ public record RemoteHold(Ticket ticket, Target target, Transport<?> transport) {
             sender.requireDone(ticket.service());
             if (sender.run.terms.serializable() && !answer.header().serializable()) {
                 sender.run.refuse("the service " + ticket.service()
-                        + " prepared its work without confirming that it is serializable; upgrade its library");
+                        + " prepared its work without confirming that it is serializable; upgrade its"
+                        + " library [not-serializable]");
             }
         } else if (status >= 500) {
             // The service or a gateway is unavailable. A lost hold is a conflict, so the run can be retried.
@@ -74,7 +75,8 @@ public record RemoteHold(Ticket ticket, Target target, Transport<?> transport) {
             sender.run.refuse("the prepare request did not reach the library (" + answer.source()
                     + "). A gateway, a router, or a CORS or authentication handler around the middleware responded"
                     + " instead. Configure it to forward OPTIONS requests with the Concordat-Transaction header. Over"
-                    + " gRPC, the server needs ConcordatGrpc.holdsService(), or in Go concordatgrpc.Register");
+                    + " gRPC, the server needs ConcordatGrpc.holdsService(), or in Go"
+                    + " concordatgrpc.Register [hold-not-prepared]");
         }
     }
 

@@ -32,7 +32,7 @@ public final class Sender {
     public void checkKey() {
         if (keys.isEmpty()) {
             throw run.refuse("a call in a transaction needs a signing key; set " + Keys.VARIABLE
-                    + " to the same value as in the services");
+                    + " to the same value as in the services [no-signing-key]");
         }
     }
 
@@ -68,7 +68,7 @@ public final class Sender {
             run.failUnlessFailed(
                     "the service " + service
                             + " did not prepare the work that it holds, so the commit would lose it. Check that all"
-                            + " services have different names",
+                            + " services have different names [hold-not-prepared]",
                     null);
         }
     }
@@ -94,8 +94,8 @@ public final class Sender {
     /** Fails the run if too many services have holds, since each adds a ticket to the header of every call. */
     public void checkTicketCount(int count) {
         if (count > Ticket.MAX_IN_RUN) {
-            throw run.refuse(
-                    "more than " + Ticket.MAX_IN_RUN + " services would hold work for this transaction; split it");
+            throw run.refuse("more than " + Ticket.MAX_IN_RUN
+                    + " services would hold work for this transaction; split it [transaction-too-large]");
         }
     }
 }

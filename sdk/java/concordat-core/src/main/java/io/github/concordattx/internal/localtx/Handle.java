@@ -153,14 +153,16 @@ public final class Handle {
         String id = session.run.id;
         if (!session.run.hasEnded() && session.inTransaction()) {
             throw new SQLException("this connection has an open local transaction in transaction " + id
-                    + ". Use another connection for other work; in Spring, PROPAGATION_REQUIRES_NEW takes one");
+                    + ". Use another connection for other work; in Spring, PROPAGATION_REQUIRES_NEW takes"
+                    + " one [connection-shared]");
         }
         // The application's settings or open transaction are on the physical connection that the branch used. The
         // handle can continue only if it got that connection back. On any other connection, its next statement would
         // silently run with the wrong schema or role.
         if ((hasSettings || inOwnTransaction) && own != session.connection) {
             throw new SQLException(
-                    "the settings of this connection stay with transaction " + id + ". Use another connection",
+                    "the settings of this connection stay with transaction " + id
+                            + ". Use another connection [connection-shared]",
                     "08003");
         }
 

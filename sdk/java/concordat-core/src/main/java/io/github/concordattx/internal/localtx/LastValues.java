@@ -39,7 +39,7 @@ final class LastValues {
             throw branch.run.refuse(
                     "LAST_INSERT_ID, currval or lastval could return an id that another connection of this"
                             + " request generated, because they share one session; get the id from the INSERT itself, with"
-                            + " RETURNING or the driver's generated keys");
+                            + " RETURNING or the driver's generated keys [last-value-overwritten]");
         }
 
         boolean sentOwnSql = branch.dialect().getAndClearSentOwnSql();
@@ -47,7 +47,8 @@ final class LastValues {
             throw branch.run.refuse(
                     "FOUND_ROWS(), ROW_COUNT() or SHOW WARNINGS would describe the wrong statement, because the"
                             + " library or another connection has used the session in between; send both statements in one"
-                            + " local transaction, with no other statement of the request between them");
+                            + " local transaction, with no other statement of the request between"
+                            + " them [last-value-overwritten]");
         }
 
         session.usedUntil = Handle.CHECKOUTS.get();

@@ -168,7 +168,7 @@ final class Overlap {
                         Level.WARNING,
                         "a query with a fetch size reads all of its rows into memory, because another local transaction"
                                 + " of the request has uncommitted writes. Run the query in that transaction, or after"
-                                + " it. This is logged once");
+                                + " it. This is logged once [buffered-result]");
             }
         }
 
@@ -240,7 +240,8 @@ final class Overlap {
         if (dialect.hasSubtransactions() && writers + dialect.callDepth() >= CACHED_SUBTRANSACTIONS) {
             branch.run.warnOnce("wrote data in 64 local transactions, single statements or calls, which are"
                     + " subtransactions in PostgreSQL. Exceeding that number slows down snapshots in other sessions,"
-                    + " especially on standbys. Put one local transaction around the loop, or use a batch");
+                    + " especially on standbys. Put one local transaction around the loop, or use a"
+                    + " batch [many-subtransactions]");
         }
     }
 
@@ -285,7 +286,8 @@ final class Overlap {
             waiters.await(() -> !writer.equals(current), timeout);
         } catch (InterruptedException e) {
             Thread.currentThread().interrupt();
-            throw new SQLException("interrupted while waiting for another local transaction in this request", e);
+            throw new SQLException(
+                    "interrupted while waiting for another local transaction in this request [cancelled]", e);
         }
         if (!writer.equals(current)) {
             return;
@@ -295,7 +297,7 @@ final class Overlap {
         if (!canRunBeside) {
             String how = "one had uncommitted writes and did not end within " + timeout
                     + " ms, while another waited to write";
-            throw branch.run.fail(Failure.lockTimeout(describe(how), null));
+            throw branch.run.fail(Failure.namedConflict(Failure.Kind.LOCK_TIMEOUT, describe(how), null));
         }
     }
 
@@ -428,7 +430,8 @@ final class Overlap {
     void commit(SavepointTransaction transaction) {
         if (isCurrent(transaction)) {
             if (transaction.violatesReadOnly()) {
-                throw branch.run.refuse("a read-only local transaction wrote data; make it and its session read-write");
+                throw branch.run.refuse("a read-only local transaction wrote data; make it and its session"
+                        + " read-write [read-with-side-effects]");
             }
             if (transaction.failedBeside && transaction.hasWritten()) {
                 throw forbid("one tried to commit a write despite a statement that failed while another had uncommitted"
@@ -509,7 +512,7 @@ final class Overlap {
         if (mayStillWrite || (current != null && current.hasWritten())) {
             throw branch.run.refuse("a local transaction was still open when the request ended, so its work would"
                     + " be lost; commit it or roll it back before the handler or the transaction function returns,"
-                    + " and before you flush or redirect");
+                    + " and before you flush or redirect [transaction-left-open]");
         }
         if (current != null) {
             rollback(current);
@@ -524,6 +527,6 @@ final class Overlap {
     static String describe(String how) {
         return "local transactions in the same request overlap: " + how
                 + ". A request's connections share one session per database, so run the transactions one after the"
-                + " other, or use one transaction";
+                + " other, or use one transaction [transactions-overlap]";
     }
 }

@@ -228,21 +228,22 @@ public final class Session {
     private void admit(SqlText text) {
         if (text.has(Trait.CONTROL)) {
             throw run.refuse("a statement such as BEGIN, COMMIT, ROLLBACK or RESET ALL would split the transaction; use"
-                    + " JDBC or framework transactions instead, which become savepoints");
+                    + " JDBC or framework transactions instead, which become savepoints [transaction-control]");
         }
         if (text.has(Trait.NOTIFY)) {
-            throw run.refuse("PostgreSQL cannot prepare NOTIFY, LISTEN or pg_notify; " + Dialect.ADVICE_FOR_NOTIFY);
+            throw run.refuse("PostgreSQL cannot prepare NOTIFY, LISTEN or pg_notify; " + Dialect.ADVICE_FOR_NOTIFY
+                    + " [cannot-prepare]");
         }
         if (text.has(SqlText.Form.SETS_ISOLATION)) {
             throw run.refuse("setting the isolation level in SQL has no effect once the request's transaction has"
-                    + " begun. Set the isolation option of the route or of the transaction");
+                    + " begun. Set the isolation option of the route or of the transaction [isolation-too-late]");
         }
 
         branch.begin(handle.isolation, handle.autoCommit(), text);
         if (text.has(Trait.SESSION_LOCK)) {
             throw run.refuse("this session lock would be released before the global commit, and so would protect"
                     + " nothing. Use a row lock (SELECT ... FOR UPDATE). In PostgreSQL, you can also send the lock and"
-                    + " the unlock as separate statements");
+                    + " the unlock as separate statements [session-lock]");
         }
         if (text.has(Trait.ADVISORY_LOCK)) {
             overlap.sharedState.takesSessionLock(this);
@@ -265,7 +266,10 @@ public final class Session {
                 setInText.add(command.name());
             } else if (!isOpen && !setInText.contains(command.name())) {
                 throw new SQLException(
-                        "savepoint " + command.name() + " does not exist in this transaction", "42000", 1305);
+                        "savepoint " + command.name()
+                                + " does not exist in this transaction [unsupported-driver-feature]",
+                        "42000",
+                        1305);
             }
         }
     }
@@ -281,7 +285,7 @@ public final class Session {
                 if (overlap.isCurrent(transaction)) {
                     transaction.statementFailed();
                 } else if (dialect.abortsAtFailure()) { // The error may have aborted another transaction's work.
-                    run.failUnlessFailed("reading a result failed: " + e.getMessage(), e);
+                    run.failUnlessFailed("reading a result failed: " + e.getMessage() + " [ignored-error]", e);
                 }
                 throw e;
             }
@@ -328,7 +332,7 @@ public final class Session {
         if (transaction.keptWrites > 0) {
             run.forbidSuccess("a local transaction wrote data and ignored a later error, so it was rolled back instead"
                     + " of committed. Let that error end the transaction, or put a savepoint around the statement that"
-                    + " may fail (in Spring, propagation NESTED) and catch the error outside it");
+                    + " may fail (in Spring, propagation NESTED) and catch the error outside it [ignored-error]");
         }
         rollback();
     }
@@ -380,7 +384,7 @@ public final class Session {
     public Savepoint setSavepoint(String name) throws SQLException {
         return use(() -> {
             if (handle.autoCommit()) {
-                throw new SQLException("a savepoint needs a local transaction", "25P01");
+                throw new SQLException("a savepoint needs a local transaction [unsupported-driver-feature]", "25P01");
             }
             checkNotAborted();
 
@@ -405,7 +409,7 @@ public final class Session {
         use(() -> {
             Mark mark = transaction != null && savepoint instanceof Mark given ? transaction.resolve(given) : null;
             if (mark == null) {
-                throw new SQLException("the savepoint no longer exists", "3B001");
+                throw new SQLException("the savepoint no longer exists [unsupported-driver-feature]", "3B001");
             }
 
             if (overlap.isCurrent(transaction) && rollback) {
@@ -422,7 +426,8 @@ public final class Session {
     private void checkNotAborted() throws SQLException {
         if (overlap.isCurrent(transaction) && transaction.isAborted()) {
             throw new SQLException(
-                    "current transaction is aborted, commands ignored until end of transaction block", "25P02");
+                    "current transaction is aborted, commands ignored until end of transaction block [ignored-error]",
+                    "25P02");
         }
     }
 

@@ -64,7 +64,7 @@ final class SharedReads {
         if (branch.own(() -> branch.dialect().sharedReadsHaveWritten())) {
             throw branch.run.refuse("a read had a side effect, such as a write through a view, which was undone when a"
                     + " read that shared its savepoint failed. Run the read with the side effect in its own local"
-                    + " transaction");
+                    + " transaction [read-with-side-effects]");
         }
     }
 }

@@ -59,7 +59,8 @@ final class SharedState {
         if (settingOwner != null && !settingOwner.equals(transaction)) {
             throw branch.run.refuse(
                     "another local transaction changed a setting through set_config with a computed name or scope, so"
-                            + " it would leak into this one. Use a literal or a parameter for both");
+                            + " it would leak into this one. Use a literal or a parameter for"
+                            + " both [cannot-restore-setting]");
         }
     }
 

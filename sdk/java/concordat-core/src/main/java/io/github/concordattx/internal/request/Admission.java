@@ -8,6 +8,7 @@ import io.github.concordattx.Transport;
 import io.github.concordattx.internal.hold.Hold;
 import io.github.concordattx.internal.hold.Holder;
 import io.github.concordattx.internal.hold.Tickets;
+import io.github.concordattx.internal.support.ErrorNames;
 import io.github.concordattx.internal.support.Timers;
 import io.github.concordattx.internal.wire.Failure;
 import io.github.concordattx.internal.wire.Holding;
@@ -94,7 +95,7 @@ public final class Admission {
         boolean hasHeader = !headers.values(SignedHeader.HEADER).isEmpty();
         if (hasHeader && DOT_SEGMENT.matcher(path).find()) {
             throw refuse("routers disagree about the path " + path
-                    + ", so its route is unknown. Send it without the segments \".\" and \"..\"");
+                    + ", so its route is unknown. Send it without the segments \".\" and \"..\" [route-not-enabled]");
         }
 
         if (!hasHeader || ignores(route)) {
@@ -109,7 +110,7 @@ public final class Admission {
             if (route != null && route.incoming() == Route.Incoming.REQUIRE && !testMode) {
                 rejections.add(method, path);
                 String problem = "this route requires a transaction: call it from a transaction function, with a"
-                        + " client that sends the header " + SignedHeader.HEADER;
+                        + " client that sends the header " + SignedHeader.HEADER + " [transaction-required]";
                 throw new Answered(new ServiceReply(null, 400, problem));
             }
             return null;
@@ -150,7 +151,7 @@ public final class Admission {
 
         SignedHeader header = verify(method, headers);
         if (!method.equals("OPTIONS")) {
-            throw refuse("only an OPTIONS request can end a hold");
+            throw refuse("only an OPTIONS request can end a hold [invalid-header]");
         }
 
         if (header.end() == SignedHeader.End.PREPARE) {
@@ -187,7 +188,7 @@ public final class Admission {
                     + " In PostgreSQL, first move every writer of the route's tables to SERIALIZABLE, with retries,"
                     + " including ordinary requests and jobs; otherwise the route can miss their writes. Only then give"
                     + " the route that level (in Spring, isolation=serializable in concordat.routes)."
-                    + " See docs/guides/isolation.md");
+                    + " See docs/guides/isolation.md [not-serializable]");
         }
     }
 
@@ -199,7 +200,8 @@ public final class Admission {
     private static void checkNotNested() throws Answered {
         Request outer = openRequest(RunState.Role.SERVICE);
         if (outer != null) {
-            String problem = "ConcordatFilter or another adapter is installed twice. Remove the inner one";
+            String problem =
+                    "ConcordatFilter or another adapter is installed twice. Remove the inner one [middleware-twice]";
             outer.run.failUnlessFailed(problem, null);
             throw new Answered(new ServiceReply(null, 500, problem));
         }
@@ -229,7 +231,7 @@ public final class Admission {
         return refuse(method + " " + path
                 + " does not accept transactions. List it in concordat.routes with incoming=require (without Spring, in"
                 + " the routes of ConcordatFilter, ConcordatDubbo or ConcordatGrpc), or call it as outside work if it"
-                + " may commit independently");
+                + " may commit independently [route-not-enabled]");
     }
 
     private static boolean ignores(Route route) {
@@ -323,7 +325,7 @@ public final class Admission {
                     header,
                     ResponseHeader.ELSEWHERE + holder.id,
                     421,
-                    "another replica holds the work of this transaction");
+                    "another replica holds the work of this transaction [holder-unreachable]");
         }
         return holder.find(header.terms(), ticket);
     }
@@ -357,8 +359,8 @@ public final class Admission {
         if (warned.add(arrival.method + " " + incoming.pattern() + " " + remark)) {
             LOG.log(
                     Level.WARNING,
-                    "transaction " + incoming.request.run.id + ": " + arrival.method + " " + arrival.path + " " + remark
-                            + ". This is logged once for each route");
+                    "transaction " + incoming.request.run.id + ": " + arrival.method + " " + arrival.path + " "
+                            + ErrorNames.extended(remark, ". This is logged once for each route"));
         }
     }
 
@@ -374,24 +376,28 @@ public final class Admission {
         if (!HAS_WRAPPED.get()) {
             request.run.failUnlessFailed(
                     "this service has not wrapped any data source or HTTP client, so the handler's work may have"
-                            + " committed outside the transaction. Use ConcordatDataSource or ConcordatHttpClient",
+                            + " committed outside the transaction. Use ConcordatDataSource or"
+                            + " ConcordatHttpClient [not-wrapped]",
                     null);
         } else {
             request.run.warnOnce(
                     "succeeded without using a wrapped data source or calling a service. Anything that it wrote was"
                             + " committed outside the transaction: wrap the pool, and use Concordat.propagate for other"
-                            + " threads");
+                            + " threads [not-wrapped]");
         }
     }
 
     private static Answered refuse(String reason) {
-        ResponseHeader refusal = ResponseHeader.of(ResponseHeader.REFUSED).withReason(reason);
+        ResponseHeader refusal = ResponseHeader.of(ResponseHeader.REFUSED).withError(reason);
         return new Answered(new ServiceReply(refusal.toString(), 403, "the transaction is refused: " + reason));
     }
 
     private static Answered busy(SignedHeader header) {
         return answer(
-                header, ResponseHeader.BUSY, 429, "this replica is stopping, or has no thread for another transaction");
+                header,
+                ResponseHeader.BUSY,
+                429,
+                "this replica is stopping, or has no thread for another transaction [service-busy]");
     }
 
     private static Answered fail(SignedHeader header, Failure failure) {

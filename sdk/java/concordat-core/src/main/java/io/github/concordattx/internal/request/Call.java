@@ -126,14 +126,14 @@ public final class Call {
             answer.discard();
             target = target.redirect(response);
         }
-        throw new IOException(first + " redirected more than " + MAX_REDIRECTS + " times");
+        throw new IOException(first + " redirected more than " + MAX_REDIRECTS + " times [redirect]");
     }
 
     /** Sends the request to one URL, without following redirects, and collects the results from the response. */
     private <R> Exchange.Answer<R> exchange(Target target, Transport<R> transport) throws IOException {
         request.run.check();
         if (closed.get()) {
-            throw new IOException("the call was cancelled");
+            throw new IOException("the call was cancelled [cancelled]");
         }
 
         // After a redirect, send the newest tickets. If a service received an older ticket, it would assume that its
@@ -255,7 +255,7 @@ public final class Call {
                         + answer.source() + "). Add Concordat to that service, bypass any cache for requests with the"
                         + " header " + SignedHeader.HEADER
                         + ", or wrap the call in Concordat.outside if its work may commit independently (in Spring,"
-                        + " concordat.excluded-clients excludes a whole client)";
+                        + " concordat.excluded-clients excludes a whole client) [missing-receipt]";
         return request.run.fail(new Failure(Failure.Kind.MISSING_RECEIPT, "", message, null));
     }
 
@@ -318,7 +318,8 @@ public final class Call {
         if (bodyError != null && writesWillCommit && !request.run.hasEnded()) {
             request.run.failUnlessFailed(
                     "a response body was cut off after a success status, so the call appeared to fail, but its writes"
-                            + " would commit. Run the whole transaction again instead of retrying that call",
+                            + " would commit. Run the whole transaction again instead of retrying that"
+                            + " call [failed-call-wrote]",
                     bodyError);
         }
     }

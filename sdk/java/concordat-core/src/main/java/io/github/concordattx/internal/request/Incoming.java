@@ -37,7 +37,7 @@ public final class Incoming implements Joined {
     static final String CALLBACK_WITHOUT_DATABASE =
             "a service learns the outcome from its database, but this request did not use a database. Move the callback"
                     + " or the cache update to the caller, or run it immediately in Concordat.outside if it may survive"
-                    + " a rollback";
+                    + " a rollback [wrong-context]";
 
     final Request request;
     /** The request's transaction header, from which the response's signature is derived. */
@@ -151,7 +151,7 @@ public final class Incoming implements Joined {
                     request.run.throwFailure();
                     return new ServiceReply(sign(response), status, null);
                 } catch (RuntimeException e) {
-                    request.run.failUnlessFailed("the request could not be finished: " + e, e);
+                    request.run.failUnlessFailed("the request could not be finished: " + e + " [internal-error]", e);
                     return reportFailure(status);
                 }
             }));
@@ -177,7 +177,7 @@ public final class Incoming implements Joined {
             request.run.failUnlessFailed(
                     "the handler responded with a redirect, which the caller's HTTP client could follow without seeing"
                             + " its receipts. Call the final URL, or turn off redirects in that client and add the"
-                            + " adapter described in docs/guides/java.md#redirects",
+                            + " adapter described in docs/guides/java.md#redirects [redirect]",
                     null);
         }
 
@@ -192,7 +192,7 @@ public final class Incoming implements Joined {
                 "the handler failed after a write or a callback: it threw "
                         + error.getClass().getName()
                         + ", so its work was rolled back, but the response has status " + status
-                        + ". Make the exception handler respond with a status of 400 or more",
+                        + ". Make the exception handler respond with a status of 400 or more [handler-failed]",
                 error);
     }
 

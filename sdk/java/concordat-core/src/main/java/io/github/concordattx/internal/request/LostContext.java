@@ -19,7 +19,8 @@ import java.util.concurrent.ForkJoinWorkerThread;
 public final class LostContext {
     private static final String ON_ANOTHER_THREAD =
             "this task runs on another thread, where its work would commit outside the transaction. To take"
-                    + " part, submit Concordat.propagate(task) and wait for it. " + RunState.JOB_ADVICE;
+                    + " part, submit Concordat.propagate(task) and wait for it. " + RunState.JOB_ADVICE
+                    + " [context-lost]";
 
     private static final InheritableThreadLocal<RunState> CREATOR = new InheritableThreadLocal<>() {
         @Override
@@ -74,7 +75,7 @@ public final class LostContext {
                 "this write runs in Java's common pool, as in a parallel stream or a CompletableFuture, where the"
                         + " library cannot tell whether it belongs to a transaction. Use a sequential stream, or submit"
                         + " Concordat.propagate(task) and wait for it. If the write may commit independently, wrap it in"
-                        + " Concordat.outside within the task");
+                        + " Concordat.outside within the task [context-lost]");
     }
 
     /**

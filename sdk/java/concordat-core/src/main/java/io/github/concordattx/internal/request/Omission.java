@@ -28,9 +28,11 @@ final class Omission {
 
         if (!call.isEmpty() && first.compareAndSet(null, call) && run.role != RunState.Role.SERVICE) {
             run.forbidSuccess("a service committed a write and then declined the call, so the transaction would commit"
-                    + " without that write (" + call + "). Throw an exception after that response, or make the handler"
+                    + " without that write (" + call
+                    + "). Throw an exception after that response, or make the handler"
                     + " roll back before it declines. If the write may be lost, give its route the option to discard"
-                    + " declined writes (in Spring, discard-declined-writes=true in concordat.routes)");
+                    + " declined writes (in Spring, discard-declined-writes=true in"
+                    + " concordat.routes) [write-before-decline]");
         }
     }
 

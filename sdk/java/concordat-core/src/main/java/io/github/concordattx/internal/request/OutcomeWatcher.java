@@ -86,7 +86,7 @@ public final class OutcomeWatcher {
                 // absence no longer proves a rollback.
                 Log.LOG.log(
                         Level.WARNING,
-                        "transaction {0}: the outcome is still unknown, so its callbacks are dropped",
+                        "transaction {0}: the outcome is still unknown, so its callbacks are dropped [callback-failed]",
                         request.run.id);
                 complete(Outcome.UNDECIDED);
             } else if (outcome.equals("absent")) {

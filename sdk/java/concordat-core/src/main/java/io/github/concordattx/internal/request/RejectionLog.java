@@ -31,7 +31,7 @@ final class RejectionLog {
             log.accept(route + " was rejected, because it requires a transaction and has no Concordat-Transaction"
                     + " header. Usually the caller is outside a transaction function, uses a client that is not wrapped"
                     + " for this host, or has lost its context on another thread; or a proxy drops the header. This is"
-                    + " logged at most once a minute");
+                    + " logged at most once a minute [transaction-required]");
         }
     }
 

@@ -192,7 +192,7 @@ public final class Request {
             run.checkOpen();
             if (run.role == RunState.Role.SERVICE || run.survey != null) {
                 throw new IllegalStateException(
-                        run.noteRefusal("only the caller can add a payload, and this is a service"));
+                        run.noteRefusal("only the caller can add a payload, and this is a service [wrong-context]"));
             }
             if (run.terms.serializable()) {
                 throw run.fail(Failure.payloadInSerializable());
@@ -207,7 +207,7 @@ public final class Request {
             if (run.role == RunState.Role.SERVICE && FREEZES_AFTER_RESPONSE) {
                 throw run.refuse("a service's callback runs after the response, when AWS Lambda has frozen the process,"
                         + " so it could be lost. Enqueue a job in the database (see docs/guides/job-queues.md), or move"
-                        + " the callback or the cache update to the caller");
+                        + " the callback or the cache update to the caller [lambda-callback]");
             }
             effects.addCallback(callback, trigger);
         }
@@ -225,7 +225,7 @@ public final class Request {
             if (!branches.options.isIndependent() && branches.all().stream().anyMatch(Branch::beganInThisRequest)) {
                 throw new IllegalStateException(
                         "the request has already used a database; call Concordat.independentCalls() before the first"
-                                + " statement");
+                                + " statement [wrong-context]");
             }
             branches.options.declareIndependent();
         }
@@ -245,14 +245,14 @@ public final class Request {
                                 + " stays open if it fails before it is sent, or if its client has a custom request"
                                 + " factory. Turn off redirects in that client's factory, and add"
                                 + " ConcordatInterceptor.forFactoryWithoutRedirects() as its last interceptor. A body"
-                                + " that cannot be serialized always fails the run",
+                                + " that cannot be serialized always fails the run [call-in-progress]",
                         null);
             }
             if (effects.wouldCommitRolledBackWork()) {
                 run.failUnlessFailed(
                         "a local transaction or savepoint was rolled back, but a call or payload inside it"
                                 + " would still commit. Let the whole request fail, or make the call outside that local"
-                                + " transaction",
+                                + " transaction [rollback-around-call]",
                         null);
             }
 
@@ -312,7 +312,8 @@ public final class Request {
     void checkReceipts(List<Receipt> own) {
         run.throwFailure();
         if (own.size() + run.receipts.all().size() > Receipts.MAX) {
-            throw run.refuse("the request has more than " + Receipts.MAX + " branches; merge some calls");
+            throw run.refuse("the request has more than " + Receipts.MAX
+                    + " branches; merge some calls [transaction-too-large]");
         }
         checkProtectedReads(own);
     }
@@ -389,7 +390,10 @@ public final class Request {
                 Context.run(Context.ENCLOSED, () -> callback.accept(outcome));
             } catch (Exception e) { // Kotlin code can throw checked exceptions without declaring them.
                 Log.LOG.log(
-                        Level.ERROR, "transaction " + run.id + ": a callback failed after the outcome " + outcome, e);
+                        Level.ERROR,
+                        "transaction " + run.id + ": a callback failed after the outcome " + outcome
+                                + " [callback-failed]",
+                        e);
             }
         }
     }

@@ -53,7 +53,8 @@ final class RequestFromTest implements Joined {
         if (!succeeded && countChanges() > changesBefore) {
             request.run.forbidSuccess(
                     "a request failed after a write or a callback, and test mode cannot roll back a single request; let"
-                            + " the transaction function fail too, or run this test against 'concordat dev'");
+                            + " the transaction function fail too, or run this test against 'concordat"
+                            + " dev' [test-request-failed]");
         }
         return new ServiceReply("none", status, null);
     }

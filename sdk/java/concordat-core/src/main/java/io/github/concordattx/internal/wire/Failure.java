@@ -1,9 +1,13 @@
 package io.github.concordattx.internal.wire;
 
 import io.github.concordattx.ConcordatException;
+import io.github.concordattx.internal.support.ErrorNames;
+import java.sql.SQLException;
 import java.util.Arrays;
 import java.util.List;
 import java.util.function.Supplier;
+import java.util.regex.Matcher;
+import java.util.regex.Pattern;
 
 /**
  * The reason why a run cannot commit. A failure is recorded in addition to being thrown, so it takes effect even if the
@@ -11,9 +15,18 @@ import java.util.function.Supplier;
  * deadlock", and the caller decides from the failure's kind whether to retry.
  *
  * @param participant the database in which the failure occurred, or "" if unknown or not applicable
- * @param cause the underlying exception, or null
+ * @param message the explanation, which ends with the name of the error
+ * @param cause the underlying exception, or null. If it has a name, that replaces the name in the message,
+ *     except for a lost hold.
  */
 public record Failure(Kind kind, String participant, String message, Throwable cause) {
+    /** Drivers put the severity or the connection's id before a routine's message, and details on further lines. */
+    private static final Pattern ROUTINE_ERROR = Pattern.compile(
+            "(?:\\p{L}+: |\\(conn=\\d+\\) )?concordat: [^\\n]* \\[(" + ErrorNames.NAME + ")](?:\\n|\\z)");
+
+    /** Bounds the search, because a chain of causes may have a cycle. */
+    private static final int MAX_CAUSES = 20;
+
     /**
      * The kinds of failure, named as they appear in diagnostic reports. If a request fails more than once, the failure
      * with the highest rank is kept. In a tie, the earlier one is kept.
@@ -63,6 +76,30 @@ public record Failure(Kind kind, String participant, String message, Throwable c
         }
     }
 
+    public Failure {
+        String afterCause = ErrorNames.renamed(message, nameOf(cause));
+        message = kind == Kind.LOST_HOLD ? ErrorNames.renamed(afterCause, ErrorNames.in(message)) : afterCause;
+    }
+
+    /**
+     * Returns the name of the first error of the library or of a SQL routine in a chain of causes, or "". Any other
+     * error has no name, whatever its text.
+     */
+    private static String nameOf(Throwable error) {
+        Throwable cause = error;
+        for (int i = 0; cause != null && i < MAX_CAUSES; i++, cause = cause.getCause()) {
+            if (cause instanceof ConcordatException own) {
+                return own.errorName();
+            }
+            Matcher routine = ROUTINE_ERROR.matcher(String.valueOf(cause.getMessage()));
+            if (cause instanceof SQLException && routine.lookingAt()) {
+                return routine.group(1);
+            }
+        }
+        return "";
+    }
+
+    /** Returns a conflict that is named after its kind. */
     public static Failure conflict(Kind kind, String message, Throwable cause) {
         String what = switch (kind) {
             case DEADLOCK -> "a branch was involved in a deadlock";
@@ -72,7 +109,26 @@ public record Failure(Kind kind, String participant, String message, Throwable c
             case LOCK_TIMEOUT -> "a branch waited longer than its lock timeout, perhaps in a deadlock across databases";
             default -> "the transaction had a conflict";
         };
-        return new Failure(kind, "", what + ": " + message, cause);
+        return new Failure(kind, "", what + ": " + message + nameFor(kind), cause);
+    }
+
+    private static String nameFor(Kind kind) {
+        return switch (kind) {
+            case OTHER_CONFLICT -> " [conflict]";
+            case DEADLOCK -> " [deadlock]";
+            case SERIALIZATION_FAILURE -> " [serialization-failure]";
+            case LOST_HOLD -> " [hold-lost]";
+            case EXHAUSTED -> " [pool-exhausted]";
+            case LOCK_TIMEOUT -> " [lock-timeout]";
+            case SECOND_CALL -> " [second-call]";
+            case MISSING_RECEIPT -> " [missing-receipt]";
+            case ROLLBACK_ONLY -> " [service-failed]";
+        };
+    }
+
+    /** Returns a conflict whose message ends with a name of its own. */
+    public static Failure namedConflict(Kind kind, String message, Throwable cause) {
+        return conflict(kind, ErrorNames.unnamed(message), cause).named(ErrorNames.in(message));
     }
 
     public static Failure lockTimeout(String message, Throwable cause) {
@@ -80,7 +136,7 @@ public record Failure(Kind kind, String participant, String message, Throwable c
     }
 
     public static Failure exhausted(String message, Throwable cause) {
-        return conflict(Kind.EXHAUSTED, message, cause);
+        return namedConflict(Kind.EXHAUSTED, message, cause);
     }
 
     public static Failure lostHold(String message, Throwable cause) {
@@ -94,7 +150,7 @@ public record Failure(Kind kind, String participant, String message, Throwable c
     public static Failure payloadInSerializable() {
         return rollbackOnly(
                 "a serializable transaction cannot have a payload, because nothing would validate its reads."
-                        + " Run SQL on a wrapped data source instead, or ask for a weaker level",
+                        + " Run SQL on a wrapped data source instead, or ask for a weaker level [not-serializable]",
                 null);
     }
 
@@ -103,13 +159,16 @@ public record Failure(Kind kind, String participant, String message, Throwable c
                 "a serializable transaction cannot have independent work, because two branches in one database cannot"
                         + " be ordered. Remove the declaration (the route's independent option, or"
                         + " Concordat.independentCalls), and let one service do all the work in that database, using"
-                        + " the hold option if that requires several calls",
+                        + " the hold option if that requires several calls [not-serializable]",
                 null);
     }
 
     public static Failure secondCall(String participant, String explanation) {
         return new Failure(
-                Kind.SECOND_CALL, participant, "second call to participant " + participant + ": " + explanation, null);
+                Kind.SECOND_CALL,
+                participant,
+                "second call to participant " + participant + ": " + explanation + " [second-call]",
+                null);
     }
 
     /**
@@ -117,12 +176,16 @@ public record Failure(Kind kind, String participant, String message, Throwable c
      * {@code source} is a description of the response, for use in the error message.
      */
     public static Failure reported(ResponseHeader header, String source, Supplier<String> body, Holding holding) {
+        return described(header, source, body, holding).named(header.errorName());
+    }
+
+    private static Failure described(ResponseHeader header, String source, Supplier<String> body, Holding holding) {
         Kind kind = Kind.parse(header.value());
         String message = source + " with \"" + header.value() + "\"";
         if (kind.isConflict()) { // The application gets this response, so its body must stay unread.
             return header.reason().isEmpty()
                     ? conflict(kind, message, null).at(header.participant())
-                    : new Failure(kind, header.participant(), message + ": " + header.reason(), null);
+                    : new Failure(kind, header.participant(), message + ": " + header.reason() + nameFor(kind), null);
         }
 
         if (kind == Kind.SECOND_CALL) {
@@ -141,7 +204,7 @@ public record Failure(Kind kind, String participant, String message, Throwable c
         if (!reason.isEmpty()) {
             message += ": " + reason;
         }
-        return new Failure(kind, header.participant(), message, null);
+        return new Failure(kind, header.participant(), message + nameFor(kind), null);
     }
 
     /**
@@ -156,7 +219,11 @@ public record Failure(Kind kind, String participant, String message, Throwable c
 
         String refusal = "this run already failed because of an earlier conflict. Let this exception propagate, so that"
                 + " the caller can retry the whole transaction";
-        return new Failure(kind, participant, refusal, null);
+        return new Failure(kind, participant, refusal, null).named(ErrorNames.in(message));
+    }
+
+    private Failure named(String errorName) {
+        return new Failure(kind, participant, ErrorNames.renamed(message, errorName), cause);
     }
 
     /** Returns a copy that names the participant in which the failure occurred. */
@@ -174,7 +241,7 @@ public record Failure(Kind kind, String participant, String message, Throwable c
         ResponseHeader header = kind == Kind.SECOND_CALL
                 ? new ResponseHeader("failed " + kind.words + " " + participant, reads, "", List.of(), false)
                 : new ResponseHeader("failed " + kind.words, reads, participant, List.of(), false);
-        return header.withReason(message);
+        return header.withError(message);
     }
 
     public boolean isConflict() {

@@ -63,7 +63,7 @@ public final class Keys {
                 mac.init(secret);
                 return HexFormat.of().formatHex(mac.doFinal(message.getBytes(StandardCharsets.UTF_8)));
             } catch (GeneralSecurityException e) {
-                throw new IllegalStateException("the JVM cannot compute " + ALGORITHM, e);
+                throw new IllegalStateException("the JVM cannot compute " + ALGORITHM + " [internal-error]", e);
             }
         }
 

@@ -1,5 +1,6 @@
 package io.github.concordattx.internal.wire;
 
+import io.github.concordattx.internal.support.ErrorNames;
 import java.util.Arrays;
 import java.util.List;
 import java.util.Map;
@@ -29,6 +30,7 @@ import java.util.stream.Collectors;
  * @param leaf whether that service made no calls and used at most one pool
  * @param discarded whether the request failed, and its rollback undid a write that its handler had committed (L19)
  * @param omitted a downstream call that was declined with a 4xx status, and whose response had {@code discarded}, or ""
+ * @param errorName the name of the error that {@code reason} describes, or ""
  */
 public record ResponseHeader(
         String value,
@@ -42,7 +44,8 @@ public record ResponseHeader(
         String service,
         boolean leaf,
         boolean discarded,
-        String omitted) {
+        String omitted,
+        String errorName) {
     public static final String HEADER = "Concordat-Receipts";
 
     /** The request prepared no branch. */
@@ -69,7 +72,7 @@ public record ResponseHeader(
 
     public ResponseHeader(
             String value, List<String> reads, String participant, List<Ticket> tickets, boolean readOnly) {
-        this(value, reads, participant, tickets, readOnly, false, false, "", "", false, false, "");
+        this(value, reads, participant, tickets, readOnly, false, false, "", "", false, false, "", "");
     }
 
     public ResponseHeader withUnavailable(boolean isUnavailable) {
@@ -85,7 +88,8 @@ public record ResponseHeader(
                 service,
                 leaf,
                 discarded,
-                omitted);
+                omitted,
+                errorName);
     }
 
     public ResponseHeader withSerializable(boolean confirms) {
@@ -101,10 +105,16 @@ public record ResponseHeader(
                 service,
                 leaf,
                 discarded,
-                omitted);
+                omitted,
+                errorName);
     }
 
-    public ResponseHeader withReason(String text) {
+    /** Returns a copy that reports one of the library's own messages, as a reason and a name. */
+    public ResponseHeader withError(String message) {
+        return withReason(ErrorNames.unnamed(message), ErrorNames.in(message));
+    }
+
+    public ResponseHeader withReason(String text, String name) {
         return new ResponseHeader(
                 value,
                 reads,
@@ -117,7 +127,8 @@ public record ResponseHeader(
                 service,
                 leaf,
                 discarded,
-                omitted);
+                omitted,
+                name);
     }
 
     public ResponseHeader withService(String name, boolean isLeaf) {
@@ -133,7 +144,8 @@ public record ResponseHeader(
                 name,
                 isLeaf,
                 discarded,
-                omitted);
+                omitted,
+                errorName);
     }
 
     public ResponseHeader withLostWrites(boolean hasDiscarded, String omittedCall) {
@@ -149,7 +161,8 @@ public record ResponseHeader(
                 service,
                 leaf,
                 hasDiscarded,
-                printable(omittedCall));
+                printable(omittedCall),
+                errorName);
     }
 
     /** Sanitizes text for headers, logs and terminals by reducing it to one bounded line of printable ASCII. */
@@ -189,6 +202,7 @@ public record ResponseHeader(
             Map<String, String> parameters = Signing.parameters(text);
             String participant = parameters.getOrDefault("participant", "");
             String service = parameters.getOrDefault("service", "");
+            String errorName = parameters.getOrDefault("error", "");
             boolean isNamed = SERVICE.matcher(service).matches();
             return new ResponseHeader(
                     value,
@@ -202,7 +216,8 @@ public record ResponseHeader(
                     isNamed ? service : "",
                     isNamed && parameters.containsKey("leaf"),
                     parameters.containsKey("discarded"),
-                    printable(decode(parameters.getOrDefault("omitted", ""))));
+                    printable(decode(parameters.getOrDefault("omitted", ""))),
+                    errorName.matches(ErrorNames.NAME) ? errorName : "");
         } catch (IllegalArgumentException e) {
             return of(value).isFailure() ? of(value) : MALFORMED;
         }
@@ -247,6 +262,7 @@ public record ResponseHeader(
                 + (readOnly && !tickets.isEmpty() ? ";read-only" : "")
                 + (service.isEmpty() ? "" : ";service=" + service)
                 + (leaf && !service.isEmpty() ? ";leaf" : "")
-                + (reason.isEmpty() ? "" : ";reason=" + encode(reason));
+                + (reason.isEmpty() ? "" : ";reason=" + encode(reason))
+                + (errorName.isEmpty() ? "" : ";error=" + errorName);
     }
 }

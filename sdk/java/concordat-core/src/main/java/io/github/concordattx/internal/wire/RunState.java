@@ -1,6 +1,7 @@
 package io.github.concordattx.internal.wire;
 
 import io.github.concordattx.ConcordatException;
+import io.github.concordattx.internal.support.ErrorNames;
 import io.github.concordattx.internal.support.Timers;
 import java.util.function.Consumer;
 
@@ -131,7 +132,8 @@ public final class RunState {
     public String exhaustedResource() {
         Failure found = failure();
         if (found != null && found.kind() == Failure.Kind.EXHAUSTED) {
-            return found.message() + (found.participant().isEmpty() ? "" : " (at " + found.participant() + ")");
+            return ErrorNames.unnamed(found.message())
+                    + (found.participant().isEmpty() ? "" : " (at " + found.participant() + ")");
         }
         return slowPool ? "the caller's pool had no free connection for over a second" : null;
     }
@@ -169,7 +171,8 @@ public final class RunState {
                     ? "raise the caller's timeout, and the route's maxTimeout if that is lower"
                     : "raise the transaction's timeout (at most 60 s), and its deadline if that is sooner";
             advice += calls.adviceAfterTimeout(terms.timeout());
-            refuse("the run took longer than its timeout of " + terms.timeout() + " ms; " + advice);
+            refuse("the run took longer than its timeout of " + terms.timeout() + " ms; " + advice
+                    + " [transaction-timeout]");
         }
     }
 
@@ -232,7 +235,8 @@ public final class RunState {
         checkTimeout();
         if (failure == null) {
             failedInNestedFunction = true;
-            fail(Failure.rollbackOnly("a nested transaction function failed: " + thrown, thrown));
+            fail(Failure.rollbackOnly(
+                    "a nested transaction function failed: " + thrown + " [rolled-back-by-code]", thrown));
         }
     }
 
@@ -282,7 +286,7 @@ public final class RunState {
             throw new ConcordatException.NoTransaction(
                     id,
                     noteRefusal("the request has ended or its response has begun. Finish the work before that. "
-                            + JOB_ADVICE));
+                            + JOB_ADVICE + " [request-ended]"));
         }
     }
 
@@ -315,7 +319,7 @@ public final class RunState {
             }
         } catch (InterruptedException e) {
             Thread.currentThread().interrupt();
-            failUnlessFailed("interrupted while waiting for another thread's statement", e);
+            failUnlessFailed("interrupted while waiting for another thread's statement [cancelled]", e);
         }
         ended = true;
     }

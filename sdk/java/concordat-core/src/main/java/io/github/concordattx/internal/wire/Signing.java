@@ -30,6 +30,7 @@ public final class Signing {
             "participant",
             "read-only",
             "reason",
+            "error",
             "serializable",
             "service",
             "leaf",
@@ -61,9 +62,10 @@ public final class Signing {
 
     /** Verifies and parses a header. If it is invalid, throws IllegalArgumentException with advice for the sender. */
     public static SignedHeader verify(String method, String value, Keys keys, long now) {
-        require(
-                !keys.isEmpty(),
-                "this service has no signing key; set " + Keys.VARIABLE + " to the value that its callers use");
+        if (keys.isEmpty()) {
+            throw new IllegalArgumentException("this service has no signing key; set " + Keys.VARIABLE
+                    + " to the value that its callers use [no-signing-key]");
+        }
         require(
                 !value.contains(","),
                 "the Concordat-Transaction header must appear only once; check the proxies in front of this service");
@@ -79,7 +81,7 @@ public final class Signing {
                         + Keys.VARIABLE
                         + " must be one of this service's keys, and no gateway or redirect may change the method. If a "
                         + "gateway copied the header to a subrequest, set this route's incoming to ignore; its writes "
-                        + "then commit independently");
+                        + "then commit independently [invalid-header]");
     }
 
     /**
@@ -159,7 +161,7 @@ public final class Signing {
 
     private static void require(boolean condition, String otherwise) {
         if (!condition) {
-            throw new IllegalArgumentException(otherwise);
+            throw new IllegalArgumentException(otherwise + " [invalid-header]");
         }
     }
 }

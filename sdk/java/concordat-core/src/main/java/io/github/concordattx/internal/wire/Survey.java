@@ -1,5 +1,6 @@
 package io.github.concordattx.internal.wire;
 
+import io.github.concordattx.internal.support.ErrorNames;
 import io.github.concordattx.internal.support.Json;
 import java.io.IOException;
 import java.io.UncheckedIOException;
@@ -31,12 +32,12 @@ public final class Survey {
     }
 
     public void refusal(String message) {
-        write("refusal", Map.of("message", message, "site", site()));
+        write("refusal", Map.of("message", ErrorNames.unnamed(message), "site", site()));
     }
 
     /** Records the site of a problem that fails the request only if it reports success. */
     void objection(String message) {
-        write("objection", Map.of("message", message, "site", site()));
+        write("objection", Map.of("message", ErrorNames.unnamed(message), "site", site()));
     }
 
     public void discard(String site) {
@@ -45,7 +46,17 @@ public final class Survey {
 
     /** {@code failure} says why a successful request could not commit, or is empty. */
     public void end(String route, int status, boolean usedDatabase, String failure) {
-        write("end", Map.of("route", route, "status", status, "database", usedDatabase, "message", failure));
+        write(
+                "end",
+                Map.of(
+                        "route",
+                        route,
+                        "status",
+                        status,
+                        "database",
+                        usedDatabase,
+                        "message",
+                        ErrorNames.unnamed(failure)));
     }
 
     private void write(String event, Map<String, Object> fields) {

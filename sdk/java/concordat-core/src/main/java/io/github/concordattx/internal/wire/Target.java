@@ -73,7 +73,7 @@ public record Target(URI uri, String method, Map<String, List<String>> headers, 
         if (!uri.resolve("/").equals(next.resolve("/"))) {
             throw new IOException(
                     "a redirect leads to another origin, which must not receive the transaction's signed header; call "
-                            + describe(next) + " directly");
+                            + describe(next) + " directly [redirect]");
         }
 
         // As in browsers, 303 turns any method but HEAD into a GET, while 301 and 302 do so only for a POST.

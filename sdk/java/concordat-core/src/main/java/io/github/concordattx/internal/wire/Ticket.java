@@ -40,7 +40,7 @@ public record Ticket(String service, String state) {
             Matcher parts = FORM.matcher(item);
             if (!parts.matches() || tickets.containsKey(parts.group(1)) || tickets.size() == SignedHeader.MAX_LIST) {
                 throw new IllegalArgumentException(
-                        "the Concordat-Transaction header is malformed: its tickets are invalid");
+                        "the Concordat-Transaction header is malformed: its tickets are invalid [invalid-header]");
             }
             tickets.put(parts.group(1), new Ticket(parts.group(1), parts.group(2)));
         }

@@ -127,7 +127,7 @@ public final class ConnectionHandle implements InvocationHandler {
             if (handle.isInOwnTransaction() && request.run.role != RunState.Role.TEST) {
                 throw request.run.refuse(
                         "this connection has a local transaction from before the run, which would commit independently."
-                                + " Begin the local transaction inside the transaction function");
+                                + " Begin the local transaction inside the transaction function [connection-shared]");
             }
             session = request.open(handle);
             owner = request;
@@ -161,7 +161,7 @@ public final class ConnectionHandle implements InvocationHandler {
             if (method.getName().equals("isValid")) {
                 return false;
             }
-            throw new SQLException("the connection is closed", "08003");
+            throw new SQLException("the connection is closed [unsupported-driver-feature]", "08003");
         }
 
         Session current = route();
@@ -304,7 +304,8 @@ public final class ConnectionHandle implements InvocationHandler {
             throw new ConcordatException.NoTransaction(
                     null,
                     "this data source is strict, and the thread has no transaction. Use Concordat.propagate for"
-                            + " a task on another thread that the request waits for. " + RunState.JOB_ADVICE);
+                            + " a task on another thread that the request waits for. " + RunState.JOB_ADVICE
+                            + " [context-lost]");
         }
     }
 }

@@ -57,7 +57,7 @@ final class Proxies {
                 case null, default -> throw new SQLException(e.getCause());
             }
         } catch (IllegalAccessException e) {
-            throw new LinkageError("JDBC methods are public", e);
+            throw new LinkageError("JDBC methods are public [internal-error]", e);
         }
     }
 }

@@ -78,7 +78,7 @@ final class StatementHandle implements InvocationHandler {
             boolean moved = !Objects.equals(handle.route(), origin) || (origin == null && !handle.owns(connection));
             if (moved) {
                 throw new SQLException("this statement was created in another transaction or outside any transaction,"
-                        + " and would run there. Create it where you execute it");
+                        + " and would run there. Create it where you execute it [connection-shared]");
             }
             if (origin == null) {
                 handle.beforeStatementOutside(sql, name.endsWith("Batch"));
@@ -154,7 +154,7 @@ final class StatementHandle implements InvocationHandler {
         try {
             return driver.call();
         } catch (SQLException e) {
-            origin.run.failUnlessFailed("closing a result failed: " + e.getMessage(), e);
+            origin.run.failUnlessFailed("closing a result failed: " + e.getMessage() + " [ignored-error]", e);
             throw e;
         }
     }

@@ -1,6 +1,7 @@
 package io.github.concordattx.spring.internal.caches;
 
 import io.github.concordattx.Concordat;
+import io.github.concordattx.Refusals;
 import java.util.function.Predicate;
 import javax.sql.DataSource;
 import org.apache.ibatis.executor.Executor;
@@ -45,14 +46,14 @@ public final class MyBatisCaches implements Interceptor {
         return "the MyBatis cache " + configuration.getCacheNames().iterator().next()
                 + " would keep stale rows after a distributed transaction commits or rolls back. Set"
                 + " mybatis.configuration.cache-enabled=false (or cacheEnabled in your own MyBatis configuration), and"
-                + " use Spring's cache";
+                + " use Spring's cache [unsupported-framework]";
     }
 
     /** Repeats the check for each session in a run, because a lazily loaded mapper can add a cache after startup. */
     @Override
     public Object plugin(Object target) {
         if (target instanceof Executor && Concordat.inTransaction() && hasCache()) {
-            Concordat.setRollbackOnly(advice());
+            Refusals.failRun(advice());
             throw new IllegalStateException(advice());
         }
         return target;

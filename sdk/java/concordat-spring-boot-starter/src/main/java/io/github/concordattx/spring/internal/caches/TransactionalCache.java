@@ -1,6 +1,7 @@
 package io.github.concordattx.spring.internal.caches;
 
 import io.github.concordattx.Concordat;
+import io.github.concordattx.Refusals;
 import io.github.concordattx.spring.internal.transactions.SpringHook;
 import java.util.concurrent.Callable;
 import java.util.concurrent.CompletableFuture;
@@ -122,8 +123,8 @@ final class TransactionalCache implements Cache {
     public ValueWrapper putIfAbsent(Object key, Object value) {
         if (!mayFill()) {
             String message = "putIfAbsent would publish a value before the commit; if the value may survive a rollback"
-                    + " (a lock, but never an idempotency key), wrap it in Concordat.outside";
-            Concordat.setRollbackOnly(message);
+                    + " (a lock, but never an idempotency key), wrap it in Concordat.outside [early-side-effect]";
+            Refusals.failRun(message);
             throw new IllegalStateException(message);
         }
         return target.putIfAbsent(key, value);

@@ -63,7 +63,7 @@ public final class DataSourcePostProcessor implements BeanPostProcessor, Priorit
         Assert.state(
                 !ClassPath.has("org.hibernate.Session")
                         || ClassPath.has("org.hibernate.resource.transaction.spi.IsolationDelegate"),
-                "Concordat does not support this version of Hibernate; use 6.6 or 7");
+                "Concordat does not support this version of Hibernate; use 6.6 or 7 [unsupported-framework]");
     }
 
     /** Runs before the post-processors that add logging or tracing decorators, so that it sees the actual pool. */
@@ -159,7 +159,8 @@ public final class DataSourcePostProcessor implements BeanPostProcessor, Priorit
             // This overload is specific to the pool's class, so the wrapper cannot serve it.
             Assert.state(
                     !Concordat.inTransaction(),
-                    "This connection would commit outside the transaction; call getConnection() without arguments");
+                    "This connection would commit outside the transaction; call getConnection() without"
+                            + " arguments [not-wrapped]");
             return call.proceed();
         });
     }

@@ -28,6 +28,6 @@ public final class WebFluxRefusal implements SmartInitializingSingleton {
                         + " part, use Spring MVC: add spring-boot-starter-web, and set"
                         + " spring.main.web-application-type=servlet. In a gateway, or an application that only begins"
                         + " transactions, remove concordat.routes and set concordat.service.incoming=ignore; its"
-                        + " routes' writes then commit independently");
+                        + " routes' writes then commit independently [unsupported-framework]");
     }
 }

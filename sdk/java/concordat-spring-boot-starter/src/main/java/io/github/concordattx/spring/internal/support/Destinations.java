@@ -75,7 +75,7 @@ public final class Destinations {
             throw call.refuse("the host '" + address(uri) + "' is not in concordat.destinations, so the call was not"
                     + " sent. If it is your own service, add it there. A third party must not get the transaction's"
                     + " signed header: if its work may commit independently, wrap the call in Concordat.outside, or list"
-                    + " its client in concordat.excluded-clients");
+                    + " its client in concordat.excluded-clients [destination-not-listed]");
         }
     }
 

@@ -31,6 +31,6 @@ public final class FinalBeans {
         throw new IllegalStateException("the bean " + name + " cannot take part in transactions, because its class "
                 + bean.getClass().getName() + " or one of its methods is final."
                 + " Create it in a @Bean method that returns "
-                + role.getSimpleName() + ", and inject it as that type");
+                + role.getSimpleName() + ", and inject it as that type [unsupported-framework]");
     }
 }

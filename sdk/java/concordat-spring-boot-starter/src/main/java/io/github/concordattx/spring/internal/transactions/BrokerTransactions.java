@@ -1,6 +1,6 @@
 package io.github.concordattx.spring.internal.transactions;
 
-import io.github.concordattx.Concordat;
+import io.github.concordattx.Refusals;
 import io.github.concordattx.spring.internal.support.ClassPath;
 import jakarta.jms.JMSException;
 import jakarta.jms.Session;
@@ -89,8 +89,8 @@ final class BrokerTransactions implements TransactionSynchronization {
                     "a JMS, AMQP or Kafka transaction would deliver its messages at the local commit, even if the run"
                             + " rolls back. Send them from a job, as described in docs/guides/job-queues.md. If they"
                             + " may be lost, send them from Concordat.afterCommit; with Kafka, use executeInTransaction"
-                            + " there";
-            Concordat.setRollbackOnly(message);
+                            + " there [early-side-effect]";
+            Refusals.failRun(message);
             // Do not throw a TransactionException, because Spring would then skip the rollback.
             throw new IllegalStateException(message);
         }

@@ -2,6 +2,7 @@ package io.github.concordattx.spring.internal.transactions;
 
 import io.github.concordattx.Concordat;
 import io.github.concordattx.Outcome;
+import io.github.concordattx.Refusals;
 import io.github.concordattx.spring.internal.support.ClassPath;
 import io.github.concordattx.spring.internal.support.Routers;
 import java.util.List;
@@ -70,8 +71,8 @@ final class CommitHooks implements TransactionSynchronization {
                     + ".afterCompletion would be notified of a commit that has not happened yet. To wait for the global"
                     + " outcome, also override afterCommit. If it only cleans up, list it in"
                     + " concordat.cleanup-synchronizations; it then runs at the local commit, even if the transaction"
-                    + " rolls back later";
-            Concordat.setRollbackOnly(message);
+                    + " rolls back later [early-side-effect]";
+            Refusals.failRun(message);
             // Do not throw a TransactionException, because Spring would then skip the rollback.
             throw new IllegalStateException(message);
         }

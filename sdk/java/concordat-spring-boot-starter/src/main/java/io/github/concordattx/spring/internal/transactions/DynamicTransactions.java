@@ -2,6 +2,7 @@ package io.github.concordattx.spring.internal.transactions;
 
 import com.baomidou.dynamic.datasource.annotation.DSTransactional;
 import io.github.concordattx.Concordat;
+import io.github.concordattx.Refusals;
 import org.aopalliance.intercept.MethodInterceptor;
 import org.springframework.aop.Advisor;
 import org.springframework.aop.support.ComposablePointcut;
@@ -32,8 +33,9 @@ final class DynamicTransactions {
                 String message = "the method " + ClassUtils.getQualifiedMethodName(call.getMethod())
                         + " has @DSTransactional, whose hooks and propagation modes ignore the Concordat transaction."
                         + " Replace it with @ConcordatTransaction, and its commit hooks with Concordat.afterCommit. If"
-                        + " its work must commit independently, wrap its call in Concordat.outside instead";
-                Concordat.setRollbackOnly(message);
+                        + " its work must commit independently, wrap its call in Concordat.outside"
+                        + " instead [early-side-effect]";
+                Refusals.failRun(message);
                 throw new IllegalTransactionStateException(message);
             }
             return call.proceed();

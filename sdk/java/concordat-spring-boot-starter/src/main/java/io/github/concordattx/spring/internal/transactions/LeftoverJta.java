@@ -29,7 +29,7 @@ final class LeftoverJta implements BeanPostProcessor {
                 jtaTypes.stream().noneMatch(type -> type.isInstance(bean)),
                 () -> "the bean " + name + " belongs to JTA, whose transactions cannot take part in Concordat's. Remove"
                         + " JTA's beans and its starter. Give each database an ordinary pool and a transaction manager"
-                        + " of its own, as described in docs/guides/from-jta.md");
+                        + " of its own, as described in docs/guides/from-jta.md [unsupported-framework]");
         return bean;
     }
 }

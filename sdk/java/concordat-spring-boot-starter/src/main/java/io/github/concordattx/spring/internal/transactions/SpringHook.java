@@ -51,7 +51,7 @@ public final class SpringHook implements FrameworkHook {
             throw new IllegalStateException(
                     "A Concordat transaction cannot start inside a local one, which would commit independently. Put"
                             + " @ConcordatTransaction on the outermost @Transactional method. In a test, use"
-                            + " @ConcordatTestMode");
+                            + " @ConcordatTestMode [connection-shared]");
         }
 
         // The run is a savepoint in the test's transaction. Flush the test's fixtures before the savepoint, and the

@@ -1,6 +1,7 @@
 package io.github.concordattx.spring.internal.transactions;
 
 import io.github.concordattx.Concordat;
+import io.github.concordattx.Refusals;
 import io.github.concordattx.spring.internal.support.ConcordatProperties.SuspensionMode;
 import java.lang.reflect.Method;
 import org.aopalliance.intercept.MethodInterceptor;
@@ -71,8 +72,8 @@ public final class Suspension extends StaticMethodMatcherPointcut {
                 + " it readOnly. To let all such work take part, set concordat.suspension=join. REQUIRED takes part"
                 + " too, but keeps the outer transaction's database, whatever @DS or another router chooses. If the"
                 + " work must survive a rollback (an audit record, but never an idempotency key), wrap its call in"
-                + " Concordat.outside, and remove any @ConcordatTransaction from its method";
-        Concordat.setRollbackOnly(message);
+                + " Concordat.outside, and remove any @ConcordatTransaction from its method [early-side-effect]";
+        Refusals.failRun(message);
         return new IllegalTransactionStateException(message);
     }
 }

@@ -102,7 +102,7 @@ public final class TransactionAdvice implements MethodInterceptor {
                     + Modifier.toString(obstacles)
                     + ", so Spring cannot apply its @ConcordatTransaction, and its writes"
                     + " would commit independently. Make it a public instance method that is not final, and call it"
-                    + " from another bean");
+                    + " from another bean [unsupported-framework]");
         }
     }
 
@@ -160,7 +160,7 @@ public final class TransactionAdvice implements MethodInterceptor {
                     "A @ConcordatTransaction method must finish its work before it returns, and the work of its "
                             + value.getClass().getSimpleName()
                             + " may have committed outside the transaction. Do the work on the method's thread, or"
-                            + " submit Concordat.propagate(task) and wait for it");
+                            + " submit Concordat.propagate(task) and wait for it [wrong-context]");
         }
         if (value instanceof Future<?> future) {
             future.get(); // A failed future always causes a rollback, regardless of noRollbackFor.
@@ -194,7 +194,7 @@ public final class TransactionAdvice implements MethodInterceptor {
             throw new IllegalStateException(
                     "a suspend function cannot be a @ConcordatTransaction, because a transaction"
                             + " is bound to its thread. Make " + methodName
-                            + " an ordinary function, and do its work on that thread");
+                            + " an ordinary function, and do its work on that thread [unsupported-framework]");
         }
 
         try {

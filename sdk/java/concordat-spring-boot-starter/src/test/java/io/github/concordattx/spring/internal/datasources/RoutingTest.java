@@ -301,7 +301,7 @@ class RoutingTest {
                 .withUserConfiguration(Propagations.class)
                 .withPropertyValues("concordat.suspension=join")
                 .run(context -> assertThatThrownBy(() -> transaction.run(() -> insertInBoth(context, "refused")))
-                        .hasMessageContaining("overlap"));
+                        .hasMessageEndingWith("[transactions-overlap]"));
         assertThat(H2.rows(a)).isEmpty();
     }
 
