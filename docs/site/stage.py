@@ -51,15 +51,13 @@ def rewrite_links(page: Path, content: set[Path]) -> str:
 def convert_dialect(text: str) -> str:
     """Convert GitHub's Markdown to that of the generator, Python-Markdown.
 
-    There, the body of a numbered item is indented by four spaces, code in a table does not escape its pipes, and
-    Markdown in an HTML element needs an attribute.
+    There, the body of a numbered item is indented by four spaces, and code in a table does not escape its pipes.
     """
 
     def unescape_pipes(row: re.Match[str]) -> str:
         return CODE_SPAN.sub(lambda code: code[0].replace(r"\|", "|"), row[0])
 
     text = NUMBERED_ITEM.sub(lambda item: item[0].replace("\n ", "\n  "), text)
-    text = text.replace("<details>", '<details markdown="1">')
     return TABLE_ROW.sub(unescape_pipes, text)
 
 
@@ -80,18 +78,17 @@ def navigation() -> list[dict[str, list[str]]]:
     return tabs
 
 
-def error_messages() -> list[dict]:
-    """Return the entry's title and the fixed parts of each message that is specific enough to identify its entry."""
-    # The messages before this heading only introduce another one.
-    _, entries = ERRORS.read_text().split("\n## Transaction outcomes\n")
-    messages = []
-    for entry in re.split(r"^#+ ", entries, flags=re.MULTILINE):
-        title, _, text = entry.partition("\n")
-        for line in re.findall(r"^ {4}(\S.*)", text, re.MULTILINE):
-            parts = [part.strip() for part in re.split(r"\S*…\S*", line) if part.strip()]
-            if len(" ".join(parts).split()) >= 4:
-                messages.append({"title": title, "parts": parts})
-    return messages
+def error_queries() -> dict[str, str]:
+    """Return a search query for the name of each error.
+
+    Many pages contain a name such as "conflict". Adding the first words of its entry ranks that entry above them.
+    """
+    queries = {}
+    for name, line in re.findall(r"^### ([a-z0-9-]+)\n\n(.*)", ERRORS.read_text(), re.MULTILINE):
+        text = re.sub(r"\]\([^)]*\)|[\[`*]", "", line)
+        words = [word for word in text.split() if word.isalpha()]
+        queries[name] = " ".join([name, *words[:12]])
+    return queries
 
 
 def main() -> None:
@@ -114,9 +111,7 @@ def main() -> None:
     shutil.copy(MERMAID / "LICENSE", assets / "mermaid.LICENSE.txt")
 
     script = Path("docs/site/paste-error.js").read_text()
-    (assets / "paste-error.js").write_text(f"const errorMessages = {json.dumps(error_messages())};\n{script}")
-    with (OUTPUT / ERRORS).open("a") as page:
-        page.write("\n<style>.md-typeset pre > code { white-space: pre-wrap; text-indent: 2em hanging each-line }</style>\n")
+    (assets / "paste-error.js").write_text(f"const errorQueries = {json.dumps(error_queries())};\n{script}")
 
     configuration = Path("docs/site/mkdocs.yml").read_text()
     Path("bin/mkdocs.yml").write_text(f"{configuration}\nnav: {json.dumps(navigation())}\n")
