@@ -77,7 +77,7 @@ const (
 	remedyForDiscardedWrites = `
 Discarded write: the handler committed a write and then failed, which in a transaction rolls the write back. After a
 4xx status, the caller also cannot commit. If the write must survive, make it outside work. If it may be lost, give the
-route the option to discard declined writes. See docs/reference/errors.md#write-before-a-decline`
+route the option to discard declined writes. See docs/reference/errors.md#write-before-decline`
 
 	limitsOfASurvey = `
 The survey cannot see:

@@ -14,9 +14,8 @@ var (
 	languages = []string{"Go", "Java", "Python", "TypeScript"}
 	databases = []string{"PostgreSQL", "MySQL"}
 
-	foldedVariants = regexp.MustCompile(`(?s)<details><summary>Variants</summary>.*?</details>`)
-	numberedStep   = regexp.MustCompile(`(?m)^\d+\. .*$`)
-	labeledLink    = regexp.MustCompile(`\[([^\]]+)\]\(([^)\s]+)\)`)
+	numberedStep = regexp.MustCompile(`(?m)^\d+\. .*$`)
+	labeledLink  = regexp.MustCompile(`\[([^\]]+)\]\(([^)\s]+)\)`)
 )
 
 // manual has the text of each page, by its path.
@@ -95,12 +94,4 @@ func TestLinksOfMarkedPaths(t *testing.T) {
 		}
 	}
 	m.followPath(t, "#path-for-operators")
-}
-
-// The error reference shows one message for each error. The others are folded, where the search still finds them.
-func TestVariantsAreFolded(t *testing.T) {
-	shown := foldedVariants.ReplaceAllString(readManual(t)[errorsPage], "")
-	for _, messages := range regexp.MustCompile(`(?m)(^    \S.*\n){2,}`).FindAllString(shown, -1) {
-		t.Errorf("%s shows several messages for one error; move all but one to its variants:\n%s", errorsPage, messages)
-	}
 }

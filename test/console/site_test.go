@@ -57,56 +57,22 @@ func TestSiteSearch(t *testing.T) {
 	}
 }
 
-// A whole error message, with its ids and names, finds its entry in the error reference.
+// A whole error message, with its ids and its name, finds its entry in the error reference.
 func TestSiteSearchForPastedErrors(t *testing.T) {
-	p, _ := openSite(t)
-	p.press(".md-search__button")
-	p.until(`%s.activeElement.matches('input')`, searchDialog)
-
-	for anchor, message := range map[string]string{
-		"service-busy": "concordat: conflict: transaction n4h6hyuzgn5kagcqefn2: the service is busy: it is stopping, " +
-			"or has no free thread for this transaction (POST http://payments:8080)",
-		"call-still-in-progress": "concordat: rollback-only: transaction k3x9: the service cannot commit: a call is still in progress: " +
-			"wait for all calls before you return",
-		"missing-receipt": "ConcordatException$MissingReceipt: transaction llhafb2p3ugqempozdnu: the response has no valid Concordat-Receipts " +
-			"header, so the service's work may have committed outside the transaction (POST http://seats/book: 200). Add Concordat to that service, " +
-			"bypass any cache for requests with the header Concordat-Transaction, or wrap the call in Concordat.outside if its work may commit " +
-			"independently (in Spring, concordat.excluded-clients excludes a whole client)",
-		"no-signing-key": "ValueError: this service has no signing key, but a route takes part in transactions: set CONCORDAT_SIGNING_KEYS or " +
-			"the signing_keys option. In a test, turn on concordat.testing before the application starts",
-		"transaction-too-large": "transaction q7c2mmw4: a transaction can call one service at most 64 times; do more in each call",
-		"unwrapped-pool-or-client": "2027/01/04 10:11:12 concordat: POST /orders succeeded in transaction x81kq without using a wrapped pool or calling a " +
-			"service. Anything that it wrote was committed outside the transaction: wrap the pool, and pass the request's context to every statement (with " +
-			"gin: c.Request.Context()). This is logged once for each route",
-		"unsupported-driver-features": "concordat: savepoint sp_1742 does not exist in this transaction",
-		"not-set-up":                  `transaction zz41p: the database is not set up for this user: ERROR: permission denied for schema concordat`,
-		"client-not-configured":       `TypeError: the node "tc-1.internal" is not a URL such as https://HOST:7201`,
-		"unsupported-framework": "java.lang.IllegalStateException: a suspend function cannot be a @ConcordatTransaction, because a transaction " +
-			"is bound to its thread. Make com.acme.Checkout.pay an ordinary function, and do its work on that thread",
-	} {
-		if first := p.search(message); !slices.Contains(first, "/docs/reference/errors/#"+anchor) {
-			t.Errorf("the first results for %q lack #%s: %v", message, anchor, first)
-		}
-	}
-}
-
-// Every entry is found by its shortest message, which has the fewest words to set it apart from other pages.
-func TestSiteSearchForEveryEntry(t *testing.T) {
 	p, url := openSite(t)
 	p.do(chromedp.Navigate(url + "/docs/reference/errors/"))
-	p.until(`typeof errorMessages !== 'undefined'`)
-	messages := eval[map[string]string](p, `Object.fromEntries(errorMessages
-		.toSorted((a, b) => b.parts.join().length - a.parts.join().length)
-		.map(({ title, parts }) => [[...document.querySelectorAll('h2, h3')].find((h) => h.firstChild.textContent === title).id, parts.join(' x17 ')]))`)
-	if len(messages) < 50 {
-		t.Fatalf("only %d entries have messages", len(messages))
+	p.until(`typeof errorQueries !== 'undefined'`)
+	names := eval[[]string](p, `Object.keys(errorQueries)`)
+	if len(names) < 50 {
+		t.Fatalf("only %d errors have a query", len(names))
 	}
 
 	p.press(".md-search__button")
 	p.until(`%s.activeElement.matches('input')`, searchDialog)
-	for anchor, message := range messages {
-		if first := p.search("transaction k3x9: " + message); !slices.Contains(first, "/docs/reference/errors/#"+anchor) {
-			t.Errorf("the first results for %q lack #%s: %v", message, anchor, first)
+	for _, name := range names {
+		message := "concordat: transaction k3x9: POST http://payments:8080 failed [" + name + "] (SQLSTATE YC002)"
+		if first := p.search(message); !slices.Contains(first, "/docs/reference/errors/#"+name) {
+			t.Errorf("the first results for %q lack its entry: %v", message, first)
 		}
 	}
 }

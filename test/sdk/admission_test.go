@@ -168,7 +168,7 @@ var admissionCases = []Case{
 			if form := forms[i/2]; i%2 == 0 {
 				commitsInARetry(c, delayed(), form)
 			} else {
-				failsWithConflict(c, delayed(), form, "OTHER_CONFLICT").Fails("conflict", "restarted or failed over")
+				failsWithConflict(c, delayed(), form, "OTHER_CONFLICT").FailsWith("conflict", "cluster-error", "restarted or failed over")
 			}
 		})
 	}},
@@ -285,9 +285,9 @@ func meetsDrain(c *C) {
 	x.Is(102)
 
 	for _, form := range forms {
-		failsWithConflict(c, proxy(c, nil), form, "SERIALIZATION_FAILURE").Fails("conflict", "being drained")
+		failsWithConflict(c, proxy(c, nil), form, "SERIALIZATION_FAILURE").FailsWith("conflict", "database-interrupted")
 	}
-	c.Script(InOnePhase(x.Exec(1)).With("max_retries", 0)).Fails("conflict", "being drained")
+	c.Script(InOnePhase(x.Exec(1)).With("max_retries", 0)).FailsWith("conflict", "database-interrupted")
 	c.Script(Outside(x.Exec(10))).OK()
 
 	commitsInARetry(c, proxy(c, nil), forms[0], c.InRun(2, c.Then(func() { mayReopen.Set(); reopened() })))

@@ -40,7 +40,7 @@ var sessionLockCases = []Case{
 	{Name: "L6/a session lock of MariaDB or MySQL is refused, also in a function", Layer: DatabaseRule, On: onInnoDB, BothRoles: true, Run: func(c *C) {
 		for _, take := range []string{"SELECT GET_LOCK('%s', 0)", "SELECT take_lock(%s)"} {
 			lock := Unique("")
-			c.Request(Try(Query("b", fmt.Sprintf(take, lock)), c.Row("b").Add(1))).Fails("rollback-only", "session", "lock")
+			c.Request(Try(Query("b", fmt.Sprintf(take, lock)), c.Row("b").Add(1))).FailsWith("rollback-only", "session-lock")
 			sessionLockIsFreed(c, lock)
 		}
 	}},
@@ -53,7 +53,7 @@ var sessionLockCases = []Case{
 		sessionLockIsFreed(c, lock)
 
 		for _, work := range []Step{c.Row("b").Add(1), c.Row("b").Read()} {
-			c.Request(take, work).Fails("rollback-only", "session lock")
+			c.Request(take, work).FailsWith("rollback-only", "session-lock")
 			sessionLockIsFreed(c, lock)
 		}
 	}},
@@ -69,7 +69,7 @@ var sessionLockCases = []Case{
 		c.Check(advisoryLockIsTaken(c, c.A, hidden), "the lock has ended")
 
 		// The next request that names an advisory lock finds it.
-		c.Request(inStrict("lock"), x.Exec(1), inStrict("unlock")).Fails("rollback-only", "still held")
+		c.Request(inStrict("lock"), x.Exec(1), inStrict("unlock")).FailsWith("rollback-only", "session-lock")
 		sessionLockIsFreed(c, hidden)
 	}},
 	{Name: "L6/a statement's transaction lock lasts until the global commit, even in a branch that has not written", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {

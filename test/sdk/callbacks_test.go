@@ -43,7 +43,7 @@ var callbackCases = []Case{
 	{Name: "L7/on AWS Lambda, a service's callback is refused and a caller's runs", Layer: ProtocolRule, Run: func(c *C) {
 		app, x := c.StartApp(c.Pools, onLambda), c.Row("a")
 		for _, callback := range []Step{AfterCommit(c.Never("the callback runs")), AfterRollback(c.Never("the callback runs"))} {
-			c.Transaction(Call(app.URL+"/run", x.Add(1), Try(callback))).Fails("rollback-only", "AWS Lambda")
+			c.Transaction(Call(app.URL+"/run", x.Add(1), Try(callback))).FailsWith("rollback-only", "lambda-callback")
 			x.Unlocked()
 		}
 

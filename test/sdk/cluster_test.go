@@ -440,7 +440,7 @@ var endCases = []Case{
 		p := proxy(c, on{submit: func(_ int, request *Message) *Message {
 			return c.ToNode(request).With("heuristic", "HEURISTIC_MAYBE_MIXED")
 		}})
-		p.transaction(x.Add(1), AfterCommit(c.Never("the callback runs")), AfterRollback(c.Never("a rollback is reported"))).Fails("unknown-outcome", "HEURISTIC_MAYBE_MIXED").Ran(1)
+		p.transaction(x.Add(1), AfterCommit(c.Never("the callback runs")), AfterRollback(c.Never("a rollback is reported"))).FailsWith("unknown-outcome", "unknown-outcome-heuristic", "HEURISTIC_MAYBE_MIXED").Ran(1)
 		x.Is(101)
 	}},
 	{Name: "cluster/a heuristic outcome is unknown, in whichever answer it arrives", Once: true, Run: func(c *C) {
@@ -498,7 +498,7 @@ var endCases = []Case{
 			return response
 		}, nil)
 		p.client.Nodes = []string{server.URL}
-		c.Script(p.with(Transaction(c.Then(server.Close), x.Add(1)).With("deadline", 3**Short))).Fails("cluster", "the commit request reached no node, so this call committed nothing")
+		c.Script(p.with(Transaction(c.Then(server.Close), x.Add(1)).With("deadline", 3**Short))).FailsWith("cluster", "no-leader", "the commit request reached no node, so this call committed nothing")
 		c.Check(!x.Locked(), "the branch is still prepared")
 	}},
 	{Name: "cluster/a run that was refused, has expired or lost a conflict runs again", Once: true, Run: func(c *C) {

@@ -15,7 +15,7 @@ func declining(c *C, steps ...Step) Step {
 // wantOmitted asserts that the caller saw the declined call's error, and that its transaction then failed without a retry.
 func wantOmitted(r Result) {
 	r.C.Helper()
-	r.Fails("rollback-only", "declined the call", "discard").Yields("other").Ran(1)
+	r.FailsWith("rollback-only", "write-before-decline", "discard").Yields("other").Ran(1)
 }
 
 var declinedCases = []Case{
@@ -104,7 +104,7 @@ var declinedCases = []Case{
 	{Name: "L19/the parameters are the same in every library", Layer: ProtocolRule, Run: func(c *C) {
 		r := c.NewRun().Post("/default", c.Row("b").Add(1), Fail(404)).Answers(404, "none")
 		c.Check(r.HasParameter("discarded"), "%v", r.Message)
-		c.Transaction(Try(c.Replies(404, "none;discarded"))).Fails("rollback-only", "declined the call")
+		c.Transaction(Try(c.Replies(404, "none;discarded"))).FailsWith("rollback-only", "write-before-decline")
 
 		omitted := c.Replies(200, "none;omitted=POST /a%3Bb%2C%25: 402")
 		c.Transaction(omitted).Fails("rollback-only", "(POST /a;b,%: 402)")

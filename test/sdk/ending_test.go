@@ -220,7 +220,7 @@ var timeoutCases = []Case{
 			Fails(Any, blame+strings.TrimPrefix(hung, "http://"))
 		ended.Set()
 
-		r := c.Script(Transaction(c.Replies(200, "none"), Sleep(*Short), c.Row("a").Add(1)).With("timeout", *Short)).Fails(Any, "took longer")
+		r := c.Script(Transaction(c.Replies(200, "none"), Sleep(*Short), c.Row("a").Add(1)).With("timeout", *Short)).FailsWith(Any, "transaction-timeout")
 		c.Check(!strings.Contains(r.Error.Message, blame), "a quick call is blamed: %v", r.Message)
 	}},
 	{Name: "L9/a handler that hangs loses its locks at the timeout, and does not prepare", Layer: DatabaseRule, Run: func(c *C) {

@@ -21,15 +21,15 @@ var exceptionCases = []Case{
 	{Name: "L2/a handled exception fails the run if the request has anything to commit", Run: func(c *C) {
 		for _, transaction := range []func(...Step) Result{c.Transaction, c.Holding} {
 			for _, work := range []Step{c.Row("a").Add(1), credit(c.Row("a"), 1), c.Call(c.Row("b").Add(1))} {
-				transaction(Try(c.Call(c.Row("a").Read(), work, Op("throw")))).Fails("rollback-only", "400 or more")
+				transaction(Try(c.Call(c.Row("a").Read(), work, Op("throw")))).FailsWith("rollback-only", "handler-failed")
 			}
 		}
 	}},
 	{Name: "L2/a handled exception fails the run if the request wrote to a foreign table", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {
 		table, _ := foreignTable(c)
-		c.Transaction(Try(c.Call(insertByFunction(c, table), Op("throw")))).Fails("rollback-only", "400 or more")
+		c.Transaction(Try(c.Call(insertByFunction(c, table), Op("throw")))).FailsWith("rollback-only", "handler-failed")
 	}},
 	{Name: "L2/a handled exception fails the run if the request has a callback", Layer: AdapterRule, Run: func(c *C) {
-		c.Transaction(Try(c.Call(c.Row("a").Read(), AfterCommit(c.Never("the callback runs")), Op("throw")))).Fails("rollback-only", "400 or more")
+		c.Transaction(Try(c.Call(c.Row("a").Read(), AfterCommit(c.Never("the callback runs")), Op("throw")))).FailsWith("rollback-only", "handler-failed")
 	}},
 }

@@ -64,7 +64,7 @@ var goCases = []Case{
 		k.breaks("SERVICE_ERROR", Op("grpc", Fail(500)))
 	}},
 	{Name: "Go/a gRPC call's declined write is not omitted", Once: true, Run: func(c *C) {
-		c.Transaction(Try(Op("grpc", c.Row("b").Add(1), Fail(404)))).Fails("rollback-only", "declined the call")
+		c.Transaction(Try(Op("grpc", c.Row("b").Add(1), Fail(404)))).FailsWith("rollback-only", "write-before-decline")
 	}},
 	{Name: "Go/a panic is counted as a fault, and propagates", Once: true, Run: func(c *C) {
 		k := newNameStats(c)

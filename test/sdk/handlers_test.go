@@ -39,7 +39,7 @@ func meetsHandlers(c *C) {
 	_, release := total.Hold()
 	withSecond(x.Exec(1), addToTotal).Answers(409, lockTimedOut)
 	c.NewRun().With(Timeout, briefest).Call(addToTotal).Answers(409, lockTimedOut)
-	c.Script(InOnePhase(x.Exec(1), addToTotal).With("max_retries", 0).With("timeout", 4*time.Second)).Fails("conflict", "error handler")
+	c.Script(InOnePhase(x.Exec(1), addToTotal).With("max_retries", 0).With("timeout", 4*time.Second)).FailsWith("conflict", "slow-statement")
 	release()
 	x.Is(101)
 
@@ -48,7 +48,7 @@ func meetsHandlers(c *C) {
 
 	// A read beside a writer must not write. A read-only savepoint would give the handler an error.
 	if c.Engine.IsPostgres() {
-		c.Transaction(Begin("a", x.Add(1), Try(separate(Begin("a", addToTotal))))).Fails("rollback-only", "overlap")
+		c.Transaction(Begin("a", x.Add(1), Try(separate(Begin("a", addToTotal))))).FailsWith("rollback-only", "transactions-overlap")
 		c.Transaction(Begin("a", x.Add(1), separate(Begin("a", total.Read())))).OK("101")
 		x.Is(103)
 	} else {

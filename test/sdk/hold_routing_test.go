@@ -102,7 +102,7 @@ var seekCases = []Case{
 	{Name: "H4/two services with the same name never join each other's holds", Once: true, Alone: true, Run: func(c *C) {
 		namesake := replica(c).Call(c.Never("the handler runs"))
 		run := patientlyHolding(c.Call(c.Row("a").Add(1)), namesake)
-		c.Script(run.With("max_retries", 0)).Fails("conflict", "same name", RunHeader)
+		c.Script(run.With("max_retries", 0)).FailsWith("conflict", "holder-unreachable", "same name", RunHeader)
 	}},
 	{Name: "H4/only a signed answer makes the sender repeat a request", Layer: ProtocolRule, Run: func(c *C) {
 		for status, answer := range map[int]string{421: "elsewhere " + foreignHolder, 429: "busy"} {
@@ -231,7 +231,7 @@ var holdEndCases = []Case{
 		for _, status := range []int{200, 405} {
 			x, y := c.Rows()
 			gateway := atPrepare(c, func(*Message) *Message { return Reply(status) })
-			c.Holding(x.Add(1), Call(gateway, y.Add(1))).Fails("rollback-only", "gateway", "CORS", "OPTIONS", TransactionHeader).Ran(1)
+			c.Holding(x.Add(1), Call(gateway, y.Add(1))).FailsWith("rollback-only", "hold-not-prepared", "gateway", "CORS", "OPTIONS", TransactionHeader).Ran(1)
 		}
 
 		x := c.Row("a")

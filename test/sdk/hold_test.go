@@ -168,7 +168,7 @@ var choiceCases = []Case{
 	}},
 	{Name: "H1/a pool of one connection cannot hold", Once: true, Run: func(c *C) {
 		c.UseStrict()
-		c.Holding(c.Call(Try(c.Row("strict").Exec(1)))).Fails("rollback-only", "cannot hold").Ran(1)
+		c.Holding(c.Call(Try(c.Row("strict").Exec(1)))).FailsWith("rollback-only", "holds-not-supported").Ran(1)
 	}},
 	{Name: "H1/a service without a name takes the framework's, or refuses", Once: true, Run: func(c *C) {
 		run := c.NewHoldingRun()

@@ -74,8 +74,8 @@ var ticketCases = []Case{
 	{Name: "H3/a write fails after a locking read that is rolled back", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {
 		x := c.Row("a")
 		released := rolledBack("a", x.Read().With("lock", true))
-		c.Holding(c.Call(released), c.Call(x.Add(1))).Fails("rollback-only", "could lose an update")
-		c.Holding(c.Call(released), c.Call(credit(x, 1))).Fails("rollback-only", "could lose an update")
+		c.Holding(c.Call(released), c.Call(x.Add(1))).FailsWith("rollback-only", "lock-released")
+		c.Holding(c.Call(released), c.Call(credit(x, 1))).FailsWith("rollback-only", "lock-released")
 
 		// Both remedies work, and the caller relies on no lock of a failed call.
 		c.Holding(c.Call(forUpdate(x)), c.Call(x.Add(1))).OK()
@@ -190,7 +190,7 @@ var ticketCases = []Case{
 		x.Is(111)
 
 		writer := rolledBack("a", credit(y, 1), Try(separate(Begin("a", x.Add(1)))))
-		c.Holding(c.Call(x.Add(1)), c.Call(writer)).Fails("rollback-only", "overlap")
+		c.Holding(c.Call(x.Add(1)), c.Call(writer)).FailsWith("rollback-only", "transactions-overlap")
 	}},
 	{Name: "H3/a call that does not count leaves nothing in the services that it called", Once: true, Run: func(c *C) {
 		x, y := c.Rows()

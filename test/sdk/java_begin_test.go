@@ -260,7 +260,7 @@ func checkFailingBegin(c *C) {
 	query := prepared("b", "SELECT nextval('executions')", "executeQuery")
 	for i, step := range []Step{Try(count), Try(Begin("b", Try(count), Try(count))), Try(query), Try(Begin("b", Try(query), Try(count)))} {
 		db.Do(c, "ALTER SCHEMA concordat RENAME TO hidden")
-		run(step).Fails("rollback-only", "not set up")
+		run(step).FailsWith("rollback-only", "not-set-up")
 		db.Do(c, "ALTER SCHEMA hidden RENAME TO concordat")
 		run(count, read).Fails("other", "failed on purpose").Yields("1", fmt.Sprint(3+i))
 	}

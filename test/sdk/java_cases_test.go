@@ -65,7 +65,7 @@ var javaCases = []Case{
 	}},
 	{Name: "JDBC/a local transaction from before the run is refused", Run: func(c *C) {
 		x := c.Row("a")
-		c.Script(Begin("a", Transaction(Try(x.Add(1))))).Fails("rollback-only", "inside the transaction function")
+		c.Script(Begin("a", Transaction(Try(x.Add(1))))).FailsWith("rollback-only", "connection-shared")
 	}},
 	{Name: "JDBC/outside work cannot use a connection with an open transaction of the run", BothRoles: true, Run: func(c *C) {
 		x, y := c.Row("a"), c.Row("a")
@@ -120,7 +120,7 @@ var javaCases = []Case{
 		schema := Query("a", "SELECT concat(current_schema())")
 		connection := func(steps ...Step) Step { return Op("connection", steps...).With("db", "a") }
 		c.Script(connection(Transaction(schema), Try(Transaction(schema, Fail(500))), schema).With("schema", "tenant")).OK("tenant", "tenant", "other", "tenant")
-		c.Script(connection(Transaction(schema, connection(schema))).With("schema", "tenant")).Fails("rollback-only", "overlap")
+		c.Script(connection(Transaction(schema, connection(schema))).With("schema", "tenant")).FailsWith("rollback-only", "transactions-overlap")
 		c.Script(connection(Transaction(connection(schema), schema)).With("schema", "tenant")).Fails("rollback-only", "from before this run")
 	}},
 	{Name: "JDBC/a branch can end in another default database than it began", On: []Engine{MariaDB, MySQL}, BothRoles: true, Run: func(c *C) {
@@ -150,7 +150,7 @@ var javaCases = []Case{
 			c.Transaction(c.Call(x.Add(2)).With("via", via), Fail(500)).Fails("other", "failed on purpose")
 			c.Transaction(c.Call(Op("set_rollback_only")).With("via", via)).Fails("rollback-only", "on purpose")
 			if !seesRedirects(via) {
-				c.Transaction(c.Call(x.Add(4), Fail(303)).With("via", via)).Fails("rollback-only", "redirect")
+				c.Transaction(c.Call(x.Add(4), Fail(303)).With("via", via)).FailsWith("rollback-only", "redirect")
 				x.Is(101)
 				continue
 			}
@@ -175,7 +175,7 @@ var javaCases = []Case{
 		}), "127.0.0.1", "localhost", 1)
 		for _, via := range springClients {
 			x := c.Row("a")
-			c.Request(x.Add(1), Try(Call(unlisted).With("via", via))).Fails("rollback-only", "localhost", "concordat.destinations")
+			c.Request(x.Add(1), Try(Call(unlisted).With("via", via))).FailsWith("rollback-only", "destination-not-listed", "localhost", "concordat.destinations")
 			x.Becomes(100)
 		}
 	}},
@@ -186,7 +186,7 @@ var javaCases = []Case{
 	{Name: "Spring/Hibernate's entities from before the transaction forbid a retry", Layer: AdapterRule, Run: func(c *C) {
 		x := c.Row("a")
 		c.Script(Op("load").With("row", x.ID), Transaction(Op("increment").With("row", x.ID), c.InRun(1, c.Replies(409, "failed conflict")))).
-			Fails("conflict", "open-in-view").Ran(1)
+			FailsWith("conflict", "cannot-retry", "open-in-view").Ran(1)
 	}},
 	{Name: "Spring/NOT_SUPPORTED commits alone if the property says so", Layer: AdapterRule, BothRoles: true, Run: func(c *C) {
 		x, audit := c.Row("a"), c.Row("a")

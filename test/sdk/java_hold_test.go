@@ -131,7 +131,7 @@ var javaHoldCases = []Case{
 	{Name: "JDBC/holds: a pool's filter that could set a tenant at checkout is refused, unlike Druid's own", Run: func(c *C) {
 		x := c.Row("a")
 		c.Holding(c.Call(Add("druid", x.ID, 1)), c.Call(Add("druid", x.ID, 2))).OK()
-		c.Holding(c.Call(Add("hooked", x.ID, 4)), c.Call(Add("hooked", x.ID, 8))).Fails("rollback-only", "cannot hold", "hook")
+		c.Holding(c.Call(Add("hooked", x.ID, 4)), c.Call(Add("hooked", x.ID, 8))).FailsWith("rollback-only", "holds-not-supported", "hook")
 		x.Is(103)
 	}},
 }

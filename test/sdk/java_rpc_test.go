@@ -43,7 +43,7 @@ func commitsAndRollsBack(c *C) {
 // keepsDeclinedWrite is the short form of the cases of L19.
 func keepsDeclinedWrite(c *C) {
 	x, route := c.Row("b"), c.App.URL+"/default"
-	c.Transaction(Try(Call(route, x.Add(1), Fail(404)))).Fails("rollback-only", "declined the call").Yields("other")
+	c.Transaction(Try(Call(route, x.Add(1), Fail(404)))).FailsWith("rollback-only", "write-before-decline").Yields("other")
 	c.Transaction(Try(Call(route, x.Read(), Fail(404)))).OK("other")
 }
 
@@ -146,7 +146,7 @@ var javaRPCCases = []Case{
 			c.Transaction(Try(withParameters(rpc(c.Never("the handler runs")), parameter))).Fails("rollback-only", "cannot take part", "Concordat.outside")
 			c.Transaction(Outside(withParameters(rpc(), parameter))).OK()
 		}
-		c.Transaction(Try(rpc(c.Never("the handler runs")).With("how", "stream"))).Fails("rollback-only", "stream")
+		c.Transaction(Try(rpc(c.Never("the handler runs")).With("how", "stream"))).FailsWith("rollback-only", "streamed-response")
 	}},
 	{Name: "Dubbo/generic calls and those with async take part", Only: withDubbo, Thorough: true, Run: func(c *C) {
 		x := c.Row("a")
@@ -168,7 +168,7 @@ var javaRPCCases = []Case{
 		inJVM := rpcTo(c)
 		c.Request(x.Add(10), inJVM(x.Add(10)), Fail(500)).Fails("other", "failed on purpose")
 		c.Request(x.Add(1), inJVM(x.Add(1), x.Read())).OK("102")
-		c.Request(Try(withParameters(inJVM(c.Never("the handler runs")), "async=true"))).Fails("rollback-only", "another thread")
+		c.Request(Try(withParameters(inJVM(c.Never("the handler runs")), "async=true"))).FailsWith("rollback-only", "streamed-response")
 		x.Is(102)
 	}},
 	{Name: "Dubbo/an application without the library cannot return the receipts of the next", Only: withDubbo, Run: func(c *C) {

@@ -1,7 +1,6 @@
 package sdk
 
 import (
-	"regexp"
 	"strings"
 
 	. "github.com/concordat-tx/concordat/test/sdk/harness"
@@ -44,28 +43,28 @@ const (
 // knownDifferences lists everything that the differential test tolerates. An entry applies only to a handler into which
 // the generator has put its feature.
 var knownDifferences = map[feature]struct {
-	// refusal is a regular expression for the error in lower case, so that a feature excuses no other failure.
+	// refusal is the error's name in brackets, or words of the database's error, so that a feature excuses no other failure.
 	// Without it, the handler must not be refused, and the test computes the result to expect.
 	refusal string
 	// section is the page or section of the manual that admits the difference. TestLinks in test/arch checks that it exists.
 	section string
 }{
-	overlappingWriters: {"uncommitted writes", unsupported},
-	racingWriters:      {"uncommitted writes|open after an error|may have read its writes", unsupported},
-	dirtyRead:          {"may have read its writes", unsupported},
-	sessionLock:        {"session lock would be released", unsupported},
-	notification:       {"cannot prepare notify", unsupported},
-	stricterIsolation:  {"isolation level was set too late", unsupported},
-	undeclaredSetting:  {"has changed the setting search_path", unsupported},
-	readOnlyWrite:      {"read-only local transaction wrote", unsupported},
-	sharedSnapshot:     {oldSnapshot, unsupported},
-	viewWrite:          {"a read had a side effect", unsupported},
-	viewSetting:        {"shared its savepoint", unsupported},
-	ignoredError:       {"ignored a later error", unsupported},
-	lostID:             {"an id that another connection", unsupported},
-	lostDiagnostics:    {"the wrong statement", unsupported},
-	openSetting:        {"changed a session setting", unsupported},
-	suspension:         {"would commit even if the concordat transaction rolls back", unsupported},
+	overlappingWriters: {"[transactions-overlap]", unsupported},
+	racingWriters:      {"[transactions-overlap]", unsupported},
+	dirtyRead:          {"[transactions-overlap]", unsupported},
+	sessionLock:        {"[session-lock]", unsupported},
+	notification:       {"[cannot-prepare]", unsupported},
+	stricterIsolation:  {"[isolation-too-late]", unsupported},
+	undeclaredSetting:  {"[setting-changed]", unsupported},
+	readOnlyWrite:      {"[read-with-side-effects]", unsupported},
+	sharedSnapshot:     {"[isolation-not-declared]", unsupported},
+	viewWrite:          {"[read-with-side-effects]", unsupported},
+	viewSetting:        {"[read-with-side-effects]", unsupported},
+	ignoredError:       {"[ignored-error]", unsupported},
+	lostID:             {"[last-value-overwritten]", unsupported},
+	lostDiagnostics:    {"[last-value-overwritten]", unsupported},
+	openSetting:        {"[transactions-overlap]", unsupported},
+	suspension:         {"[early-side-effect]", unsupported},
 	deferredViolation:  {"deferred_n_key", postgresGuide},
 	uncommittedRead:    {"", behavioural},
 	failedRequest:      {"", behavioural},
@@ -75,5 +74,5 @@ var knownDifferences = map[feature]struct {
 
 func refusesFor(r Response, f feature) bool {
 	refusal := knownDifferences[f].refusal
-	return refusal != "" && regexp.MustCompile(refusal).MatchString(strings.ToLower(string(r.Body)))
+	return refusal != "" && strings.Contains(string(r.Body), refusal)
 }

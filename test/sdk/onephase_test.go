@@ -126,7 +126,7 @@ var onePhaseCases = []Case{
 	{Name: "L16/an error that the server may also send after its commit is an unknown outcome", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {
 		for _, function := range []string{"pg_terminate_backend", "pg_cancel_backend"} {
 			interrupt := atCommit(c, "PERFORM "+function+"(pg_backend_pid()), pg_sleep(60)")
-			c.Script(InOnePhase(c.Row("b").Add(1), interrupt, AfterRollback(c.Never("a callback")))).Fails("unknown-outcome", "cluster cannot tell").Ran(1)
+			c.Script(InOnePhase(c.Row("b").Add(1), interrupt, AfterRollback(c.Never("a callback")))).FailsWith("unknown-outcome", "unknown-outcome-one-phase").Ran(1)
 		}
 	}},
 	{Name: "L16/a hidden change of role or search_path commits nothing", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {
@@ -150,7 +150,7 @@ var onePhaseCases = []Case{
 
 		c.Script(InOnePhase(advisory("lock", key), y.Add(1), advisory("unlock", key), stillTaken)).OK().Phases(1)
 		sessionLockIsFreed(c, key)
-		c.Script(InOnePhase(advisory("lock", key), y.Add(1))).Fails("rollback-only", "still held")
+		c.Script(InOnePhase(advisory("lock", key), y.Add(1))).FailsWith("rollback-only", "session-lock")
 		sessionLockIsFreed(c, key)
 		y.Is(101)
 	}},
@@ -180,7 +180,7 @@ var onePhaseCases = []Case{
 		p := proxy(c, nil)
 
 		transaction := p.with(InOnePhase(y.Add(1), AfterCommit(c.Never("a callback")), AfterRollback(c.Never("a callback")), arm))
-		r := c.PostTo(app, "/run", nil, transaction).Fails("unknown-outcome", "cluster cannot tell").Ran(1)
+		r := c.PostTo(app, "/run", nil, transaction).FailsWith("unknown-outcome", "unknown-outcome-one-phase").Ran(1)
 		c.Check(r.Error.Code == "ONE_PHASE", "the error has the reason %q", r.Error.Code)
 		y.Becomes(101)
 

@@ -36,7 +36,7 @@ var outageCases = []Case{
 		p := interruptible(c, &down, func(request *Message) *Message { return leaderless(c.ToNode(request)) })
 		patient := c.Go(func() { c.Script(p.with(outwaiting(x.Add(1)))).OK() })
 
-		p.transaction(c.Never("a run starts")).Fails("cluster", inOutage)
+		p.transaction(c.Never("a run starts")).FailsWith("cluster", "no-leader", inOutage)
 
 		// These could not wait for 5 s, and a pause in the traffic does not make the client forget the outage.
 		time.Sleep(*Short) // paces: the absence of traffic is the subject
@@ -56,7 +56,7 @@ var outageCases = []Case{
 		var down atomic.Bool
 		down.Store(true)
 		p := interruptible(c, &down, func(*Message) *Message { <-c.Context().Done(); return nil })
-		Concurrently(8, func(int) { p.transaction(c.Never("a run starts")).Fails("cluster", inOutage) })
+		Concurrently(8, func(int) { p.transaction(c.Never("a run starts")).FailsWith("cluster", "no-leader", inOutage) })
 
 		down.Store(false)
 		searches := len(p.sent(status))
@@ -75,7 +75,7 @@ var outageCases = []Case{
 		first := c.Go(func() { p.transaction(x.Add(1), c.Then(func() { down.Store(true) })).OK() })
 		c.Eventually("the Submit is unanswered", func() bool { return len(p.sent(submit)) > 0 && len(p.sent(status)) > 2 })
 
-		p.transaction(c.Never("a run starts")).Fails("cluster", inOutage)
+		p.transaction(c.Never("a run starts")).FailsWith("cluster", "no-leader", inOutage)
 		down.Store(false)
 		first()
 		x.Is(101)
@@ -88,7 +88,7 @@ var outageCases = []Case{
 		c.Script(chosen).OK()
 
 		down.Store(true)
-		r := c.Script(chosen).Fails("cluster", inOutage).Ran(0)
+		r := c.Script(chosen).FailsWith("cluster", "no-leader", inOutage).Ran(0)
 		c.Check(!regexp.MustCompile("commit|roll").MatchString(r.Error.Message), "the error claims an outcome: %v", r.Message)
 		x.Is(101)
 	}},
@@ -102,7 +102,7 @@ var outageCases = []Case{
 		})})
 		c.PostTo(app, "/run", nil, p.with(Transaction())).OK()
 
-		c.PostTo(app, "/run", nil, proxy(c, on{status: dropped}).with(Transaction())).Fails("cluster", inOutage)
+		c.PostTo(app, "/run", nil, proxy(c, on{status: dropped}).with(Transaction())).FailsWith("cluster", "no-leader", inOutage)
 	}},
 	{Name: "L8/an election fails no transaction", Once: true, Run: func(c *C) {
 		x := c.Row("a")

@@ -24,7 +24,7 @@ func serialized(r Result) bool {
 		r.OK()
 		return true
 	}
-	r.Fails("rollback-only", "overlap")
+	r.FailsWith("rollback-only", "transactions-overlap")
 	return false
 }
 
@@ -113,13 +113,13 @@ var overlapCases = []Case{
 	{Name: "L1/overlap: a writer that would wait for its own task fails the run", Layer: ProtocolRule, BothRoles: true, Run: func(c *C) {
 		x, y := c.Row("a"), c.Row("a")
 		for _, second := range []Step{y.Exec(1).With("direct", true), separate(Begin("a", y.Add(1)))} {
-			c.Request(Try(Begin("a", x.Add(1), Try(second)))).Fails("rollback-only", "overlap").Ran(1)
+			c.Request(Try(Begin("a", x.Add(1), Try(second)))).FailsWith("rollback-only", "transactions-overlap").Ran(1)
 		}
 	}},
 	{Name: "L1/overlap: a function that writes counts as a writer", Layer: DatabaseRule, Run: func(c *C) {
 		x, y := c.Row("a"), c.Row("a")
-		c.Transaction(Begin("a", x.Add(1), Try(separate(Begin("a", credit(y, 1)))))).Fails("rollback-only", "overlap")
-		c.Transaction(rolledBack("a", credit(x, 1), Try(separate(Begin("a", y.Add(1)))))).Fails("rollback-only", "overlap")
+		c.Transaction(Begin("a", x.Add(1), Try(separate(Begin("a", credit(y, 1)))))).FailsWith("rollback-only", "transactions-overlap")
+		c.Transaction(rolledBack("a", credit(x, 1), Try(separate(Begin("a", y.Add(1)))))).FailsWith("rollback-only", "transactions-overlap")
 	}},
 	{Name: "L1/overlap: the end of a reader keeps what others have written meanwhile", Layer: ProtocolRule, BothRoles: true, Run: func(c *C) {
 		for _, end := range []string{"rollback", "commit"} {
@@ -145,7 +145,7 @@ var overlapCases = []Case{
 	{Name: "L1/overlap: a change of the session does not run beside a writer", Once: true, On: onPostgres, Run: func(c *C) {
 		x := c.Row("a")
 		set := separate(Begin("a", Exec("a", "SET work_mem = '5MB'")))
-		c.Transaction(Begin("a", x.Add(1), Try(set))).Fails("rollback-only", "overlap")
+		c.Transaction(Begin("a", x.Add(1), Try(set))).FailsWith("rollback-only", "transactions-overlap")
 	}},
 	{Name: "L1/overlap: a transaction whose read has failed beside a writer commits no write", Once: true, On: onPostgres, Run: func(c *C) {
 		x, y := c.Row("a"), c.Row("a")
@@ -172,8 +172,8 @@ var overlapCases = []Case{
 		level := protectedLevel(c)
 		for _, writes := range [][2]Step{{x.Add(1), x.Add(2)}, {credit(x, 1), credit(x, 2)}} {
 			stale := Try(Begin("a", x.Read(), separate(Begin("a", writes[0])), writes[1]))
-			c.Script(Transaction(stale).With("isolation", level)).Fails("rollback-only", "overlap")
-			c.Transaction(Call(c.App.URL+"/"+level, stale)).Fails("rollback-only", "overlap")
+			c.Script(Transaction(stale).With("isolation", level)).FailsWith("rollback-only", "transactions-overlap")
+			c.Transaction(Call(c.App.URL+"/"+level, stale)).FailsWith("rollback-only", "transactions-overlap")
 		}
 	}},
 	{Name: "L1/overlap: a stale read is no error at a level that allows lost updates", Layer: DatabaseRule, BothRoles: true, Run: func(c *C) {
@@ -194,12 +194,12 @@ var overlapCases = []Case{
 		x := c.Row("a")
 		on := Exec("a", "SET SESSION innodb_snapshot_isolation = ON")
 		stale := Begin("a", x.Read(), separate(Begin("a", x.Add(1))), x.Add(2))
-		c.Transaction(Call(c.App.URL+"/repeatable-read", on, stale)).Fails("rollback-only", "overlap", "update")
+		c.Transaction(Call(c.App.URL+"/repeatable-read", on, stale)).FailsWith("rollback-only", "transactions-overlap", "update")
 	}},
 	{Name: "L1/overlap: a dirty read fails a run that would otherwise succeed", Layer: ProtocolRule, Run: func(c *C) {
 		x := c.Row("a")
 		reader := separate(Begin("a", x.Read()))
-		c.Transaction(rolledBack("a", x.Add(1), reader)).Fails("rollback-only", "overlap")
+		c.Transaction(rolledBack("a", x.Add(1), reader)).FailsWith("rollback-only", "transactions-overlap")
 		c.Serve(Begin("a", x.Add(1), reader, Fail(404))).Answers(404, "none")
 	}},
 }

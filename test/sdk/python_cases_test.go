@@ -39,7 +39,7 @@ var pythonCases = []Case{
 	}},
 	{Name: "replay/the rows before an error in executemany are not lost silently", Only: "sqlalchemy-psycopg2+*", BothRoles: true, Run: func(c *C) {
 		row := []int64{c.AbsentRow("a").ID, 7}
-		c.Request(Try(insertMany(row, row))).Fails("rollback-only", "executemany")
+		c.Request(Try(insertMany(row, row))).FailsWith("rollback-only", "ignored-error")
 		c.Request(Try(Begin("a", insertMany(row, row)))).OK("other")
 	}},
 	{Name: "replay/postgresql_readonly applies in autocommit mode only if the driver applies it", Only: "sqlalchemy*", On: []Engine{Postgres}, BothRoles: true, Run: func(c *C) {
@@ -101,7 +101,7 @@ var pythonCases = []Case{
 		x.Is(101)
 	}},
 	{Name: "Python/a caught attempt to commit fails the run", On: []Engine{MariaDB, MySQL}, Run: func(c *C) {
-		c.Transaction(c.Row("a").Add(1), Try(Exec("a", "CREATE TABLE "+Unique("t")+" (n int)"))).Fails("rollback-only", "tried to commit")
+		c.Transaction(c.Row("a").Add(1), Try(Exec("a", "CREATE TABLE "+Unique("t")+" (n int)"))).FailsWith("rollback-only", "transaction-control")
 	}},
 	{Name: "Python/a job queue whose trigger notifies is refused with advice", On: []Engine{Postgres, Pgbouncer}, Run: func(c *C) {
 		jobs := Unique("jobs")
@@ -125,7 +125,7 @@ var pythonCases = []Case{
 	{Name: "SQLAlchemy/a write through a driver that takes no part is refused, and a read is not", BothRoles: true, Run: func(c *C) {
 		x := c.Row("a")
 		write := Op("unwrapped_driver").With("sql", x.Update(1))
-		c.Request(Try(write)).Fails("rollback-only", "driver's own connection")
+		c.Request(Try(write)).FailsWith("rollback-only", "not-wrapped")
 		x.Is(100)
 		c.Request(Op("unwrapped_driver").With("sql", "SELECT 1"), Outside(write)).OK()
 		x.Is(101)
@@ -134,7 +134,7 @@ var pythonCases = []Case{
 		x := c.Row("a")
 		write := Exec("traced", x.Update(1))
 		c.Transaction(write).OK()
-		c.Transaction(write, Try(Op("unwrapped_driver").With("sql", x.Update(2)))).Fails("rollback-only", "driver's own connection")
+		c.Transaction(write, Try(Op("unwrapped_driver").With("sql", x.Update(2)))).FailsWith("rollback-only", "not-wrapped")
 		x.Is(101)
 	}},
 	{Name: "Python/a statement on the driver's own connection is part of the branch", BothRoles: true, Run: func(c *C) {
@@ -191,8 +191,8 @@ var pythonCases = []Case{
 			for _, change := range []Step{c.Row("a").Add(1), c.AbsentRow("a").Insert(7).With("new", true)} {
 				run := Transaction(change.With("op", "change").With("then", then))
 				c.Script(Op("shared", Try(run))).OK("rollback-only")
-				c.Script(Op("shared", run)).Fails("rollback-only", "still open")
-				c.Script(Begin("a", run)).Fails("rollback-only", "older than the run")
+				c.Script(Op("shared", run)).FailsWith("rollback-only", "transaction-left-open")
+				c.Script(Begin("a", run)).FailsWith("rollback-only", "connection-shared")
 			}
 		}
 	}},
@@ -205,8 +205,8 @@ var pythonCases = []Case{
 	}},
 	{Name: "SQLAlchemy/an object that a failed run has inserted is not lost in the next", Run: func(c *C) {
 		insert := c.AbsentRow("a").Insert(7).With("op", "change").With("new", true).With("then", "commit")
-		c.Script(Op("shared", Transaction(insert, firstRunLoses(c)))).Fails("rollback-only", "create or load it inside")
-		c.Script(Transaction(Op("shared", insert), firstRunLoses(c))).Fails("rollback-only", "create or load it inside")
+		c.Script(Op("shared", Transaction(insert, firstRunLoses(c)))).FailsWith("rollback-only", "cannot-retry")
+		c.Script(Transaction(Op("shared", insert), firstRunLoses(c))).FailsWith("rollback-only", "cannot-retry")
 	}},
 	{Name: "SQLAlchemy/closing a connection that only read keeps the work of others", BothRoles: true, Run: func(c *C) {
 		x := c.Row("a")
@@ -218,7 +218,7 @@ var pythonCases = []Case{
 		toA := Op("route").With("db", "a")
 		toB := Op("route").With("db", "b")
 		add := Exec("routed", y.Update(1))
-		c.Transaction(toB, add, toA, Try(add)).Fails("rollback-only", "one engine for each")
+		c.Transaction(toB, add, toA, Try(add)).FailsWith("rollback-only", "tenant-changed")
 		c.Transaction(toB, add, add).OK()
 		y.Is(102)
 	}},
@@ -281,7 +281,7 @@ var pythonCases = []Case{
 	{Name: "Django/a durable block is refused, unless it is outside work", BothRoles: true, Run: func(c *C) {
 		x := c.Row("a")
 		durable := Begin("a", x.Add(1)).With("durable", true)
-		c.Request(Try(durable)).Fails("rollback-only", "durable")
+		c.Request(Try(durable)).FailsWith("rollback-only", "early-side-effect")
 		c.Request(Begin("a", Op("outside_here", durable))).OK()
 		x.Is(101)
 	}},
@@ -315,7 +315,7 @@ var pythonCases = []Case{
 	}},
 	{Name: "Django/an inner block that ignores an error loses no write unnoticed", Run: func(c *C) {
 		x, taken := c.Row("a"), c.Row("a")
-		c.Transaction(Begin("a", x.Add(1), Begin("a", x.Add(2), Try(taken.Insert(7))))).Fails("rollback-only", "ignored a later error")
+		c.Transaction(Begin("a", x.Add(1), Begin("a", x.Add(2), Try(taken.Insert(7))))).FailsWith("rollback-only", "ignored-error")
 		c.Transaction(Begin("a", x.Add(1), Begin("a", Try(taken.Insert(7))))).OK()
 		c.Transaction(Begin("a", x.Add(4), Try(taken.Insert(7))).With("end", "rollback")).OK() // with set_rollback
 		c.Transaction(Begin("a", x.Add(8), Try(Begin("a", x.Add(16), taken.Insert(7))))).OK()  // as advised

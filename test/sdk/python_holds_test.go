@@ -95,7 +95,7 @@ var pythonHoldCases = []Case{
 	{Name: "gunicorn/a sync worker cannot hold", On: []Engine{Postgres}, Thorough: true, Run: func(c *C) {
 		x := c.Row("a")
 		app := c.StartApp(c.Pools, "WORKERS=1", "THREADS=1")
-		c.Holding(app.Call(c.Never("the handler runs"))).Fails("rollback-only", "cannot hold", "--threads").Ran(1)
+		c.Holding(app.Call(c.Never("the handler runs"))).FailsWith("rollback-only", "holds-not-supported", "--threads").Ran(1)
 		c.Transaction(app.Call(x.Add(1))).OK()
 		x.Is(101)
 	}},
@@ -144,7 +144,7 @@ var pythonHoldCases = []Case{
 	{Name: "SQLAlchemy/a later call that is routed to another database is refused", On: []Engine{Postgres, MariaDB, MySQL}, Run: func(c *C) {
 		y := c.Row("b")
 		call := func(db string) Step { return c.Call(Op("route").With("db", db), Exec("routed", y.Update(1))) }
-		c.Holding(call("b"), call("a")).Fails("rollback-only", "one engine for each")
+		c.Holding(call("b"), call("a")).FailsWith("rollback-only", "tenant-changed")
 		c.Holding(call("b"), call("b")).OK()
 		y.Is(102)
 	}},

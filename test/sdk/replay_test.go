@@ -22,11 +22,11 @@ var replayCases = []Case{
 	{Name: "replay/a connection cannot read the id that another has generated", Layer: DatabaseRule, BothRoles: true, Run: func(c *C) {
 		insert, lastID := idSteps(c)
 		other := OnConnection("a", insert)
-		c.Request(OnConnection("a", insert, other, Try(lastID))).Fails("rollback-only", "RETURNING")
-		c.Request(OnConnection("a", insert, other, c.Row("a").Exec(1), Try(lastID))).Fails("rollback-only", "RETURNING")
+		c.Request(OnConnection("a", insert, other, Try(lastID))).FailsWith("rollback-only", "last-value-overwritten")
+		c.Request(OnConnection("a", insert, other, c.Row("a").Exec(1), Try(lastID))).FailsWith("rollback-only", "last-value-overwritten")
 
 		connect := Query("a", "SELECT '1'") // Django connects only for the first statement
-		c.Request(OnConnection("a", connect, other, Try(lastID))).Fails("rollback-only", "RETURNING")
+		c.Request(OnConnection("a", connect, other, Try(lastID))).FailsWith("rollback-only", "last-value-overwritten")
 	}},
 	{Name: "replay/another connection's UPDATE or DELETE keeps LAST_INSERT_ID", Layer: DatabaseRule, On: onInnoDB, Run: func(c *C) {
 		insert, lastID := idSteps(c)
@@ -35,11 +35,11 @@ var replayCases = []Case{
 		update := "UPDATE " + table + " SET n = "
 
 		c.Request(insert, around(Query("a", "SELECT n FROM "+table+" FOR UPDATE"), Exec("a", update+"1"), Exec("a", "DELETE FROM "+table))).OK("2")
-		c.Request(around(Exec("a", update+"LAST_INSERT_ID(7)"))).Fails("rollback-only", "RETURNING")
+		c.Request(around(Exec("a", update+"LAST_INSERT_ID(7)"))).FailsWith("rollback-only", "last-value-overwritten")
 
 		procedure := Unique("inserting")
 		c.A.Define(c, fmt.Sprintf("CREATE PROCEDURE %s() %s", procedure, insert["sql"]))
-		c.Request(around(Exec("a", "CALL "+procedure+"()"))).Fails("rollback-only", "RETURNING")
+		c.Request(around(Exec("a", "CALL "+procedure+"()"))).FailsWith("rollback-only", "last-value-overwritten")
 	}},
 	{Name: "replay/another connection's UPDATE may advance a sequence", Layer: DatabaseRule, On: []Engine{Postgres, MariaDB}, Run: func(c *C) {
 		sequence := Unique("numbers")
@@ -49,7 +49,7 @@ var replayCases = []Case{
 		update := Exec("a", "UPDATE "+withTrigger(c, c.Dialect("PERFORM ", "DO ")+next)+" SET n = 1")
 
 		c.Request(OnConnection("a", Query("a", "SELECT "+next), update, last)).OK("2")
-		c.Request(OnConnection("a", Query("a", "SELECT "+next), OnConnection("a", update), last)).Fails("rollback-only", "RETURNING")
+		c.Request(OnConnection("a", Query("a", "SELECT "+next), OnConnection("a", update), last)).FailsWith("rollback-only", "last-value-overwritten")
 	}},
 	{Name: "replay/a SET does not change FOUND_ROWS or ROW_COUNT", Layer: DatabaseRule, On: onInnoDB, BothRoles: true, Run: func(c *C) {
 		x := c.Row("a")
@@ -66,8 +66,8 @@ var replayCases = []Case{
 	}},
 	{Name: "replay/FOUND_ROWS is refused after a statement of another connection or of the library", Layer: DatabaseRule, On: onInnoDB, BothRoles: true, Run: func(c *C) {
 		other := OnConnection("a", Query("a", "SELECT '1'"))
-		c.Request(OnConnection("a", firstOfThree("a"), other, Try(foundRows("a")))).Fails("rollback-only", "wrong statement")
-		c.Request(firstOfThree("a"), Try(Begin("a", foundRows("a")))).Fails("rollback-only", "wrong statement")
+		c.Request(OnConnection("a", firstOfThree("a"), other, Try(foundRows("a")))).FailsWith("rollback-only", "last-value-overwritten")
+		c.Request(firstOfThree("a"), Try(Begin("a", foundRows("a")))).FailsWith("rollback-only", "last-value-overwritten")
 	}},
 	{Name: "replay/another connection's read-only default fails the run, and not only the write", Layer: DatabaseRule, On: withSessions, BothRoles: true, Run: func(c *C) {
 		mode := func(access string) Step {

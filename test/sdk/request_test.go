@@ -128,7 +128,7 @@ var requestCases = []Case{
 			r := c.Request(y.Add(-1), transfer(x))
 			switch isSilent := reported == "ok" && outside.Balance() == 100; {
 			case isSilent:
-				r.Fails("rollback-only", "ignored a later error", "savepoint")
+				r.FailsWith("rollback-only", "ignored-error", "savepoint")
 			default: // it has committed, or the application knows that it has not
 				r.OK(reported)
 				x.Is(outside.Balance())

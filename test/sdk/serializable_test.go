@@ -105,7 +105,7 @@ var serializableCases = []Case{
 			call := Try(Call(c.App.URL+route, c.Never("the handler runs")))
 			for _, hold := range []bool{false, true} {
 				c.Script(Serializable(call).With("hold", hold)).
-					Fails("rollback-only", "does not declare that level", "first move every writer", "with retries", "only then").Ran(1)
+					FailsWith("rollback-only", "not-serializable", "first move every writer", "with retries", "only then").Ran(1)
 			}
 		}
 	}},
@@ -199,7 +199,7 @@ var serializableCases = []Case{
 			if c.InService {
 				call = c.CallSerializable(Try(call))
 			}
-			c.Script(Serializable(Try(call))).Fails("rollback-only", cannotGoOn).Ran(1)
+			c.Script(Serializable(Try(call))).FailsWith("rollback-only", "not-serializable").Ran(1)
 		}
 		c.Script(Serializable(Try(c.Replies(404, "none;serializable")))).OK("other")
 	}},
@@ -217,7 +217,7 @@ var serializableCases = []Case{
 			}
 			return Reply(200, "none;serializable;hold="+foreignTicket("stock"))
 		})
-		c.Script(Serializable(Call(service)).With("hold", true)).Fails("rollback-only", "serializable")
+		c.Script(Serializable(Call(service)).With("hold", true)).FailsWith("rollback-only", "not-serializable")
 	}},
 	{Name: "L17/without a hold a failed call ends its reads, so the run can only fail", Run: func(c *C) {
 		x, y := newLoneRow(c, "a"), newLoneRow(c, "b")
@@ -250,7 +250,7 @@ var serializableCases = []Case{
 	}},
 	{Name: "L2/a handled exception ends the reads of a serializable request unless it is held", Layer: AdapterRule, Run: func(c *C) {
 		handled := c.CallSerializable(newLoneRow(c, "a").read(), Op("throw"))
-		c.Script(Serializable(handled)).Fails("rollback-only", cannotGoOn, "hold option")
+		c.Script(Serializable(handled)).FailsWith("rollback-only", "not-serializable", "hold option")
 		c.Script(Serializable(handled).With("hold", true)).OK("handled")
 	}},
 	{Name: "L17/a failed call whose own calls have written ends their reads, also in a hold", Layer: ProtocolRule, Run: func(c *C) {
@@ -259,7 +259,7 @@ var serializableCases = []Case{
 		// The failed step of a hold that exists already would be forgotten at the next call.
 		first := c.CallSerializable(x.read())
 		failed := Call(stock(c).URL+"/serializable", c.CallSerializable(y.read(), x.add(1)), Fail(404))
-		c.Script(Serializable(first, Try(failed), c.CallSerializable(y.add(1))).With("hold", true)).Fails("rollback-only", cannotGoOn, "max holds", "loops back", "own calls have written")
+		c.Script(Serializable(first, Try(failed), c.CallSerializable(y.add(1))).With("hold", true)).FailsWith("rollback-only", "not-serializable", "max holds", "loops back", "own calls have written")
 		x.is(100)
 		y.is(100)
 	}},
@@ -271,7 +271,7 @@ var serializableCases = []Case{
 		})
 		for _, hold := range []bool{false, true} {
 			x := newLoneRow(c, "a")
-			c.Script(Serializable(Try(Call(gateway, x.read(), x.add(1)))).With("hold", hold)).Fails("rollback-only", cannotGoOn)
+			c.Script(Serializable(Try(Call(gateway, x.read(), x.add(1)))).With("hold", hold)).FailsWith("rollback-only", "not-serializable")
 		}
 	}},
 	{Name: "L17/a redirect needs a confirmation, and must not end in a failure", Layer: AdapterRule, Run: func(c *C) {
@@ -281,7 +281,7 @@ var serializableCases = []Case{
 			}
 			return Reply(200, "none;serializable")
 		})
-		c.Script(Serializable(Call(front+"/orders"))).Fails("rollback-only", cannotGoOn, "final URL")
+		c.Script(Serializable(Call(front+"/orders"))).FailsWith("rollback-only", "not-serializable", "final URL")
 		c.Script(Serializable(Call(front + "/v2/orders"))).OK()
 
 		x := newLoneRow(c, "a")
@@ -303,16 +303,16 @@ var serializableCases = []Case{
 	}},
 	{Name: "L17/payloads and independent work are refused", Layer: ProtocolRule, Run: func(c *C) {
 		payload := Payload(kv, `{"ops": [{"op": "add", "key": "`+Unique("key")+`", "delta": 1}]}`)
-		c.Script(Serializable(Try(payload))).Fails("rollback-only", "serializable", "payload", "weaker level").Ran(1)
+		c.Script(Serializable(Try(payload))).FailsWith("rollback-only", "not-serializable", "payload", "weaker level").Ran(1)
 
 		x := c.Row("a")
 		for _, work := range []Step{Try(independent, x.Add(1)), Try(c.CallSerializable(Try(independent), x.Add(1))), Try(Call(c.App.URL+"/independent", x.Add(1)))} {
-			c.Script(Serializable(work)).Fails("rollback-only", "serializable", "independent", "one service").Ran(1)
+			c.Script(Serializable(work)).FailsWith("rollback-only", "not-serializable", "independent", "one service").Ran(1)
 		}
 	}},
 	{Name: "L17/a nested transaction function cannot make a run serializable", Layer: ProtocolRule, BothRoles: true, Run: func(c *C) {
 		x := newLoneRow(c, "a")
-		c.Request(Try(Serializable(x.add(1)))).Fails("rollback-only", "serializable", "outermost").Ran(1)
+		c.Request(Try(Serializable(x.add(1)))).FailsWith("rollback-only", "wrong-context", "serializable", "outermost").Ran(1)
 
 		// Its two remedies.
 		nested := Serializable(x.add(1))

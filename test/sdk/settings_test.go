@@ -216,8 +216,8 @@ var tenantCases = []Case{
 			for _, local := range []bool{true, false} {
 				x := c.Row("a")
 				change := changeUnseen(name, value, local)
-				c.Request(Begin("a", change), Try(x.Add(1))).Fails("rollback-only", "Declare its scope", "--setting "+name+"=")
-				c.Request(x.Add(1), Begin("a", change)).Fails("rollback-only", "Declare its scope")
+				c.Request(Begin("a", change), Try(x.Add(1))).FailsWith("rollback-only", "setting-changed", "--setting "+name+"=")
+				c.Request(x.Add(1), Begin("a", change)).FailsWith("rollback-only", "setting-changed")
 
 				c.Request(Begin("a", change).With("end", "rollback"), x.Add(1)).OK()
 				x.Is(101)
@@ -231,8 +231,8 @@ var tenantCases = []Case{
 				return Begin(x.PoolName, changeUnseen(name, value, local).With("db", x.PoolName))
 			}
 			for _, local := range []bool{true, false} {
-				c.Request(change(local), x.Exec(1)).Fails("rollback-only", "Declare its scope", "--setting "+name+"=")
-				c.Request(x.Exec(1), change(local)).Fails("rollback-only", "Declare its scope")
+				c.Request(change(local), x.Exec(1)).FailsWith("rollback-only", "setting-changed", "--setting "+name+"=")
+				c.Request(x.Exec(1), change(local)).FailsWith("rollback-only", "setting-changed")
 				c.Request(change(local).With("end", "rollback"), x.Exec(1)).OK()
 			}
 
@@ -297,13 +297,13 @@ var tenantCases = []Case{
 	}},
 	{Name: "L6/a read beside a writer cannot lose a hidden change of the session", Layer: DatabaseRule, On: onPostgres, Declares: true, Run: func(c *C) {
 		choose := Query("a", "SELECT * FROM "+viewThatSets(c, newSetting(c, "session"), "alice", false))
-		c.Transaction(Begin("a", c.Row("a").Add(1), Try(separate(Begin("a", choose))))).Fails("rollback-only", "overlap")
+		c.Transaction(Begin("a", c.Row("a").Add(1), Try(separate(Begin("a", choose))))).FailsWith("rollback-only", "transactions-overlap")
 	}},
 	{Name: "H3/leaks: a hidden change without a declared scope fails the run", Layer: DatabaseRule, On: onPostgres, Declares: true, Run: func(c *C) {
 		name := newSetting(c, "")
 		x := c.Row("a")
 		change := c.Call(x.Add(1), Begin("a", changeUnseen(name, "alice", false)))
-		c.Holding(change, Try(c.Call(valueOf(name)))).Fails("rollback-only", "Declare its scope")
+		c.Holding(change, Try(c.Call(valueOf(name)))).FailsWith("rollback-only", "setting-changed")
 		c.Holding(change).Fails("rollback-only")
 	}},
 	{Name: "L6/a function's comment refuses nothing", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {

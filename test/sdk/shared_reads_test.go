@@ -134,8 +134,8 @@ var sharedReadCases = []Case{
 		view := creditThroughView(c, y, 1)
 
 		for _, failing := range failingReads("b") {
-			c.Request(view, Try(failing)).Fails("rollback-only", "a read had a side effect")
-			c.Request(read, view, read, Try(failing)).Fails("rollback-only", "a read had a side effect")
+			c.Request(view, Try(failing)).FailsWith("rollback-only", "read-with-side-effects")
+			c.Request(read, view, read, Try(failing)).FailsWith("rollback-only", "read-with-side-effects")
 		}
 	}},
 	{Name: "L1/shared reads: a view that writes or locks after a write fails the run if a later read fails", Layer: DatabaseRule, On: onPostgres, BothRoles: true, Run: func(c *C) {
@@ -144,8 +144,8 @@ var sharedReadCases = []Case{
 
 		for i, view := range hiddenEffects(c, y) {
 			failing := Try(failingReads("b")[i%2])
-			c.Request(write, read, view, failing).Fails("rollback-only", "a read had a side effect")
-			c.Request(write, read, read, failing, read, read, view, read, failing).Fails("rollback-only", "a read had a side effect")
+			c.Request(write, read, view, failing).FailsWith("rollback-only", "read-with-side-effects")
+			c.Request(write, read, read, failing, read, read, view, read, failing).FailsWith("rollback-only", "read-with-side-effects")
 		}
 		y.Is(100)
 	}},
@@ -167,7 +167,7 @@ var sharedReadCases = []Case{
 		first := c.Call(write, read, read, read, write)
 
 		for _, before := range [][]Step{{}, {other, read}, {write, read}} {
-			c.Holding(first, c.Call(append(before, view, failing)...)).Fails("rollback-only", "a read had a side effect")
+			c.Holding(first, c.Call(append(before, view, failing)...)).FailsWith("rollback-only", "read-with-side-effects")
 		}
 
 		// A call that only reads may decline, so neither its baseline nor its check must count as a write.
@@ -178,18 +178,18 @@ var sharedReadCases = []Case{
 		x := c.Row("a")
 		for scope, local := range map[string]bool{"transaction": true, "session": false} {
 			change := Query("a", "SELECT * FROM "+viewThatSets(c, newSetting(c, scope), "alice", local))
-			c.Request(plainRead(x), change).Fails("rollback-only", "shared its savepoint")
-			c.Request(change, plainRead(x), Try(x.Add(1))).Fails("rollback-only", "shared its savepoint")
+			c.Request(plainRead(x), change).FailsWith("rollback-only", "read-with-side-effects")
+			c.Request(change, plainRead(x), Try(x.Add(1))).FailsWith("rollback-only", "read-with-side-effects")
 		}
 	}},
 	{Name: "L1/shared reads: a view that writes or changes a setting fails a held call too", Layer: DatabaseRule, On: onPostgres, Declares: true, Run: func(c *C) {
 		x := c.Row("a")
 		read := plainRead(x)
 		failing := Try(failingReads("a")[0])
-		c.Holding(c.Call(read), c.Call(creditThroughView(c, x, 1), failing)).Fails("rollback-only", "a read had a side effect")
+		c.Holding(c.Call(read), c.Call(creditThroughView(c, x, 1), failing)).FailsWith("rollback-only", "read-with-side-effects")
 
 		change := Query("a", "SELECT * FROM "+viewThatSets(c, newSetting(c, "transaction"), "alice", true))
-		c.Holding(c.Call(x.Read()), c.Call(read, change), Try(c.Call(read))).Fails("rollback-only", "shared its savepoint")
+		c.Holding(c.Call(x.Read()), c.Call(read, change), Try(c.Call(read))).FailsWith("rollback-only", "read-with-side-effects")
 	}},
 }
 

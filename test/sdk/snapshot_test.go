@@ -6,12 +6,6 @@ import (
 	. "github.com/concordat-tx/concordat/test/sdk/harness"
 )
 
-// The words of the two refusals for a request that has declared no isolation level.
-const (
-	oldSnapshot = "snapshot of an earlier one"
-	weakerLevel = "needs the locks or the snapshot of repeatable read"
-)
-
 const setRepeatableRead = "SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ"
 
 // atInnoDBDefault gives the session of the strict pool the level REPEATABLE READ, and sets MariaDB's snapshot isolation.
@@ -72,8 +66,8 @@ var snapshotCases = []Case{
 		x, y := c.Row("a"), c.Row("a")
 		first := func(steps ...Step) Step { return Begin("a", steps...).With("isolation", "repeatable-read") }
 		for _, later := range []Step{Begin("a", y.Exec(1), x.Read()), forUpdate(y), Begin("a", x.Read()), x.Read()} {
-			c.Request(first(x.Read()), Try(later)).Fails("rollback-only", oldSnapshot, "read committed")
-			c.Request(first(x.Exec(1), x.Read()), Try(later)).Fails("rollback-only", oldSnapshot, "read committed")
+			c.Request(first(x.Read()), Try(later)).FailsWith("rollback-only", "isolation-not-declared", "read committed")
+			c.Request(first(x.Exec(1), x.Read()), Try(later)).FailsWith("rollback-only", "isolation-not-declared", "read committed")
 		}
 
 		// Writes and locking reads use no snapshot, nor does a query without a table. The first transaction may use its own.
@@ -113,11 +107,11 @@ var snapshotCases = []Case{
 			Begin("strict", insertIfEmpty),
 			autocommit(insertIfEmpty),
 		} {
-			c.Transaction(autocommit(t.count()), Try(later)).Fails("rollback-only", weakerLevel)
+			c.Transaction(autocommit(t.count()), Try(later)).FailsWith("rollback-only", "isolation-not-declared")
 		}
 
 		// As the first statement, such a write keeps the level.
-		c.Transaction(autocommit(insertIfEmpty), Try(autocommit(t.count()))).Fails("rollback-only", oldSnapshot)
+		c.Transaction(autocommit(insertIfEmpty), Try(autocommit(t.count()))).FailsWith("rollback-only", "isolation-not-declared")
 		c.Transaction(autocommit(insertIfEmpty), Begin("strict", lockAll)).OK("1", "0")
 
 		// Code that asks for READ COMMITTED expects neither.
@@ -139,7 +133,7 @@ var snapshotCases = []Case{
 			} {
 				t := newKeyTable(c)
 				withoutRun(c, Begin("strict", first(t)), t.otherInserts(1), later(t)).OK("1")
-				c.Transaction(Begin("strict", first(t)), t.otherInserts(2), Try(later(t))).Fails("rollback-only", oldSnapshot)
+				c.Transaction(Begin("strict", first(t)), t.otherInserts(2), Try(later(t))).FailsWith("rollback-only", "isolation-not-declared")
 			}
 		}
 	}},
@@ -160,7 +154,7 @@ var snapshotCases = []Case{
 		c.Transaction(Call(c.App.URL+"/repeatable-read", recount...)).OK(fmt.Sprint(before + 2)) // it has asked to share the snapshot
 
 		// The calls of a hold count as one request.
-		c.Holding(Call(c.App.URL+"/repeatable-read", Query("a", entries.Select())), c.Call(Begin("a", Query("a", entries.Select())))).Fails("rollback-only", oldSnapshot, "whole service")
+		c.Holding(Call(c.App.URL+"/repeatable-read", Query("a", entries.Select())), c.Call(Begin("a", Query("a", entries.Select())))).FailsWith("rollback-only", "isolation-not-declared", "whole service")
 	}},
 	{Name: "L1/a session at REPEATABLE READ gives fresh rows to the autocommit statements of a hold", Layer: DatabaseRule, On: []Engine{MySQL}, Thorough: true, Run: func(c *C) {
 		pools := c.Pools
@@ -172,14 +166,14 @@ var snapshotCases = []Case{
 		t := newKeyTable(c)
 		count := app.Call(autocommit(t.count()))
 		c.Holding(count, t.otherInserts(0), count).OK("0", "1")
-		c.Holding(count, app.Call(Begin("strict", t.count(), t.count()))).Fails("rollback-only", weakerLevel, "whole service")
-		c.Holding(count, Call(app.URL+"/repeatable-read", autocommit(t.count()))).Fails("rollback-only", weakerLevel)
+		c.Holding(count, app.Call(Begin("strict", t.count(), t.count()))).FailsWith("rollback-only", "isolation-not-declared", "whole service")
+		c.Holding(count, Call(app.URL+"/repeatable-read", autocommit(t.count()))).FailsWith("rollback-only", "isolation-not-declared")
 	}},
 	{Name: "L1/a session at a level that prevents lost updates keeps it for autocommit statements", Layer: DatabaseRule, On: onInnoDB, Run: func(c *C) {
 		t := newKeyTable(c)
 		if c.Engine == MariaDB {
 			atInnoDBDefault(c, "ON")
-			c.Transaction(autocommit(t.count(), Try(t.count()))).Fails("rollback-only", oldSnapshot)
+			c.Transaction(autocommit(t.count(), Try(t.count()))).FailsWith("rollback-only", "isolation-not-declared")
 			c.Transaction(autocommit(t.count(), t.insert())).OK("0", "1")
 			return
 		}

@@ -147,7 +147,7 @@ var sqlCases = []Case{
 		c.Serve(Query("a", "SELECT '"+words+"' /* ; ROLLBACK */")).OK(words).Answers(200, "none")
 	}},
 	{Name: "SQL/a notification in a function fails a branch that has written", Layer: DatabaseRule, On: onPostgres, BothRoles: true, Run: func(c *C) {
-		c.Request(c.Row("b").Add(1), Query("b", "SELECT announce()")).Fails("rollback-only", "NOTIFY", "job-queues.md")
+		c.Request(c.Row("b").Add(1), Query("b", "SELECT announce()")).FailsWith("rollback-only", "cannot-prepare", "job-queues.md")
 	}},
 	{Name: "SQL/the application cannot end an XA transaction", Layer: DatabaseRule, On: onInnoDB, BothRoles: true, Run: func(c *C) {
 		for _, statement := range []string{"COMMIT", "ROLLBACK", "START TRANSACTION", "CREATE TABLE " + Unique("t") + " (n int)"} {

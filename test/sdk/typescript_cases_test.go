@@ -36,7 +36,7 @@ var typeScriptCases = []Case{
 	{Name: "TypeScript/a pool that is not wrapped cannot write in a run", BothRoles: true, Run: func(c *C) {
 		x := c.Row("a")
 		update := Step{"op": "unwrapped", "db": "a", "sql": x.Update(1)}
-		c.Request(Try(update)).Fails("rollback-only", "not wrapped")
+		c.Request(Try(update)).FailsWith("rollback-only", "not-wrapped")
 		c.Request(Outside(update)).OK()
 		x.Is(101)
 	}},
@@ -46,7 +46,7 @@ var typeScriptCases = []Case{
 		c.A.Define(c, "CREATE FUNCTION "+function+"() RETURNS void LANGUAGE sql AS '"+x.Update(1)+"'")
 		unwrapped := func(sql string) Step { return Step{"op": "unwrapped", "db": "a", "sql": sql} }
 
-		c.Transaction(unwrapped("SELECT * FROM public."+function+"()")).Fails("rollback-only", "not wrapped", "job-queues.md")
+		c.Transaction(unwrapped("SELECT * FROM public."+function+"()")).FailsWith("rollback-only", "not-wrapped", "job-queues.md")
 		c.Transaction(unwrapped("SELECT count(*), pg_catalog.max(a.id) FROM public.accounts a")).OK()
 	}},
 	{Name: "TypeScript/a stream of mysql2 reads in the branch", Only: "callbacks+*", On: []Engine{MariaDB, MySQL}, Run: func(c *C) {

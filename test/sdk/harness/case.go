@@ -295,15 +295,27 @@ func (r Result) OK(results ...string) Result {
 	return r.Yields(results...)
 }
 
-// Fails asserts the kind of the error, which may be Any, and words of its message in any case.
+// Fails asserts the kind of the error, which may be Any, and words of its message in any case. An error of the library
+// must also have a name, unless it reports an invalid argument.
 func (r Result) Fails(kind string, words ...string) Result {
 	r.C.Helper()
 	if r.Error.Kind == "" || kind != Any && r.Error.Kind != kind {
 		r.C.Fatalf("want an error of kind %s, got %v", kind, r.Message)
 	}
+	if r.Error.Kind != "other" && r.Error.Code != "INVALID_ARGUMENT" {
+		r.C.Check(r.Error.Name != "" && strings.Contains(r.Error.Message, " ["+r.Error.Name+"]"), "the error has the name %q and the message: %s", r.Error.Name, r.Error.Message)
+	}
 	for _, word := range words {
 		r.C.Check(strings.Contains(strings.ToLower(r.Error.Message), strings.ToLower(word)), "the error does not say %q: %s", word, r.Error.Message)
 	}
+	return r
+}
+
+// FailsWith is like Fails, and also asserts the name of the error.
+func (r Result) FailsWith(kind, name string, words ...string) Result {
+	r.C.Helper()
+	r.Fails(kind, words...)
+	r.C.Check(r.Error.Name == name, "the error has the name %q, want %q: %s", r.Error.Name, name, r.Error.Message)
 	return r
 }
 

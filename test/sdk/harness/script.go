@@ -100,7 +100,7 @@ type Report struct {
 	Pending  []string
 	OnePhase bool `json:"one_phase"`
 	Returned map[string]any
-	Error    struct{ Kind, Message, ID, Code string }
+	Error    struct{ Kind, Name, Message, ID, Code string }
 }
 
 // Last returns the last result, or "".
