@@ -161,25 +161,26 @@ func Open(ctx context.Context, options Options) (Store, error) {
 	options.DSN = "" // do not retain the password
 	m := &manager{options: options, sizes: sizes, limiter: sqlbranch.NewLimiter(options.MaxBranches, sizes.control, sqlbranch.PreparedLimit{})}
 	m.shared.turn = make(chan struct{}, 1)
-	if err := m.open(ctx, cfg); err != nil {
+
+	shared := sqldb.ServersOf(ctx).At(cfg.Addr)
+	opened, err := shared.AwaitProbe(ctx)
+	if err != nil {
+		return nil, wrap("open", err)
+	}
+	defer opened()
+
+	if err := m.open(ctx, cfg, shared); err != nil {
 		return nil, errors.Join(wrap("open", err), m.Close())
 	}
 	return m, nil
 }
 
-func (m *manager) open(ctx context.Context, cfg *mysql.Config) error {
+func (m *manager) open(ctx context.Context, cfg *mysql.Config, shared *sqldb.Server) error {
 	if _, limited := ctx.Deadline(); !limited {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, openTimeout)
 		defer cancel()
 	}
-
-	shared := sqldb.ServersOf(ctx).At(cfg.Addr)
-	opened, err := shared.AwaitProbe(ctx)
-	if err != nil {
-		return err
-	}
-	defer opened()
 
 	var dialForPools sqlbranch.DialFunc // stays nil for a network that the application has registered with the driver
 	if cfg.Net == "tcp" || cfg.Net == "unix" {

@@ -220,16 +220,16 @@ func TestAffectedParts(t *testing.T) {
 
 	for files, want := range map[string]string{
 		"sdk/java/pom.xml test/sdk/apps/java/pom.xml CHANGELOG.md": "test test-databases test-java",
-		"sdk/go/doc.go":                        "every part",
-		"sdk/java/pom.xml sdk/python/Makefile": "every part",
-		"sdk/java/pom.xml test/sdk/java_cases_test.go":    "every part",
-		"CHANGELOG.md pages/unread.md":         "test-arch",
-		"other/backup.md":                      "test-arch",
-		"other/protocol.md":                    "test-arch",
-		"pages/protocol.md":                    "test test-arch",
-		"pages/backup.md":                      "test-arch test-databases",
-		"pages/unread.md fsm/run.go":           "every part",
-		"":                                     "every part",
+		"sdk/go/doc.go":                                "every part",
+		"sdk/java/pom.xml sdk/python/Makefile":         "every part",
+		"sdk/java/pom.xml test/sdk/java_cases_test.go": "every part",
+		"CHANGELOG.md pages/unread.md":                 "test-arch",
+		"other/backup.md":                              "test-arch",
+		"other/protocol.md":                            "test-arch",
+		"pages/protocol.md":                            "test test-arch",
+		"pages/backup.md":                              "test-arch test-databases",
+		"pages/unread.md fsm/run.go":                   "every part",
+		"":                                             "every part",
 	} {
 		cmd := exec.Command("sh", "-ec", commitFiles+`; "$0" HEAD~ every part`, script)
 		cmd.Dir = t.TempDir()
