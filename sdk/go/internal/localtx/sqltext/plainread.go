@@ -12,12 +12,13 @@ import (
 // harmlessWords is the sorted list of keywords and built-in functions allowed before a parenthesis in a plain read. It
 // must match sdk/testdata/plain-reads.json.
 var harmlessWords = strings.Fields(`
-	abs all and any array array_agg as avg between bool_and bool_or by case cast char character coalesce concat count cube
-	date_trunc decimal dense_rank distinct else escape except exists extract filter from greatest group grouping having
-	ilike in intersect join json_agg json_build_array json_build_object jsonb_agg jsonb_build_array jsonb_build_object
-	lateral least length like limit lower materialized max min not now nullif numeric offset on or over rank rollup round
-	row row_number select sets some string_agg substring sum then timestamp to_json to_jsonb trim union unnest upper using
-	values varchar varying when where with zone`)
+	abs all and any array array_agg as avg between bool_and bool_or by case cast char character coalesce concat count
+	cube date_trunc decimal dense_rank distinct else escape except exists extract filter from greatest group grouping
+	having ilike in intersect join json_agg json_build_array json_build_object jsonb_agg jsonb_build_array
+	jsonb_build_object lateral least length like limit lower materialized max min not now nullif numeric offset on or
+	over plainto_tsquery rank rollup round row row_number select sets setweight some statement_timestamp string_agg
+	substring sum then timestamp to_json to_jsonb to_tsquery to_tsvector trim ts_rank union unnest upper using values
+	varchar varying websearch_to_tsquery when where with zone`)
 
 // isPlainRead reports whether a statement is a query that calls only harmless built-in functions. Analyze additionally
 // requires that the statement have none of the side effects listed in hasEffect.
