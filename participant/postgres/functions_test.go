@@ -363,7 +363,7 @@ func TestApplicationRoles(t *testing.T) {
 	mustNotGrant(t, mustFind(t, s, "application roles", pb.Finding_ADVICE, "--app-user: "+role))
 	mustFind(t, b.second(), "application roles", pb.Finding_FINE, role+" (submitted SQL can then act as them)")
 	_, advice, _ := strings.Cut(a.begin("k").fails(sqlName, "YC002", grant), "run: ")
-	admin.do(advice)
+	admin.do(strings.TrimSuffix(advice, " [not-set-up]"))
 	mustFind(t, s, "application roles", pb.Finding_FINE, "every role")
 	mustFind(t, s, "roles of submitted SQL", pb.Finding_FINE, "")
 	mustFind(t, b.second(), "roles of submitted SQL", pb.Finding_ADVICE, role)
@@ -490,7 +490,7 @@ func TestSeveralParticipantsInOneDatabase(t *testing.T) {
 	mustList(t, branch)(branchesOf(other.Markers(within(t), "", 10)))
 
 	_, advice, _ := strings.Cut(a.begin("k").fails(sqlName, "YC002", "other, suite"), "unused one with the statement ")
-	b.do(strings.ReplaceAll(advice, "NAME", "other"))
+	b.do(strings.ReplaceAll(strings.TrimSuffix(advice, " [no-agent]"), "NAME", "other"))
 	mustDecide(t, s, commitOf(a.begin("k").prepare()), done)
 }
 
