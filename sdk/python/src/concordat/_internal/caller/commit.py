@@ -266,7 +266,7 @@ class Committer:
         self.report.note_failure("OTHER_CONFLICT", error.details.get("participant", ""))
         # Make the next run fetch the cluster's current status.
         self._cluster.invalidate_status()
-        conflict = ConflictError(f"{unnamed(str(error))} [database-interrupted]", error.id)
+        conflict = ConflictError(f"{unnamed(str(error))} [cluster-error]", error.id)
         conflict.__cause__ = error
         return RetryError(conflict)
 

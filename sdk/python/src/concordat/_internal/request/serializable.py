@@ -39,7 +39,7 @@ INDEPENDENT_REFUSAL: Final = (
 NESTED_REFUSAL: Final = (
     "a nested transaction asks for SERIALIZABLE, but joins a transaction that is not serializable: set it on the "
     "outermost one. To use that level in only one database, ask for it in a local transaction or on the "
-    "route [not-serializable]"
+    "route [wrong-context]"
 )
 
 

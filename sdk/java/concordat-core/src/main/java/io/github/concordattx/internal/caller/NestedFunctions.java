@@ -32,7 +32,7 @@ public final class NestedFunctions {
         if (options.isSerializable() && !request.run.terms.serializable()) {
             throw request.run.refuse("a nested transaction asks for SERIALIZABLE, but joins a transaction that is not"
                     + " serializable. Set the isolation option on the outermost transaction. To use that level in only"
-                    + " one database, set it on the route or on the local transaction [not-serializable]");
+                    + " one database, set it on the route or on the local transaction [wrong-context]");
         }
 
         request.branches.options.requireIsolation(options.isolation());

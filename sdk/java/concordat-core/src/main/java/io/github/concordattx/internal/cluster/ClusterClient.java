@@ -212,7 +212,7 @@ public final class ClusterClient {
         public ConcordatException toConflict(String id) {
             return new ConcordatException.Conflict(
                     id,
-                    reason() + ": " + text("/message") + " [database-interrupted]",
+                    reason() + ": " + text("/message") + " [cluster-error]",
                     text("/details/participant"),
                     null);
         }
