@@ -211,10 +211,7 @@ public final class ClusterClient {
         /** Returns the exception for a Submit that the cluster has refused with the action RETRY. */
         public ConcordatException toConflict(String id) {
             return new ConcordatException.Conflict(
-                    id,
-                    reason() + ": " + text("/message") + " [cluster-error]",
-                    text("/details/participant"),
-                    null);
+                    id, reason() + ": " + text("/message") + " [cluster-error]", text("/details/participant"), null);
         }
     }
 
