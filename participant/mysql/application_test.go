@@ -191,12 +191,13 @@ func text(t testing.TB, db querier, query string) (value string) {
 	return value
 }
 
-// mustSignal checks the SQLSTATE of err and a part of its message.
+// mustSignal checks the SQLSTATE of err and a part of its message. A routine's message must end with its name,
+// except for YC003 from the block check_branch, which an upgrade cannot replace while a branch is in doubt.
 func mustSignal(t testing.TB, err error, state, message string) {
 	t.Helper()
 	if e, ok := errors.AsType[*mysql.MySQLError](err); !ok || string(e.SQLState[:]) != state || !strings.Contains(e.Message, message) {
 		t.Errorf("got %v, want SQLSTATE %s with %q", err, state, message)
-	} else if strings.HasPrefix(e.Message, "concordat: ") && !strings.HasSuffix(e.Message, "]") {
+	} else if state != "YC003" && strings.HasPrefix(e.Message, "concordat: ") && !strings.HasSuffix(e.Message, "]") {
 		t.Errorf("%v does not end with its name", err)
 	}
 }
