@@ -85,8 +85,7 @@ public final class Concordat {
 
     /** Returns whether this thread takes part in a transaction. */
     public static boolean inTransaction() {
-        Context context = Context.current();
-        return context != null && context.joined();
+        return Context.joinedRequest() != null;
     }
 
     /**
@@ -100,7 +99,7 @@ public final class Concordat {
      * <p>This method may query the database. It returns false outside a run.
      */
     public static boolean mustBypassCaches() {
-        Request request = Context.currentRequest();
+        Request request = Context.joinedRequest();
         if (request == null) {
             return false;
         }
@@ -112,7 +111,7 @@ public final class Concordat {
      * method may query the database. It returns false outside a run.
      */
     public static boolean hasWritten() {
-        Request request = Context.currentRequest();
+        Request request = Context.joinedRequest();
         return request != null && (request.effects.commitSomething() || request.branches.haveWritten());
     }
 
@@ -140,7 +139,7 @@ public final class Concordat {
 
     /** Returns the id of the transaction that this thread takes part in. */
     public static Optional<String> currentId() {
-        return Optional.ofNullable(Context.current()).filter(Context::joined).map(context -> context.request().run.id);
+        return Optional.ofNullable(Context.joinedRequest()).map(request -> request.run.id);
     }
 
     /**
@@ -269,24 +268,29 @@ public final class Concordat {
      * finish before the request ends.
      */
     public static Runnable propagate(Runnable task) {
-        Context context = Context.forTask(true);
-        return () -> Context.run(context, task::run);
+        Context context = Context.forTask();
+        HandOver lost = context == null ? HandOver.ofTask() : null;
+        return lost != null ? lost.wrap(task) : () -> Context.run(context, task::run);
     }
 
     /** Like {@link #propagate(Runnable)}, for a task that returns a value. */
     public static <T> Callable<T> propagate(Callable<T> task) {
-        Context context = Context.forTask(true);
-        return () -> Context.call(context, task::call);
+        Context context = Context.forTask();
+        HandOver lost = context == null ? HandOver.ofTask() : null;
+        return lost != null ? () -> lost.call(task::call) : () -> Context.call(context, task::call);
     }
 
     /**
      * Wraps an executor's task so that it cannot accidentally commit outside the transaction. If this method is called
-     * during a run, the task's statements and calls fail unless they are wrapped in {@link #propagate propagate} or
-     * {@link #outside outside}.
+     * during a run, the task may only make plain reads, which do not see the run's writes. Its other work fails the run,
+     * unless it is wrapped in {@link #propagate propagate} or {@link #outside outside}.
      */
     public static Runnable guard(Runnable task) {
-        Context context = Context.forTask(false);
-        return context == null ? task : () -> Context.run(context, task::run);
+        HandOver handOver = HandOver.ofTask();
+        if (handOver != null) {
+            return handOver.wrap(task);
+        }
+        return Context.isOutside() ? propagate(task) : task;
     }
 
     /** Configures a client. Passing null for the credentials, token, CA or signing keys leaves that option unset. */

@@ -5,6 +5,7 @@ import io.github.concordattx.internal.branch.KnownPools;
 import io.github.concordattx.internal.branch.Pool;
 import io.github.concordattx.internal.request.Admission;
 import io.github.concordattx.internal.request.Context;
+import io.github.concordattx.internal.request.Request;
 import io.github.concordattx.internal.wire.Receipt;
 import java.io.PrintWriter;
 import java.sql.Connection;
@@ -125,12 +126,13 @@ public final class ConcordatDataSource implements DataSource {
     }
 
     private void checkOwnCredentials() throws SQLException {
-        if (!Context.isOutside() && (strict || Context.current() != null)) {
+        Request request = Context.currentRequest();
+        if (request != null || (strict && !Context.isOutside())) {
             String problem =
                     "a connection with its own credentials would commit outside the transaction; give that user"
                             + " a pool, or use Concordat.outside if its work may commit independently [not-wrapped]";
-            if (Context.current() != null) {
-                Context.current().request().run.noteRefusal(problem);
+            if (request != null) {
+                request.run.noteRefusal(problem);
             }
             throw new SQLFeatureNotSupportedException(problem);
         }

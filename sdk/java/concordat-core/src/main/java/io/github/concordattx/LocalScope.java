@@ -20,7 +20,7 @@ public final class LocalScope {
 
     /** Begins a scope on this thread, or returns null outside a run. Only a rollback needs to be reported. */
     public static LocalScope begin() {
-        Request request = Context.currentRequest();
+        Request request = Context.joinedRequest();
         return request == null ? null : new LocalScope(request.effects.beginScope());
     }
 

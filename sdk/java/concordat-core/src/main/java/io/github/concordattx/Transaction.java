@@ -5,6 +5,7 @@ import io.github.concordattx.internal.caller.FunctionNames;
 import io.github.concordattx.internal.caller.NestedFunctions;
 import io.github.concordattx.internal.caller.Options;
 import io.github.concordattx.internal.request.Context;
+import io.github.concordattx.internal.request.Request;
 import io.github.concordattx.internal.wire.Failure;
 import io.github.concordattx.internal.wire.Names;
 import io.github.concordattx.internal.wire.Terms;
@@ -240,9 +241,9 @@ public final class Transaction {
      * @throws java.util.concurrent.CancellationException if the thread was interrupted before the commit began
      */
     public <T, E extends Throwable> Result<T> call(Work<T, E> function) throws E {
-        Context context = Context.current();
-        if (context != null && context.joined()) {
-            return NestedFunctions.join(context.request(), options, function);
+        Request request = Context.currentRequest();
+        if (request != null) {
+            return NestedFunctions.join(request, options, function);
         }
         return coordinator.call(namedAfter(function).options, function);
     }

@@ -7,11 +7,9 @@ import io.github.concordattx.spring.internal.datasources.DataSourcePostProcessor
 import io.github.concordattx.spring.internal.server.ServiceConfiguration;
 import io.github.concordattx.spring.internal.server.ServletConfiguration;
 import io.github.concordattx.spring.internal.server.WebFluxRefusal;
-import io.github.concordattx.spring.internal.support.BeanProxies;
 import io.github.concordattx.spring.internal.support.ClassPath;
 import io.github.concordattx.spring.internal.support.ConcordatProperties;
-import io.github.concordattx.spring.internal.support.FinalBeans;
-import io.github.concordattx.spring.internal.threads.ExecutorPostProcessor;
+import io.github.concordattx.spring.internal.threads.ThreadsConfiguration;
 import io.github.concordattx.spring.internal.tracing.MicrometerTracing;
 import io.github.concordattx.spring.internal.transactions.TransactionAdvice;
 import io.github.concordattx.spring.internal.transactions.TransactionConfiguration;
@@ -21,7 +19,6 @@ import org.springframework.beans.factory.BeanFactory;
 import org.springframework.beans.factory.ObjectProvider;
 import org.springframework.beans.factory.SmartInitializingSingleton;
 import org.springframework.beans.factory.config.BeanDefinition;
-import org.springframework.beans.factory.config.BeanPostProcessor;
 import org.springframework.beans.factory.config.ConfigurableListableBeanFactory;
 import org.springframework.boot.autoconfigure.AutoConfiguration;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnMissingBean;
@@ -31,7 +28,6 @@ import org.springframework.context.annotation.Bean;
 import org.springframework.context.annotation.Import;
 import org.springframework.context.annotation.Role;
 import org.springframework.core.env.Environment;
-import org.springframework.core.task.TaskDecorator;
 import org.springframework.util.StringUtils;
 
 /** Integrates Concordat with data sources, transaction managers, caches, HTTP clients, Dubbo and servlets. */
@@ -40,6 +36,7 @@ import org.springframework.util.StringUtils;
 @EnableConfigurationProperties(ConcordatProperties.class)
 @Import({
     TransactionConfiguration.class,
+    ThreadsConfiguration.class,
     ServiceConfiguration.class,
     ServletConfiguration.class,
     WebFluxRefusal.class,
@@ -92,42 +89,5 @@ public final class ConcordatAutoConfiguration {
     @Bean
     static CacheManagerPostProcessor concordatCacheManagerPostProcessor(ConfigurableListableBeanFactory beans) {
         return new CacheManagerPostProcessor(beans);
-    }
-
-    @Bean
-    static ExecutorPostProcessor concordatExecutorPostProcessor() {
-        return new ExecutorPostProcessor();
-    }
-
-    /**
-     * Prevents {@code @Async} methods and other executor tasks started in a run from accidentally committing on their
-     * own.
-     */
-    @Bean
-    @ConditionalOnMissingBean
-    TaskDecorator concordatTaskDecorator() {
-        return Concordat::guard;
-    }
-
-    /**
-     * Adds {@code Concordat.guard} to the application's own TaskDecorator. Registering a second decorator would not
-     * work, because Spring Boot 3 would then ignore both.
-     */
-    @Bean
-    static BeanPostProcessor concordatTaskDecoratorPostProcessor(ConfigurableListableBeanFactory beans) {
-        return new BeanPostProcessor() {
-            @Override
-            public Object postProcessAfterInitialization(Object bean, String name) {
-                return bean instanceof TaskDecorator && !name.equals("concordatTaskDecorator")
-                        ? FinalBeans.wrap(
-                                beans,
-                                bean,
-                                name,
-                                TaskDecorator.class,
-                                () -> BeanProxies.intercept(
-                                        bean, "decorate", call -> Concordat.guard((Runnable) call.proceed())))
-                        : bean;
-            }
-        };
     }
 }

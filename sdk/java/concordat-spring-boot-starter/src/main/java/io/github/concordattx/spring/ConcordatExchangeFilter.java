@@ -1,11 +1,11 @@
 package io.github.concordattx.spring;
 
 import io.github.concordattx.Concordat;
+import io.github.concordattx.HandOver;
 import io.github.concordattx.OutgoingCall;
 import io.github.concordattx.Refusals;
 import io.github.concordattx.spring.WebClientTransport.RedirectPolicy;
 import io.github.concordattx.spring.internal.support.Destinations;
-import io.github.concordattx.spring.internal.threads.Runs;
 import java.util.Optional;
 import java.util.concurrent.Callable;
 import java.util.concurrent.CancellationException;
@@ -97,7 +97,7 @@ public final class ConcordatExchangeFilter implements ExchangeFilterFunction {
 
     /** Stores this thread's run, if any, in the context of a chain that is being subscribed to. */
     private static Publisher<Object> captureRun(Publisher<Object> chain) {
-        if (!Runs.worksForRun()) {
+        if (HandOver.ofTask() == null) {
             return chain;
         }
 

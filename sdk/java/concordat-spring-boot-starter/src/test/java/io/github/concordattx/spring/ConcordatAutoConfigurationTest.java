@@ -22,6 +22,7 @@ import java.sql.SQLException;
 import java.sql.Statement;
 import java.util.List;
 import java.util.Map;
+import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.atomic.AtomicInteger;
 import javax.sql.DataSource;
 import org.junit.jupiter.api.Test;
@@ -402,9 +403,9 @@ class ConcordatAutoConfigurationTest {
                 .run(context -> assertThatThrownBy(() -> new TestMode()
                                 .client()
                                 .transaction()
-                                .run(() -> context.getBean(TaskDecorator.class)
-                                        .decorate(OutgoingCall::begin)
-                                        .run()))
+                                .run(() -> CompletableFuture.runAsync(context.getBean(TaskDecorator.class)
+                                        .decorate(OutgoingCall::begin))
+                                        .join()))
                         .hasMessageEndingWith("[context-lost]"));
         assertThat(decorated).hasValue(1);
     }

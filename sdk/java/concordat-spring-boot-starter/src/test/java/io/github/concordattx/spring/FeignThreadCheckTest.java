@@ -60,7 +60,7 @@ class FeignThreadCheckTest {
     @Test
     void aGuardedTaskCannotEscapeThroughTheBreaker() {
         assertThatThrownBy(() -> transaction.run(
-                        () -> Concordat.guard(onAnotherThread::take).run()))
+                        () -> CompletableFuture.runAsync(Concordat.guard(onAnotherThread::take)).join()))
                 .isInstanceOf(ConcordatException.RollbackOnly.class)
                 .hasMessageContaining("Concordat.propagate");
         assertThat(sent).hasValue(0);

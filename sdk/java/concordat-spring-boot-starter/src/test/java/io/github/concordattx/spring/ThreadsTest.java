@@ -9,6 +9,7 @@ import io.github.concordattx.Action;
 import io.github.concordattx.Concordat;
 import io.github.concordattx.ConcordatException;
 import io.github.concordattx.TestMode;
+import io.github.concordattx.spring.internal.threads.ThreadsConfiguration;
 import java.time.Duration;
 import java.time.Instant;
 import java.util.ArrayList;
@@ -18,9 +19,7 @@ import java.util.Optional;
 import java.util.UUID;
 import java.util.concurrent.BlockingQueue;
 import java.util.concurrent.Callable;
-import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CopyOnWriteArrayList;
-import java.util.concurrent.CountDownLatch;
 import java.util.concurrent.Executor;
 import java.util.concurrent.ExecutorCompletionService;
 import java.util.concurrent.ExecutorService;
@@ -34,7 +33,6 @@ import java.util.concurrent.TimeUnit;
 import java.util.concurrent.atomic.AtomicLong;
 import java.util.logging.LogRecord;
 import java.util.logging.Logger;
-import java.util.stream.IntStream;
 import javax.sql.DataSource;
 import org.apache.kafka.clients.consumer.ConsumerRecord;
 import org.apache.kafka.clients.consumer.MockConsumer;
@@ -50,12 +48,14 @@ import org.quartz.Scheduler;
 import org.quartz.impl.StdSchedulerFactory;
 import org.springframework.beans.factory.InitializingBean;
 import org.springframework.beans.factory.annotation.Autowired;
+import org.springframework.boot.test.context.runner.ApplicationContextRunner;
 import org.springframework.context.ApplicationContext;
 import org.springframework.context.annotation.Bean;
 import org.springframework.context.annotation.Configuration;
 import org.springframework.core.task.AsyncTaskExecutor;
 import org.springframework.core.task.SimpleAsyncTaskExecutor;
 import org.springframework.core.task.SyncTaskExecutor;
+import org.springframework.core.task.VirtualThreadTaskExecutor;
 import org.springframework.jdbc.core.JdbcTemplate;
 import org.springframework.kafka.listener.ContainerProperties;
 import org.springframework.kafka.listener.KafkaMessageListenerContainer;
@@ -69,7 +69,7 @@ import org.springframework.scheduling.concurrent.ThreadPoolTaskExecutor;
 import org.springframework.scheduling.concurrent.ThreadPoolTaskScheduler;
 import org.springframework.test.context.junit.jupiter.SpringJUnitConfig;
 
-/** Tests which work on other threads is refused with the default options, and which is left alone. */
+/** Tests executor beans of every kind, and the workers of frameworks. {@code HandOversTest} has the general rule. */
 @SpringJUnitConfig
 @ConcordatTestMode
 class ThreadsTest {
@@ -236,30 +236,6 @@ class ThreadsTest {
     }
 
     @Test
-    @SuppressWarnings("FutureReturnValueIgnored")
-    void aCompletableFutureOrParallelStreamCannotWrite() {
-        CountDownLatch otherThread = new CountDownLatch(1);
-        Thread owner = Thread.currentThread();
-        Runnable writeOnBoth = () -> {
-            if (Thread.currentThread().equals(owner)) {
-                assertThat(catchThrowable(otherThread::await)).isNull();
-            }
-            try {
-                write();
-            } finally {
-                otherThread.countDown();
-            }
-        };
-
-        for (Action<Exception> handOver : List.<Action<Exception>>of(
-                () -> on(CompletableFuture::runAsync, this::write),
-                () -> IntStream.range(0, 2).parallel().forEach(i -> writeOnBoth.run()))) {
-            assertThatThrownBy(() -> run(handOver)).hasStackTraceContaining("Concordat.propagate");
-            assertThat(H2.rows(source)).isEmpty();
-        }
-    }
-
-    @Test
     void theAdviceWorksOnEveryThread() {
         List<Executor> all = visibleHandOvers();
         all.addAll(List.of(ForkJoinPool.commonPool(), bean("sameThread")));
@@ -285,16 +261,69 @@ class ThreadsTest {
         assertThat(H2.rows(source)).hasSize(2 * visibleHandOvers().size());
     }
 
-    @Test
-    void theCommonPoolOnlyReadsWithoutAContext() throws Exception {
-        JdbcTemplate jdbc = new JdbcTemplate(source);
-        on(ForkJoinPool.commonPool(), () -> jdbc.queryForList("SELECT 'insert', v FROM t FOR UPDATE"));
-
-        for (Runnable write : List.<Runnable>of(this::write, () -> jdbc.batchUpdate("INSERT INTO t VALUES ('a')"))) {
-            assertThatThrownBy(() -> on(ForkJoinPool.commonPool(), write))
-                    .hasRootCauseInstanceOf(ConcordatException.NoTransaction.class);
+    static final class FinalExecutor implements Executor {
+        @Override
+        public void execute(Runnable task) {
+            task.run();
         }
-        assertThat(H2.rows(source)).isEmpty();
+    }
+
+    @Test
+    void anExecutorThatCannotBeGuardedIsNamedAtStartup() {
+        Logger log = Logger.getLogger("io.github.concordattx");
+        List<LogRecord> logged = new CopyOnWriteArrayList<>();
+        log.setFilter(logged::add);
+        try {
+            new ApplicationContextRunner()
+                    .withUserConfiguration(ThreadsConfiguration.class)
+                    .withBean("mailer", FinalExecutor.class)
+                    .withBean("simple", SimpleAsyncTaskExecutor.class)
+                    .withBean("virtual", VirtualThreadTaskExecutor.class)
+                    .run(started -> assertThat(started).hasSingleBean(FinalExecutor.class));
+        } finally {
+            log.setFilter(null);
+        }
+        assertThat(logged).singleElement().matches(entry -> entry.getMessage().contains("the bean mailer"));
+    }
+
+    @Test
+    void anExecutorKeepsItsOwnDecorator() {
+        List<Runnable> decorated = new ArrayList<>();
+        SimpleAsyncTaskExecutor executor = new SimpleAsyncTaskExecutor();
+        executor.setTaskDecorator(task -> decorated.add(task) ? task : null);
+        new ApplicationContextRunner()
+                .withUserConfiguration(ThreadsConfiguration.class)
+                .withBean(SimpleAsyncTaskExecutor.class, () -> executor)
+                .run(started -> on(started.getBean(Executor.class), () -> {}));
+        assertThat(decorated).hasSize(1);
+    }
+
+    /** A pool that the library does not know, like those of Jetty and Netty. */
+    static final class OwnPool implements Executor {
+        private final BlockingQueue<Runnable> queue = new LinkedBlockingQueue<>();
+
+        @Override
+        public void execute(Runnable task) {
+            queue.add(task);
+        }
+
+        void startWorker() {
+            new Thread(this::runWorker).start();
+        }
+
+        private void runWorker() {
+            runNext(queue);
+        }
+    }
+
+    @Test
+    void aWorkerOfAnyPoolServesOthersDuringTheRunThatStartedIt() throws Exception {
+        OwnPool pool = new OwnPool();
+        run(() -> {
+            pool.startWorker();
+            Concordat.outside(() -> on(pool, this::write));
+        });
+        assertThat(H2.rows(source)).hasSize(1);
     }
 
     @Test
@@ -349,17 +378,9 @@ class ThreadsTest {
         BlockingQueue<Runnable> queue = new LinkedBlockingQueue<>();
         Executor executor = bean("lambda");
 
-        List<LogRecord> logged = new CopyOnWriteArrayList<>();
-        Logger log = Logger.getLogger("io.github.concordattx");
-        log.setFilter(logged::add);
-        try {
-            run(() -> executor.execute(() -> runNext(queue)));
-            assertThatThrownBy(() -> on(queue::add, this::write))
-                    .hasRootCauseInstanceOf(ConcordatException.NoTransaction.class);
-        } finally {
-            log.setFilter(null);
-        }
-        assertThat(logged).anyMatch(entry -> entry.getMessage().contains("Concordat.propagate"));
+        run(() -> executor.execute(() -> runNext(queue)));
+        assertThatThrownBy(() -> on(queue::add, this::write))
+                .hasRootCauseInstanceOf(ConcordatException.NoTransaction.class);
         assertThat(H2.rows(source)).isEmpty();
 
         run(() -> Concordat.outside(() -> executor.execute(() -> runNext(queue))));

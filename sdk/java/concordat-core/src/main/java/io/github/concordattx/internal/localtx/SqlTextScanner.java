@@ -78,10 +78,8 @@ public final class SqlTextScanner {
         return isSuspicious && scan(sql, Syntax.POSTGRES, Map.of()).has(Trait.SESSION);
     }
 
-    /** Returns whether the SQL looks like a write. A query that only locks rows does not. */
-    public static boolean mayChangeData(String sql, Syntax syntax) {
-        SqlText text = scan(sql, syntax, Map.of());
-        return text.has(Trait.WRITE) && (!text.has(Form.QUERY) || text.has(Form.CONTAINS_DML));
+    public static boolean isPlainRead(String sql, Syntax syntax) {
+        return scan(sql, syntax, Map.of()).isPlainRead();
     }
 
     private SqlText examine(String sql, Map<Integer, String> parameters) {

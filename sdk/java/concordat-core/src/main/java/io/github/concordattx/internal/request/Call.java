@@ -69,7 +69,7 @@ public final class Call {
 
     /** Begins a call for this thread's request. Returns null outside a run and in test mode. */
     public static Call begin() {
-        Request request = Context.requestForWork();
+        Request request = Context.currentRequest();
         return request == null || request.run.role == RunState.Role.TEST ? null : new Call(request);
     }
 

@@ -13,24 +13,21 @@ import java.util.Map;
  * part of the rolled-back work. It determines this from the task's position in {@link Effects}, the request's history.
  *
  * @param request the request, or null for outside work
- * @param joined whether the thread takes part in the request. It is false for a task that was handed to an executor
- *     without {@code Concordat.propagate}. Such a task's statements and calls are rejected, because they would commit
- *     outside the transaction
  * @param parents the threads that passed the request on to this thread. Each is mapped to the position of its hand-over
  *     in the request's history
  * @param enclosed whether this is outside work that a request has started, or one of a request's callbacks
  */
-public record Context(Request request, boolean joined, Map<Thread, Integer> parents, boolean enclosed) {
-    static final Context ENCLOSED = new Context(null, false, Map.of(), true);
-    private static final Context OUTSIDE = new Context(null, false, Map.of(), false);
+public record Context(Request request, Map<Thread, Integer> parents, boolean enclosed) {
+    static final Context ENCLOSED = new Context(null, Map.of(), true);
+    private static final Context OUTSIDE = new Context(null, Map.of(), false);
     private static final ThreadLocal<Context> CURRENT = new ThreadLocal<>();
 
     public static Context of(Request request) {
-        return new Context(request, true, Map.of(), false);
+        return new Context(request, Map.of(), false);
     }
 
     /** Returns the context for a task that this thread hands to another thread, or null if there is no context. */
-    public static Context forTask(boolean takesPart) {
+    public static Context forTask() {
         Context context = CURRENT.get();
         if (context == null || context.request == null) {
             return context;
@@ -38,34 +35,25 @@ public record Context(Request request, boolean joined, Map<Thread, Integer> pare
 
         // Add the hand-over to the request's history. The new entry's origins field lists this thread and its parents,
         // which together become the task's parents.
-        return new Context(
-                context.request, context.joined && takesPart, context.request.effects.begin().origins, false);
+        return new Context(context.request, context.request.effects.begin().origins, false);
     }
 
     public static Context current() {
         return CURRENT.get();
     }
 
-    /** Returns the request that this thread's work belongs to, or null if it belongs to none. */
-    public static Request currentRequest() {
+    /** Returns the request that this thread takes part in, or null. */
+    public static Request joinedRequest() {
         Context context = CURRENT.get();
-        if (context == null || context.request == null) {
-            return null;
-        }
-        if (!context.joined) {
-            throw LostContext.onAnotherThread(context.request.run);
-        }
-        return context.request;
+        return context == null ? null : context.request;
     }
 
-    /** Like {@link #currentRequest}, for a statement or call. A refusal also fails the run. */
-    public static Request requestForWork() {
+    /** Like {@link #joinedRequest}, but refuses a task that a run has handed over without its context. */
+    public static Request currentRequest() {
         Context context = CURRENT.get();
-        if (context == null || context.request == null) {
+        if (context == null) {
+            LostContext.checkWork();
             return null;
-        }
-        if (!context.joined) {
-            throw LostContext.refuse(context.request.run);
         }
         return context.request;
     }
@@ -84,23 +72,18 @@ public record Context(Request request, boolean joined, Map<Thread, Integer> pare
         return context == null || context.equals(OUTSIDE) ? OUTSIDE : ENCLOSED;
     }
 
-    /** Sets the thread's context, and returns the one to restore. */
-    private static Context enter(Context context) {
-        Context outer = CURRENT.get();
-        CURRENT.set(context);
-        if (context != null && context.request != null) {
-            LostContext.markNewThreads();
-        }
-        return outer;
-    }
-
     /** Runs work with the given context, and then restores the thread's previous context. */
     public static <T, E extends Throwable> T call(Context context, Work<T, E> work) throws E {
-        Context outer = enter(context);
+        Context outer = CURRENT.get();
+        CURRENT.set(context);
         try {
-            return work.call();
+            if (context == null || context.request == null) {
+                return work.call();
+            }
+            Mark.markNewThreads();
+            return RunThreads.call(context.request.run, work);
         } finally {
-            enter(outer);
+            CURRENT.set(outer);
         }
     }
 

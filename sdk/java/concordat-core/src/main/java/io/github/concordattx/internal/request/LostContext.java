@@ -1,98 +1,108 @@
 package io.github.concordattx.internal.request;
 
 import io.github.concordattx.ConcordatException;
+import io.github.concordattx.Work;
 import io.github.concordattx.internal.support.Log;
+import io.github.concordattx.internal.support.Timers;
 import io.github.concordattx.internal.wire.RunState;
 import java.lang.System.Logger.Level;
-import java.util.concurrent.ForkJoinPool;
-import java.util.concurrent.ForkJoinWorkerThread;
+import java.util.List;
+import java.util.Map;
+import java.util.concurrent.ConcurrentHashMap;
 
 /**
- * Recognizes a thread that has no {@link Context}, but may be doing the work of a run, so that its writes can be
- * refused. There are two kinds.
+ * Enforces the rule for a task that a run has handed over without its {@link Context}: it may make plain reads, and
+ * nothing else (L4).
  *
- * <p>A new thread inherits a mark from the request that creates it. The mark expires when the request ends, because the
- * thread may be a worker that was merely started then. A pool's workers ignore it, because they also serve others.
- *
- * <p>No library can see who hands a task to Java's common pool, so each of its threads is suspect.
+ * <p>A {@link Mark} proves that a task belongs to a run, so its work is refused. Without one, a comparison of stacks
+ * can only suggest that. It fails the run, but lets the statement go on, because the statement may be another request's.
  */
 public final class LostContext {
-    private static final String ON_ANOTHER_THREAD =
-            "this task runs on another thread, where its work would commit outside the transaction. To take"
-                    + " part, submit Concordat.propagate(task) and wait for it. " + RunState.JOB_ADVICE
-                    + " [context-lost]";
+    private static final String ADVICE =
+            "To take part, submit Concordat.propagate(task) and wait for it. " + RunState.JOB_ADVICE;
 
-    private static final InheritableThreadLocal<RunState> CREATOR = new InheritableThreadLocal<>() {
-        @Override
-        protected RunState childValue(RunState ofParent) {
-            Context context = Context.current();
-            if (context == null) {
-                return applies(ofParent) ? ofParent : null;
-            }
-            return context.request() == null ? null : context.request().run;
-        }
-    };
+    private static final String REFUSED =
+            "this task runs on another thread without its transaction, so it may only make"
+                    + " plain reads. Other work would commit outside the transaction. " + ADVICE + " [context-lost]";
+
+    private static final long LOG_INTERVAL = 60_000;
+
+    /** When each place in the application's code was last logged. */
+    private static final Map<String, Long> LOGGED = new ConcurrentHashMap<>();
 
     private LostContext() {}
 
-    /** Makes this thread mark the threads that it creates. Java calls childValue only if the parent has a value. */
-    @SuppressWarnings("ReturnValueIgnored")
-    static void markNewThreads() {
-        CREATOR.get();
-    }
-
-    private static boolean applies(RunState mark) {
-        return mark != null && !mark.hasEnded() && !isWorkerOfPool();
-    }
-
-    private static boolean isWorkerOfPool() {
-        return Thread.currentThread() instanceof ForkJoinWorkerThread
-                || StackWalker.getInstance()
-                        .walk(frames -> frames.map(StackWalker.StackFrame::getClassName)
-                                .anyMatch(name -> name.endsWith("ThreadPoolExecutor$Worker")
-                                        || name.equals("java.util.concurrent.DelayScheduler")
-                                        || name.equals("java.util.TimerThread")));
-    }
-
-    @SuppressWarnings("ReferenceEquality")
-    private static boolean isInCommonPool() {
-        return Thread.currentThread() instanceof ForkJoinWorkerThread worker
-                && worker.getPool() == ForkJoinPool.commonPool();
-    }
-
-    /** Returns whether this thread must not write. */
-    public static boolean isSuspected() {
-        return Context.current() == null && (isInCommonPool() || applies(CREATOR.get()));
-    }
-
-    /** Returns the exception for a write of a suspected thread, and fails the run if that is known. */
-    public static ConcordatException refuseWrite() {
-        if (!isInCommonPool()) {
-            return refuse(CREATOR.get());
+    /** Refuses work other than a statement, such as a call, if this thread's task is marked. */
+    public static void checkWork() {
+        Mark mark = Mark.current();
+        if (mark != null) {
+            throw refuse(mark.run(), REFUSED, new TaskOrigin().callSite());
         }
-        return new ConcordatException.NoTransaction(
-                null,
-                "this write runs in Java's common pool, as in a parallel stream or a CompletableFuture, where the"
-                        + " library cannot tell whether it belongs to a transaction. Use a sequential stream, or submit"
-                        + " Concordat.propagate(task) and wait for it. If the write may commit independently, wrap it in"
-                        + " Concordat.outside within the task [context-lost]");
     }
 
-    /**
-     * Fails a run whose work has reached another thread, because the application may never see the exception. If the run
-     * has ended, logs the refusal instead.
-     */
-    static ConcordatException refuse(RunState run) {
-        ConcordatException refusal = onAnotherThread(run);
-        if (run.hasEnded()) {
-            Log.LOG.log(Level.ERROR, "transaction " + run.id + ": " + ON_ANOTHER_THREAD, refusal);
-        } else {
-            run.failUnlessFailed(ON_ANOTHER_THREAD, refusal);
+    /** Checks a statement that is about to run outside any run. It is scanned only if it may belong to one. */
+    public static <E extends Throwable> void checkStatement(Work<Boolean, E> isPlainRead) throws E {
+        if (Context.current() != null || (RunThreads.isEmpty() && Mark.current() == null) || isPlainRead.call()) {
+            return;
         }
+
+        checkWork();
+        TaskOrigin origin = new TaskOrigin();
+        List<CreationSite> sites = origin.isKnown() ? List.of() : origin.sites();
+        if (!sites.isEmpty()) {
+            compareStacks(origin, sites);
+        }
+    }
+
+    /** Fails every run that may have created this thread's task, because any of them may be the one that did. */
+    private static void compareStacks(TaskOrigin origin, List<CreationSite> sites) {
+        String place = sites.getFirst().place().toString();
+        ConcordatException refusal = null;
+        for (Map.Entry<Thread, RunState> entry : RunThreads.all().entrySet()) {
+            RunState run = entry.getValue();
+            List<StackTraceElement> frames = RunThreads.framesOf(entry.getKey());
+            boolean hasPassedSite =
+                    frames.stream().anyMatch(frame -> sites.stream().anyMatch(site -> site.precedes(frame)));
+            if (!hasPassedSite || run.hasEnded()) {
+                continue;
+            }
+
+            if (origin.isParallelStream() && frames.stream().anyMatch(TaskOrigin::evaluatesInParallel)) {
+                refusal = refuse(
+                        run,
+                        "the parallel stream at " + place + " writes on another thread, where that would commit outside"
+                                + " the transaction. Use a sequential stream [context-lost]",
+                        place);
+            } else {
+                String message = "the task created at " + place + " has sent a statement other than a plain read from"
+                        + " another thread, and it may have committed outside the transaction. " + ADVICE
+                        + ", and call it within the task [context-lost]";
+                report(run, message, place, new ConcordatException.NoTransaction(run.id, message));
+            }
+        }
+        if (refusal != null) {
+            throw refusal;
+        }
+    }
+
+    private static ConcordatException refuse(RunState run, String message, String place) {
+        ConcordatException refusal = new ConcordatException.NoTransaction(run.id, run.noteRefusal(message));
+        report(run, message, place, refusal);
         return refusal;
     }
 
-    static ConcordatException onAnotherThread(RunState run) {
-        return new ConcordatException.NoTransaction(run.id, run.noteRefusal(ON_ANOTHER_THREAD));
+    /** Fails the run and logs the error, because a future or a fallback may swallow it. */
+    private static void report(RunState run, String message, String place, ConcordatException error) {
+        synchronized (run) {
+            if (!run.hasEnded()) {
+                run.failUnlessFailed(message, error);
+            }
+        }
+
+        long now = Timers.now();
+        Long last = LOGGED.putIfAbsent(place, now);
+        if (last == null || (now - last >= LOG_INTERVAL && LOGGED.replace(place, last, now))) {
+            Log.LOG.log(Level.ERROR, "transaction " + run.id + ": " + message, error);
+        }
     }
 }

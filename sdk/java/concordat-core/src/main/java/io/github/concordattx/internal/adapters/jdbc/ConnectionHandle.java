@@ -17,6 +17,7 @@ import java.lang.reflect.InvocationHandler;
 import java.lang.reflect.Method;
 import java.sql.Connection;
 import java.sql.DatabaseMetaData;
+import java.sql.ResultSet;
 import java.sql.SQLException;
 import java.sql.Savepoint;
 import java.sql.Statement;
@@ -56,12 +57,12 @@ public final class ConnectionHandle implements InvocationHandler {
      * run nor marked as outside work.
      */
     public static Connection open(Pool pool, boolean strict) throws SQLException {
-        Context context = Context.current();
+        Request request = Context.joinedRequest();
 
         // If an ORM's id generator is asking for the connection, return one that bypasses the run. The generator
         // reserves a block of ids in a table, and if that reservation were rolled back with the run, the same ids would
         // be handed out twice.
-        if (context != null && context.joined() && IdGenerators.isCalling(pool, context.request().classLoader)) {
+        if (request != null && IdGenerators.isCalling(pool, request.classLoader)) {
             return pool.dataSource.getConnection();
         }
 
@@ -104,7 +105,7 @@ public final class ConnectionHandle implements InvocationHandler {
      * leaves the previous session and opens a new one whenever the thread's request has changed.
      */
     Session route() throws SQLException {
-        Request request = Context.requestForWork();
+        Request request = Context.joinedRequest();
         if (session != null && !owner.equals(request)) {
             // The application may have passed this connection to a thread that has no current request. If we switched
             // to a pooled connection, that thread's statements would silently commit outside the transaction. On such a
@@ -212,6 +213,9 @@ public final class ConnectionHandle implements InvocationHandler {
      * {@code rollback()}, leaves the transaction open.
      */
     private Object outside(Method method, Object[] args) throws SQLException {
+        if (method.getName().equals("unwrap")) {
+            LostContext.checkWork(); // The library would not see what the driver's own interface writes.
+        }
         Object result = Proxies.call(handle.own(), method, args);
         switch (method.getName()) {
             case "setAutoCommit" -> handle.setInOwnTransaction(args[0].equals(false));
@@ -227,12 +231,11 @@ public final class ConnectionHandle implements InvocationHandler {
      * Tracks transactions and setting changes outside a run. This is called for every statement, so it parses only SQL
      * that looks as if it might change a setting.
      */
-    void beforeStatementOutside(String sql, boolean isBatch) throws SQLException {
+    void beforeStatementOutside(Statement statement, String sql, boolean isBatch) throws SQLException {
+        LostContext.checkStatement(() -> !isBatch
+                && SqlTextScanner.isPlainRead(sql, Dialect.syntaxOf(handle.own()))
+                && statement.getResultSetConcurrency() != ResultSet.CONCUR_UPDATABLE);
         checkUseOutsideRun();
-        if (LostContext.isSuspected()
-                && (isBatch || SqlTextScanner.mayChangeData(sql, Dialect.syntaxOf(handle.own())))) {
-            throw LostContext.refuseWrite();
-        }
         handle.own(); // The statement may be older than a run that changed flags such as auto-commit. This applies
         // them.
         handle.setInOwnTransaction(!handle.autoCommit());
@@ -287,8 +290,7 @@ public final class ConnectionHandle implements InvocationHandler {
 
     /** Returns whether the application has closed a pooled connection, and is not in a run now. */
     boolean isClosedOutsideRun() {
-        return released != null
-                && (Context.current() == null || Context.current().request() == null);
+        return released != null && Context.joinedRequest() == null;
     }
 
     private Object close() throws SQLException {

@@ -81,7 +81,7 @@ final class StatementHandle implements InvocationHandler {
                         + " and would run there. Create it where you execute it [connection-shared]");
             }
             if (origin == null) {
-                handle.beforeStatementOutside(sql, name.endsWith("Batch"));
+                handle.beforeStatementOutside(statement, sql, name.endsWith("Batch"));
             }
         }
         if (origin == null) {

@@ -1,13 +1,13 @@
 package io.github.concordattx.spring.internal.threads;
 
 import io.github.concordattx.Concordat;
-import java.lang.reflect.Modifier;
-import java.util.Arrays;
+import io.github.concordattx.HandOver;
+import io.github.concordattx.spring.internal.support.BeanProxies;
+import java.lang.reflect.Field;
 import java.util.Collection;
 import java.util.Map;
 import java.util.Set;
 import java.util.concurrent.Callable;
-import java.util.concurrent.ExecutionException;
 import java.util.concurrent.Executor;
 import java.util.concurrent.ForkJoinPool;
 import java.util.concurrent.FutureTask;
@@ -20,14 +20,16 @@ import org.springframework.aop.framework.ProxyFactory;
 import org.springframework.aop.support.AopUtils;
 import org.springframework.aop.target.SingletonTargetSource;
 import org.springframework.beans.factory.config.BeanPostProcessor;
+import org.springframework.core.task.SimpleAsyncTaskExecutor;
 import org.springframework.core.task.TaskDecorator;
 import org.springframework.util.ClassUtils;
+import org.springframework.util.ReflectionUtils;
 
 /**
  * Proxies each {@link Executor} bean, to apply {@link Concordat#guard} to the tasks that a run submits. Scheduled tasks
  * are left alone, because they are meant to outlive the run.
  */
-public final class ExecutorPostProcessor implements BeanPostProcessor {
+final class ExecutorPostProcessor implements BeanPostProcessor {
     private static final Set<String> SUBMITTING = Set.of(
             "execute",
             "submit",
@@ -71,8 +73,8 @@ public final class ExecutorPostProcessor implements BeanPostProcessor {
         Class<?> type = SUBCLASSES.getOrDefault(bean.getClass(), ClassUtils.getUserClass(bean));
         boolean hasUsableName =
                 !type.isHidden() && !type.getName().startsWith("java.") && !AopUtils.isJdkDynamicProxy(bean);
-        if (hasUsableName && !canSubclass(type)) {
-            return bean;
+        if (hasUsableName && !Unguarded.canSubclass(type)) {
+            return bean instanceof SimpleAsyncTaskExecutor simple ? decorate(simple) : Unguarded.report(bean, name);
         }
 
         ProxyFactory factory = new ProxyFactory();
@@ -85,21 +87,27 @@ public final class ExecutorPostProcessor implements BeanPostProcessor {
             }
         });
         factory.addAdvice((MethodInterceptor) ExecutorPostProcessor::intercept);
-        return factory.getProxy();
+        Object proxy = factory.getProxy();
+        if (bean.getClass().isInstance(proxy)) {
+            BeanProxies.shareFinalFields(bean, proxy);
+        }
+        return proxy;
     }
 
-    /** A final method rules that out too, because it would run on the proxy, whose fields are empty. */
-    private static boolean canSubclass(Class<?> type) {
-        return !Modifier.isFinal(type.getModifiers())
-                && Arrays.stream(type.getDeclaredConstructors())
-                        .anyMatch(constructor -> !Modifier.isPrivate(constructor.getModifiers()))
-                && Arrays.stream(type.getMethods())
-                        .noneMatch(method -> Modifier.isFinal(method.getModifiers())
-                                && !Modifier.isStatic(method.getModifiers())
-                                && method.getDeclaringClass() != Object.class);
+    /** This executor has both final methods and settings that can change, but it accepts a decorator. */
+    private static Object decorate(SimpleAsyncTaskExecutor executor) {
+        Field field = ReflectionUtils.findField(executor.getClass(), "taskDecorator", TaskDecorator.class);
+        ReflectionUtils.makeAccessible(field);
+        TaskDecorator own = (TaskDecorator) ReflectionUtils.getField(field, executor);
+        executor.setTaskDecorator(task -> guard(own == null ? task : own.decorate(task)));
+        return executor;
     }
 
-    @SuppressWarnings("ReferenceEquality")
+    private static Runnable guard(Runnable task) {
+        HandOver handOver = HandOver.ofTask();
+        return handOver == null ? task : handOver.wrap(task);
+    }
+
     private static Object intercept(MethodInvocation call) throws Throwable {
         Object[] args = call.getArguments();
         String method = call.getMethod().getName();
@@ -115,62 +123,25 @@ public final class ExecutorPostProcessor implements BeanPostProcessor {
             return call.proceed();
         }
 
-        Class<?> parameter = call.getMethod().getParameterTypes()[0];
-        if (Runs.worksForRun()) {
-            HandOver handOver = new HandOver();
-            try {
-                args[0] = wrap(parameter, args[0], handOver::guard);
-                return call.proceed();
-            } finally {
-                handOver.submitter = null;
-            }
-        }
-
-        // The common pool refuses writes without a context, but here it is known that the task belongs to no run.
-        if (call.getThis() == ForkJoinPool.commonPool()) {
-            args[0] = wrap(parameter, args[0], task -> () -> Concordat.outside(task::run));
+        HandOver handOver = HandOver.ofTask();
+        if (handOver != null) {
+            args[0] = wrap(call.getMethod().getParameterTypes()[0], args[0], handOver);
         }
         return call.proceed();
     }
 
-    /** One submission. An executor that runs a task at once, on the submitting thread, leaves it in the run. */
-    private static final class HandOver {
-        volatile Thread submitter = Thread.currentThread();
-
-        Runnable guard(Runnable task) {
-            Runnable guarded = Concordat.guard(task);
-            return () -> (Thread.currentThread().equals(submitter) ? task : guarded).run();
-        }
-    }
-
-    /** Decorates a task, or each task of a collection. A priority queue could not order a decorated task. */
-    private static Object wrap(Class<?> type, Object task, TaskDecorator decorator) {
+    /** Wraps a task, or each task of a collection. A priority queue could not order a wrapped task. */
+    private static Object wrap(Class<?> type, Object task, HandOver handOver) {
         if (task == null || task instanceof Comparable) {
             return task;
         }
         if (type == Runnable.class) {
-            return decorator.decorate((Runnable) task);
+            return handOver.wrap((Runnable) task);
         }
         if (type == Collection.class) {
             return ((Collection<?>) task)
-                    .stream().map(each -> wrap(Callable.class, each, decorator)).toList();
+                    .stream().map(each -> wrap(Callable.class, each, handOver)).toList();
         }
-        return type == Callable.class ? wrap((Callable<?>) task, decorator) : task;
-    }
-
-    private static <T> Callable<T> wrap(Callable<T> task, TaskDecorator decorator) {
-        FutureTask<T> result = new FutureTask<>(task);
-        Runnable decorated = decorator.decorate(result);
-        return () -> {
-            decorated.run();
-            try {
-                return result.get();
-            } catch (ExecutionException e) {
-                if (e.getCause() instanceof Error error) {
-                    throw error;
-                }
-                throw e.getCause() instanceof Exception cause ? cause : e;
-            }
-        };
+        return type == Callable.class ? (Callable<?>) () -> handOver.call(((Callable<?>) task)::call) : task;
     }
 }
