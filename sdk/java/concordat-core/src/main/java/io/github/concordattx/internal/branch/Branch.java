@@ -119,6 +119,8 @@ public final class Branch {
     private Failure ownFailure;
     /** The last statement that this database rejected as invalid, or null. */
     private RunState.InvalidSql invalidSql;
+    /** The error with which an interrupt closed the connection, or null. It explains every later error. */
+    private SQLException interruption;
 
     /** Whether an earlier call in the same hold began the database transaction. */
     private volatile boolean continued;
@@ -253,6 +255,12 @@ public final class Branch {
 
     /** Lets the dialect check the connection after an error in the driver. Requires the branch's lock. */
     public void afterError(SQLException error) {
+        Thread thread = Thread.currentThread();
+        if (thread.isVirtual()
+                && thread.isInterrupted()
+                && String.valueOf(error.getSQLState()).startsWith("08")) {
+            interruption = error;
+        }
         if (dialect != null) {
             dialect.afterError(error);
         }
@@ -276,6 +284,13 @@ public final class Branch {
         Failure earlier = run.failure();
         if (earlier != null) {
             return earlier.toException(run.id, null);
+        }
+        if (interruption != null) {
+            return fail(Failure.rollbackOnly(
+                    "a virtual thread was interrupted during a statement, as by Future.cancel(true) or a"
+                            + " StructuredTaskScope. Java then closes its socket, which was the connection of the whole"
+                            + " request. Let that task finish, or run it on a platform thread [connection-lost]",
+                    interruption));
         }
         return fail(hasLostHold(e) ? Failure.lostHold(e.getMessage(), e) : dialect.classifyOwn(e));
     }
