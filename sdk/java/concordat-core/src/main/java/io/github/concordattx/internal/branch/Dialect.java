@@ -98,6 +98,11 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
         Product product = Product.named(name);
         pool.knownAsPostgres = product == Product.POSTGRES;
 
+        KnownPools.statementRouter(connection).ifPresent(plugin -> {
+            throw state.refuse("the AWS JDBC wrapper's " + plugin + " moves a connection between servers, but a branch"
+                    + " must stay on the primary. Give transactions a pool without that plugin. The plugins"
+                    + " readWriteSplitting and srw, which follow setReadOnly, can stay [cannot-wrap]");
+        });
         if (state.role == RunState.Role.TEST) {
             return new TestModeDialect(connection, pool, state, product, inTransaction);
         }

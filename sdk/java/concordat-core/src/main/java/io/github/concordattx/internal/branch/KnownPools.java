@@ -9,6 +9,7 @@ import java.util.List;
 import java.util.Map;
 import java.util.Optional;
 import java.util.stream.Collectors;
+import java.util.stream.Stream;
 import javax.sql.DataSource;
 
 /**
@@ -71,6 +72,12 @@ public final class KnownPools {
     private static final List<String> UNSUPPORTED_DRIVERS = List.of(
             "jdbc:h2:", "jdbc:hsqldb:", "jdbc:derby:", "jdbc:sqlite:", "jdbc:oracle:", "jdbc:sqlserver:", "jdbc:db2:");
 
+    /** The plugins of the AWS JDBC wrapper that choose a server for each statement, if it is on the class path. */
+    private static final List<Class<?>> STATEMENT_ROUTERS = Stream.of("Auto", "AutoSimple", "GdbAuto", "GdbAutoSimple")
+            .map(kind -> "software.amazon.jdbc.plugin.readwritesplitting." + kind + "ReadWriteSplittingPlugin")
+            .flatMap(KnownPools::classIfPresent)
+            .toList();
+
     private static final ClassValue<Map<String, Method>> GETTERS = new ClassValue<>() {
         @Override
         protected Map<String, Method> computeValue(Class<?> type) {
@@ -108,6 +115,24 @@ public final class KnownPools {
         boolean isAgroalUnderJta =
                 integration != null && !integration.getClass().getName().startsWith("io.agroal.api.");
         return isAgroalUnderJta || implementation(pool).startsWith("com.atomikos.");
+    }
+
+    /** Returns the name of the plugin that may move this connection to another server between statements. */
+    static Optional<String> statementRouter(Connection connection) throws SQLException {
+        for (Class<?> plugin : STATEMENT_ROUTERS) {
+            if (connection.isWrapperFor(plugin)) {
+                return Optional.of(plugin.getSimpleName());
+            }
+        }
+        return Optional.empty();
+    }
+
+    private static Stream<Class<?>> classIfPresent(String name) {
+        try {
+            return Stream.of(Class.forName(name, false, KnownPools.class.getClassLoader()));
+        } catch (ClassNotFoundException | LinkageError _) {
+            return Stream.empty();
+        }
     }
 
     /** Returns whether the pool may run application code on each checkout, for example to set a tenant. */
