@@ -38,11 +38,14 @@ import org.springframework.core.OverridingClassLoader;
 import org.springframework.core.env.SystemEnvironmentPropertySource;
 import org.springframework.core.task.TaskDecorator;
 import org.springframework.jdbc.datasource.DriverManagerDataSource;
+import org.springframework.jdbc.support.JdbcTransactionManager;
 import org.springframework.mock.env.MockEnvironment;
 import org.springframework.mock.web.MockHttpServletRequest;
 import org.springframework.mock.web.MockHttpServletResponse;
 import org.springframework.transaction.PlatformTransactionManager;
+import org.springframework.transaction.annotation.Propagation;
 import org.springframework.transaction.jta.JtaTransactionManager;
+import org.springframework.transaction.support.TransactionTemplate;
 
 class ConcordatAutoConfigurationTest {
     private final ApplicationContextRunner runner =
@@ -123,6 +126,34 @@ class ConcordatAutoConfigurationTest {
 
     static final class FinalCaches extends ConcurrentMapCacheManager {}
 
+    @SuppressWarnings("serial")
+    static final class FinalManager extends JdbcTransactionManager {
+        FinalManager() {
+            super(new H2());
+        }
+    }
+
+    static class ManagerByInterface {
+        @Bean
+        PlatformTransactionManager manager() {
+            return new FinalManager();
+        }
+    }
+
+    @Test
+    void aFinalTransactionManagerRefusesATemplateThatWouldCommitAlone() {
+        Transaction transaction = new TestMode().client().transaction();
+        runner.withUserConfiguration(ManagerByInterface.class).run(context -> {
+            TransactionTemplate template = new TransactionTemplate(context.getBean(PlatformTransactionManager.class));
+            for (Propagation mode : List.of(Propagation.REQUIRES_NEW, Propagation.NOT_SUPPORTED)) {
+                template.setPropagationBehavior(mode.value());
+                assertThatThrownBy(() -> transaction.run(() -> template.executeWithoutResult(_ -> {})))
+                        .hasMessageContaining(mode.name());
+                transaction.run(() -> Concordat.outside(() -> template.executeWithoutResult(_ -> {})));
+            }
+        });
+    }
+
     record FinalDecorator() implements TaskDecorator {
         @Override
         public Runnable decorate(Runnable task) {
@@ -133,7 +164,8 @@ class ConcordatAutoConfigurationTest {
     @Test
     void aBeanOfAFinalClassStopsTheStartUnlessItIsDeclaredWithItsInterface() {
         Transaction transaction = new TestMode().client().transaction();
-        for (Class<?> type : List.of(FinalPool.class, FinalMethod.class, FinalCaches.class, FinalDecorator.class)) {
+        for (Class<?> type : List.of(
+                FinalPool.class, FinalMethod.class, FinalCaches.class, FinalDecorator.class, FinalManager.class)) {
             runner.withBean("mine", type)
                     .run(context ->
                             assertThat(context).getFailure().hasMessageContainingAll("the bean mine", "@Bean method"));
@@ -404,7 +436,7 @@ class ConcordatAutoConfigurationTest {
                                 .client()
                                 .transaction()
                                 .run(() -> CompletableFuture.runAsync(context.getBean(TaskDecorator.class)
-                                        .decorate(OutgoingCall::begin))
+                                                .decorate(OutgoingCall::begin))
                                         .join()))
                         .hasMessageEndingWith("[context-lost]"));
         assertThat(decorated).hasValue(1);

@@ -1,7 +1,9 @@
 package io.github.concordattx.spring.internal.transactions;
 
 import io.github.concordattx.Concordat;
+import io.github.concordattx.spring.internal.support.BeanProxies;
 import java.lang.reflect.Modifier;
+import java.util.Arrays;
 import org.springframework.cglib.core.SpringNamingPolicy;
 import org.springframework.cglib.proxy.Callback;
 import org.springframework.cglib.proxy.CallbackFilter;
@@ -36,33 +38,47 @@ final class Templates {
             : 0;
 
     private static final MethodInterceptor CHECK = (manager, method, args, original) -> {
+        // Spring would not resume a suspended transaction after an exception here. The data source refuses that case;
+        // see LocalTransactions.isSuspendedInRun.
         TransactionDefinition definition = (TransactionDefinition) args[1];
-
-        // Suspension has already dealt with annotated methods, whose definitions are attributes.
-        if (Concordat.inTransaction() && !definition.isReadOnly() && !(definition instanceof TransactionAttribute)) {
-            int mode = definition.getPropagationBehavior();
-            if (mode == TransactionDefinition.PROPAGATION_REQUIRES_NEW) {
-                throw Suspension.refuseTemplate("REQUIRES_NEW");
-            }
-
-            // Spring would not resume a suspended transaction after an exception here. The data source refuses that
-            // case; see LocalTransactions.isSuspendedInRun.
-            if (mode == TransactionDefinition.PROPAGATION_NOT_SUPPORTED
-                    && args[0] instanceof DefaultTransactionStatus status
-                    && status.getSuspendedResources() == null) {
-                throw Suspension.refuseTemplate("NOT_SUPPORTED");
-            }
+        boolean hasSuspended = definition.getPropagationBehavior() == TransactionDefinition.PROPAGATION_NOT_SUPPORTED
+                && !(args[0] instanceof DefaultTransactionStatus status && status.getSuspendedResources() == null);
+        if (!hasSuspended) {
+            check(definition);
         }
         return original.invokeSuper(manager, args);
     };
 
     private Templates() {}
 
-    /** Returns the copy, or the manager itself if it cannot have a subclass. */
-    static Object checkedCopy(AbstractPlatformTransactionManager manager) {
+    private static void check(TransactionDefinition definition) {
+        // Suspension has already dealt with annotated methods, whose definitions are attributes.
+        if (Concordat.inTransaction() && !definition.isReadOnly() && !(definition instanceof TransactionAttribute)) {
+            switch (definition.getPropagationBehavior()) {
+                case TransactionDefinition.PROPAGATION_REQUIRES_NEW -> throw Suspension.refuseTemplate("REQUIRES_NEW");
+                case TransactionDefinition.PROPAGATION_NOT_SUPPORTED ->
+                    throw Suspension.refuseTemplate("NOT_SUPPORTED");
+                default -> {}
+            }
+        }
+    }
+
+    /** Returns the copy. If the manager cannot have such a subclass, returns a proxy of its interfaces. */
+    static Object checked(AbstractPlatformTransactionManager manager) {
         Class<?> type = manager.getClass();
-        if (Modifier.isFinal(type.getModifiers()) || manager instanceof Factory) {
+        if (manager instanceof Factory) {
             return manager;
+        }
+
+        boolean hasFinalMethod = Arrays.stream(ReflectionUtils.getAllDeclaredMethods(type))
+                .anyMatch(method -> OVERRIDDEN.accept(method) == 1 && Modifier.isFinal(method.getModifiers()));
+        if (Modifier.isFinal(type.getModifiers()) || hasFinalMethod) {
+            return BeanProxies.intercept(manager, "getTransaction", call -> {
+                if (call.getArguments()[0] instanceof TransactionDefinition definition) {
+                    check(definition);
+                }
+                return call.proceed();
+            });
         }
 
         Enhancer enhancer = new Enhancer();

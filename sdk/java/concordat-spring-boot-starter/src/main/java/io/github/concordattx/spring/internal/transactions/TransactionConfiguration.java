@@ -2,12 +2,14 @@ package io.github.concordattx.spring.internal.transactions;
 
 import io.github.concordattx.spring.internal.support.ConcordatProperties;
 import io.github.concordattx.spring.internal.support.ConcordatProperties.SuspensionMode;
+import io.github.concordattx.spring.internal.support.FinalBeans;
 import java.util.ArrayList;
 import java.util.List;
 import org.springframework.aop.Advisor;
 import org.springframework.beans.factory.ObjectProvider;
 import org.springframework.beans.factory.config.BeanDefinition;
 import org.springframework.beans.factory.config.BeanPostProcessor;
+import org.springframework.beans.factory.config.ConfigurableListableBeanFactory;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnClass;
 import org.springframework.context.annotation.Bean;
 import org.springframework.context.annotation.Configuration;
@@ -37,7 +39,7 @@ public final class TransactionConfiguration {
      */
     @Bean
     static BeanPostProcessor concordatTransactionManagerPostProcessor(
-            Environment environment, ObjectProvider<TaskDecorator> decorators) {
+            Environment environment, ObjectProvider<TaskDecorator> decorators, ConfigurableListableBeanFactory beans) {
         // Commit hooks are deferred until the run's outcome is known, and may then run on another thread. The
         // application's task decorators propagate thread-local state to that thread.
         TaskDecorator all =
@@ -63,7 +65,8 @@ public final class TransactionConfiguration {
                 return properties.suspension() != SuspensionMode.JOIN
                                 && bean instanceof AbstractPlatformTransactionManager manager
                                 && !manager.getTransactionExecutionListeners().isEmpty()
-                        ? Templates.checkedCopy(manager)
+                        ? FinalBeans.wrap(
+                                beans, bean, name, PlatformTransactionManager.class, () -> Templates.checked(manager))
                         : bean;
             }
         };
