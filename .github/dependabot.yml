@@ -11,7 +11,7 @@ updates:
         exclude-patterns: [github.com/hashicorp/raft*] # review each update against cluster/RAFT.md
 
   - package-ecosystem: maven
-    directories: [/sdk/java, /test/sdk/apps/java]
+    directories: [/sdk/java, /test/sdk/apps/java, /test/sdk/apps/kotlin]
     schedule: { interval: monthly }
     groups:
       maven: { update-types: [minor, patch] }

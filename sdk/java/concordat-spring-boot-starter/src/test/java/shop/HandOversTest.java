@@ -11,6 +11,7 @@ import io.github.concordattx.Action;
 import io.github.concordattx.Concordat;
 import io.github.concordattx.ConcordatDataSource;
 import io.github.concordattx.ConcordatException;
+import io.github.concordattx.Isolation;
 import io.github.concordattx.TestMode;
 import io.github.concordattx.spring.ConcordatTestMode;
 import io.github.concordattx.spring.H2;
@@ -500,6 +501,23 @@ public class HandOversTest {
         ended.complete(null);
         streams.getFirst().join();
         assertThat(H2.rows(source)).hasSize(1);
+    }
+
+    @Test
+    void aTaskMayChooseItsTenantBeforeItReads() throws Exception {
+        run(() -> runAsync(() -> execute("SET SCHEMA PUBLIC; SHOW TABLES; " + READ), bean("pooled"))
+                .join());
+        assertFailsAlthoughCaught(() ->
+                runAsync(() -> execute("SET @x = add_row()"), bean("pooled")).join());
+    }
+
+    @Test
+    void aSerializableRunsTaskCannotEvenRead() {
+        assertThatThrownBy(() -> mode.client()
+                        .transaction()
+                        .isolation(Isolation.SERIALIZABLE)
+                        .run(() -> runAsync(() -> execute(READ), bean("pooled")).join()))
+                .hasMessageContaining("serializable");
     }
 
     @Test

@@ -59,8 +59,9 @@ class FeignThreadCheckTest {
 
     @Test
     void aGuardedTaskCannotEscapeThroughTheBreaker() {
-        assertThatThrownBy(() -> transaction.run(
-                        () -> CompletableFuture.runAsync(Concordat.guard(onAnotherThread::take)).join()))
+        assertThatThrownBy(
+                        () -> transaction.run(() -> CompletableFuture.runAsync(Concordat.guard(onAnotherThread::take))
+                                .join()))
                 .isInstanceOf(ConcordatException.RollbackOnly.class)
                 .hasMessageContaining("Concordat.propagate");
         assertThat(sent).hasValue(0);

@@ -25,6 +25,12 @@ final class PlainReads {
 
     private static final Set<String> COMMANDS = Set.of("select", "with", "values", "table");
 
+    /** What a pool or an ORM sends around a read, for example to choose a tenant. It affects only the session. */
+    private static final Set<String> SESSION_COMMANDS = Set.of("reset", "set", "show", "use");
+
+    private static final Set<String> SESSION_FUNCTIONS =
+            Set.of("current_database", "current_schema", "current_setting", "database", "set_config", "version");
+
     private PlainReads() {}
 
     /**
@@ -32,11 +38,20 @@ final class PlainReads {
      * as locking rows.
      */
     static boolean matches(List<Token> statement) {
+        return matches(statement, Set.of(), Set.of());
+    }
+
+    /** Like {@link #matches(List)}, but also accepts a statement that reads or changes the session's settings. */
+    static boolean matchesOrSetsSession(List<Token> statement) {
+        return statement.isEmpty() || matches(statement, SESSION_COMMANDS, SESSION_FUNCTIONS);
+    }
+
+    private static boolean matches(List<Token> statement, Set<String> otherCommands, Set<String> otherFunctions) {
         int first = 0;
         while (syntax(statement, first).equals("(")) {
             first++;
         }
-        if (!COMMANDS.contains(syntax(statement, first))) {
+        if (!COMMANDS.contains(syntax(statement, first)) && !otherCommands.contains(syntax(statement, first))) {
             return false;
         }
 
@@ -44,7 +59,7 @@ final class PlainReads {
         for (int i = first; i < statement.size(); i++) {
             boolean isCall = syntax(statement, i + 1).equals("(")
                     && !statement.get(i).name().isEmpty();
-            if (syntax(statement, i).equals("into") || (isCall && !isBuiltIn(statement, i))) {
+            if (syntax(statement, i).equals("into") || (isCall && !isBuiltIn(statement, i, otherFunctions))) {
                 return false;
             }
         }
@@ -55,12 +70,13 @@ final class PlainReads {
      * Accepts {@code count} and {@code pg_catalog.count}, but not {@code app.count}, which the application may have
      * defined.
      */
-    private static boolean isBuiltIn(List<Token> statement, int index) {
+    private static boolean isBuiltIn(List<Token> statement, int index, Set<String> otherFunctions) {
         Token name = statement.get(index);
         boolean isQualified = syntax(statement, index - 1).equals(".");
         boolean isInCatalog = syntax(statement, index - 2).equals("pg_catalog")
                 && !syntax(statement, index - 3).equals(".");
-        return name.kind() == Kind.WORD && WORDS.contains(name.text()) && (!isQualified || isInCatalog);
+        boolean isListed = WORDS.contains(name.text()) || otherFunctions.contains(name.text());
+        return name.kind() == Kind.WORD && isListed && (!isQualified || isInCatalog);
     }
 
     /** Returns the keyword or symbol at an index, or "" if the token is quoted or the index is out of range. */

@@ -78,8 +78,15 @@ public final class SqlTextScanner {
         return isSuspicious && scan(sql, Syntax.POSTGRES, Map.of()).has(Trait.SESSION);
     }
 
-    public static boolean isPlainRead(String sql, Syntax syntax) {
-        return scan(sql, syntax, Map.of()).isPlainRead();
+    /** Returns whether the SQL has only plain reads, and statements that affect nothing but their own session. */
+    public static boolean onlyReads(String sql, Syntax syntax) {
+        SqlText text = scan(sql, syntax, Map.of());
+        if (text.has(Trait.WRITE) || text.has(Trait.GENERATES_ID)) {
+            return false;
+        }
+        return text.isPlainRead()
+                || split(new SqlReader(syntax == Syntax.MYSQL, null).read(sql, Map.of())).stream()
+                        .allMatch(PlainReads::matchesOrSetsSession);
     }
 
     private SqlText examine(String sql, Map<Integer, String> parameters) {

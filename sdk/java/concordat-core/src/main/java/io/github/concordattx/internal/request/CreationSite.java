@@ -37,11 +37,12 @@ import java.util.stream.Stream;
  * The place at which a method creates a <em>closure</em>: a lambda, a method reference or an anonymous class. It is read
  * from the class file, because a stack frame tells neither which method encloses a lambda nor which branch leads to it.
  *
+ * @param host the class that has the method
  * @param place the class, method and line, as a stack trace shows them
  * @param laterLines the lines that the method can reach once it has created the closure
  * @param receiver the class whose method is invoked next, which usually receives the closure
  */
-record CreationSite(StackTraceElement place, Set<Integer> laterLines, String receiver) {
+record CreationSite(Class<?> host, StackTraceElement place, Set<Integer> laterLines, String receiver) {
     private static final ClassValue<Map<String, List<CreationSite>>> KNOWN = new ClassValue<>() {
         @Override
         protected Map<String, List<CreationSite>> computeValue(Class<?> host) {
@@ -63,25 +64,30 @@ record CreationSite(StackTraceElement place, Set<Integer> laterLines, String rec
         return place.getClassName().equals(className) && place.getMethodName().equals(method);
     }
 
-    /** Returns whether a frame is executing this site's method, and may have passed the site. */
-    boolean precedes(StackTraceElement frame) {
-        return isIn(frame.getClassName(), frame.getMethodName()) && laterLines.contains(frame.getLineNumber());
+    /** Returns whether one of the frames is executing this site's method, and may have passed the site. */
+    boolean precedes(List<StackTraceElement> frames) {
+        return frames.stream()
+                .anyMatch(frame -> isIn(frame.getClassName(), frame.getMethodName())
+                        && laterLines.contains(frame.getLineNumber()));
     }
 
     private static List<CreationSite> read(Class<?> host, String closure) {
-        try (InputStream file = host.getResourceAsStream("/" + host.getName().replace('.', '/') + ".class")) {
-            if (file == null) {
-                return List.of();
-            }
+        List<List<CreationSite>> byMethod = methodsOf(host).stream()
+                .filter(method -> !method.methodName().equalsString("$deserializeLambda$"))
+                .map(method -> inMethod(host, method, closure))
+                .filter(sites -> !sites.isEmpty())
+                .toList();
+        return byMethod.size() == 1 ? byMethod.getFirst() : List.of();
+    }
 
-            List<List<CreationSite>> byMethod = ClassFile.of().parse(file.readAllBytes()).methods().stream()
-                    .filter(method -> !method.methodName().equalsString("$deserializeLambda$"))
-                    .map(method -> inMethod(host, method, closure))
-                    .filter(sites -> !sites.isEmpty())
-                    .toList();
-            return byMethod.size() == 1 ? byMethod.getFirst() : List.of();
+    /** Returns no methods if the class file is unavailable, as it is for a generated class. */
+    static List<MethodModel> methodsOf(Class<?> type) {
+        try (InputStream file = type.getResourceAsStream("/" + type.getName().replace('.', '/') + ".class")) {
+            return file == null
+                    ? List.of()
+                    : ClassFile.of().parse(file.readAllBytes()).methods();
         } catch (IOException | IllegalArgumentException e) {
-            Log.LOG.log(Level.DEBUG, "cannot read the class file of " + host.getName(), e);
+            Log.LOG.log(Level.DEBUG, "cannot read the class file of " + type.getName(), e);
             return List.of();
         }
     }
@@ -96,7 +102,7 @@ record CreationSite(StackTraceElement place, Set<Integer> laterLines, String rec
                         host.getName(), method.methodName().stringValue(), null, lines[i]);
                 Set<Integer> later =
                         reachable(code, i).stream().mapToObj(at -> lines[at]).collect(Collectors.toSet());
-                sites.add(new CreationSite(place, later, receiver(code.subList(i + 1, code.size()))));
+                sites.add(new CreationSite(host, place, later, receiver(code.subList(i + 1, code.size()))));
             }
         }
         return sites;
@@ -121,7 +127,7 @@ record CreationSite(StackTraceElement place, Set<Integer> laterLines, String rec
                 .orElse("");
     }
 
-    private static String ownerOf(InvokeInstruction call) {
+    static String ownerOf(InvokeInstruction call) {
         return call.owner().asInternalName().replace('/', '.');
     }
 

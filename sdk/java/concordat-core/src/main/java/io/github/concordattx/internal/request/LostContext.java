@@ -25,6 +25,9 @@ public final class LostContext {
             "this task runs on another thread without its transaction, so it may only make"
                     + " plain reads. Other work would commit outside the transaction. " + ADVICE + " [context-lost]";
 
+    private static final String REFUSED_IF_SERIALIZABLE = "this task runs on another thread without its serializable"
+            + " transaction, which could not check its statements for conflicts. " + ADVICE + " [context-lost]";
+
     private static final long LOG_INTERVAL = 60_000;
 
     /** When each place in the application's code was last logged. */
@@ -41,8 +44,14 @@ public final class LostContext {
     }
 
     /** Checks a statement that is about to run outside any run. It is scanned only if it may belong to one. */
-    public static <E extends Throwable> void checkStatement(Work<Boolean, E> isPlainRead) throws E {
-        if (Context.current() != null || (RunThreads.isEmpty() && Mark.current() == null) || isPlainRead.call()) {
+    public static <E extends Throwable> void checkStatement(Work<Boolean, E> onlyReads) throws E {
+        Mark mark = Mark.current();
+        if (mark != null && mark.run().terms.serializable()) {
+            throw refuse(mark.run(), REFUSED_IF_SERIALIZABLE, new TaskOrigin().callSite());
+        }
+
+        boolean mayBelongToRun = mark != null || (Context.current() == null && !RunThreads.isEmpty());
+        if (!mayBelongToRun || onlyReads.call()) {
             return;
         }
 
@@ -61,8 +70,8 @@ public final class LostContext {
         for (Map.Entry<Thread, RunState> entry : RunThreads.all().entrySet()) {
             RunState run = entry.getValue();
             List<StackTraceElement> frames = RunThreads.framesOf(entry.getKey());
-            boolean hasPassedSite =
-                    frames.stream().anyMatch(frame -> sites.stream().anyMatch(site -> site.precedes(frame)));
+            boolean hasPassedSite = sites.stream().anyMatch(site -> site.precedes(frames))
+                    || SuspendCalls.mayAwait(frames, sites.getLast());
             if (!hasPassedSite || run.hasEnded()) {
                 continue;
             }

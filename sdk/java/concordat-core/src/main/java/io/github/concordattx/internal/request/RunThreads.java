@@ -41,7 +41,7 @@ final class RunThreads {
         List<StackTraceElement> frames = new ArrayList<>();
         for (StackTraceElement frame : thread.getStackTrace()) {
             if (frame.getClassName().equals(RunThreads.class.getName())) {
-                return frames;
+                return List.copyOf(frames);
             }
             if (frame.getClassName().equals(Context.class.getName())
                     && frame.getMethodName().equals("call")) {

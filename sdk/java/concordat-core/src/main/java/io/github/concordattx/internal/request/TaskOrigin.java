@@ -98,10 +98,9 @@ final class TaskOrigin {
             Class<?> type = frames.get(index).getDeclaringClass();
             String name = type.isHidden() ? frames.get(index + 1).getMethodName() : type.getName();
             List<CreationSite> sites =
-                    withEnclosingClosures(CreationSite.find(CODE.get(type).host(), name), type);
+                    withEnclosingClosures(CreationSite.find(CODE.get(type).host(), name));
 
-            // A closure that this thread has created itself, such as a transaction template's callback, is not the
-            // task.
+            // The task is not a closure that this thread has created, such as a transaction template's callback.
             if (sites.stream().noneMatch(site -> isExecuting(site, index))) {
                 return sites;
             }
@@ -133,23 +132,24 @@ final class TaskOrigin {
      * Adds the sites of the closures that enclose a site. In {@code items.forEach(i -> tasks.add(runAsync(() -> …)))},
      * the run has left the outer lambda by the time that it waits for the tasks.
      */
-    private static List<CreationSite> withEnclosingClosures(List<CreationSite> sites, Class<?> closure) {
+    private static List<CreationSite> withEnclosingClosures(List<CreationSite> sites) {
         List<CreationSite> all = new ArrayList<>(sites);
-        Class<?> host = CODE.get(closure).host();
-        for (List<CreationSite> inner = sites; !inner.isEmpty(); ) {
-            List<CreationSite> outer =
-                    CreationSite.find(host, inner.getFirst().place().getMethodName());
-            if (outer.isEmpty() && CODE.get(host).role() == Role.CLOSURE) {
-                String name = host.getName();
-                host = CODE.get(host).host();
-                outer = CreationSite.find(host, name);
-            }
-            inner = outer.stream()
+        for (List<CreationSite> inner = sites; !inner.isEmpty(); all.addAll(inner)) {
+            inner = enclosing(inner.getFirst()).stream()
                     .filter(site -> COMBINATORS.stream().anyMatch(site.receiver()::startsWith) && !all.contains(site))
                     .toList();
-            all.addAll(inner);
         }
         return all;
+    }
+
+    /** Returns the sites of the lambda or anonymous class that contains a site. */
+    private static List<CreationSite> enclosing(CreationSite site) {
+        List<CreationSite> ofLambda =
+                CreationSite.find(site.host(), site.place().getMethodName());
+        Code host = CODE.get(site.host());
+        return ofLambda.isEmpty() && host.role() == Role.CLOSURE
+                ? CreationSite.find(host.host(), site.host().getName())
+                : ofLambda;
     }
 
     private boolean isExecuting(CreationSite site, int end) {

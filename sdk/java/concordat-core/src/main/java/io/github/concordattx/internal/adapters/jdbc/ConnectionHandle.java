@@ -233,7 +233,7 @@ public final class ConnectionHandle implements InvocationHandler {
      */
     void beforeStatementOutside(Statement statement, String sql, boolean isBatch) throws SQLException {
         LostContext.checkStatement(() -> !isBatch
-                && SqlTextScanner.isPlainRead(sql, Dialect.syntaxOf(handle.own()))
+                && SqlTextScanner.onlyReads(sql, Dialect.syntaxOf(handle.own()))
                 && statement.getResultSetConcurrency() != ResultSet.CONCUR_UPDATABLE);
         checkUseOutsideRun();
         handle.own(); // The statement may be older than a run that changed flags such as auto-commit. This applies

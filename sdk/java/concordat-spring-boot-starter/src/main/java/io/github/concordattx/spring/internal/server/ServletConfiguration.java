@@ -2,6 +2,7 @@ package io.github.concordattx.spring.internal.server;
 
 import io.github.concordattx.Concordat;
 import io.github.concordattx.ConcordatException;
+import io.github.concordattx.Refusals;
 import io.github.concordattx.Route;
 import io.github.concordattx.Service;
 import io.github.concordattx.servlet.ConcordatFilter;
@@ -24,10 +25,12 @@ import org.springframework.boot.autoconfigure.condition.ConditionalOnWebApplicat
 import org.springframework.boot.web.servlet.FilterRegistrationBean;
 import org.springframework.context.annotation.Bean;
 import org.springframework.context.annotation.Configuration;
+import org.springframework.core.KotlinDetector;
 import org.springframework.core.Ordered;
 import org.springframework.core.PriorityOrdered;
 import org.springframework.http.server.PathContainer;
 import org.springframework.util.StringUtils;
+import org.springframework.web.method.HandlerMethod;
 import org.springframework.web.servlet.HandlerExceptionResolver;
 import org.springframework.web.servlet.HandlerInterceptor;
 import org.springframework.web.servlet.HandlerMapping;
@@ -175,8 +178,8 @@ public final class ServletConfiguration {
         }
 
         /**
-         * Reports the matched route pattern, so that warnings are logged once per route. Spring automatically adds
-         * MappedInterceptor beans to every handler mapping.
+         * Reports the matched route pattern, so that warnings are logged once per route. It also sees the handler
+         * before that runs. Spring automatically adds MappedInterceptor beans to every handler mapping.
          */
         @Bean(defaultCandidate = false)
         MappedInterceptor concordatPatternInterceptor() {
@@ -187,9 +190,23 @@ public final class ServletConfiguration {
                             instanceof String pattern) {
                         ConcordatFilter.matched(request, pattern);
                     }
+                    if (Concordat.inTransaction() && handler instanceof HandlerMethod method) {
+                        refuseIfSuspending(method);
+                    }
                     return true;
                 }
             });
+        }
+
+        /** The filter would refuse the asynchronous response, but only after the coroutine had begun to write. */
+        private static void refuseIfSuspending(HandlerMethod handler) {
+            if (KotlinDetector.isSuspendingFunction(handler.getMethod())) {
+                String message = "a suspend function cannot serve a route in a transaction, because a transaction is"
+                        + " bound to its thread. Make " + handler.getShortLogMessage()
+                        + " an ordinary function, and do its work on that thread [unsupported-framework]";
+                Refusals.failRun(message);
+                throw new IllegalStateException(message);
+            }
         }
     }
 }
