@@ -12,7 +12,7 @@ import (
 )
 
 func init() {
-	addCases("python", pythonCases, pythonHoldCases, pythonSessionCases, roundTripCases("python"))
+	addCases("python", pythonCases, pythonHoldCases, pythonSessionCases, pythonGuardCases, roundTripCases("python"))
 }
 
 func firstRunLoses(c *C) Step { return c.InRun(1, c.Replies(409, "failed conflict")) }

@@ -116,7 +116,7 @@ def test_it_lists_a_refusal_that_the_handler_hides(survey: Path, engine: Engine,
     assert [client.post(f"/orders/{status}").status_code for status in (200, 400)] == [500, 400]
     message, site = records(survey, "refusal", "message", "site")[0]
     assert "copy_context" in message
-    assert site == line_of(write_elsewhere, "engine.begin")
+    assert site == line_of(write_elsewhere, "local.execute")
     assert records(survey, "end", "route", "message") == [(route, message), (route, "")]
 
 

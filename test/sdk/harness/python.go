@@ -23,7 +23,6 @@ func init() {
 	django["L1/overlap: snapshot isolation*"] = "Django keeps the connection whose session the case changes, so the second one is refused earlier"
 	flask := Skip{"Python/a service without a key*": "WSGI has no start, so its requests fail instead"}
 	preparesAll := Skip{"L16/a lost answer*": "psycopg first prepares the text COMMIT, so the relay cuts the connection before the commit"}
-	compiled := Skip{"SQLAlchemy/a write through a driver*": "psycopg2 and asyncmy are compiled, so the library cannot guard them"}
 	withoutPool := Skip{"H1/a pool of one*": poolless, "H7/holds leave*": poolless, "L3/reads: the session's own level*": poolless, "L5/a later use that gets no connection*": poolless, "L6/the session*": poolless, "SQL/sql_select_limit*": poolless, "L6/a shorter lock timeout*": poolless, "L1/a session at*": poolless}
 	skip := func(parts ...Skip) Skip {
 		all := Skip{}
@@ -39,8 +38,8 @@ func init() {
 			{Name: "sqlalchemy-asyncio+fastapi+httpx", Main: true, On: []Engine{MySQL, Postgres, MariaDB}, Skip: skip(sqlalchemy, asgi, inDependency)},
 			{Name: "django+wsgi+requests", Main: true, On: []Engine{Postgres, Pgbouncer}, Skip: skip(django, wsgi, blocking)},
 			{Name: "sqlalchemy+flask+requests", On: []Engine{Postgres, Pgbouncer, MySQL, MariaDB}, Skip: skip(sqlalchemy, wsgi, blocking, flask)},
-			{Name: "sqlalchemy-psycopg2+fastapi+httpx2", On: []Engine{Postgres}, Skip: skip(sqlalchemy, asgi, blocking, compiled)},
-			{Name: "sqlalchemy-asyncio-psycopg+fastapi+httpx2", On: []Engine{Postgres, MariaDB}, Skip: skip(sqlalchemy, asgi, inDependency, preparesAll, compiled)},
+			{Name: "sqlalchemy-psycopg2+fastapi+httpx2", On: []Engine{Postgres}, Skip: skip(sqlalchemy, asgi, blocking)},
+			{Name: "sqlalchemy-asyncio-psycopg+fastapi+httpx2", On: []Engine{Postgres, MariaDB}, Skip: skip(sqlalchemy, asgi, inDependency, preparesAll)},
 			{Name: "django-asyncio+asgi+httpx", On: []Engine{Postgres}, Skip: skip(django, asgi, Skip{"Django/on_commit keeps*": "the steps of this variant need the event loop"})},
 			{Name: "django+asgi+httpx", On: []Engine{MySQL, MariaDB}, Skip: skip(django, asgi, blocking, withoutPool)},
 		},

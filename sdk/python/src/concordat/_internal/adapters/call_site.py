@@ -4,8 +4,9 @@ import inspect
 import sys
 
 _LIBRARIES = sys.stdlib_module_names | {
-    *("concordat", "django", "sqlalchemy", "celery", "huey"),
-    *("psycopg", "asyncpg", "pymysql", "aiomysql", "MySQLdb"),
+    *("concordat", "django", "sqlalchemy", "peewee"),
+    *("celery", "huey", "dramatiq", "rq", "rq_scheduler", "django_rq", "django_tasks", "django_tasks_rq"),
+    *("psycopg", "psycopg2", "asyncpg", "pymysql", "aiomysql", "asyncmy", "MySQLdb"),
 }
 
 

@@ -77,7 +77,7 @@ def sql_text(query: Any, driver: Any) -> str:
         return str(query.as_string(driver))
     if hasattr(query, "interpolations") and "psycopg.sql" in sys.modules:  # a template string
         return str(sys.modules["psycopg.sql"].as_string(query, driver))
-    return query.decode(errors="replace") if isinstance(query, bytes) else str(query)
+    return query.decode(errors="replace") if isinstance(query, bytes | bytearray) else str(query)
 
 
 def _driver_setting(name: str) -> Any:

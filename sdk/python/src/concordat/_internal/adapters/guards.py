@@ -9,24 +9,25 @@ import sys
 from contextlib import suppress
 
 from ..wire.errors import Error
-from . import drivers, queues, threads
+from . import drivers, psycopg2, queues, threads
 from .imports import PendingGuards
 
-_SQLALCHEMY = f"{__package__}.sqlalchemy.sessions"
-_pending = PendingGuards({**drivers.GUARDS, **queues.GUARDS})
+
+def _guard_sqlalchemy(sqlalchemy: object) -> None:
+    """SQLAlchemy's guard is a module that installs itself when it is imported."""
+    with suppress(ImportError):  # the installed SQLAlchemy is too old
+        importlib.import_module(f"{__package__}.sqlalchemy.sessions")
+
+
+_pending = PendingGuards({**drivers.GUARDS, **queues.GUARDS, **threads.GUARDS, "sqlalchemy": _guard_sqlalchemy})
 
 threads.install()  # at once, because an application may keep a reference to ``submit``
+PendingGuards(psycopg2.GUARDS).install()  # at once, because it must precede the application's connections
 
 
 def install_guards() -> None:
-    """Install guards for the frameworks that the application has imported so far.
-
-    SQLAlchemy's guard is a module that installs itself when it is imported.
-    """
+    """Install guards for the frameworks that the application has imported so far, and for those that it will import."""
     _pending.install()
-    if "sqlalchemy" in sys.modules and _SQLALCHEMY not in sys.modules:
-        with suppress(ImportError):  # the installed SQLAlchemy is too old
-            importlib.import_module(_SQLALCHEMY)
 
 
 def check_django() -> None:

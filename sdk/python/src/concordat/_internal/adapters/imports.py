@@ -8,18 +8,15 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
 
-from ..request.context import current
-from ..request.handover import active_handover
-
 Guards = Mapping[str, Callable[[Any], None]]  # the name of a module, and the function that patches it
 
 
 class PendingGuards:
-    """The guards that have not been applied yet. As an entry of ``sys.meta_path``, it sees a request's imports."""
+    """The guards that have not been applied yet. As an entry of ``sys.meta_path``, it sees later imports."""
 
     def __init__(self, guards: Guards) -> None:
         self._guards = dict(guards)
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()  # a guard may import modules
         self._is_watching = False
 
     def install(self) -> None:
@@ -40,7 +37,7 @@ class PendingGuards:
                 del self._guards[name]
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
-        if name not in self._guards or not (current() or active_handover()):
+        if name not in self._guards:
             return None
 
         for finder in sys.meta_path[sys.meta_path.index(self) + 1 :]:

@@ -1,12 +1,14 @@
-"""Rejects Celery and Huey tasks that are sent during a distributed transaction.
+"""Rejects the tasks of Celery, Huey, RQ and Dramatiq that are sent during a distributed transaction.
 
 Such a task could start before the transaction's writes are visible, and would run even after a rollback.
 
-Both libraries ignore exceptions from signal handlers, so a signal cannot block a task. This module therefore patches
-the public methods through which every task leaves the process.
+None of them has a hook that can block a task, so this module patches the public methods through which every task leaves
+the process. Django's tasks need no guard of their own: a backend that stores them in Django's database takes part in
+the transaction, and the others end in a client such as these.
 """
 
 import functools
+from collections.abc import Callable
 from typing import Any
 
 from ..request.context import current
@@ -16,11 +18,19 @@ from .call_site import call_site
 from .imports import Guards
 
 
-def _guard(owner: type, name: str, queue: str, deferred_form: str) -> None:
+def _guard(
+    owner: type,
+    name: str,
+    queue: str,
+    deferred_form: str = "transaction.on_commit",
+    runs_inline: Callable[[Any], bool] = lambda self: False,
+) -> None:
     send = getattr(owner, name)
 
     @functools.wraps(send)
-    def send_outside_runs(*args: Any, **options: Any) -> Any:
+    def send_outside_runs(self: object, /, *args: Any, **options: Any) -> Any:
+        if runs_inline(self):
+            return send(self, *args, **options)
         if request := current():
             raise request.state.forbid(
                 f"the {queue} task at {call_site()} would start before the global commit, and also after a rollback; "
@@ -28,7 +38,7 @@ def _guard(owner: type, name: str, queue: str, deferred_form: str) -> None:
                 f"{JOB_ADVICE} [early-side-effect]"
             )
         check_handover()
-        return send(*args, **options)
+        return send(self, *args, **options)
 
     setattr(owner, name, send_outside_runs)
 
@@ -44,5 +54,24 @@ def _guard_huey(module: Any) -> None:
             _guard(storage, "enqueue", "Huey", "on_commit_task")
 
 
+def _guard_rq(module: Any) -> None:
+    _guard(module.Queue, "schedule_job", "RQ")
+    for name in "enqueue_job", "enqueue_many":
+        _guard(module.Queue, name, "RQ", runs_inline=lambda queue: not queue.is_async)
+
+
+def _guard_rq_scheduler(module: Any) -> None:
+    for name in "enqueue_at", "enqueue_in", "schedule", "cron":
+        _guard(module.Scheduler, name, "RQ")
+
+
 _HUEY_STORAGES = "huey.storage", "huey.contrib.hueystore", "huey.contrib.sql_huey", "huey.contrib.valkey_glide"
-GUARDS: Guards = {"celery.app.base": _guard_celery, **dict.fromkeys(_HUEY_STORAGES, _guard_huey)}
+GUARDS: Guards = {
+    "celery.app.base": _guard_celery,
+    **dict.fromkeys(_HUEY_STORAGES, _guard_huey),
+    "rq.queue": _guard_rq,
+    "rq_scheduler.scheduler": _guard_rq_scheduler,
+    "dramatiq.brokers.rabbitmq": lambda module: _guard(module.RabbitmqBroker, "enqueue", "Dramatiq"),
+    "dramatiq.brokers.redis": lambda module: _guard(module.RedisBroker, "enqueue", "Dramatiq"),
+    "dramatiq.brokers.stub": lambda module: _guard(module.StubBroker, "enqueue", "Dramatiq"),
+}

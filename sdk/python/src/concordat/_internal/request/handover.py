@@ -1,4 +1,4 @@
-"""Rejects work that a request has handed to another thread without its context.
+"""The rule for work that a request hands over without its context: it may make plain reads, and nothing else.
 
 ``adapters.threads`` marks the work when it is handed over, so the library never guesses where a statement came from.
 Work that no request handed over, such as a migration or a scheduler's job, has no mark.
@@ -10,15 +10,17 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any
 
-from ..context import context
+from ..context import OUTSIDE, Bound, context
+from ..localtx.sqltext.sqltext import only_reads
 from ..log import logger
 from ..wire.errors import JOB_ADVICE, NoTransactionError
+from .log_limit import LogLimit
 from .request import Request
 
 
 @dataclass(frozen=True)
 class Handover:
-    """The mark on a thread, or on an executor's task, that a request has started."""
+    """The mark on a thread, a task or a callback that a request has handed over."""
 
     request: Request
     call_site: str
@@ -27,27 +29,49 @@ class Handover:
     outlasts_request: bool
 
 
-# The mark, and the thread that it applies to. asgiref copies context variables back to the thread that waits for it.
-_marked: ContextVar[tuple[Handover, threading.Thread] | None] = ContextVar("concordat_handover", default=None)
+# A mark applies only where both of these have it. The variable alone would not do, because asgiref copies context
+# variables back to the thread that waits for it. Nor would the thread, which may run an event loop for other requests.
+_handed_over_by: ContextVar[Request | None] = ContextVar("concordat_handover", default=None)
+_marks: dict[threading.Thread, Handover | None] = {}  # the threads that are in ``run_marked``
+_log_limit = LogLimit()
 
 
-def run_marked(mark: Handover, function: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
-    token = _marked.set((mark, threading.current_thread()))
+def run_marked(mark: Handover | None, function: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
+    """Call a function with this mark, or with none, whatever mark the calling code has."""
+    thread = threading.current_thread()
+    previous, _marks[thread] = _marks.get(thread), mark
+    token = _handed_over_by.set(mark.request if mark else None)
     try:
         return function(*args, **options)
     finally:
-        _marked.reset(token)
+        _handed_over_by.reset(token)
+        if previous:
+            _marks[thread] = previous
+        else:
+            _marks.pop(thread, None)
 
 
 def active_handover() -> Handover | None:
     """Return the mark that applies to the running code. Code with a context of its own, even outside(), has none."""
-    marked = _marked.get()
-    if not marked or context.get() is not None:
+    request = _handed_over_by.get()
+    if not request or context.get() is not None:
         return None
 
-    mark, thread = marked
-    has_expired = mark.request.state.ended and not mark.outlasts_request
-    return mark if thread is threading.current_thread() and not has_expired else None
+    mark = _marks.get(threading.current_thread())
+    if not mark or mark.request is not request:
+        return None
+    return None if request.state.ended and not mark.outlasts_request else mark
+
+
+def responsible_request() -> Request | None:
+    """Return the request that the running code belongs to, or that has handed it over.
+
+    Every statement of a guarded driver calls this, so other code must leave it quickly.
+    """
+    request = context.get()
+    if request is not None:
+        return request if isinstance(request, Request) else None
+    return mark.request if _handed_over_by.get() and (mark := active_handover()) else None
 
 
 def check_handover() -> None:
@@ -56,14 +80,22 @@ def check_handover() -> None:
     if not mark:
         return
 
+    state = mark.request.state
     message = (
-        f"this work was handed to another thread at {mark.call_site} without its transaction, and would commit outside "
-        "it: start it with asyncio.to_thread or contextvars.copy_context().run, and wait for it. "
-        f"{JOB_ADVICE} [context-lost]"
+        f"this work was handed to another thread at {mark.call_site} without its transaction, where it may only make "
+        "plain reads, because anything else would take effect outside the transaction: start it with "
+        f"asyncio.to_thread or contextvars.copy_context().run, and wait for it. {JOB_ADVICE} [context-lost]"
     )
-    with mark.request.state.mutex:
-        if not mark.request.state.ended:
-            raise mark.request.state.forbid(message)
+    with state.mutex:
+        refusal = NoTransactionError(message, state.id) if state.ended else state.forbid(message)
 
-    logger.error("transaction %s: %s", mark.request.id, message)  # nobody may ever look at the task's result
-    raise NoTransactionError(message, mark.request.id)
+    if _log_limit.admits(mark.call_site):  # nobody may ever look at the task's result
+        with Bound(OUTSIDE):  # a handler may store the record in a database
+            logger.error("transaction %s: %s", state.id, message)
+    raise refusal
+
+
+def check_statement(sql: str, postgres: bool) -> None:
+    """Like ``check_handover``, but allow a statement that only reads. Call this only if the code has a mark."""
+    if not only_reads(sql, postgres):
+        check_handover()

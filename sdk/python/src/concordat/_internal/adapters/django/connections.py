@@ -43,12 +43,12 @@ from ...context import OUTSIDE, Bound, context
 from ...request import testmode
 from ...request.callback import orm_hooks
 from ...request.context import check_strict, current
-from ...request.handover import active_handover, check_handover
+from ...request.handover import active_handover, check_handover, check_statement
 from ...request.request import Request, callback_decorators, has_wrapped
 from ...runtime import Callback, thread_cleanups
 from .. import drivers, versions
 from ..call_site import call_site
-from ..dbapi import Connection
+from ..dbapi import Connection, sql_text
 from ..overrides import overridden
 from .callbacks import with_request_settings
 from .rollback import RollbackHooks
@@ -449,9 +449,12 @@ def _guard(execute: Callable[..., Any], sql: str, params: Any, many: bool, detai
     """
     wrapper, request = details["connection"], current()
     if not request:
+        is_strict = wrapper.settings_dict.get("CONCORDAT", {}).get("STRICT")
         if active_handover() and not hasattr(details["cursor"], "concordat_joined"):
-            check_handover()
-        if wrapper.settings_dict.get("CONCORDAT", {}).get("STRICT"):
+            if is_strict:
+                check_handover()  # this also fails the run
+            check_statement(sql_text(sql, details["cursor"].cursor), postgres=wrapper.vendor != "mysql")
+        if is_strict:
             check_strict()
         wrapper._session_changes.note(sql, params, wrapper)
     elif not hasattr(details["cursor"], "concordat_joined"):

@@ -246,8 +246,8 @@ def _joining(base: type[Pool], database: _Engine, strict: bool) -> type[Pool]:
     def connect(pool: Pool) -> Any:
         if request := current():
             return _check_out(pool, database, request)
-        check_handover()
         if strict:
+            check_handover()  # this also fails the run
             check_strict()
         return base.connect(pool)
 

@@ -18,7 +18,7 @@ from ...localtx.scope import Scope
 from ...localtx.transaction import LEFT_OPEN
 from ...log import logger
 from ...request.context import current
-from ...request.handover import check_handover
+from ...request.handover import active_handover, check_statement
 from ...request.request import Request
 from .. import drivers, versions
 from ..call_site import call_site
@@ -261,16 +261,17 @@ def _refuse_undone(session: Session, state: InstanceState[Any]) -> None:
 @event.listens_for(Engine, "do_execute")
 @event.listens_for(Engine, "do_executemany")
 @event.listens_for(Engine, "do_execute_no_params")
-def _refuse_bypass(cursor: object, *statement_and_context: Any) -> None:
+def _refuse_bypass(cursor: object, sql: str, *parameters_and_context: Any) -> None:
     """Fail the run if a statement bypasses the library's cursors, because it would commit outside the branch."""
     if isinstance(cursor, Cursor):
         return
-    request = current()
+    request, execution = current(), parameters_and_context[-1]
     if not request:
-        check_handover()
+        if active_handover():
+            check_statement(sql, postgres=execution.dialect.name not in ("mysql", "mariadb"))
         return
 
-    connection: Connection = statement_and_context[-1].root_connection
+    connection: Connection = execution.root_connection
     if not wrapped_database(connection.engine):
         advice = "pass its engine to concordat.sqlalchemy.wrap"
     elif request.in_test_mode and _sessions(request).join_test(connection):

@@ -77,6 +77,17 @@ _PLAIN_WORDS = """
 """
 PLAIN_WORDS: Final = frozenset(_PLAIN_WORDS.split())
 
+# What drivers, pools and ORMs send around a plain read, to set up or reset its session and its local transaction.
+_HOUSEKEEPING = re.compile(
+    r"(begin(?! not atomic)|start transaction|commit(?! prepared)|rollback(?! prepared)|savepoint|release"
+    r"|show|use|close|deallocate|discard|unlisten|reset(?! (binary|master|persist|replica|slave) )"
+    r"|set(?! (statement|password|default) | (.* [,@] )?(global|persist|persist_only) )) "
+)
+_HOUSEKEEPING_WORDS = PLAIN_WORDS | {
+    *("convert_tz", "current_database", "current_schema", "current_setting", "database", "to_regtype", "version"),
+    *("pg_advisory_unlock_all", "set_config"),
+}
+
 
 def analyze(sql: str, dialect: Dialect, parameters: object = None, mode: str | None = None) -> Statement:
     """Classify a SQL string. Results are cached by text, so the returned object must not be modified.
@@ -96,6 +107,18 @@ def analyze(sql: str, dialect: Dialect, parameters: object = None, mode: str | N
 def certainly_writes(sql: str, postgres: bool) -> bool:
     """Return whether a SQL string has a command that writes. The trait "write" also covers locks and unknown SQL."""
     return any(_CERTAIN_WRITE.match(_outline(tokens)) for tokens in split(Reader(postgres).read(sql)))
+
+
+def only_reads(sql: str, postgres: bool) -> bool:
+    """Return whether a SQL string has only plain reads, and commands that affect nothing but their own session."""
+    reader = Reader(postgres)
+    for tokens in split(reader.read(sql)):
+        outline = _outline(tokens)
+        if not (_QUERY.match(outline) or _HOUSEKEEPING.match(outline)) or _WRITING_CLAUSE.search(outline):
+            return False
+        if " into " in outline or " next value for " in outline or not _only_calls(_HOUSEKEEPING_WORDS, tokens):
+            return False
+    return not reader.may_hide_write
 
 
 def _outline(tokens: list[Token]) -> str:
@@ -171,16 +194,17 @@ def _looks_like_read(outline: str) -> bool:
 
 def _only_queries(tokens: list[Token], outline: str) -> bool:
     """Return whether a statement is a query that has no INTO clause and calls only functions in PLAIN_WORDS."""
-    if not _QUERY.match(outline) or " into " in outline:
-        return False
+    return bool(_QUERY.match(outline)) and " into " not in outline and _only_calls(PLAIN_WORDS, tokens)
 
+
+def _only_calls(functions: frozenset[str], tokens: list[Token]) -> bool:
     # Look at each function's name and the tokens before it. count() and pg_catalog.count() are built in, but
     # app.count() could do anything.
     for _, first_argument in _calls(tokens):
         *before, name = [token.keyword for token in tokens[max(0, first_argument - 5) : first_argument - 1]]
         is_unqualified = before[-1:] != ["."]
         is_in_catalog = before[-2:] == ["pg_catalog", "."] and before[-3:-2] != ["."]
-        if name not in PLAIN_WORDS or not (is_unqualified or is_in_catalog):
+        if name not in functions or not (is_unqualified or is_in_catalog):
             return False
     return True
 
