@@ -352,6 +352,12 @@ def test_a_strict_pool_refuses_reads_too_and_fails_the_run():
         transaction(task(send, SELECT, strict))()
 
 
+@pytest.mark.parametrize("sender", [send, with_django])
+def test_a_serializable_run_refuses_reads_too(sender):
+    with pytest.raises(concordat.RollbackOnlyError, match="serializable and could not check"):
+        concordat.transaction(timeout=60, deadline=90, isolation="SERIALIZABLE")(task(sender, SELECT))()
+
+
 def test_work_that_outlives_its_run_is_refused_and_logged_once(caplog):
     has_ended = threading.Event()
     blocker = executor.submit(has_ended.wait)

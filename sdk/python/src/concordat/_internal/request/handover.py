@@ -81,9 +81,13 @@ def check_handover() -> None:
         return
 
     state = mark.request.state
+    reason = (
+        "which is serializable and could not check its statements for conflicts"
+        if mark.request.header.serializable
+        else "where it may only make plain reads, because anything else would take effect outside the transaction"
+    )
     message = (
-        f"this work was handed to another thread at {mark.call_site} without its transaction, where it may only make "
-        "plain reads, because anything else would take effect outside the transaction: start it with "
+        f"this work was handed to another thread at {mark.call_site} without its transaction, {reason}: start it with "
         f"asyncio.to_thread or contextvars.copy_context().run, and wait for it. {JOB_ADVICE} [context-lost]"
     )
     with state.mutex:
@@ -96,6 +100,7 @@ def check_handover() -> None:
 
 
 def check_statement(sql: str, postgres: bool) -> None:
-    """Like ``check_handover``, but allow a statement that only reads. Call this only if the code has a mark."""
-    if not only_reads(sql, postgres):
+    """Like ``check_handover``, but allow a statement that only reads, unless the run is serializable."""
+    mark = active_handover()
+    if mark and (mark.request.header.serializable or not only_reads(sql, postgres)):
         check_handover()
