@@ -208,6 +208,17 @@ public class HandOversTest {
                     tasks.getFirst().join();
                 }),
                 new Row("the application's own helper", Write.NOTICED, sql -> await(() -> execute(sql))),
+                new Row("a task that writes during the run's statement", Write.NOTICED, sql -> {
+                    CompletableFuture<Void> start = new CompletableFuture<>();
+                    CompletableFuture<Void> task = start.thenRunAsync(() -> execute(sql), pool);
+                    DURING_STATEMENT.set(() -> start.complete(null) && task.join() == null);
+                    execute("SELECT meanwhile()");
+                }),
+                new Row("a task that writes during the run's outside work", Write.NOTICED, sql -> {
+                    CompletableFuture<Void> start = new CompletableFuture<>();
+                    CompletableFuture<Void> task = start.thenRunAsync(() -> execute(sql), pool);
+                    Concordat.callOutside(() -> start.complete(null) && task.join() == null);
+                }),
                 new Row("the fallback of orTimeout", Write.NOTICED, sql -> {
                     CompletableFuture<Boolean> slow = new CompletableFuture<>();
                     CompletableFuture<Boolean> fallback = slow.exceptionally(_ -> execute(sql));
@@ -229,6 +240,7 @@ public class HandOversTest {
 
     private static final String INSERT = "INSERT INTO t VALUES (random_uuid())";
     private static final String READ = "SELECT count(*) FROM t WHERE v <> 'insert'";
+    private static final ThreadLocal<Supplier<Boolean>> DURING_STATEMENT = new ThreadLocal<>();
     private static final Logger LOG = Logger.getLogger("io.github.concordattx");
 
     static class Audit {
@@ -284,6 +296,7 @@ public class HandOversTest {
         DataSource dataSource() {
             H2 database = new H2();
             new JdbcTemplate(database).execute("CREATE ALIAS add_row FOR 'shop.HandOversTest.addRow'");
+            new JdbcTemplate(database).execute("CREATE ALIAS meanwhile FOR 'shop.HandOversTest.meanwhile'");
             return database;
         }
 
@@ -372,6 +385,11 @@ public class HandOversTest {
     public static boolean addRow(Connection connection) throws SQLException {
         boolean asksForColumns = connection.getMetaData().getURL().equals("jdbc:columnlist:connection");
         return asksForColumns || connection.createStatement().execute(INSERT);
+    }
+
+    /** The stored function meanwhile. H2 calls it on the statement's thread. */
+    public static boolean meanwhile() {
+        return DURING_STATEMENT.get().get();
     }
 
     private boolean execute(String sql) {
@@ -548,6 +566,17 @@ public class HandOversTest {
                     .get());
         }
         assertThat(H2.rows(source)).isEmpty();
+    }
+
+    @Test
+    void aRunIsInspectedAgainAfterEachWait() {
+        assertThatThrownBy(() -> besideRun(
+                        wait -> {
+                            wait.run();
+                            runAsync(() -> execute(INSERT), pool).join();
+                        },
+                        () -> await(() -> execute(INSERT))))
+                .hasMessageEndingWith("[context-lost]");
     }
 
     // In the following programs, a run is executing the very method that creates another request's task.

@@ -77,11 +77,11 @@ public record Context(Request request, Map<Thread, Integer> parents, boolean enc
         Context outer = CURRENT.get();
         CURRENT.set(context);
         try {
-            if (context == null || context.request == null) {
-                return work.call();
+            if (context != null && context.request != null) {
+                Mark.markNewThreads();
+                return RunThread.enter(context.request.run, work);
             }
-            Mark.markNewThreads();
-            return RunThreads.call(context.request.run, work);
+            return outer != null && outer.request != null ? RunThread.waitFor(work) : work.call();
         } finally {
             CURRENT.set(outer);
         }

@@ -29,7 +29,6 @@ import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
 import java.util.Set;
-import java.util.concurrent.ConcurrentHashMap;
 import java.util.stream.Collectors;
 import java.util.stream.Stream;
 
@@ -43,12 +42,25 @@ import java.util.stream.Stream;
  * @param receiver the class whose method is invoked next, which usually receives the closure
  */
 record CreationSite(Class<?> host, StackTraceElement place, Set<Integer> laterLines, String receiver) {
-    private static final ClassValue<Map<String, List<CreationSite>>> KNOWN = new ClassValue<>() {
-        @Override
-        protected Map<String, List<CreationSite>> computeValue(Class<?> host) {
-            return new ConcurrentHashMap<>();
+    /** Returns the class that creates a closure, or null if the given class is not a closure. */
+    static Class<?> hostOf(Class<?> type) {
+        try {
+            int end = type.getName().indexOf("$$Lambda");
+            if (type.isHidden() && end > 0) {
+                return Class.forName(type.getName().substring(0, end), false, type.getClassLoader());
+            }
+            return type.isAnonymousClass() ? type.getEnclosingClass() : null;
+        } catch (ClassNotFoundException | LinkageError _) {
+            return null; // Generated code may name a class that does not exist.
         }
-    };
+    }
+
+    /** Returns whether a frame is executing this site's method, and may have passed the site. */
+    boolean precedes(StackTraceElement frame) {
+        return frame.getClassName().equals(place.getClassName())
+                && frame.getMethodName().equals(place.getMethodName())
+                && laterLines.contains(frame.getLineNumber());
+    }
 
     /**
      * Returns the sites in a class that create a closure. There are none if the class file is unavailable, or if
@@ -57,21 +69,6 @@ record CreationSite(Class<?> host, StackTraceElement place, Set<Integer> laterLi
      * @param closure the name of the method that a lambda or method reference runs, or that of an anonymous class
      */
     static List<CreationSite> find(Class<?> host, String closure) {
-        return KNOWN.get(host).computeIfAbsent(closure, _ -> read(host, closure));
-    }
-
-    boolean isIn(String className, String method) {
-        return place.getClassName().equals(className) && place.getMethodName().equals(method);
-    }
-
-    /** Returns whether one of the frames is executing this site's method, and may have passed the site. */
-    boolean precedes(List<StackTraceElement> frames) {
-        return frames.stream()
-                .anyMatch(frame -> isIn(frame.getClassName(), frame.getMethodName())
-                        && laterLines.contains(frame.getLineNumber()));
-    }
-
-    private static List<CreationSite> read(Class<?> host, String closure) {
         List<List<CreationSite>> byMethod = methodsOf(host).stream()
                 .filter(method -> !method.methodName().equalsString("$deserializeLambda$"))
                 .map(method -> inMethod(host, method, closure))

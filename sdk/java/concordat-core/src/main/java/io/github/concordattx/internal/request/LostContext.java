@@ -39,7 +39,7 @@ public final class LostContext {
     public static void checkWork() {
         Mark mark = Mark.current();
         if (mark != null) {
-            throw refuse(mark.run(), REFUSED, new TaskOrigin().callSite());
+            throw refuse(mark.run(), REFUSED, new TaskStack().callSite());
         }
     }
 
@@ -47,50 +47,56 @@ public final class LostContext {
     public static <E extends Throwable> void checkStatement(Work<Boolean, E> onlyReads) throws E {
         Mark mark = Mark.current();
         if (mark != null && mark.run().terms.serializable()) {
-            throw refuse(mark.run(), REFUSED_IF_SERIALIZABLE, new TaskOrigin().callSite());
+            throw refuse(mark.run(), REFUSED_IF_SERIALIZABLE, new TaskStack().callSite());
         }
 
-        boolean mayBelongToRun = mark != null || (Context.current() == null && !RunThreads.isEmpty());
+        boolean mayBelongToRun =
+                mark != null || (Context.current() == null && !RunThread.all().isEmpty());
         if (!mayBelongToRun || onlyReads.call()) {
             return;
         }
 
         checkWork();
-        TaskOrigin origin = new TaskOrigin();
-        List<CreationSite> sites = origin.isKnown() ? List.of() : origin.sites();
-        if (!sites.isEmpty()) {
-            compareStacks(origin, sites);
+        TaskStack stack = new TaskStack();
+        TaskOrigin origin = stack.origin();
+        if (origin == null) {
+            return;
         }
+        if (stack.isInParallelStream()) {
+            checkParallelStream(origin);
+        }
+
+        // Any run that may have created the task can be the one that did, so each of them fails.
+        Comparison comparison = new Comparison(origin);
+        RunThread.all().forEach(thread -> thread.request(comparison));
     }
 
-    /** Fails every run that may have created this thread's task, because any of them may be the one that did. */
-    private static void compareStacks(TaskOrigin origin, List<CreationSite> sites) {
-        String place = sites.getFirst().place().toString();
+    /** The stream's caller gets the exception, so even a wrong guess cannot lose a write silently. */
+    private static void checkParallelStream(TaskOrigin origin) {
         ConcordatException refusal = null;
-        for (Map.Entry<Thread, RunState> entry : RunThreads.all().entrySet()) {
-            RunState run = entry.getValue();
-            List<StackTraceElement> frames = RunThreads.framesOf(entry.getKey());
-            boolean hasPassedSite = sites.stream().anyMatch(site -> site.precedes(frames))
-                    || SuspendCalls.mayAwait(frames, sites.getLast());
-            if (!hasPassedSite || run.hasEnded()) {
-                continue;
-            }
-
-            if (origin.isParallelStream() && frames.stream().anyMatch(TaskOrigin::evaluatesInParallel)) {
-                refusal = refuse(
-                        run,
-                        "the parallel stream at " + place + " writes on another thread, where that would commit outside"
-                                + " the transaction. Use a sequential stream [context-lost]",
-                        place);
-            } else {
-                String message = "the task created at " + place + " has sent a statement other than a plain read from"
-                        + " another thread, and it may have committed outside the transaction. " + ADVICE
-                        + ", and call it within the task [context-lost]";
-                report(run, message, place, new ConcordatException.NoTransaction(run.id, message));
+        for (RunThread thread : RunThread.all()) {
+            List<StackTraceElement> frames = thread.frames();
+            if (origin.mayBeIn(frames) && frames.stream().anyMatch(TaskStack::evaluatesInParallel)) {
+                String message = "the parallel stream at " + origin + " writes on another thread, where that would"
+                        + " commit outside the transaction. Use a sequential stream [context-lost]";
+                refusal = refuse(thread.run, message, origin.toString());
             }
         }
         if (refusal != null) {
             throw refusal;
+        }
+    }
+
+    private record Comparison(TaskOrigin origin) implements RunThread.Inspection {
+        @Override
+        public void inspect(RunThread thread) {
+            RunState run = thread.run;
+            if (origin.mayBeIn(thread.frames()) && !run.hasEnded()) {
+                String message = "the task created at " + origin + " has sent a statement other than a plain read from"
+                        + " another thread, and it may have committed outside the transaction. " + ADVICE
+                        + ", and call it within the task [context-lost]";
+                report(run, message, origin.toString(), new ConcordatException.NoTransaction(run.id, message));
+            }
         }
     }
 

@@ -29,26 +29,18 @@ final class SuspendCalls {
 
     private SuspendCalls() {}
 
-    /** Returns whether the frames, innermost first, wait for a coroutine that can call the method of this site. */
-    static boolean mayAwait(List<StackTraceElement> frames, CreationSite site) {
-        for (int i = 1; i < frames.size(); i++) {
-            StackTraceElement caller = frames.get(i);
-            boolean blocks = frames.get(i - 1).getClassName().startsWith("kotlinx.coroutines.BuildersKt")
-                    && frames.get(i - 1).getMethodName().startsWith("runBlocking");
-            if (blocks
-                    && function(caller.getClassName(), caller.getMethodName(), site.host())
-                            .flatMap(start ->
-                                    KNOWN
-                                            .get(start.owner())
-                                            .computeIfAbsent(start.name(), _ -> reachable(start))
-                                            .stream())
-                            .anyMatch(called -> called.owner().isAssignableFrom(site.host())
-                                    && called.name()
-                                            .equals(withoutSuffix(site.place().getMethodName())))) {
-                return true;
-            }
-        }
-        return false;
+    static boolean isRunBlocking(StackTraceElement frame) {
+        return frame.getClassName().startsWith("kotlinx.coroutines.BuildersKt")
+                && frame.getMethodName().startsWith("runBlocking");
+    }
+
+    /** Returns whether a coroutine that the frame's method starts can call the method of this site. */
+    static boolean mayCall(StackTraceElement frame, CreationSite site) {
+        String name = withoutSuffix(site.place().getMethodName());
+        return function(frame.getClassName(), frame.getMethodName(), site.host())
+                .flatMap(
+                        start -> KNOWN.get(start.owner()).computeIfAbsent(start.name(), _ -> reachable(start)).stream())
+                .anyMatch(called -> called.name().equals(name) && called.owner().isAssignableFrom(site.host()));
     }
 
     private static Set<Function> reachable(Function start) {

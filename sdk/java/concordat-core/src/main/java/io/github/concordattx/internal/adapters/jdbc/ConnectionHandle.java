@@ -12,6 +12,7 @@ import io.github.concordattx.internal.localtx.SqlTextScanner;
 import io.github.concordattx.internal.request.Context;
 import io.github.concordattx.internal.request.LostContext;
 import io.github.concordattx.internal.request.Request;
+import io.github.concordattx.internal.request.RunThread;
 import io.github.concordattx.internal.wire.RunState;
 import java.lang.reflect.InvocationHandler;
 import java.lang.reflect.Method;
@@ -130,7 +131,7 @@ public final class ConnectionHandle implements InvocationHandler {
                         "this connection has a local transaction from before the run, which would commit independently."
                                 + " Begin the local transaction inside the transaction function [connection-shared]");
             }
-            session = request.open(handle);
+            session = RunThread.waitFor(() -> request.open(handle));
             owner = request;
         }
         return session;

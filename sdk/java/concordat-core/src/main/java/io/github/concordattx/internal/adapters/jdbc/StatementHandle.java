@@ -3,6 +3,7 @@ package io.github.concordattx.internal.adapters.jdbc;
 import io.github.concordattx.Work;
 import io.github.concordattx.internal.branch.SqlText;
 import io.github.concordattx.internal.localtx.Session;
+import io.github.concordattx.internal.request.RunThread;
 import java.lang.reflect.InvocationHandler;
 import java.lang.reflect.Method;
 import java.sql.Blob;
@@ -90,7 +91,9 @@ final class StatementHandle implements InvocationHandler {
 
         Work<Object, SQLException> driver =
                 () -> first != null ? first.call(method, args) : Proxies.call(statement, method, args);
-        Object result = inside(name, sql, args, driver);
+        Object result = name.startsWith("execute")
+                ? RunThread.waitFor(() -> inside(name, sql, args, driver))
+                : inside(name, sql, args, driver);
         return result instanceof ResultSet rows ? wrap(rows, self) : result;
     }
 
