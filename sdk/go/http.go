@@ -4,6 +4,7 @@ import (
 	"net/http"
 
 	"github.com/concordat-tx/concordat/sdk/go/internal/adapters/nethttp"
+	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
 // The headers that callers and services exchange.
@@ -38,6 +39,11 @@ func (s *Service) Middleware(next http.Handler) http.Handler {
 // Transport returns a transport that propagates the run in a request's context to services, and collects their
 // receipts. If base is nil, it uses [http.DefaultTransport]. Outside a run, it behaves like base.
 //
+// In a run, it calls only hosts that cannot be public, such as 10.0.0.7, payments or payments.shop.svc, and the given
+// destinations. Any other call fails with [ErrRollbackOnly] before it is sent. A destination is a host, HOST:PORT,
+// *.DOMAIN or a URL, and Transport panics if one is malformed. Name only your own services, because a server that
+// receives the signed header can call them inside the transaction.
+//
 // If a call gets no response, or a status of 400 or higher, its work does not commit and the run may continue. Any
 // other response must include receipts, or the call fails with [ErrMissingReceipt]. Use an [Outside] context to call
 // servers that do not take part. A redirect to another origin (scheme, host or port) fails the run.
@@ -48,6 +54,10 @@ func (s *Service) Middleware(next http.Handler) http.Handler {
 // If that service wrote anything, your code must return the error. If it continues instead, the failed call's writes
 // would be committed; to prevent that, the run fails with [ErrRollbackOnly]. It is fine to leave a body unread, or to
 // stop at a redirect with [http.ErrUseLastResponse].
-func Transport(base http.RoundTripper) http.RoundTripper {
-	return nethttp.Transport(base)
+func Transport(base http.RoundTripper, destinations ...string) http.RoundTripper {
+	named, err := wire.ParseDestinations(destinations)
+	if err != nil {
+		panic(err)
+	}
+	return nethttp.Transport(base, named)
 }

@@ -343,7 +343,7 @@ func TestRedirectAfterAWrite(t *testing.T) {
 	url := serve(t, newService(t, ServiceConfig{}).Middleware(mux))
 
 	_, err := w.Transaction(background, fetchAll(url+"/write?then=/missing"))
-	must(t, err)
+	mentions(t, err, "404 after a redirect")
 	_, err = w.Transaction(background, fetchAll(url+"/write?then=/missing"), WithHold())
 	mentions(t, err, "failed after a redirect")
 	_, err = w.Transaction(background, fetchAll(url+"/write?then="+strings.Replace(url, "127.0.0.1", "localhost", 1)+"/ok"))
@@ -356,7 +356,7 @@ func TestRedirectAfterAWrite(t *testing.T) {
 		_, _, _ = fetch(req.Context(), url+"/write?then=/missing")
 		http.NotFound(rw, req)
 	})))), WithHold())
-	must(t, err)
+	mentions(t, err, "404 after a redirect")
 	equal(t, "after the failed calls", w.matching("^submit|^host"), "")
 
 	_, err = w.Transaction(background, fetchAll(url+"/write?then=/ok"))
@@ -396,6 +396,38 @@ func TestSignedHeaderStaysInItsOrigin(t *testing.T) {
 		})
 		is(t, err, want)
 	}
+}
+
+func TestSignedHeaderGoesOnlyToDestinations(t *testing.T) {
+	w := newWorld(t)
+	var signed []bool
+	server := inProcess{http.HandlerFunc(func(rw http.ResponseWriter, req *http.Request) {
+		signed = append(signed, req.Header.Get(TransactionHeader) != "")
+		http.NotFound(rw, req)
+	})}
+	get := func(ctx context.Context, destinations ...string) error {
+		req, _ := http.NewRequestWithContext(ctx, http.MethodGet, "https://ann:secret@api.example.com/?secret", nil)
+		_, err := Transport(server, destinations...).RoundTrip(req)
+		return err
+	}
+
+	_, err := w.Transaction(background, func(ctx context.Context) error {
+		is(t, get(ctx, "other.example.com"), ErrRollbackOnly)
+		return nil
+	})
+	mentions(t, err, `concordat.Transport(base, "api.example.com")`)
+	equal(t, "the error has a secret", strings.Contains(err.Error(), "secret"), false)
+
+	must(t, get(background))
+	_, err = w.Transaction(background, func(ctx context.Context) error {
+		must(t, get(Outside(ctx)))
+		return get(ctx, "api.example.com")
+	})
+	must(t, err)
+	equal(t, "signed requests", fmt.Sprint(signed), "[false false true]")
+
+	defer func() { mentions(t, recover().(error), "correct entry 1") }()
+	Transport(nil, "*")
 }
 
 func TestNotFoundWhoseIsolationLevelIsUnknown(t *testing.T) {

@@ -2,6 +2,7 @@ package sdk
 
 import (
 	"fmt"
+	"net/http"
 
 	. "github.com/concordat-tx/concordat/test/sdk/harness"
 )
@@ -97,6 +98,37 @@ var declinedCases = []Case{
 		wantOmitted(c.Transaction(Try(c.Call(declined, Fail(404)))))
 		wantOmitted(c.Transaction(Try(c.Call(declined, Fail(500)))))
 		c.Transaction(c.Call(declined), Fail(409)).Fails("other", "failed on purpose")
+	}},
+	{Name: "L19/a write counts as declined if its redirect ends in a 4xx status", Layer: AdapterRule, Run: func(c *C) {
+		redirectedTo := func(status int, receipts string, steps ...Step) Step {
+			service := c.Listen(func(request *Message) *Message {
+				if request.Path == "/orders/7" {
+					return Reply(status, receipts)
+				}
+				response := c.Forward(request)
+				response.Status = http.StatusSeeOther
+				response.Header.Set("Location", "/orders/7")
+				return response
+			})
+			return Try(Call(service+"/orders", steps...))
+		}
+
+		x, y := c.Rows()
+		lost := redirectedTo(404, "none", y.Add(1))
+		for _, call := range []Step{lost, c.Call(lost)} {
+			c.Transaction(x.Add(1), call).FailsWith("rollback-only", "write-before-decline", "/orders/7", "404 after a redirect").Yields("other").Ran(1)
+			x.Unlocked()
+			y.Unlocked()
+		}
+		c.Transaction(lost, Fail(409)).Fails("other", "failed on purpose")
+		y.Unlocked()
+		r := c.Transaction(c.InRun(1, redirectedTo(409, "failed conflict", y.Add(1)))).OK()
+		c.Check(r.Runs > 1, "the conflict was not retried: %v", r.Message)
+		y.Unlocked()
+
+		c.Transaction(x.Add(1), redirectedTo(404, "none", y.Read())).OK("other")
+		c.Transaction(x.Add(1), redirectedTo(500, "none", y.Add(1))).OK("other")
+		x.Is(102)
 	}},
 	{Name: "L19/the error names the declined call", Layer: ProtocolRule, Run: func(c *C) {
 		c.Transaction(c.Call(declining(c, c.Row("b").Add(1)))).Fails("rollback-only", "/default", "404")

@@ -145,8 +145,8 @@ func holdThroughRedirect(c *C, via string) {
 		switch {
 		case requests.Add(1) <= 5:
 			return Reply(http.StatusTooManyRequests, "busy")
-		case request.Path == "/missing":
-			return Reply(http.StatusNotFound, "none")
+		case request.Path == "/broken":
+			return Reply(http.StatusInternalServerError, "none")
 		case request.Method != http.MethodPost:
 			return c.Forward(request)
 		}
@@ -155,7 +155,7 @@ func holdThroughRedirect(c *C, via string) {
 		response.Status = http.StatusSeeOther
 		response.Header.Set("Location", "/default")
 		if bytes.Contains(request.Body, []byte("lose")) {
-			response.Header.Set("Location", "/missing")
+			response.Header.Set("Location", "/broken")
 		}
 		return response
 	})

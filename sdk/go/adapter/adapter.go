@@ -99,6 +99,9 @@ func WatchHandler(ctx context.Context, pattern string) (failed func()) {
 
 // A Call is one request to a service. It is intended for adapters of clients that cannot use [concordat.Transport].
 // Following a redirect counts as a separate call.
+//
+// The library does not check where a Call goes, because a client such as a gRPC connection is bound to one server. If
+// yours can call any host, it must keep the signed header from those that the application has not named.
 type Call struct {
 	// Method is the HTTP method, which is covered by the signature. Empty means GET. Use POST for an RPC.
 	Method string

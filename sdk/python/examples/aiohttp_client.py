@@ -5,6 +5,8 @@
 Put ``join_transaction`` last in the list, so that it sees every retry made by other middleware. If you pass
 ``middlewares`` to an individual request, include ``join_transaction`` there too.
 
+A transaction can call only hosts that cannot be public. Name your other services in ``DESTINATIONS``.
+
 If the transaction uses the ``hold`` option, keep the session open until the transaction ends. With that option,
 services leave their database transactions open between calls, and the library uses the session to end each one with an
 OPTIONS request.
@@ -31,15 +33,18 @@ from concordat.adapters import (
     RECEIPTS_HEADER,
     TRANSACTION_HEADER,
     Answer,
+    Destinations,
     OutgoingCall,
     Transmission,
     check_handover,
     register_client,
 )
 
+DESTINATIONS = Destinations([])  # such as "payments.example.com"
+
 
 async def _begin_call(session: ClientSession, context: SimpleNamespace, event: object) -> None:
-    context.call = OutgoingCall().__enter__() if concordat.in_transaction() else None
+    context.call = OutgoingCall(DESTINATIONS).__enter__() if concordat.in_transaction() else None
 
 
 async def _end_call(session: ClientSession, context: SimpleNamespace, event: object) -> None:

@@ -16,5 +16,6 @@ export type { IncomingRequest } from "./request/incoming.js";
 export type { RouteOptions, ServiceOptions } from "./request/options.js";
 export { type RequestHead, Service } from "./request/service.js";
 export { isOutside, outside } from "./support/storage.js";
+export { Destinations, type HttpClientOptions } from "./wire/destinations.js";
 export type { Reply } from "./wire/reply.js";
 export { TRANSACTION_HEADER } from "./wire/signing.js";

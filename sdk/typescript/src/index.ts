@@ -5,7 +5,7 @@
 // refer to the specification in docs/design/libraries.
 
 export type { PoolOptions } from "./adapters/drivers/pool.js";
-export { fetch } from "./adapters/fetch.js";
+export { createFetch, fetch } from "./adapters/fetch.js";
 export { tolerateRefusedWork } from "./adapters/rejections.js";
 export type { IsolationLevel } from "./branch/isolation.js";
 export { Client, type ClientOptions } from "./caller/client.js";
@@ -24,4 +24,5 @@ export {
 } from "./request/context.js";
 export type { RouteOptions, ServiceOptions } from "./request/options.js";
 export { outside } from "./support/storage.js";
+export type { HttpClientOptions } from "./wire/destinations.js";
 export { ConcordatError, type ErrorKind } from "./wire/errors.js";

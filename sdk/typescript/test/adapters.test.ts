@@ -267,7 +267,7 @@ test("the global fetch can be replaced by the library's, also below a tracer", a
   t.after(() => Object.assign(globalThis, { fetch: original }));
   const traced: typeof fetch = (...args) => Promise.resolve().then(() => concordat.fetch(...args));
 
-  for (const replacement of [concordat.fetch, traced]) {
+  for (const replacement of [concordat.fetch, traced, concordat.createFetch({ destinations: ["payments"] })]) {
     globalThis.fetch = replacement;
     assert.deepEqual(await call(), [200, `1 ${RECEIPT}`, ""]);
     assert.deepEqual(await call({}), [200, null, ""]);

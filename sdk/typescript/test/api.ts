@@ -176,6 +176,7 @@ concordat satisfies Shared & {
   addBranch: (payload: concordat.Payload) => void;
   afterCommit: (callback: () => unknown) => Promise<unknown>;
   afterRollback: (callback: () => unknown) => void;
+  createFetch: (options: { destinations: string[] }) => typeof fetch;
   fetch: typeof fetch;
   finishHolds: (timeout?: number) => Promise<void>;
   tolerateRefusedWork: () => void;
@@ -209,7 +210,10 @@ fastify.plugin satisfies import("fastify").FastifyPluginAsync<concordat.ServiceO
 koa.install satisfies (app: import("koa"), options?: concordat.ServiceOptions) => void;
 testing.enableTestMode satisfies (options?: testing.TestModeOptions) => testing.TestMode;
 
-axios.wrap satisfies (instance: import("axios").AxiosInstance) => import("axios").AxiosInstance;
+axios.wrap satisfies (
+  instance: import("axios").AxiosInstance,
+  options?: { destinations: string[] },
+) => import("axios").AxiosInstance;
 knex.wrap satisfies Wrap<import("knex").Knex>;
 mysql2.wrap satisfies Wrap<import("mysql2").Pool> & Wrap<import("mysql2/promise").Pool>;
 pg.wrap satisfies Wrap<import("pg").Pool>;

@@ -190,12 +190,12 @@ test("a hold that a redirect has begun is dropped if the next request fails", as
   const url = await listen(
     t,
     serviceOf((req, res) =>
-      req.method === "POST" ? pool.query("UPDATE t", () => res.redirect(303, "/")) : res.sendStatus(404),
+      req.method === "POST" ? pool.query("UPDATE t", () => res.redirect(303, "/")) : res.sendStatus(500),
     ),
   );
 
   const { client, requests } = await coordinator(t);
-  await client.transaction(async () => assert.equal((await post(url)).status, 404), HOLD);
+  await client.transaction(async () => assert.equal((await post(url)).status, 500), HOLD);
   assert.deepEqual([log.at(-1), requests[0]?.receipts], ["ROLLBACK", []]);
 });
 

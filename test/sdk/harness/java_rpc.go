@@ -18,6 +18,7 @@ func rpcVariants() []Variant {
 			"headers/*redirect*":                                         noRedirect,
 			"headers/a permanent move*":                                  noRedirect,
 			"L17/*redirect*":                                             noRedirect,
+			"L19/*redirect*":                                             noRedirect,
 			"H2/*redirect*":                                              noRedirect,
 			"L2/a status below 400*":                                     noRedirect,
 			"headers/the header is valid only with its method":           noMethod,

@@ -4,7 +4,9 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"net/http"
+	"net/url"
 	"slices"
 	"strings"
 	"sync/atomic"
@@ -56,6 +58,9 @@ type Call struct {
 	Repeatable    bool
 	Redirects     []string
 	CrossOrigin   bool
+
+	URL          *url.URL          // nil if the client is bound to one server
+	Destinations wire.Destinations // the hosts that URL may have, besides private ones
 }
 
 // Do makes the call as part of the run in ctx. Outside a run, it simply calls Send once.
@@ -118,12 +123,13 @@ func (cs *Calls) do(ctx context.Context, c Call) error {
 	// POST's response, and we clear its mark. If the GET fails, the application sees a single failed call, so we
 	// discard the POST's work too.
 	cs.effects.setUndelivered(c.Redirects, nil)
-	status, err := cs.send(ctx, c, e)
-	if !wire.Succeeded(status) {
-		if hadWork := cs.effects.failRedirects(c.Redirects); hadWork && cs.sender.Serializable {
+	reply, err := cs.send(ctx, c, e)
+	if !wire.Succeeded(reply.Status) && cs.effects.failRedirects(c.Redirects) {
+		if cs.sender.Serializable {
 			cs.forbidSuccessAfter("the call failed after a redirect, so the reads of its first request will not be " +
 				"validated. Return the call's error, or do not follow the redirect")
 		}
+		cs.noteDroppedWrite(reply)
 	}
 
 	// Decrement only after recording the result, so that the request cannot prepare without it.
@@ -139,15 +145,19 @@ func (cs *Calls) checkCall(c Call) *wire.Failure {
 	case c.CrossOrigin: // the other origin could use the signed header to call any of our services
 		return wire.RollbackOnly("redirect", "a redirect leads to another origin, which must not receive the transaction's signed header; "+
 			"call that URL directly, with concordat.Outside if its work may commit independently", nil)
+	case c.URL != nil && !c.Destinations.Allow(c.URL):
+		return wire.RollbackOnly("destination-not-listed", fmt.Sprintf("the host '%s' is not in the client's destinations, so the call was not sent. "+
+			"If it is your own service, name it, as in concordat.Transport(base, %[1]q). A third party must not get the transaction's signed header: "+
+			"if its work may commit independently, make the call with concordat.Outside", c.URL.Host), nil)
 	case cs.sender.Holding && c.EndHold == nil:
 		return wire.RollbackOnly("holds-not-supported", "the adapter of this client cannot hold transactions open, because it does not set Call.EndHold; use concordat.Transport, or remove WithHold", nil)
 	}
 	return nil
 }
 
-// send transmits a call, validates the response header, and stores the result in e. It returns the status of the
-// response, or 0 if there is none.
-func (cs *Calls) send(ctx context.Context, c Call, e *effect) (status int, err error) {
+// send transmits a call, validates the response header, and stores the result in e. It returns the reply, whose
+// status is 0 if there is no response.
+func (cs *Calls) send(ctx context.Context, c Call, e *effect) (wire.Reply, error) {
 	if cs.sender.Holding { // each call needs the previous call's tickets
 		select {
 		case cs.sendLock <- struct{}{}:
@@ -156,7 +166,7 @@ func (cs *Calls) send(ctx context.Context, c Call, e *effect) (status int, err e
 		case <-cs.sender.Ctx.Done():
 		}
 		if err := cs.turns.MayContinue(ctx); err != nil {
-			return 0, err
+			return wire.Reply{}, err
 		}
 	}
 
@@ -169,9 +179,9 @@ func (cs *Calls) send(ctx context.Context, c Call, e *effect) (status int, err e
 	cs.Log.End(logged, reply.ReportedStatus(), response)
 
 	if gaveUp := (*wire.Failure)(nil); errors.As(err, &gaveUp) {
-		return 0, cs.fail(gaveUp, reply, "")
+		return wire.Reply{}, cs.fail(gaveUp, reply, "")
 	} else if err != nil {
-		return 0, err
+		return wire.Reply{}, err
 	}
 
 	// Note an outage, so that the console does not attribute a resulting rollback to the application.
@@ -193,17 +203,17 @@ func (cs *Calls) send(ctx context.Context, c Call, e *effect) (status int, err e
 
 	switch {
 	case failure == nil:
-		return reply.Status, nil
+		return reply, nil
 	case failure.Kind == wire.ErrConflict: // return the response; the recorded conflict still forces a retry
 		if response.Reason != "" {
 			failure.Message = "a service reports: " + response.Reason
 		}
 		_ = cs.sender.Failures.Fail(failure)
-		return reply.Status, nil
+		return reply, nil
 	case failure.Kind == wire.ErrMissingReceipt:
 		cs.Log.NoteMissingReceipt(logged)
 	}
-	return reply.Status, cs.fail(failure, reply, response.Reason)
+	return reply, cs.fail(failure, reply, response.Reason)
 }
 
 // fail records a failure caused by a response, and appends a description of the response to its message.

@@ -26,10 +26,25 @@ func (in *Incoming) hasCommittedWrite(inBranch func(*localtx.Branch) bool) bool 
 // noteOmission records a write that the called service, or one further downstream, has discarded by declining a call.
 func (cs *Calls) noteOmission(reply wire.Reply, response wire.Response) {
 	call := response.Omitted
-	if declined := reply.Status >= http.StatusBadRequest && reply.Status < http.StatusInternalServerError; declined && response.Discarded && call == "" {
+	if isDecline(reply) && response.Discarded && call == "" {
 		call = reply.Source()
 	}
+	cs.omit(call)
+}
 
+// noteDroppedWrite handles a call that wrote before a redirect, and whose final reply has discarded that write.
+func (cs *Calls) noteDroppedWrite(reply wire.Reply) {
+	if isDecline(reply) && cs.sender.Failures.Failure() == nil { // a conflict must stay retryable
+		cs.omit(reply.Source() + " after a redirect")
+	}
+}
+
+func isDecline(reply wire.Reply) bool {
+	return reply.Status >= http.StatusBadRequest && reply.Status < http.StatusInternalServerError
+}
+
+// omit keeps the run from committing without the write of the described call, unless the description is empty.
+func (cs *Calls) omit(call string) {
 	switch {
 	case call == "":
 	case cs.inService:
@@ -37,7 +52,7 @@ func (cs *Calls) noteOmission(reply wire.Reply, response wire.Response) {
 	default:
 		cs.sender.Failures.ForbidSuccess(wire.RollbackOnly("write-before-decline", "a service committed a write and then declined the call, so the transaction would commit without that write ("+call+"); "+
 			"return an error after that response, or make the handler roll back before it declines. If the write may be lost, give its route the option to "+
-			"discard declined writes (in Go: Route.DiscardDeclinedWrites)", nil))
+			"discard declined writes (in Go: Route.DiscardDeclinedWrites). If the handler wrote and then redirected, do not follow the redirect", nil))
 	}
 }
 

@@ -18,6 +18,7 @@ from ._internal.request.handover import check_handover
 from ._internal.request.incoming import IncomingRequest, add_background_task, must_send, report_exception
 from ._internal.request.route import Route, ServiceOptions
 from ._internal.request.service import Service
+from ._internal.wire.destinations import Destinations
 from ._internal.wire.reply import Reply
 from ._internal.wire.signing import RECEIPTS_HEADER, TRANSACTION_HEADER
 
@@ -26,6 +27,7 @@ __all__ = [
     "TRANSACTION_HEADER",
     "Answer",
     "Arrival",
+    "Destinations",
     "IncomingRequest",
     "OutgoingCall",
     "Reply",

@@ -11,6 +11,8 @@ import { urlToHttpOptions } from "node:url";
 import type { AxiosError, AxiosInstance, AxiosRequestConfig, AxiosResponse, InternalAxiosRequestConfig } from "axios";
 import {
   type CallResponse,
+  Destinations,
+  type HttpClientOptions,
   isOutside,
   makeCall,
   type OutgoingCall,
@@ -26,23 +28,33 @@ type Interceptor = (config: InternalAxiosRequestConfig) => InternalAxiosRequestC
 
 /** The request interceptor of each wrapped instance. */
 const interceptors = processWide("axiosInterceptors", new WeakMap<object, Interceptor>());
+/** The hosts that the application has named for each wrapped instance. */
+const destinations = processWide("axiosDestinations", new WeakMap<object, Destinations>());
 
 /**
  * Makes an axios instance, or `axios` itself, propagate the active transaction, and returns the same instance. Calls
  * follow the same rules as this library's `fetch`. A copy from the instance's `create` method is wrapped too. An
  * instance from `axios.create()` is not, even if `axios` itself is wrapped, because it may belong to another package.
- * If you clear the instance's request interceptors, wrap it again. If a request has a `baseURL`, it must stay within
- * that origin during a transaction.
+ * If you clear the instance's request interceptors, wrap it again. That keeps its destinations, and adds any new ones.
  *
- * @throws {TypeError} if the axios version is not supported
+ * A transaction can call only the destinations and the origin of the request's `baseURL`. Without a `baseURL`, it can
+ * also call hosts that cannot be public, such as 10.0.0.7, `payments` or `payments.shop.svc`.
+ *
+ * @throws {TypeError} if the axios version is not supported, or a destination is malformed
  */
-export function wrap<Axios extends { interceptors: object; create: unknown }>(axios: Axios): Axios {
+export function wrap<Axios extends { interceptors: object; create: unknown }>(
+  axios: Axios,
+  options: HttpClientOptions = {},
+): Axios {
   const { VERSION } = axios as { VERSION?: string }; // an instance has no VERSION
   checkVersion("axios", VERSION);
   registerClient();
 
   // The parameter is loosely typed and cast here, because axios's ESM and CommonJS types are incompatible.
   const instance = axios as unknown as AxiosInstance;
+
+  const { entries } = new Destinations(options.destinations);
+  destinations.set(instance, new Destinations([...entries, ...(destinations.get(instance)?.entries ?? [])]));
 
   let intercept = interceptors.get(instance);
   if (!intercept) {
@@ -51,7 +63,8 @@ export function wrap<Axios extends { interceptors: object; create: unknown }>(ax
 
     // `create` copies an instance's settings, but not its interceptors.
     const { create } = instance;
-    if (!VERSION) instance.create = (config) => wrap(create(config));
+    if (!VERSION)
+      instance.create = (config) => wrap(create(config), { destinations: destinations.get(instance)?.entries });
   }
 
   // An application that has cleared the interceptors must be able to wrap the instance again.
@@ -79,7 +92,8 @@ function interceptorFor(instance: AxiosInstance): Interceptor {
       final.adapter = adapter; // restore the original, because a retry would reuse this config
 
       // In test mode, `makeCall` returns undefined, and the request is sent unchanged.
-      return makeCall(() => callOf(bare, final))?.then(settle) ?? send(bare, final);
+      const describe = () => ({ ...callOf(bare, final), destinations: destinations.get(instance) });
+      return makeCall(describe)?.then(settle) ?? send(bare, final);
     };
     return config;
   };

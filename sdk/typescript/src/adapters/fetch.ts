@@ -6,6 +6,8 @@ import { AsyncLocalStorage } from "node:async_hooks";
 import { hasSubscribers } from "node:diagnostics_channel";
 import {
   type CallResponse,
+  Destinations,
+  type HttpClientOptions,
   isOutside,
   makeCall,
   type OutgoingCall,
@@ -24,6 +26,9 @@ const keptAlive = new WeakMap<Response, unknown>();
  * A drop-in replacement for the global `fetch`. In a transaction, it propagates the transaction to the service and
  * collects the service's receipts. The request body is then buffered in memory.
  *
+ * A transaction can call only hosts that cannot be public, such as 10.0.0.7, `payments` or `payments.shop.svc`. Use
+ * `createFetch` to name others.
+ *
  * If a call gets no response, or a status of 400 or higher, its writes are discarded and the transaction may continue.
  * Any other response must carry receipts, or the call fails with `missing-receipt`. Use `outside()` to call servers
  * that do not participate in transactions.
@@ -31,9 +36,24 @@ const keptAlive = new WeakMap<Response, unknown>();
  * If the service wrote data but its response body cannot be read, the transaction becomes `rollback-only`.
  */
 export async function fetch(input: Input, init?: RequestInit): Promise<Response> {
+  return fetchWith(undefined, input, init);
+}
+
+/**
+ * Returns a function like this library's `fetch`, with which a transaction can also call the given destinations.
+ *
+ * @throws {TypeError} if a destination is malformed
+ */
+export function createFetch(options: HttpClientOptions): typeof fetch {
+  const destinations = new Destinations(options.destinations);
+  return async (input, init) => fetchWith(destinations, input, init);
+}
+
+function fetchWith(destinations: Destinations | undefined, input: Input, init?: RequestInit): Promise<Response> {
   registerClient();
 
-  return makeCall(() => callOf(input, init)) ?? (isOutside() ? sendOutside(input, init) : send(input, init));
+  const call = makeCall(() => ({ ...callOf(input, init), destinations }));
+  return call ?? (isOutside() ? sendOutside(input, init) : send(input, init));
 }
 
 const originalFetch = globalThis.fetch;

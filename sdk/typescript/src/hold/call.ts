@@ -4,13 +4,17 @@
 // open between calls (a hold). The library then resends the call until it reaches the replica with the open
 // transaction. At the end, it uses the same client to send an OPTIONS request that prepares or rolls back the hold.
 
+import type { Destinations } from "../wire/destinations.js";
+
 /** A call made by the application. `T` is the HTTP client's response type. */
 export interface OutgoingCall<T> {
   /** The HTTP method, in upper case. */
   method: string;
   url: URL;
-  /** The client's base URL, if it has one. A call to another origin then fails the run before it is sent. */
+  /** The client's base URL. With one, the call may go to that origin. Without, it may go to any private host. */
   baseUrl?: URL;
+  /** The further hosts that the call may go to. Any other call fails the run before it is sent. */
+  destinations?: Destinations;
   /** The request headers, with lowercase names. */
   headers: Record<string, string>;
   signal?: AbortSignal;

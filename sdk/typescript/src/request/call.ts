@@ -8,10 +8,11 @@ import type { CallResponse, OutgoingCall } from "../hold/call.js";
 import { type Answer, Exchange, type Target } from "../hold/exchange.js";
 import { RemoteHold } from "../hold/remote-hold.js";
 import type { LoggedCall } from "../wire/call-log.js";
+import { Destinations } from "../wire/destinations.js";
 import { BUSY, holderOf, type Tickets } from "../wire/ticket.js";
 import { application } from "./application.js";
 import { current } from "./context.js";
-import { noteOmission } from "./declined.js";
+import { noteDroppedWrite, noteOmission } from "./declined.js";
 import type { Request } from "./request.js";
 import { checkConfirmation, forbidSuccessAfter } from "./serializable.js";
 
@@ -56,6 +57,8 @@ class Call<T> {
    * in a serializable run, and `#keep` clears it. If it is still set when the call ends, work was discarded.
    */
   #pendingSource?: string;
+  /** Describes the most recent response, for an error message. */
+  #describeLast = () => "";
 
   constructor(
     private readonly request: Request,
@@ -118,6 +121,7 @@ class Call<T> {
             "validated. Return the call's error, or do not follow the redirect",
         );
       }
+      if (response && this.#wrote) noteDroppedWrite(request, response.status, this.#describeLast);
 
       // Roll back the holds that were not kept. If the run continues, it might write a value based on data that was
       // read in one of those holds. The write would run in a new branch, where the database could not detect a lost
@@ -131,16 +135,21 @@ class Call<T> {
     }
   }
 
-  /** Fails the run if the call leaves the origin of its client's base URL, which names the intended service. */
+  /** Fails the run if the host must not receive the signed header. */
   #checkDestination(): void {
-    const { url, baseUrl } = this.call;
-    if (!baseUrl || url.origin === baseUrl.origin) return;
+    const { url, baseUrl, destinations = new Destinations() } = this.call;
+    if (destinations.allow(url, baseUrl)) return;
 
+    const advice =
+      `If it is your own service, pass { destinations: ["${url.host}"] } to createFetch or to the wrap of ` +
+      "concordat/axios. A third party must not get the transaction's signed header: if its work may commit " +
+      "independently, make the call in outside()";
     throw this.request.failures.fail(
       "rollback-only",
-      `a call leaves its client's base URL for ${url.origin}, which may not be meant to receive the transaction's ` +
-        "signed header; call a third party with a client that is not wrapped, and another of your services with a " +
-        "wrapped client of its own [outside-base-url]",
+      baseUrl
+        ? `a call leaves its client's base URL for ${url.origin}, so it was not sent. ${advice} [outside-base-url]`
+        : `the host '${url.host}' is not in the client's destinations, so the call was not sent. ` +
+            `${advice} [destination-not-listed]`,
     );
   }
 
@@ -170,6 +179,7 @@ class Call<T> {
       try {
         for (const participant of answer.receipts?.reads ?? []) request.sender.protectedReads.add(participant);
         noteOmission(request, answer, () => exchange.describe(response));
+        this.#describeLast = () => exchange.describe(response);
         await exchange.checkFailure(answer, this.#secondCallAdvice(logged));
 
         // `checkFailure` throws for every failure except a conflict. After a conflict, the application still gets the

@@ -23,16 +23,28 @@ export async function hasCommittedWrite(request: Request): Promise<boolean> {
 
 /** Records a write that the called service, or one further downstream, has discarded by declining a call. */
 export function noteOmission(request: Request, { response, receipts }: Answer<unknown>, source: () => string): void {
-  const declined = receipts?.discarded && response.status >= 400 && response.status < 500;
-  const call = receipts?.omitted ?? (declined && source());
-  if (!call) return;
+  const call = receipts?.omitted ?? (receipts?.discarded && isDecline(response.status) && source());
+  if (call) omit(request, call);
+}
 
+/** Handles a call that wrote before a redirect, and whose final status has discarded that write. */
+export function noteDroppedWrite(request: Request, status: number, source: () => string): void {
+  if (request.failure) return; // a conflict must stay retryable
+  if (isDecline(status)) omit(request, `${source()} after a redirect`);
+}
+
+function isDecline(status: number): boolean {
+  return status >= 400 && status < 500;
+}
+
+function omit(request: Request, call: string): void {
   request.sender.omitted ??= call;
   if (request.role === "service") return;
   request.failures.forbidSuccess(
     "a service committed a write and then declined the call, so the transaction would commit without that write " +
       `(${call}); throw an error after that response, or make the handler roll back before it declines. If the write ` +
       "may be lost, give its route the option to discard declined writes (in TypeScript: " +
-      "discardDeclinedWrites) [write-before-decline]",
+      "discardDeclinedWrites). If the handler wrote and then redirected, do not follow the " +
+      "redirect [write-before-decline]",
   );
 }

@@ -2,7 +2,6 @@ package nethttp
 
 import (
 	"bytes"
-	"cmp"
 	"context"
 	"errors"
 	"io"
@@ -20,12 +19,15 @@ import (
 // that holds the run's open branch. Each transmission is called a try.
 
 // Transport propagates the run from each request's context to the service being called. See concordat.Transport.
-func Transport(base http.RoundTripper) http.RoundTripper {
+func Transport(base http.RoundTripper, destinations wire.Destinations) http.RoundTripper {
 	request.HasWrapped.Store(true) // a service that wraps no pool or client is treated as misconfigured
-	return &transport{base}
+	return &transport{base, destinations}
 }
 
-type transport struct{ base http.RoundTripper }
+type transport struct {
+	base         http.RoundTripper
+	destinations wire.Destinations
+}
 
 func (t *transport) next() http.RoundTripper {
 	if t.base == nil {
@@ -41,7 +43,10 @@ func (t *transport) CloseIdleConnections() {
 
 func (t *transport) RoundTrip(req *http.Request) (*http.Response, error) {
 	c := &httpCall{next: t.next(), req: req, getBody: req.GetBody}
-	call := request.Call{Method: req.Method, Host: req.URL.Host, Header: req.Header, Send: c.send, EndHold: holdEnder(c.next, req), Repeatable: !hasBody(req) || req.GetBody != nil}
+	call := request.Call{
+		Method: req.Method, Host: req.URL.Host, URL: req.URL, Destinations: t.destinations, Header: req.Header,
+		Send: c.send, EndHold: holdEnder(c.next, req), Repeatable: !hasBody(req) || req.GetBody != nil,
+	}
 
 	// If this request results from a redirect, walk back to the original request and collect the receipts along the
 	// way. The application sees the chain as one call, so if this request fails, the work done by the earlier requests
@@ -71,11 +76,9 @@ func (t *transport) RoundTrip(req *http.Request) (*http.Response, error) {
 	return c.resp, c.err
 }
 
-var defaultPorts = map[string]string{"http": "80", "https": "443"}
-
 // origin returns a URL's scheme, host and port in a comparable form.
 func origin(u *url.URL) [3]string {
-	return [3]string{u.Scheme, strings.ToLower(u.Hostname()), cmp.Or(u.Port(), defaultPorts[u.Scheme])}
+	return [3]string{u.Scheme, strings.ToLower(u.Hostname()), wire.Port(u)}
 }
 
 func hasBody(req *http.Request) bool { return req.Body != nil && req.Body != http.NoBody }

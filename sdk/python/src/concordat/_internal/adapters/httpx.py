@@ -8,7 +8,7 @@ OPTIONS request.
 """
 
 import functools
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Iterable, Iterator
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
@@ -16,20 +16,29 @@ from ..hold.exchange import Answer, Transmission
 from ..request.call import OutgoingCall, register_client
 from ..request.context import in_transaction
 from ..request.handover import check_handover
+from ..wire.destinations import Destinations
 from ..wire.errors import Error
 from ..wire.signing import RECEIPTS_HEADER, TRANSACTION_HEADER
 from .overrides import overridden, override
 
 
-def wrap[ClientT](client: ClientT) -> ClientT:
+def wrap[ClientT](client: ClientT, *, destinations: Iterable[str] = ()) -> ClientT:
     """Make a Client or AsyncClient propagate the active transaction, and return the same client.
 
     The client keeps its configuration. In a transaction, a call's timeouts are capped at the run's remaining time, and
     calling a service that does not participate raises MissingReceiptError. The result of ``copy.copy`` is wrapped too.
-    If the client has a ``base_url``, a transaction can use it only for that scheme, host and port.
+
+    A transaction can call only the ``destinations`` and the origin of the client's ``base_url``. Without a
+    ``base_url``, it can also call hosts that cannot be public, such as 10.0.0.7, payments or payments.shop.svc.
+
+    Args:
+        client: The client to wrap. Wrapping it again adds to its destinations.
+        destinations: Further hosts that a transaction may call, each as a host, ``HOST:PORT``, ``*.DOMAIN`` or a URL.
+            Name only your own services, because they receive the transaction's signed header.
 
     Raises:
         TypeError: The argument is not a client from a supported version of httpx or httpx2.
+        ValueError: A destination is malformed.
     """
     # The public extension points are not enough. Event hooks do not see failed calls, and passing a custom transport to
     # the constructor silently discards the verify, limits and proxy settings.
@@ -39,9 +48,13 @@ def wrap[ClientT](client: ClientT) -> ClientT:
             f"{type(client)} is not a Client or AsyncClient of httpx 0.x or httpx2 2.x [unsupported-framework]"
         )
 
+    named = Destinations([*Destinations(destinations), *vars(client).get("_concordat_destinations", ())])
     register_client()
     if not isinstance(select, _Selector):
-        override(client, wrap, _transport_for_url=_Selector(client), send=_as_one_call(client))
+        wrap_copy = functools.partial(wrap, destinations=named)
+        send = _as_one_call(client)
+        override(client, wrap_copy, _transport_for_url=_Selector(client), send=send, _concordat_destinations=named)
+    vars(client)["_concordat_destinations"] = named
     return client
 
 
@@ -53,7 +66,7 @@ def _as_one_call(client: Any) -> Any:
         if not in_transaction():
             return nullcontext()
 
-        outgoing = OutgoingCall()
+        outgoing = OutgoingCall(client._concordat_destinations)
         # Check the URL that the application gave. An event hook may replace its host by the address of a replica.
         if client.base_url.host:
             outgoing.check_destination(str(request.url), str(client.base_url))

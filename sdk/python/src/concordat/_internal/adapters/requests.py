@@ -6,7 +6,8 @@ Later requests may then have to be resent until they reach the replica that has 
 To end a hold, the library sends an OPTIONS request through the transport adapter that made the original call.
 """
 
-from collections.abc import Callable, Iterator
+import functools
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import nullcontext
 from typing import Any
 
@@ -19,24 +20,38 @@ from ..hold.exchange import Answer, Transmission
 from ..request.call import OutgoingCall, register_client
 from ..request.context import in_transaction
 from ..request.handover import check_handover
+from ..wire.destinations import Destinations
 from ..wire.signing import RECEIPTS_HEADER, TRANSACTION_HEADER
 from .overrides import overridden, override
 
 
-def wrap[SessionT: requests.Session](session: SessionT) -> SessionT:
+def wrap[SessionT: requests.Session](session: SessionT, *, destinations: Iterable[str] = ()) -> SessionT:
     """Make a session propagate the active transaction, and return the same session.
 
     The session's transport adapters keep working, including any that are mounted later. In a transaction, a call's
     timeouts are capped at the run's remaining time, and calling a service that does not participate raises
     MissingReceiptError. Copies that the modules ``copy`` and ``pickle`` make are wrapped too.
+
+    A transaction can call only the ``destinations``, and hosts that cannot be public, such as 10.0.0.7, payments or
+    payments.shop.svc.
+
+    Args:
+        session: The session to wrap. Wrapping it again adds to its destinations.
+        destinations: Further hosts that a transaction may call, each as a host, ``HOST:PORT``, ``*.DOMAIN`` or a URL.
+            Name only your own services, because they receive the transaction's signed header.
+
+    Raises:
+        ValueError: A destination is malformed.
     """
+    named = Destinations([*Destinations(destinations), *vars(session).get("_concordat_destinations", ())])
     register_client()
     get_adapter = overridden(session, "get_adapter")
     send: Callable[..., requests.Response] = overridden(session, "send")
 
     def get_joining_adapter(url: str) -> Any:
         adapter = get_adapter(url)
-        return _Adapter(adapter) if in_transaction() and not isinstance(adapter, _Adapter) else adapter
+        joins = in_transaction() and not isinstance(adapter, _Adapter)
+        return _Adapter(adapter, vars(session)["_concordat_destinations"]) if joins else adapter
 
     def send_without_copied_header(request: requests.PreparedRequest, **options: Any) -> requests.Response:
         check_handover()
@@ -49,10 +64,17 @@ def wrap[SessionT: requests.Session](session: SessionT) -> SessionT:
         # request is part of the call in progress, so it must not start a new OutgoingCall.
         outer = OutgoingCall.current()
         follows_redirect = outer and outer.redirected and options.get("allow_redirects") is False
-        with OutgoingCall() if in_transaction() and not follows_redirect else nullcontext():
+        begins_call = in_transaction() and not follows_redirect
+        with OutgoingCall(vars(session)["_concordat_destinations"]) if begins_call else nullcontext():
             return send(request, **options)
 
-    override(session, wrap, get_adapter=get_joining_adapter, send=send_without_copied_header)
+    override(
+        session,
+        functools.partial(wrap, destinations=named),
+        get_adapter=get_joining_adapter,
+        send=send_without_copied_header,
+        _concordat_destinations=named,
+    )
     return session
 
 
@@ -60,9 +82,10 @@ class _Adapter:
     """Wraps a transport adapter, and routes its requests through OutgoingCall."""
 
     _adapter: BaseAdapter
+    _destinations: Destinations
 
-    def __init__(self, adapter: BaseAdapter) -> None:
-        vars(self)["_adapter"] = adapter
+    def __init__(self, adapter: BaseAdapter, destinations: Destinations) -> None:
+        vars(self).update(_adapter=adapter, _destinations=destinations)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._adapter, name)
@@ -73,7 +96,7 @@ class _Adapter:
     def send(self, request: requests.PreparedRequest, *args: Any, **options: Any) -> requests.Response:
         call = OutgoingCall.current()
         if not call:  # the application uses the adapter directly
-            with OutgoingCall():
+            with OutgoingCall(self._destinations):
                 return self.send(request, *args, **options)
 
         options.update(zip(("stream", "timeout", "verify", "cert", "proxies"), args, strict=False))

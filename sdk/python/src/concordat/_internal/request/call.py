@@ -21,13 +21,14 @@ from ..hold.exchange import Answer, Exchange, Transmission, UndeliverableError, 
 from ..hold.remote_hold import RemoteHold, drop_and_continue
 from ..runtime import Asyncio, Threads, drive
 from ..wire.call_log import LoggedCall
+from ..wire.destinations import Destinations, keeps_credentials
 from ..wire.errors import ConflictError, MissingReceiptError, SecondCallError
 from ..wire.failure import Failure
 from ..wire.names import BUSY, DONE, Tickets
 from ..wire.response import ReceiptsHeader
 from ..wire.signing import KEYS_VARIABLE
 from .context import current, require_request
-from .declined import note_omission
+from .declined import note_dropped_write, note_omission
 from .request import has_wrapped
 from .serializable import check_confirmation, forbid_success
 
@@ -68,10 +69,15 @@ class OutgoingCall:
 
     Call ``send`` again for each redirect, and let the client's exceptions propagate out of the block. The constructor
     raises NoTransactionError outside a transaction. Like all of ``concordat.adapters``, this class is unstable.
+
+    The call may go only to a host that cannot be public, or to one of the ``destinations``. If the client has a base
+    URL, call ``check_destination`` first.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, destinations: Destinations | None = None) -> None:
         self._request = require_request("OutgoingCall")
+        self._destinations = destinations or Destinations()
+        self._base_url = ""
         self._work = _Work()
         # This call's entry in the request's call queue. The future completes when the call may be sent.
         self._queue_entry: Future[None] | None = None
@@ -102,13 +108,12 @@ class OutgoingCall:
             self._request.calls_in_progress -= 1
 
     def check_destination(self, url: str, base_url: str) -> None:
-        """Fail the run if the call leaves the origin of its client's base URL, which names the intended service."""
-        if not self._request.in_test_mode and not _keeps_credentials(base_url, url):
-            target = urlsplit(url)
+        """Fail the run if the call leaves the origin of its client's base URL for a host that is not a destination."""
+        self._base_url = base_url
+        if not self._request.in_test_mode and not self._destinations.allow(url, base_url):
             raise self._request.state.forbid(
-                f"a call leaves its client's base URL for {target.scheme}://{target.netloc.rpartition('@')[2]}, which "
-                "may not be meant to receive the transaction's signed header: call a third party with a client that is "
-                "not wrapped, and another of your services with a wrapped client of its own [outside-base-url]"
+                f"a call leaves its client's base URL for {urlsplit(url).scheme}://{_host_of(url)}, so it was not "
+                f"sent. {_advice_on_destination(url)} [outside-base-url]"
             )
 
     @contextmanager
@@ -212,7 +217,7 @@ class OutgoingCall:
 
         try:
             header = replace(request.header, tickets=tickets, end="")
-            with request.call_log.record(urlsplit(exchange.url).netloc.rpartition("@")[2]) as logged:
+            with request.call_log.record(_host_of(exchange.url)) as logged:
                 answer, outcome = await exchange.send(request.state, header, request.state.expires)
                 logged.note_response(answer.status, outcome)
         except UndeliverableError as error:
@@ -233,7 +238,10 @@ class OutgoingCall:
 
         self._redirected_by = exchange.url if answer.status in REDIRECTS else None
         if not self.redirected:
+            wrote = self._work.wrote
             self._finish(succeeded=answer.status < 400)
+            if wrote:
+                note_dropped_write(request, f"{exchange.method} {exchange.target}", answer.status)
 
         # Check for a possible lost update. If an earlier call read from a database and this call wrote to it in a
         # different branch, the write may have overwritten a change made between the two calls.
@@ -272,11 +280,19 @@ class OutgoingCall:
             )
 
         # A third party could use the signed header to make our services lock rows or undo held work.
-        if self._redirected_by and not _keeps_credentials(self._redirected_by, exchange.url):
+        if self._redirected_by and not keeps_credentials(self._redirected_by, exchange.url):
             raise forbid(
                 f"a redirect leads to another origin, {exchange.target}, which must not receive the transaction's "
                 "signed header: call that URL directly, or in concordat.outside() if its work may commit "
                 "independently [redirect]"
+            )
+
+        # With a base URL, this is a second check: a hook or an authentication flow may have chosen another host since.
+        url, allow = exchange.url, self._destinations.allow
+        if not (self.redirected or allow(url, self._base_url) or allow(url)):
+            raise forbid(
+                f"the host '{_host_of(url)}' is not in the client's destinations, so the call was not sent. "
+                f"{_advice_on_destination(url)} [destination-not-listed]"
             )
 
     async def _take_tickets(self, exchange: Exchange) -> Tickets | None:
@@ -432,11 +448,14 @@ def _are_usable(returned: Tickets, sent: Tickets | None) -> bool:
     return all({ticket, sent.get(name)}.isdisjoint({BUSY, DONE}) for name, ticket in returned.items())
 
 
-def _keeps_credentials(source: str, target: str) -> bool:
-    """Return whether a redirect stays on the same origin, or only upgrades it to HTTPS.
+def _host_of(url: str) -> str:
+    """Return the host and port, without the user info, which may be secret."""
+    return urlsplit(url).netloc.rpartition("@")[2]
 
-    httpx and requests apply the same rule to the Authorization header.
-    """
-    old, new = urlsplit(source), urlsplit(target)
-    ports = [(url.scheme, url.port or (443 if url.scheme == "https" else 80)) for url in (old, new)]
-    return old.hostname == new.hostname and (ports[0] == ports[1] or ports == [("http", 80), ("https", 443)])
+
+def _advice_on_destination(url: str) -> str:
+    return (
+        f'If it is your own service, name it, as in wrap(client, destinations=["{_host_of(url)}"]). A third party must '
+        "not get the transaction's signed header: if its work may commit independently, make the call in "
+        "concordat.outside()"
+    )

@@ -21,7 +21,16 @@ async def has_committed_write(request: Request) -> bool:
 def note_omission(request: Request, source: str, status: int, outcome: ReceiptsHeader) -> None:
     """Record a write that the called service, or one further downstream, has discarded by declining a call."""
     declined = outcome.discarded and 400 <= status < 500
-    call = outcome.omitted or (f"{source}: {status}" if declined else "")
+    _omit(request, outcome.omitted or (f"{source}: {status}" if declined else ""))
+
+
+def note_dropped_write(request: Request, source: str, status: int) -> None:
+    """Handle a call that wrote before a redirect, and whose final status has discarded that write."""
+    if 400 <= status < 500 and not request.state.failure:  # a conflict must stay retryable
+        _omit(request, f"{source}: {status} after a redirect")
+
+
+def _omit(request: Request, call: str) -> None:
     if request.omitted or not call:
         return
 
@@ -31,6 +40,7 @@ def note_omission(request: Request, source: str, status: int, outcome: ReceiptsH
             "a service committed a write and then declined the call, so the transaction would commit without that "
             f"write ({call}): raise an error after that response, or make the handler roll back before it declines. "
             "If the write may be lost, give its route the option to discard declined writes (in Python: "
-            "discard_declined_writes) [write-before-decline]"
+            "discard_declined_writes). If the handler wrote and then redirected, do not follow the "
+            "redirect [write-before-decline]"
         )
         request.state.before_vote.append(lambda: request.state.forbid(problem))

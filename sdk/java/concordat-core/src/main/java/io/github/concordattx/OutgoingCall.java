@@ -12,8 +12,8 @@ import java.util.Map;
 /**
  * A call to a service. An HTTP client adapter begins the call on the application's thread and supplies a {@link
  * Transport}. The library signs the request, follows redirects, finds the replica that holds the run's open branch, and
- * collects the receipts. If the client streams response bodies, the adapter must also report read errors to {@link
- * #bodyFailed}.
+ * collects the receipts. The adapter must first check the URL with {@link io.github.concordattx.http.Destinations}. If
+ * the client streams response bodies, the adapter must also report read errors to {@link #bodyFailed}.
  *
  * <pre>{@code
  * try (OutgoingCall call = OutgoingCall.begin()) {
@@ -28,6 +28,12 @@ public final class OutgoingCall implements AutoCloseable {
     public static final String TRANSACTION = SignedHeader.HEADER;
     /** The name of the response header. */
     public static final String RECEIPTS = ResponseHeader.HEADER;
+
+    /**
+     * A value for {@link #TRANSACTION} that every service refuses. If a request might bypass {@link #send}, add this in
+     * advance, so that the service cannot commit on its own. It is not signed, because such a request may go anywhere.
+     */
+    public static final String FALLBACK_HEADER = "unsigned";
 
     private final Call call;
 
@@ -54,15 +60,6 @@ public final class OutgoingCall implements AutoCloseable {
     public static OutgoingCall begin() {
         Call call = Call.begin();
         return call == null ? null : new OutgoingCall(call);
-    }
-
-    /**
-     * Returns a transaction header value that an adapter can add to the request in advance. Use it if the request might
-     * bypass {@link #send}. If that happens, the header still prevents the service from committing on its own. The run
-     * then fails, because the library never sees the call complete.
-     */
-    public String fallbackHeader(String method) {
-        return call.fallbackHeader(method);
     }
 
     /** Returns whether the call asks the service for a hold. Reaching the right replica may take several requests. */

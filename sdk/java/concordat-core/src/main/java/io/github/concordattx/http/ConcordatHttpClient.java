@@ -34,14 +34,24 @@ import javax.net.ssl.SSLParameters;
  */
 public final class ConcordatHttpClient extends HttpClient {
     private final HttpClient client;
-    private final SpareClients<HttpClient> spares = new SpareClients<>(this::copy);
+    private final Destinations destinations;
+    private final SpareClients<HttpClient> spares;
     /** A copy of the client with redirects disabled, or null until one is needed. */
     private HttpClient twin;
     /** Whether the application has shut down the client. No further copy may then be used in its place. */
     private boolean isShutDown;
 
-    public ConcordatHttpClient(HttpClient client) {
+    /**
+     * Wraps a client. In a run, a call to any host that is neither private nor a destination fails before it is sent.
+     *
+     * @param destinations the hosts that a run may call besides those that cannot be public, each as a host, {@code
+     *     HOST:PORT}, {@code *.DOMAIN} or a URL. Name only your own services, because they receive the signed header
+     * @throws IllegalArgumentException if a destination is malformed
+     */
+    public ConcordatHttpClient(HttpClient client, String... destinations) {
         this.client = Objects.requireNonNull(client, "client");
+        this.destinations = new Destinations(destinations);
+        spares = new SpareClients<>(() -> SpareClients.copyWithoutRedirects(client));
         OutgoingCall.registerClient();
     }
 
@@ -110,6 +120,7 @@ public final class ConcordatHttpClient extends HttpClient {
 
     private <T> HttpResponse<T> sendInRun(OutgoingCall call, HttpRequest request, BodyHandler<T> body)
             throws IOException {
+        destinations.check(call, request.uri(), "the constructor of ConcordatHttpClient");
         return call.send(
                 request.uri(),
                 request.method(),
@@ -128,8 +139,7 @@ public final class ConcordatHttpClient extends HttpClient {
             return client; // It rejects the request.
         }
 
-        // Only the JDK's own client can be copied. Copying a wrapper would lose what it adds, such as credentials.
-        boolean canCopy = client.getClass().getModule().equals(HttpClient.class.getModule());
+        boolean canCopy = SpareClients.canCopy(client);
         if (newConnection && canCopy) {
             return spares.next();
         }
@@ -143,22 +153,9 @@ public final class ConcordatHttpClient extends HttpClient {
         }
 
         if (twin == null) {
-            twin = copy();
+            twin = SpareClients.copyWithoutRedirects(client);
         }
         return twin;
-    }
-
-    private HttpClient copy() {
-        HttpClient.Builder builder = HttpClient.newBuilder()
-                .sslContext(sslContext())
-                .sslParameters(sslParameters())
-                .version(version());
-        cookieHandler().ifPresent(builder::cookieHandler);
-        connectTimeout().ifPresent(builder::connectTimeout);
-        proxy().ifPresent(builder::proxy);
-        authenticator().ifPresent(builder::authenticator);
-        executor().ifPresent(builder::executor);
-        return builder.build();
     }
 
     @Override

@@ -1,6 +1,7 @@
 package io.github.concordattx.http;
 
 import io.github.concordattx.Transport;
+import java.net.http.HttpClient;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.concurrent.CompletableFuture;
@@ -28,6 +29,25 @@ public final class SpareClients<T> {
 
     public SpareClients(Supplier<T> factory) {
         this.factory = factory;
+    }
+
+    /** Returns whether this is the JDK's own client. A copy of a wrapper would lose what it adds, such as credentials. */
+    public static boolean canCopy(HttpClient client) {
+        return client.getClass().getModule().equals(HttpClient.class.getModule());
+    }
+
+    /** Returns a new client that follows no redirects, with all the other settings that {@code client} reveals. */
+    public static HttpClient copyWithoutRedirects(HttpClient client) {
+        HttpClient.Builder builder = HttpClient.newBuilder()
+                .sslContext(client.sslContext())
+                .sslParameters(client.sslParameters())
+                .version(client.version());
+        client.cookieHandler().ifPresent(builder::cookieHandler);
+        client.connectTimeout().ifPresent(builder::connectTimeout);
+        client.proxy().ifPresent(builder::proxy);
+        client.authenticator().ifPresent(builder::authenticator);
+        client.executor().ifPresent(builder::executor);
+        return builder.build();
     }
 
     /** Returns a new client or, once the rate limit is reached, a random client created in the last second. */

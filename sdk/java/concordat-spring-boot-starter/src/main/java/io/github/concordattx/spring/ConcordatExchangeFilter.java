@@ -5,6 +5,7 @@ import io.github.concordattx.HandOver;
 import io.github.concordattx.OutgoingCall;
 import io.github.concordattx.Refusals;
 import io.github.concordattx.spring.WebClientTransport.RedirectPolicy;
+import io.github.concordattx.spring.internal.support.DestinationCheck;
 import io.github.concordattx.spring.internal.support.Destinations;
 import java.util.Optional;
 import java.util.concurrent.Callable;
@@ -44,9 +45,9 @@ import reactor.util.context.Context;
  * </ul>
  */
 public final class ConcordatExchangeFilter implements ExchangeFilterFunction {
-    private static final String UNKNOWN_CONNECTOR =
-            "this WebClient has a custom connector, which may have followed a redirect and lost the work done before"
-                    + " it. Turn off redirects there, and add the filter"
+    static final String UNKNOWN_CONNECTOR =
+            "this WebClient has a custom connector, whose redirects could lose a service's work, or carry the"
+                    + " transaction's signed header to another host. Turn off redirects there, and add the filter"
                     + " ConcordatExchangeFilter.forConnectorWithoutRedirects() [redirect]";
 
     /**
@@ -78,10 +79,14 @@ public final class ConcordatExchangeFilter implements ExchangeFilterFunction {
     /** What is known in advance about whether the client's connector follows redirects. */
     private final RedirectPolicy policy;
 
-    private final Destinations destinations;
+    /** The connector of a client whose policy is {@code MAY_FOLLOW}, unless it is Spring's default. Otherwise null. */
+    private final Object connector;
 
-    ConcordatExchangeFilter(RedirectPolicy policy, Destinations destinations) {
+    private final DestinationCheck destinations;
+
+    ConcordatExchangeFilter(RedirectPolicy policy, Object connector, DestinationCheck destinations) {
         this.policy = policy;
+        this.connector = connector;
         this.destinations = destinations;
         OutgoingCall.registerClient();
     }
@@ -89,10 +94,27 @@ public final class ConcordatExchangeFilter implements ExchangeFilterFunction {
     /**
      * Returns the filter for a client with a custom connector. You must disable redirects in that connector first. The
      * library cannot verify this. If the connector does follow a redirect, the run commits without the work that the
-     * service did before redirecting.
+     * service did before redirecting, and the signed header can reach another host.
+     *
+     * @param destinations the hosts that a run may call besides those that cannot be public, each as a host, {@code
+     *     HOST:PORT}, {@code *.DOMAIN} or a URL. Name only your own services, because they receive the signed header. For a
+     *     bean, or a client that a bean builds, {@code concordat.destinations} applies instead
+     * @throws IllegalArgumentException if a destination is malformed
      */
-    public static ConcordatExchangeFilter forConnectorWithoutRedirects() {
-        return new ConcordatExchangeFilter(RedirectPolicy.DONT_FOLLOW, Destinations.ANY);
+    public static ConcordatExchangeFilter forConnectorWithoutRedirects(String... destinations) {
+        return new ConcordatExchangeFilter(
+                RedirectPolicy.DONT_FOLLOW,
+                null,
+                DestinationCheck.ofAdapter("forConnectorWithoutRedirects", destinations));
+    }
+
+    boolean isFromStarter() {
+        return destinations instanceof Destinations;
+    }
+
+    /** Returns a copy of this filter with another check. */
+    ConcordatExchangeFilter restrictedTo(DestinationCheck check) {
+        return new ConcordatExchangeFilter(policy, connector, check);
     }
 
     /** Stores this thread's run, if any, in the context of a chain that is being subscribed to. */
@@ -112,8 +134,8 @@ public final class ConcordatExchangeFilter implements ExchangeFilterFunction {
     }
 
     /** Adds the filter to Spring Boot's builder. The redirect policy is learned later, from the connector. */
-    static void addTo(Object builder, Destinations destinations) {
-        ((WebClient.Builder) builder).filter(new ConcordatExchangeFilter(RedirectPolicy.UNKNOWN, destinations));
+    static void addTo(Object builder, DestinationCheck destinations) {
+        ((WebClient.Builder) builder).filter(new ConcordatExchangeFilter(RedirectPolicy.UNKNOWN, null, destinations));
     }
 
     /** Returns a connector that behaves as configured outside a run, and does not follow redirects inside a run. */
@@ -134,6 +156,9 @@ public final class ConcordatExchangeFilter implements ExchangeFilterFunction {
         // and the inner one only contributes what it knows about redirects.
         if (request.attributes().get(WebClientTransport.ATTRIBUTE) instanceof WebClientTransport outer) {
             outer.policy.compareAndSet(RedirectPolicy.UNKNOWN, policy);
+            if (policy == RedirectPolicy.DONT_FOLLOW) {
+                outer.policy.compareAndSet(RedirectPolicy.MAY_FOLLOW, policy);
+            }
             return next.exchange(request);
         }
 
@@ -142,7 +167,11 @@ public final class ConcordatExchangeFilter implements ExchangeFilterFunction {
             return Mono.using(
                     () -> Optional.ofNullable(caller.begin.call()),
                     call -> call.isPresent()
-                            ? send(caller, call.get(), request, new WebClientTransport(request, next, context, policy))
+                            ? send(
+                                    caller,
+                                    call.get(),
+                                    request,
+                                    new WebClientTransport(call.get(), request, next, context, policy, connector))
                             : next.exchange(ClientRequest.from(request)
                                     .headers(SpringHeaders::removeCopiedTransaction)
                                     .build()),
@@ -191,7 +220,7 @@ public final class ConcordatExchangeFilter implements ExchangeFilterFunction {
                         request.url(), request.method().name(), SpringHeaders.toMap(request.headers()), transport))
                 .subscribeOn(SENDERS)
                 .flatMap(response -> {
-                    // If the policy is still unknown, the application has replaced Spring Boot's connector. The
+                    // If the policy is still unknown, the application has replaced the whole exchange function. The
                     // replacement may have followed a redirect and lost the receipts in the redirect response.
                     //
                     // That is normally harmless if the call failed, because none of its work commits anyway. In a

@@ -6,7 +6,7 @@ import feign.InvocationHandlerFactory;
 import feign.Request;
 import io.github.concordattx.OutgoingCall;
 import io.github.concordattx.Transport;
-import io.github.concordattx.spring.internal.support.Destinations;
+import io.github.concordattx.spring.internal.support.DestinationCheck;
 import java.io.IOException;
 import java.io.InputStream;
 import java.net.URI;
@@ -23,14 +23,20 @@ import java.util.concurrent.TimeUnit;
  * with {@code Feign.builder().addCapability}.
  */
 public final class ConcordatFeignCapability implements Capability {
-    private final Destinations destinations;
+    private final DestinationCheck destinations;
 
-    /** Creates a capability that sends the signed header to every host that its client calls. */
-    public ConcordatFeignCapability() {
-        this(Destinations.ANY);
+    /**
+     * Creates a capability for a client that you build yourself.
+     *
+     * @param destinations the hosts that a run may call besides those that cannot be public, each as a host, {@code
+     *     HOST:PORT}, {@code *.DOMAIN} or a URL. Name only your own services, because they receive the signed header
+     * @throws IllegalArgumentException if a destination is malformed
+     */
+    public ConcordatFeignCapability(String... destinations) {
+        this(DestinationCheck.ofAdapter("the constructor of ConcordatFeignCapability", destinations));
     }
 
-    ConcordatFeignCapability(Destinations destinations) {
+    ConcordatFeignCapability(DestinationCheck destinations) {
         this.destinations = destinations;
     }
 

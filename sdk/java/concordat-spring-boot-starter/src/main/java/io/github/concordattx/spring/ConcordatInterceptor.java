@@ -2,6 +2,7 @@ package io.github.concordattx.spring;
 
 import io.github.concordattx.Concordat;
 import io.github.concordattx.OutgoingCall;
+import io.github.concordattx.spring.internal.support.DestinationCheck;
 import io.github.concordattx.spring.internal.support.Destinations;
 import java.io.IOException;
 import java.util.List;
@@ -43,6 +44,9 @@ public final class ConcordatInterceptor implements ClientHttpRequestInterceptor 
     /** The request attribute that holds the load balancer's interceptor, if {@link #balance} has deferred it. */
     private static final String BALANCER = ConcordatInterceptor.class.getName() + ".balancer";
 
+    /** Marks the interceptors through which the starter's request factories apply this one. */
+    interface Joining extends ClientHttpRequestInterceptor {}
+
     /** The request initializer installed on every client that takes part in transactions. */
     record BeginCall(Destinations destinations) implements ClientHttpRequestInitializer {
         @Override
@@ -61,21 +65,34 @@ public final class ConcordatInterceptor implements ClientHttpRequestInterceptor 
     /** Whether the request factory might follow redirects. If so, services are told to fail rather than redirect. */
     private final boolean mayFollowRedirects;
 
+    /** The check for a request that {@link BeginCall} has not seen, or null if the starter has added this interceptor. */
+    private final DestinationCheck destinations;
+
     ConcordatInterceptor(boolean mayFollowRedirects) {
+        this(mayFollowRedirects, null);
+    }
+
+    private ConcordatInterceptor(boolean mayFollowRedirects, DestinationCheck destinations) {
         this.mayFollowRedirects = mayFollowRedirects;
+        this.destinations = destinations;
         OutgoingCall.registerClient();
     }
 
     /**
      * Returns the interceptor for a client with a custom request factory. You must disable redirects in that factory
      * first. The library cannot verify that you have done so. If the factory follows a redirect, the run commits
-     * without the work that the service did before redirecting.
+     * without the work that the service did before redirecting, and the signed header can reach another host.
      *
      * <p>Add this as the last interceptor, because it may resend requests. Like any interceptor, it makes the client
      * buffer request bodies.
+     *
+     * @param destinations the hosts that a run may call besides those that cannot be public, each as a host, {@code
+     *     HOST:PORT}, {@code *.DOMAIN} or a URL. Name only your own services, because they receive the signed header. For a
+     *     bean, or a client that a bean builds, {@code concordat.destinations} applies instead
+     * @throws IllegalArgumentException if a destination is malformed
      */
-    public static ConcordatInterceptor forFactoryWithoutRedirects() {
-        return new ConcordatInterceptor(false);
+    public static ConcordatInterceptor forFactoryWithoutRedirects(String... destinations) {
+        return new ConcordatInterceptor(false, DestinationCheck.ofAdapter("forFactoryWithoutRedirects", destinations));
     }
 
     /**
@@ -99,15 +116,15 @@ public final class ConcordatInterceptor implements ClientHttpRequestInterceptor 
      * factory never runs. The provisional header then prevents the service from committing on its own. The run fails
      * too, because the call begun here is still open when the run ends.
      */
-    private static void beginFirstCall(HttpRequest request, Destinations destinations) {
+    private static void beginFirstCall(ClientHttpRequest request, Destinations destinations) {
         OutgoingCall call = takesPart(request) ? null : OutgoingCall.begin();
         if (call != null) {
             destinations.check(call, request.getURI());
+            if (Redirects.bypassesLibrary(request)) {
+                throw call.refuse(RestTransport.UNKNOWN_FACTORY);
+            }
             request.getAttributes().put(FIRST_CALL, new FirstCall(call, new AtomicBoolean()));
-            request.getHeaders()
-                    .set(
-                            OutgoingCall.TRANSACTION,
-                            call.fallbackHeader(request.getMethod().name()));
+            request.getHeaders().set(OutgoingCall.TRANSACTION, OutgoingCall.FALLBACK_HEADER);
         }
     }
 
@@ -156,6 +173,10 @@ public final class ConcordatInterceptor implements ClientHttpRequestInterceptor 
                 return execution.execute(request, body);
             }
 
+            if (destinations != null && !takesPart(request)) {
+                destinations.check(call, request.getURI());
+            }
+
             ClientHttpRequestExecution sendOnce =
                     request.getAttributes().get(BALANCER) instanceof ClientHttpRequestInterceptor balancer
                             ? (signed, bytes) -> balancer.intercept(signed, bytes, execution)
@@ -164,7 +185,7 @@ public final class ConcordatInterceptor implements ClientHttpRequestInterceptor 
                     request.getURI(),
                     request.getMethod().name(),
                     SpringHeaders.toMap(request.getHeaders()),
-                    new RestTransport(request, body, sendOnce, mayFollowRedirects));
+                    new RestTransport(call, request, body, sendOnce, mayFollowRedirects));
             return new WatchedResponse(response, call, request.getMethod());
         }
     }
@@ -176,7 +197,7 @@ public final class ConcordatInterceptor implements ClientHttpRequestInterceptor 
     @SuppressWarnings("unchecked")
     static Object switchInRun(Transports<?> built) {
         Transports<ClientHttpRequestFactory> factories = (Transports<ClientHttpRequestFactory>) built;
-        ClientHttpRequestInterceptor join = (request, body, execution) -> takesPart(request)
+        Joining join = (request, body, execution) -> takesPart(request)
                 ? new ConcordatInterceptor(false)
                         .intercept(request, body, (signed, bytes) -> execute(factories, signed, bytes))
                 : execution.execute(request, body);

@@ -11,10 +11,13 @@ import java.util.ArrayList;
 import java.util.List;
 import org.springframework.aop.support.AopUtils;
 import org.springframework.http.HttpMethod;
+import org.springframework.http.client.ClientHttpRequestExecution;
 import org.springframework.http.client.ClientHttpRequestFactory;
 import org.springframework.http.client.ClientHttpRequestInitializer;
 import org.springframework.http.client.ClientHttpRequestInterceptor;
 import org.springframework.http.client.InterceptingClientHttpRequestFactory;
+import org.springframework.http.client.SimpleClientHttpRequestFactory;
+import org.springframework.util.Assert;
 import org.springframework.util.ClassUtils;
 import org.springframework.web.client.RestClient;
 import org.springframework.web.client.RestTemplate;
@@ -151,14 +154,7 @@ final class RestClientBeans implements HttpClientPostProcessor.Adapter {
      * Returns a factory that applies the interceptor inside a run, and delegates directly to {@code factory} otherwise.
      */
     private static ClientHttpRequestFactory interceptInRun(ClientHttpRequestFactory factory, boolean redirectsAreOff) {
-        boolean canCopy = SimpleFactoryWithoutRedirects.canReplace(factory);
-        ConcordatInterceptor join = new ConcordatInterceptor(!redirectsAreOff && !canCopy);
-
-        // Check each request, because an excluded client may share this factory.
-        ClientHttpRequestInterceptor ifTakesPart = (request, body, execution) -> ConcordatInterceptor.takesPart(request)
-                ? join.intercept(request, body, canCopy ? SimpleFactoryWithoutRedirects.inPlaceOf(factory) : execution)
-                : execution.execute(request, body);
-        ClientHttpRequestFactory inRun = new InterceptingClientHttpRequestFactory(factory, List.of(ifTakesPart));
+        ClientHttpRequestFactory inRun = intercepting(factory, redirectsAreOff);
         ClientHttpRequestFactory choice =
                 (uri, method) -> (Concordat.inTransaction() ? inRun : factory).createRequest(uri, method);
 
@@ -176,9 +172,24 @@ final class RestClientBeans implements HttpClientPostProcessor.Adapter {
                         : call.proceed());
     }
 
+    /** Returns a factory that applies the interceptor, and keeps {@code factory} from following redirects. */
+    private static ClientHttpRequestFactory intercepting(ClientHttpRequestFactory factory, boolean redirectsAreOff) {
+        // Only for the plain factory is it certain whether the application expects a service's redirect to be followed.
+        boolean isPlain = factory.getClass() == SimpleClientHttpRequestFactory.class;
+        ConcordatInterceptor join = new ConcordatInterceptor(!redirectsAreOff && !isPlain);
+        ClientHttpRequestExecution withoutRedirects = (signed, body) ->
+                ConcordatInterceptor.send(Redirects.turnedOff(factory, RestTransport.of(signed)), signed, body);
+
+        // Check each request, because an excluded client may share this factory.
+        ConcordatInterceptor.Joining ifTakesPart = (request, body, execution) -> ConcordatInterceptor.takesPart(request)
+                ? join.intercept(request, body, redirectsAreOff && !isPlain ? execution : withoutRedirects)
+                : execution.execute(request, body);
+        return new InterceptingClientHttpRequestFactory(factory, List.of(ifTakesPart));
+    }
+
     /**
-     * Builds a copy of the client with the interceptor, for use inside runs. A copy is needed because
-     * {@code RestClient}, unlike {@code RestTemplate}, does not expose its request factory for wrapping.
+     * Builds a copy of the client with the interceptor, for use inside runs. A copy is needed because the request
+     * factory of a {@code RestClient}, unlike that of a {@code RestTemplate}, cannot be replaced.
      */
     private RestClient adapt(RestClient client) {
         if (client instanceof BeanProxies.Intercepted || !needsInterceptor(initializers(client.mutate()))) {
@@ -193,9 +204,13 @@ final class RestClientBeans implements HttpClientPostProcessor.Adapter {
             return outsideRun;
         }
 
-        RestClient inRun = builder.clone()
-                .requestInterceptor(new ConcordatInterceptor(true))
-                .build();
+        var factory = (ClientHttpRequestFactory) Redirects.field(outsideRun, "clientRequestFactory");
+        Assert.state(
+                factory != null,
+                "cannot find the request factory of a RestClient bean. Build the client with Spring Boot's"
+                        + " RestClient.Builder [unsupported-framework]");
+        RestClient inRun =
+                builder.clone().requestFactory(intercepting(factory, false)).build();
         return BeanProxies.interceptAll(outsideRun, RestClient.class, call -> {
             if (call.getMethod().getName().equals("mutate")) {
                 return adapt(outsideRun.mutate());

@@ -1,5 +1,6 @@
 package io.github.concordattx.spring;
 
+import io.github.concordattx.OutgoingCall;
 import io.github.concordattx.Transport;
 import java.io.IOException;
 import java.net.URI;
@@ -23,9 +24,14 @@ final class RestTransport implements Transport<ClientHttpResponse> {
     /** The request attribute through which the request factory finds this transport. */
     static final String ATTRIBUTE = RestTransport.class.getName();
 
+    static final String UNKNOWN_FACTORY =
+            "this client has a custom request factory, which could carry the transaction's signed header through a"
+                    + " redirect, so the call was not sent. Turn off redirects there, and add"
+                    + " ConcordatInterceptor.forFactoryWithoutRedirects() as the last interceptor [redirect]";
+
     /**
-     * Whether the library should follow redirects on the application's behalf. The wrapper around Spring Boot's request
-     * factory sets this while sending, because only that wrapper knows the application's setting.
+     * Whether the library should follow redirects on the application's behalf. The wrapper around the request factory
+     * sets this while sending, because only that wrapper knows the application's setting.
      */
     volatile boolean wantsRedirects;
 
@@ -34,6 +40,7 @@ final class RestTransport implements Transport<ClientHttpResponse> {
      */
     volatile boolean newConnection;
 
+    private final OutgoingCall call;
     private final HttpRequest original;
     private final byte[] body;
     private final ClientHttpRequestExecution execution;
@@ -42,7 +49,13 @@ final class RestTransport implements Transport<ClientHttpResponse> {
      */
     private final boolean mayFollowRedirects;
 
-    RestTransport(HttpRequest original, byte[] body, ClientHttpRequestExecution execution, boolean mayFollowRedirects) {
+    RestTransport(
+            OutgoingCall call,
+            HttpRequest original,
+            byte[] body,
+            ClientHttpRequestExecution execution,
+            boolean mayFollowRedirects) {
+        this.call = call;
         this.mayFollowRedirects = mayFollowRedirects;
         this.original = original;
         this.body = body;
@@ -52,6 +65,14 @@ final class RestTransport implements Transport<ClientHttpResponse> {
     /** Returns the transport that is sending a signed request. */
     static RestTransport of(HttpRequest signed) {
         return (RestTransport) signed.getAttributes().get(ATTRIBUTE);
+    }
+
+    /** Takes over the redirects of the request that is about to be sent, or refuses the call. */
+    void noteRedirects(Redirects.Result result) {
+        if (result == Redirects.Result.UNKNOWN) {
+            throw call.refuse(UNKNOWN_FACTORY);
+        }
+        wantsRedirects = result == Redirects.Result.TURNED_OFF;
     }
 
     @Override

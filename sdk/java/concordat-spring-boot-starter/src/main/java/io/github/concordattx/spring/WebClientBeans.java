@@ -5,6 +5,7 @@ import io.github.concordattx.spring.internal.support.BeanProxies;
 import io.github.concordattx.spring.internal.support.Destinations;
 import java.util.ArrayList;
 import java.util.List;
+import java.util.Objects;
 import org.springframework.web.reactive.function.client.ExchangeFilterFunction;
 import org.springframework.web.reactive.function.client.WebClient;
 
@@ -28,28 +29,42 @@ final class WebClientBeans implements HttpClientPostProcessor.Adapter {
     @Override
     public Object adapt(Object bean) {
         // The null checks skip mocks, whose methods return null.
-        if (bean instanceof WebClient.Builder builder && builder.clone() != null && needsFilter(builder)) {
+        if (bean instanceof WebClient.Builder builder && builder.clone() != null && needsAdapting(builder)) {
             return BeanProxies.afterBuild(builder, WebClient.Builder.class, this::adapt);
         }
-        if (bean instanceof WebClient client && client.mutate() != null && needsFilter(client.mutate())) {
-            // Put the filter first, so that a load-balancing filter chooses a replica again whenever the library
-            // resends a call.
-            //
-            // We cannot tell whether this client follows redirects automatically. If it does, the library would never
-            // see the receipts in a redirect response. MAY_FOLLOW therefore tells services to fail the request instead
-            // of redirecting it.
-            return client.mutate()
-                    .filters(all -> all.add(0, new ConcordatExchangeFilter(RedirectPolicy.MAY_FOLLOW, destinations)))
-                    .build();
+        if (bean instanceof WebClient client && client.mutate() != null && needsAdapting(client.mutate())) {
+            WebClient.Builder builder = client.mutate();
+            return builder.filters(all -> addFilter(all, connectorOf(builder))).build();
         }
         return bean;
     }
 
-    private static boolean needsFilter(WebClient.Builder builder) {
+    private void addFilter(List<ExchangeFilterFunction> filters, Object connector) {
+        if (filters.stream().anyMatch(ConcordatExchangeFilter.class::isInstance)) {
+            filters.replaceAll(
+                    filter -> filter instanceof ConcordatExchangeFilter own ? own.restrictedTo(destinations) : filter);
+        } else {
+            // Put the filter first, so that a load-balancing filter chooses a replica again whenever the library
+            // resends a call.
+            filters.addFirst(new ConcordatExchangeFilter(RedirectPolicy.MAY_FOLLOW, connector, destinations));
+        }
+    }
+
+    /** Returns the builder's connector, or null for Spring's default. The builder has no getter. */
+    private static Object connectorOf(WebClient.Builder builder) {
+        Object exchange = Redirects.field(builder, "exchangeFunction");
+        return exchange == null
+                ? Redirects.field(builder, "connector")
+                : Objects.requireNonNullElse(Redirects.field(exchange, "connector"), exchange);
+    }
+
+    /** Returns false if the client is excluded, or already follows {@code concordat.destinations}. */
+    private static boolean needsAdapting(WebClient.Builder builder) {
         List<ExchangeFilterFunction> filters = new ArrayList<>();
         builder.clone().filters(filters::addAll);
         return filters.stream()
-                .noneMatch(filter -> filter instanceof ConcordatExchangeFilter || filter.equals(EXCLUDED));
+                .noneMatch(filter -> (filter instanceof ConcordatExchangeFilter own && own.isFromStarter())
+                        || filter.equals(EXCLUDED));
     }
 
     @Override

@@ -1,5 +1,6 @@
 package io.github.concordattx.spring;
 
+import io.github.concordattx.OutgoingCall;
 import io.github.concordattx.Transport;
 import java.time.Duration;
 import java.util.concurrent.atomic.AtomicReference;
@@ -43,13 +44,13 @@ final class WebClientTransport implements Transport<ClientResponse> {
     /** What is known about how the client's connector handles redirects. */
     enum RedirectPolicy {
         /**
-         * The initial value for a client from Spring Boot's builder. If the policy is still unknown when the response
-         * arrives, the application has replaced the connector, and the filter cannot tell whether receipts were lost.
+         * The initial value for a client from Spring Boot's builder. If the policy is still unknown when the request is
+         * written, the application has replaced the connector, and the call is refused.
          */
         UNKNOWN,
         /**
-         * The starter does not control the connector, which may follow redirects and lose receipts. The service is
-         * therefore told to fail rather than redirect.
+         * The starter does not control the connector, so {@link Redirects} examines each request. The service is told
+         * to fail rather than redirect.
          */
         MAY_FOLLOW,
         /** The application wants redirects followed. The library follows them in place of the connector. */
@@ -69,6 +70,12 @@ final class WebClientTransport implements Transport<ClientResponse> {
      */
     final AtomicReference<RedirectPolicy> policy;
 
+    /** See {@link Redirects#turnOffReactive}. */
+    private final Object connector;
+    /** Whether the connector would have followed a redirect of the current request, had it not been turned off. */
+    private volatile boolean turnedOffRedirects;
+
+    private final OutgoingCall call;
     private final ClientRequest original;
     /** The rest of the filter chain, which ends at the connector. */
     private final ExchangeFunction next;
@@ -81,7 +88,15 @@ final class WebClientTransport implements Transport<ClientResponse> {
     /** The request body, or null until the first request has encoded it. */
     private volatile Body body;
 
-    WebClientTransport(ClientRequest original, ExchangeFunction next, ContextView context, RedirectPolicy policy) {
+    WebClientTransport(
+            OutgoingCall call,
+            ClientRequest original,
+            ExchangeFunction next,
+            ContextView context,
+            RedirectPolicy policy,
+            Object connector) {
+        this.call = call;
+        this.connector = connector;
         this.original = original;
         this.next = next;
         this.context = context;
@@ -90,7 +105,7 @@ final class WebClientTransport implements Transport<ClientResponse> {
 
     @Override
     public boolean wantsRedirects() {
-        return policy.get() == RedirectPolicy.FOLLOW;
+        return policy.get() == RedirectPolicy.FOLLOW || turnedOffRedirects;
     }
 
     @Override
@@ -125,6 +140,7 @@ final class WebClientTransport implements Transport<ClientResponse> {
                 .attribute(ATTRIBUTE, this)
                 .headers(HttpHeaders::clear)
                 .headers(headers -> SpringHeaders.putAll(message.headers(), headers))
+                .httpRequest(this::beforeWrite)
                 .body((out, codecs) -> message.hasBody() ? writeBody(out, codecs) : out.setComplete())
                 .build();
 
@@ -145,6 +161,23 @@ final class WebClientTransport implements Transport<ClientResponse> {
                         .defaultIfEmpty("")
                         .block(),
                 () -> response.releaseBody().timeout(timeout).onErrorComplete().block());
+    }
+
+    /** Refuses the call, before any of it is sent, if the connector could carry the signed header through a redirect. */
+    private void beforeWrite(ClientHttpRequest out) {
+        ClientHttpRequest request = out;
+        while (request instanceof ClientHttpRequestDecorator decorator) {
+            request = decorator.getDelegate();
+        }
+        Redirects.Result result = switch (policy.get()) {
+            case FOLLOW, DONT_FOLLOW -> Redirects.Result.WERE_OFF;
+            case MAY_FOLLOW -> Redirects.turnOffReactive(request, connector);
+            case UNKNOWN -> Redirects.Result.UNKNOWN;
+        };
+        if (result == Redirects.Result.UNKNOWN) {
+            throw call.refuse(ConcordatExchangeFilter.UNKNOWN_CONNECTOR);
+        }
+        turnedOffRedirects = result == Redirects.Result.TURNED_OFF;
     }
 
     /**

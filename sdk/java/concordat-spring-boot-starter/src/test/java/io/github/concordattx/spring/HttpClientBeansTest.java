@@ -389,7 +389,7 @@ class HttpClientBeansTest {
     }
 
     @Test
-    void aClientThatIsExcludedOrAdaptedByHandNeedsNoDestination() {
+    void aClientThatIsExcludedOrAdaptedByHandNeedNotNameAPrivateHost() {
         unconfigured.withPropertyValues(EXCLUSIONS + ",buffering").run(context -> {
             assertThat(CLIENTS).noneMatch(name -> takesPart(context.getBean(name)));
             assertThat(List.of(

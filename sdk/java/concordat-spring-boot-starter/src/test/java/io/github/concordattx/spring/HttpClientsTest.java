@@ -9,6 +9,7 @@ import feign.Client;
 import feign.Request;
 import io.github.concordattx.Action;
 import io.github.concordattx.Callers;
+import io.github.concordattx.ConcordatException;
 import io.github.concordattx.IncomingRequest;
 import io.github.concordattx.OutgoingCall;
 import io.github.concordattx.Route;
@@ -294,19 +295,19 @@ class HttpClientsTest {
     @Test
     void theApplicationsRequestFactoryFailsTheRunUntilItsRedirectsAreOff() {
         builder.requestFactory(new JdkClientHttpRequestFactory(FOLLOWS));
-        assertThat(failureOf(() -> assertThatThrownBy(this::post).hasMessageContaining("403")))
+        assertThat(failureOf(() -> assertThatThrownBy(this::post).isInstanceOf(ConcordatException.class)))
                 .contains("forFactoryWithoutRedirects");
 
         builder.requestFactory(new JdkClientHttpRequestFactory())
                 .requestInterceptor(ConcordatInterceptor.forFactoryWithoutRedirects());
         assertThat(failureOf(this::post)).isNull();
-        assertThat(posts).extracting(Post::inRun).containsExactly(true, true);
+        assertThat(posts).extracting(Post::inRun).containsExactly(true);
     }
 
     @Test
     void theApplicationsConnectorFailsTheRunUntilItsRedirectsAreOff() {
-        WebClient.Builder web =
-                WebClient.builder().apply(each -> ConcordatExchangeFilter.addTo(each, Destinations.ANY));
+        WebClient.Builder web = WebClient.builder()
+                .apply(each -> ConcordatExchangeFilter.addTo(each, new Destinations(List.of("127.0.0.1"))));
         Runnable post =
                 () -> web.build().post().uri(url).retrieve().toBodilessEntity().block();
 
@@ -314,13 +315,12 @@ class HttpClientsTest {
         assertThat(failureOf(() -> assertThatThrownBy(post::run))).contains("redirect");
 
         web.clientConnector(new JdkClientHttpConnector());
-        assertThat(failureOf(() -> assertThatThrownBy(post::run).isInstanceOf(IllegalStateException.class)))
-                .contains("forConnectorWithoutRedirects");
+        assertThat(failureOf(() -> assertThatThrownBy(post::run))).contains("forConnectorWithoutRedirects");
 
         web.clientConnector(new JdkClientHttpConnector())
                 .filter(ConcordatExchangeFilter.forConnectorWithoutRedirects());
         assertThat(failureOf(post::run)).isNull();
-        assertThat(posts).extracting(Post::inRun).containsExactly(true, true, true);
+        assertThat(posts).extracting(Post::inRun).containsExactly(true);
     }
 
     @Test

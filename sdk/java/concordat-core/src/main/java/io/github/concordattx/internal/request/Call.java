@@ -73,15 +73,6 @@ public final class Call {
         return request == null || request.run.role == RunState.Role.TEST ? null : new Call(request);
     }
 
-    /**
-     * Returns a signed transaction header that an adapter can add to the HTTP request in advance. Some adapters cannot
-     * guarantee that the request will go through {@link #send}. If it does not, this header still keeps the service
-     * from committing outside the transaction.
-     */
-    public String fallbackHeader(String method) {
-        return request.sender.sign(method, null, null).value();
-    }
-
     public boolean isHolding() {
         return request.sender.tickets.areUsed();
     }
@@ -200,6 +191,10 @@ public final class Call {
                 throw e;
             }
             return;
+        }
+
+        if (wrote) {
+            request.omission.noteAfterWrite(answer);
         }
 
         // To commit held work, this request must later send the ticket back and ask the service to prepare. That

@@ -23,16 +23,30 @@ final class Omission {
     /** Records a write that the called service, or one further downstream, has discarded by declining a call. */
     void note(Exchange.Answer<?> answer) {
         ResponseHeader header = answer.header();
-        boolean declined = header.discarded() && answer.response().status() / 100 == 4;
-        String call = declined && header.omitted().isEmpty() ? answer.source() : header.omitted();
+        boolean declined = header.discarded() && isDecline(answer);
+        omit(declined && header.omitted().isEmpty() ? answer.source() : header.omitted());
+    }
 
+    /** Handles a response to a call that wrote before a redirect. An error status discards that write. */
+    void noteAfterWrite(Exchange.Answer<?> answer) {
+        if (isDecline(answer)) {
+            omit(answer.source() + " after a redirect");
+        }
+    }
+
+    private static boolean isDecline(Exchange.Answer<?> answer) {
+        return answer.response().status() / 100 == 4;
+    }
+
+    private void omit(String call) {
         if (!call.isEmpty() && first.compareAndSet(null, call) && run.role != RunState.Role.SERVICE) {
             run.forbidSuccess("a service committed a write and then declined the call, so the transaction would commit"
                     + " without that write (" + call
                     + "). Throw an exception after that response, or make the handler"
                     + " roll back before it declines. If the write may be lost, give its route the option to discard"
                     + " declined writes (in Spring, discard-declined-writes=true in"
-                    + " concordat.routes) [write-before-decline]");
+                    + " concordat.routes). If the handler wrote and then redirected, do not follow the"
+                    + " redirect [write-before-decline]");
         }
     }
 
