@@ -290,6 +290,18 @@ var javaCases = []Case{
 		done.Wait()
 		x.Is(102)
 	}},
+	{Name: "Spring/an @Async method may make plain reads, and nothing else", Layer: DatabaseRule, BothRoles: true, Run: func(c *C) {
+		x := c.Row("a")
+		c.Request(x.Add(1), Op("async", Query("a", x.Select()))).OK("100")
+		c.Request(Try(Op("async", Query("a", x.Select()+" FOR UPDATE")))).Fails("rollback-only", "plain reads")
+		x.Is(101)
+	}},
+	{Name: "Spring/a lambda's write on another thread fails only a run", Layer: AdapterRule, BothRoles: true, Run: func(c *C) {
+		x := c.Row("a")
+		c.Script(Op("lost", x.Add(1))).OK()
+		c.Request(Op("lost", x.Add(2))).Fails("rollback-only", "app.Script", "may have committed")
+		x.Is(103)
+	}},
 	{Name: "Spring/an asynchronous response fails with advice", Layer: AdapterRule, Run: func(c *C) {
 		r := c.NewRun().Post("/async").Answers(500, "failed rollback-only")
 		c.Check(strings.Contains(string(r.Body), "its other thread may have committed outside the transaction"), "%v", r.Message)

@@ -463,6 +463,8 @@ public class HandOversTest {
         assertThat(logged).singleElement().satisfies(entry -> {
             assertThat(entry.getLevel()).isEqualTo(Level.SEVERE);
             assertThat(entry.getThrown()).hasStackTraceContaining("HandOversTest.java");
+            assertThat(entry.getMessage())
+                    .containsPattern(row.write == Write.REFUSED ? "another thread" : "line \\d+ of shop");
         });
     }
 
@@ -527,6 +529,22 @@ public class HandOversTest {
                 .join());
         assertFailsAlthoughCaught(() ->
                 runAsync(() -> execute("SET @x = add_row()"), bean("pooled")).join());
+    }
+
+    @Test
+    void aStrictDataSourceRefusesTheReadsTooAndFailsTheRun() {
+        target = ConcordatDataSource.ofAnyDatabase(new H2()).withStrict(true);
+        assertFailsAlthoughCaught(
+                () -> runAsync(() -> execute(READ), bean("pooled")).join());
+    }
+
+    @Test
+    void aStrictDataSourceLogsItsRefusals() {
+        target = ConcordatDataSource.ofAnyDatabase(new H2()).withStrict(true);
+        for (int i = 0; i < 3; i++) {
+            assertThatThrownBy(runAsync(() -> execute(INSERT), pool)::join).hasStackTraceContaining("is strict");
+        }
+        assertThat(logged).hasSize(1);
     }
 
     @Test

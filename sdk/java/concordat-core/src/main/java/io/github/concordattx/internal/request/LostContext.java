@@ -28,6 +28,10 @@ public final class LostContext {
     private static final String REFUSED_IF_SERIALIZABLE = "this task runs on another thread without its serializable"
             + " transaction, which could not check its statements for conflicts. " + ADVICE + " [context-lost]";
 
+    private static final String REFUSED_IF_STRICT = "this data source is strict, and the thread has no transaction. Use"
+            + " Concordat.propagate for a task on another thread that the request waits for. " + RunState.JOB_ADVICE
+            + " [context-lost]";
+
     private static final long LOG_INTERVAL = 60_000;
 
     /** When each place in the application's code was last logged. */
@@ -71,6 +75,16 @@ public final class LostContext {
         RunThread.all().forEach(thread -> thread.request(comparison));
     }
 
+    /** Refuses a statement on a strict data source, unless it is outside work. */
+    public static void checkStrict() {
+        if (!Context.isOutside()) {
+            checkWork();
+            ConcordatException refusal = new ConcordatException.NoTransaction(null, REFUSED_IF_STRICT);
+            log(REFUSED_IF_STRICT, new TaskStack().callSite(), refusal);
+            throw refusal;
+        }
+    }
+
     /** The stream's caller gets the exception, so even a wrong guess cannot lose a write silently. */
     private static void checkParallelStream(TaskOrigin origin) {
         ConcordatException refusal = null;
@@ -94,7 +108,7 @@ public final class LostContext {
             if (origin.mayBeIn(thread.frames()) && !run.hasEnded()) {
                 String message = "the task created at " + origin + " has sent a statement other than a plain read from"
                         + " another thread, and it may have committed outside the transaction. " + ADVICE
-                        + ", and call it within the task [context-lost]";
+                        + ", and then call it within the task [context-lost]";
                 report(run, message, origin.toString(), new ConcordatException.NoTransaction(run.id, message));
             }
         }
@@ -113,11 +127,15 @@ public final class LostContext {
                 run.failUnlessFailed(message, error);
             }
         }
+        log("transaction " + run.id + ": " + message, place, error);
+    }
 
+    private static void log(String message, String place, ConcordatException error) {
         long now = Timers.now();
         Long last = LOGGED.putIfAbsent(place, now);
         if (last == null || (now - last >= LOG_INTERVAL && LOGGED.replace(place, last, now))) {
-            Log.LOG.log(Level.ERROR, "transaction " + run.id + ": " + message, error);
+            // An appender may store the record in a database.
+            Context.run(Context.ENCLOSED, () -> Log.LOG.log(Level.ERROR, message, error));
         }
     }
 }

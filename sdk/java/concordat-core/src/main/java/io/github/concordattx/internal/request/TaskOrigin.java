@@ -58,6 +58,7 @@ final class TaskOrigin {
 
     @Override
     public String toString() {
-        return sites.getFirst().place().toString();
+        StackTraceElement place = sites.getFirst().place();
+        return "line " + place.getLineNumber() + " of " + place.getClassName();
     }
 }

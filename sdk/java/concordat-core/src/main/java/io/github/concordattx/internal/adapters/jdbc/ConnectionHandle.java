@@ -233,10 +233,12 @@ public final class ConnectionHandle implements InvocationHandler {
      * that looks as if it might change a setting.
      */
     void beforeStatementOutside(Statement statement, String sql, boolean isBatch) throws SQLException {
+        if (strict) {
+            LostContext.checkStrict();
+        }
         LostContext.checkStatement(() -> !isBatch
                 && SqlTextScanner.onlyReads(sql, Dialect.syntaxOf(handle.own()))
                 && statement.getResultSetConcurrency() != ResultSet.CONCUR_UPDATABLE);
-        checkUseOutsideRun();
         handle.own(); // The statement may be older than a run that changed flags such as auto-commit. This applies
         // them.
         handle.setInOwnTransaction(!handle.autoCommit());
@@ -300,15 +302,5 @@ public final class ConnectionHandle implements InvocationHandler {
         }
         handle.close(session);
         return null;
-    }
-
-    private void checkUseOutsideRun() {
-        if (strict && !Context.isOutside()) {
-            throw new ConcordatException.NoTransaction(
-                    null,
-                    "this data source is strict, and the thread has no transaction. Use Concordat.propagate for"
-                            + " a task on another thread that the request waits for. " + RunState.JOB_ADVICE
-                            + " [context-lost]");
-        }
     }
 }
