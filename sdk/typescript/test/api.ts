@@ -217,5 +217,5 @@ axios.wrap satisfies (
 knex.wrap satisfies Wrap<import("knex").Knex>;
 mysql2.wrap satisfies Wrap<import("mysql2").Pool> & Wrap<import("mysql2/promise").Pool>;
 pg.wrap satisfies Wrap<import("pg").Pool>;
-prisma.wrap satisfies Wrap<{ $transaction: unknown }>;
+prisma.wrap satisfies Wrap<{ $transaction: unknown }> & Wrap<{ transaction: unknown; runtime: unknown }>;
 typeorm.wrap satisfies Wrap<import("typeorm").DataSource>;

@@ -1,15 +1,17 @@
 // The Prisma adapter. It wraps the `pg` pool underneath Prisma, and keeps the queries of different requests apart.
 //
-// Prisma batches some operations issued in the same tick, and sends the batch in the async context of the first one.
+// Prisma 7 batches some operations issued in the same tick, and sends the batch in the async context of the first one.
 // One request could therefore read or write in another request's transaction. No public extension point controls this,
-// so this file uses Prisma 7 internals to give each request its own batches.
+// so this file uses Prisma 7 internals to give each request its own batches. prisma8.ts has the adapter for Prisma 8.
 
 import type { Pool } from "pg";
 import { followTransaction } from "../request/callback.js";
 import { context } from "../request/context.js";
 import type { Request } from "../request/request.js";
 import type { PoolOptions } from "./drivers/pool.js";
+import { noteWrappedClient } from "./drivers/prisma.js";
 import { wrap as wrapPool } from "./pg.js";
+import { type Prisma8, wrapPrisma8 } from "./prisma8.js";
 import { checkVersion, unsupportedVersion } from "./versions.js";
 import { markWrapped, ownerOf } from "./wrapped.js";
 
@@ -30,11 +32,22 @@ interface PrismaInternals {
  * client. Wrapping a client twice has no effect.
  *
  * @example
- * const prisma = wrap(new PrismaClient({ adapter: new PrismaPg(new pg.Pool(config)) }));
+ * const db = wrap(postgres({ contract, url })); // Prisma 8
+ * const prisma = wrap(new PrismaClient({ adapter: new PrismaPg(new pg.Pool(config)) })); // Prisma 7
  *
- * @throws {TypeError} if the version is not Prisma 7, or if the adapter was not created with a `pg` pool
+ * @throws {TypeError} if the version is not Prisma 7 or 8, if the client has no `pg` pool, or if a client of Prisma 8
+ * has been used already
  */
-export function wrap<Prisma extends { $transaction: unknown }>(prisma: Prisma, options: PoolOptions = {}): Prisma {
+export function wrap<Prisma extends { $transaction: unknown } | { transaction: unknown; runtime: unknown }>(
+  prisma: Prisma,
+  options: PoolOptions = {},
+): Prisma {
+  if (!("$transaction" in prisma) && "stack" in prisma) wrapPrisma8(prisma as Prisma & Prisma8, options);
+  else wrapPrisma7(prisma as { $transaction: unknown }, options);
+  return prisma;
+}
+
+function wrapPrisma7(prisma: { $transaction: unknown }, options: PoolOptions): void {
   const { _clientVersion: version, _engineConfig: config, _requestHandler: handler } = prisma as PrismaInternals;
   const original = handler?.dataloader;
   checkVersion("@prisma/client", version);
@@ -46,7 +59,8 @@ export function wrap<Prisma extends { $transaction: unknown }>(prisma: Prisma, o
       "wrap() needs Prisma's pool; create the adapter with new PrismaPg(new pg.Pool(config)) [cannot-wrap]",
     );
   wrapPool(pool, options);
-  if (!markWrapped(handler)) return prisma;
+  if (!markWrapped(handler)) return;
+  noteWrappedClient(pool);
 
   // Make `afterCommit` and `afterRollback` wait for the enclosing $transaction() when no Concordat transaction is
   // active. A nested $transaction() creates only a savepoint. Nesting can be detected because the client that Prisma
@@ -75,5 +89,4 @@ export function wrap<Prisma extends { $transaction: unknown }>(prisma: Prisma, o
       return store.turns.track(loader.request(operation));
     },
   };
-  return prisma;
 }

@@ -8,6 +8,7 @@ import { join } from "node:path";
 const SUPPORTED = {
   "@nestjs/core": ["10", "13"],
   "@prisma/client": ["7", "8"],
+  "@prisma/orm-postgres": ["8", "9"],
   axios: ["1.9", "2"],
   express: ["4", "6"],
   fastify: ["5", "6"],

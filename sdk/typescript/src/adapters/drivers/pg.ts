@@ -10,6 +10,7 @@ import { checkVersion } from "../versions.js";
 import { markWrapped, overridden, wrapped } from "../wrapped.js";
 import { keepContext, refuseEscapes, textOf } from "./instrument.js";
 import { type Callback, callBack, checkNotReplaced, type Driver, drainBefore, join, type PoolOptions } from "./pool.js";
+import { introduced, refuseUnwrappedClient, withDateStyle } from "./prisma.js";
 import { Values } from "./values.js";
 
 /** The first argument of `query`. If it is a plain string, all these properties are undefined. */
@@ -120,7 +121,7 @@ export function wrapPgPool(pool: Pool, options: PoolOptions): void {
     {
       events: pool,
       size: pool.options.max,
-      acquire: connect,
+      acquire: () => withDateStyle(pool, connect()),
       release: (client, discard) => client.release(discard),
       exhausted: () => pool.waitingCount > 0,
     },
@@ -130,7 +131,7 @@ export function wrapPgPool(pool: Pool, options: PoolOptions): void {
   Object.assign(pool, {
     connect(callback?: Callback) {
       // Outside a transaction, `acquire` returns undefined, and the pool's own method is used.
-      const proxy = joined.acquire();
+      const proxy = refuseUnwrappedClient(pool) ?? introduced(pool, joined.acquire());
       if (!proxy || !callback) return proxy ?? connect(callback);
 
       proxy.then(
