@@ -7,6 +7,8 @@
  * @packageDocumentation
  */
 
+import "./adapters/packages/index.js";
+
 export { type CustomPool, joinPool } from "./adapters/drivers/custom.js";
 export type { JoinedPool } from "./adapters/drivers/pool.js";
 export type { CallRequest, CallResponse, OutgoingCall } from "./hold/call.js";

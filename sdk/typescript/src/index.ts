@@ -4,6 +4,8 @@
 // is a transaction's work in one database. docs/reference/glossary.md defines the other terms. Rule numbers such as L5
 // refer to the specification in docs/design/libraries.
 
+import "./adapters/packages/index.js";
+
 export type { PoolOptions } from "./adapters/drivers/pool.js";
 export { createFetch, fetch } from "./adapters/fetch.js";
 export { tolerateRefusedWork } from "./adapters/rejections.js";

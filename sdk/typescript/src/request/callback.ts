@@ -34,7 +34,10 @@ export interface ScopedCallback extends Callback {
 /** One promise for each service request whose callbacks are still waiting or running. */
 export const pendingCallbacks = processWide("pendingCallbacks", new Set<Promise<void>>());
 
-const ordinaryTransactions = processWide("ordinaryTransactions", new AsyncLocalStorage<OrdinaryTransaction>());
+export const ordinaryTransactions = processWide(
+  "ordinaryTransactions",
+  new AsyncLocalStorage<OrdinaryTransaction | undefined>(),
+);
 
 /** Filters out the afterCommit callbacks whose local transaction or savepoint was rolled back. */
 export function withoutUndone(callbacks: ScopedCallback[], failures: Failures): ScopedCallback[] {

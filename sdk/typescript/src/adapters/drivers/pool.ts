@@ -18,6 +18,7 @@ import { withoutContext } from "../../support/storage.js";
 import { ConcordatError, JOB_ADVICE } from "../../wire/errors.js";
 import { isParticipant } from "../../wire/names.js";
 import { overridden, ownerOf, pooledConnections } from "../wrapped.js";
+import "../packages/index.js";
 
 export interface PoolOptions {
   /** The participant's name. Required only if the database is registered under several names. */
