@@ -39,6 +39,10 @@ func TestNextJS(t *testing.T) {
 		c.Check(submitForm(c, next) == "/done", "the Server Action has not redirected")
 		orders.Is(102)
 		c.Check(cached() == "101", "the count is not cached, so the test has not shown an eviction")
+
+		c.Transaction(Call(next.URL + "/api/late")).OK()
+		orders.Is(103)
+		c.Eventually("a later callback evicts too", func() bool { return cached() == "103" })
 	}}, false)
 }
 
@@ -48,8 +52,8 @@ func startNextJS(c *C, orders *Row) *App {
 	port := FreePort(c)
 	c.Must(os.CopyFS(dir, os.DirFS("testdata/nextjs")))
 	c.Must(os.Mkdir(filepath.Join(dir, "app/api/orders"), 0o755))
-	onLoopback := []string{"listen(3000)", fmt.Sprintf(`listen(%d, "127.0.0.1")`, port)}
-	for _, file := range document.Blocks(c, Root(), onLoopback, "docs/guides/typescript.md: Next.js") {
+	changes := []string{"listen(3000)", fmt.Sprintf(`listen(%d, "127.0.0.1")`, port), `routes: { `, `routes: { "POST /api/late": { incoming: "require" }, `}
+	for _, file := range document.Blocks(c, Root(), changes, "docs/guides/typescript.md: Next.js") {
 		c.Must(Command(dir, "sh", "-c", file.Commands))
 	}
 

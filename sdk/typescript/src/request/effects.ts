@@ -11,6 +11,7 @@ import type { CallResponse } from "../hold/call.js";
 import type { Scope } from "../localtx/transaction.js";
 import type { Turns } from "../localtx/turns.js";
 import { outside, withoutContext } from "../support/storage.js";
+import { application } from "./application.js";
 import { type Ending, runCallbacks, type ScopedCallback, trackCallbacks, withoutUndone } from "./callback.js";
 
 /** A write outside the request's own databases: a call that wrote, or a payload. */
@@ -86,7 +87,8 @@ export class Effects {
       );
     }
 
-    const run = AsyncResource.bind(() => outside(callback));
+    const work = this.inService ? () => application.aroundServiceCallback(callback) : callback;
+    const run = AsyncResource.bind(() => outside(work));
     this.callbacks.push({ run, after, scopes, inside: this.turns.ownership.known });
   }
 

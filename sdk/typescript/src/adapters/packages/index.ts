@@ -9,6 +9,7 @@ import { patchAsyncLock } from "./async-lock.js";
 import { patchBottleneck } from "./bottleneck.js";
 import { patchDataLoader } from "./dataloader.js";
 import { patchFastq } from "./fastq.js";
+import { patchNext } from "./next.js";
 import { findPQueues } from "./p-queue.js";
 import { patchWhenLoaded } from "./watch.js";
 
@@ -20,4 +21,5 @@ patchWhenLoaded([
   { name: "dataloader", file: /^index\.js$/, patch: patchDataLoader },
   { name: "eventemitter3", file: /^index\.js$/, patch: findPQueues },
   { name: "fastq", file: /^queue\.js$/, patch: patchFastq },
+  { name: "next", file: /^dist\/server\/app-render\/work-async-storage\.external\.js$/, patch: patchNext },
 ]);
