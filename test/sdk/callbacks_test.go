@@ -13,7 +13,7 @@ func then(steps []Step, further ...Step) []Step { return slices.Concat(steps, fu
 
 // followsLocalTransactions reports whether callbacks outside a run can see the variant's local transactions.
 func followsLocalTransactions(variant string) bool {
-	frameworks := []string{"django+", "sqlalchemy", "jpa+", "jdbctemplate+", "typeorm+", "knex+", "prisma+"}
+	frameworks := []string{"django+", "sqlalchemy", "jpa+", "jdbctemplate+", "typeorm+", "knex+", "prisma+", "prisma8+"}
 	return slices.ContainsFunc(frameworks, func(name string) bool { return strings.Contains(variant, name) })
 }
 

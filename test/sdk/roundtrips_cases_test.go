@@ -37,6 +37,7 @@ var roundTrips = map[string][]trips{
 		{variant: "drizzle+express", engine: Postgres, without: 11, caller: 15, service: 14},
 		{variant: "drizzle+express", engine: MySQL, without: 11, caller: 20, service: 19},
 		{variant: "drizzle+express", engine: MariaDB, without: 11, caller: 17, service: 16},
+		{variant: "prisma8+express", engine: Postgres, without: 11, caller: 15, service: 14},
 	},
 }
 

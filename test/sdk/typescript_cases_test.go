@@ -7,17 +7,19 @@ import (
 )
 
 func init() {
-	addCases("typescript", typeScriptCases, roundTripCases("typescript"))
+	addCases("typescript", typeScriptCases, sharedQueueCases(), roundTripCases("typescript"))
 }
 
 // typeScriptCases use steps that only the TypeScript application has:
 //
 //	unwrapped  runs "sql" through a Knex instance with a pool of its own
+//	queued     runs "steps" as a job of the in-memory queue "name", which all requests share
 //	special    with callbacks, streams the rows of "sql". With Prisma, reads "row" outside the run, and in the same tick
 //	           reads it inside, or runs "sql" and adds 1 in the array form of $transaction. With mysql2, runs "sql"
-//	           after changeUser()
+//	           after changeUser(). With Prisma 8, makes the next check of an idle connection fail
 //
 // TEST_MODE turns on the library's test mode with a forced retry, and TYPEORM_SUBSCRIBER that ORM's hooks for after_commit and after_rollback.
+// PRISMA=unwrapped wraps only the pool of a Prisma client, and PRISMA=url lets Prisma 8 create its own pool.
 var typeScriptCases = []Case{
 	jobQueueCase("pg-boss", "drizzle+express"),
 	{Name: "replay/a ROLLBACK without a transaction does nothing", BothRoles: true, Run: func(c *C) {
@@ -74,6 +76,36 @@ var typeScriptCases = []Case{
 		c.Transaction(batch, Fail(500)).Fails("other", "failed on purpose")
 		c.Transaction(batch).OK("100,103")
 		x.Is(103)
+	}},
+	{Name: "TypeScript/a client of Prisma 7 that is not wrapped is refused, but only in a run", Only: "prisma+*", On: []Engine{Postgres}, Run: func(c *C) {
+		app := c.StartApp(c.Pools, "PRISMA=unwrapped")
+		x := c.Row("a")
+		c.PostTo(app, "/run", nil, Transaction(Try(x.Add(1)))).FailsWith("rollback-only", "not-wrapped", "concordat/prisma")
+		c.PostTo(app, "/run", nil, x.Add(2)).OK()
+		x.Is(102)
+	}},
+	prisma8Case("a pool of the application", ""),
+	prisma8Case("a URL", "url"),
+	prisma8Case("a wrapped pool alone", "unwrapped"),
+	{Name: "TypeScript/the first query of Prisma 8 can choose its isolation level", Only: "prisma8+*", On: []Engine{Postgres}, Run: func(c *C) {
+		level := Begin("a", Query("a", "SHOW transaction_isolation")).With("isolation", "serializable")
+		c.PostTo(c.StartApp(c.Pools), "/run", nil, Transaction(level)).OK("serializable")
+	}},
+	{Name: "TypeScript/Prisma 8 gets its DateStyle back after a change", Only: "prisma8+*", On: []Engine{Postgres}, Run: func(c *C) {
+		pools := c.Pools
+		pools.A.Size = 1
+		app := c.StartApp(pools)
+		german := OnConnection("a", Exec("a", "SET DateStyle = German"))
+		date := Query("a", "SELECT date '2001-02-03'")
+
+		c.PostTo(app, "/run", nil, Transaction(date, german, date)).OK("2001-02-03", Any, "2001-02-03")
+		c.PostTo(app, "/run", nil, german, Transaction(Parallel(date, date))).OK(Any, "2001-02-03", "2001-02-03")
+	}},
+	{Name: "TypeScript/Prisma 8 does not evict a branch's connection after another has failed its check", Only: "prisma8+*", On: []Engine{Postgres}, Run: func(c *C) {
+		app := c.StartApp(c.Pools)
+		x := c.Row("a")
+		c.PostTo(app, "/run", nil, x.Add(1), Op("special").With("db", "a"), x.Add(2), Transaction(x.Add(4))).OK(Any)
+		x.Is(107)
 	}},
 	{Name: "TypeScript/work that nobody awaits commits with the request", BothRoles: true, Run: func(c *C) {
 		x := c.Row("a")
@@ -152,4 +184,37 @@ var typeScriptCases = []Case{
 
 		script(Exec("a", "BEGIN"), x.Exec(2), Transaction(x.Exec(4)), Query("a", x.Select()), Exec("a", "ROLLBACK")).OK("107", Any)
 	}},
+}
+
+func prisma8Case(source, mode string) Case {
+	return Case{Name: "TypeScript/Prisma 8 takes part with " + source, Only: "prisma8+*", On: []Engine{Postgres}, Run: func(c *C) {
+		app := c.StartApp(c.Pools, "PRISMA="+mode)
+		x := c.Row("a")
+		writes := Parallel(x.Add(1), x.Add(2), Begin("a", x.Add(4)))
+
+		c.PostTo(app, "/run", nil, Transaction(writes, Fail(500))).Fails("other", "failed on purpose")
+		c.PostTo(app, "/run", nil, Transaction(writes)).OK()
+		x.Is(107)
+	}}
+}
+
+// sharedQueueCases enqueue a job of a run and one of outside work in the same tick, in both orders.
+func sharedQueueCases() (cases []Case) {
+	for _, name := range []string{"p-queue", "async-lock", "bottleneck", "fastq", "async", "dataloader"} {
+		cases = append(cases, Case{Name: "TypeScript/a job of " + name + " belongs to the code that enqueued it", Layer: ProtocolRule, Run: func(c *C) {
+			x, y := c.Row("a"), c.Row("a")
+			own := Op("queued", x.Add(1)).With("name", name)
+			other := Outside(Op("queued", y.Add(1)).With("name", name))
+
+			c.Transaction(Parallel(own, other), Fail(500)).Fails("other", "failed on purpose")
+			c.Transaction(Parallel(other, own), Fail(500)).Fails("other", "failed on purpose")
+			x.Is(100)
+			y.Is(102)
+
+			c.Transaction(Parallel(own, other, own)).OK()
+			x.Is(102)
+			y.Is(103)
+		}})
+	}
+	return cases
 }

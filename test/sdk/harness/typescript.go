@@ -15,6 +15,7 @@ func init() {
 			{Name: "drizzle+express", Main: true, On: everywhere},
 			{Name: "typeorm+fastify", Main: true, On: []Engine{Postgres}},
 			{Name: "prisma+fastify", Main: true, On: []Engine{Postgres}},
+			{Name: "prisma8+express", Main: true, On: []Engine{Postgres}},
 			{Name: "promises+fastify", On: []Engine{Postgres, MySQL, MariaDB, Pgbouncer}},
 			{Name: "callbacks+express", On: []Engine{Postgres, MySQL, MariaDB}},
 			{Name: "knex+express", On: []Engine{Postgres, MySQL, MariaDB}},
@@ -38,7 +39,9 @@ func buildTypeScript(dir string) ([]string, error) {
 	if err := Command(dir, "npm", "install", "--offline", "--no-audit", filepath.Join(library, "concordat.tgz")); err != nil {
 		return nil, err
 	}
-	for _, name := range []string{"@opentelemetry", "@prisma", "@types", "axios", "drizzle-orm", "express", "fastify", "knex", "mysql2", "pg", "pg-boss", "sequelize", "typeorm"} {
+	frameworks := []string{"@opentelemetry", "@prisma", "@types", "axios", "drizzle-orm", "express", "fastify", "knex", "mysql2", "pg", "pg-boss", "sequelize", "typeorm"}
+	queues := []string{"async", "async-lock", "bottleneck", "dataloader", "fastq", "p-queue-8"}
+	for _, name := range append(frameworks, queues...) {
 		if err := os.Symlink(filepath.Join(modules, name), filepath.Join(dir, "node_modules", name)); err != nil {
 			return nil, err
 		}

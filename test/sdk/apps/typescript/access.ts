@@ -397,6 +397,7 @@ const sequelize: Open = async (config, options) => {
 };
 
 const prisma: Open = async (config, options) => (await import("./with-prisma.js")).open(config, options);
+const prisma8: Open = async (config, options) => (await import("./with-prisma8.js")).open(config, options);
 
 /** Runs a statement through a Knex instance that nobody has wrapped. */
 export async function unwrapped(config: Config, sql: string): Promise<void> {
@@ -404,4 +405,13 @@ export async function unwrapped(config: Config, sql: string): Promise<void> {
   await db.raw(sql).finally(() => db.destroy());
 }
 
-export const accesses: Record<string, Open> = { promises, callbacks, drizzle, knex, typeorm, sequelize, prisma };
+export const accesses: Record<string, Open> = {
+  promises,
+  callbacks,
+  drizzle,
+  knex,
+  typeorm,
+  sequelize,
+  prisma,
+  prisma8,
+};

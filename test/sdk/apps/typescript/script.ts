@@ -8,6 +8,7 @@ import * as concordat from "concordat";
 import { wrap } from "concordat/axios";
 import { enableTestMode } from "concordat/testing";
 import { type Access, type Config, type Db, unwrapped } from "./access.js";
+import { queues } from "./queues.js";
 
 export interface Step extends concordat.Payload {
   op: string;
@@ -257,6 +258,8 @@ async function control(step: Step, scope: Scope): Promise<unknown> {
       return concordat.setRollbackOnly();
     case "active":
       return report.results.push(String(concordat.inTransaction()));
+    case "queued":
+      return queues[String(step.name)](() => run(step.steps, scope));
     case "outside":
       return concordat.outside(() => run(steps, { ...scope, open: {} }));
     case "independent":

@@ -1,20 +1,17 @@
 import { PrismaPg } from "@prisma/adapter-pg";
 import { outside } from "concordat";
+import { wrap as wrapPool } from "concordat/pg";
 import { wrap } from "concordat/prisma";
 import { column, type Db, declared, holdFrom, type Open, pgPool, taken } from "./access.js";
 import { PrismaClient } from "./prisma/client.js";
-
-const LEVELS = {
-  "read uncommitted": "ReadUncommitted",
-  "read committed": "ReadCommitted",
-  "repeatable read": "RepeatableRead",
-  serializable: "Serializable",
-} as const;
+import { LEVELS } from "./prisma-levels.js";
 
 export const open: Open = async (config, options) => {
   const pool = pgPool(config);
   const transactionOptions = { maxWait: 30_000, timeout: 60_000 };
-  const root = wrap(new PrismaClient({ adapter: new PrismaPg(pool), transactionOptions }), options);
+  const root = new PrismaClient({ adapter: new PrismaPg(pool), transactionOptions });
+  if (process.env.PRISMA === "unwrapped") wrapPool(pool, options);
+  else wrap(root, options);
 
   type Tx = Pick<typeof root, "account" | "$executeRawUnsafe" | "$queryRawUnsafe" | "$transaction">;
   const find = async (db: Tx, id: number) => (await db.account.findUnique({ where: { id } }))?.balance;
