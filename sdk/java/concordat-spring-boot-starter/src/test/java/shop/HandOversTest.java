@@ -19,7 +19,9 @@ import java.sql.Connection;
 import java.sql.ResultSet;
 import java.sql.SQLException;
 import java.time.Duration;
+import java.time.Instant;
 import java.util.ArrayList;
+import java.util.Collections;
 import java.util.List;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CopyOnWriteArrayList;
@@ -27,7 +29,10 @@ import java.util.concurrent.Executor;
 import java.util.concurrent.ExecutorService;
 import java.util.concurrent.Executors;
 import java.util.concurrent.ForkJoinPool;
+import java.util.concurrent.ForkJoinTask;
+import java.util.concurrent.Future;
 import java.util.concurrent.FutureTask;
+import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.function.Consumer;
 import java.util.function.Function;
 import java.util.function.Supplier;
@@ -46,19 +51,23 @@ import org.junit.jupiter.api.TestInstance;
 import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.MethodSource;
 import org.springframework.beans.factory.annotation.Autowired;
+import org.springframework.boot.task.ThreadPoolTaskSchedulerBuilder;
 import org.springframework.cloud.client.circuitbreaker.CircuitBreaker;
 import org.springframework.cloud.client.circuitbreaker.CircuitBreakerFactory;
 import org.springframework.cloud.client.circuitbreaker.ConfigBuilder;
 import org.springframework.context.ApplicationContext;
 import org.springframework.context.annotation.Bean;
 import org.springframework.context.annotation.Configuration;
+import org.springframework.context.annotation.Lazy;
 import org.springframework.core.task.SimpleAsyncTaskExecutor;
+import org.springframework.core.task.TaskDecorator;
 import org.springframework.core.task.VirtualThreadTaskExecutor;
 import org.springframework.jdbc.core.JdbcTemplate;
 import org.springframework.scheduling.annotation.Async;
 import org.springframework.scheduling.annotation.AsyncConfigurer;
 import org.springframework.scheduling.annotation.EnableAsync;
 import org.springframework.scheduling.concurrent.ThreadPoolTaskExecutor;
+import org.springframework.scheduling.concurrent.ThreadPoolTaskScheduler;
 import org.springframework.test.context.junit.jupiter.SpringJUnitConfig;
 import reactor.core.publisher.Flux;
 import reactor.core.publisher.Mono;
@@ -120,6 +129,15 @@ public class HandOversTest {
                         "@Async on an AsyncConfigurer's pool",
                         Write.REFUSED,
                         sql -> audit.byDefault(() -> execute(sql)).join()),
+                new Row("a stage after a bean's task", Write.REFUSED, sql -> {
+                    CompletableFuture<Void> chained = new CompletableFuture<>();
+                    CompletableFuture<Void> stage =
+                            runAsync(chained::join, bean("pooled")).thenRun(() -> execute(sql));
+                    chained.complete(null);
+                    while (!stage.isDone()) { // A thread in join could execute the stage itself.
+                        Thread.yield();
+                    }
+                }),
                 new Row(
                         "a new thread",
                         Write.REFUSED,
@@ -306,6 +324,12 @@ public class HandOversTest {
         }
 
         @Bean
+        @Lazy
+        Mailer mailer(ThreadPoolTaskExecutor pooled) {
+            return new Mailer(pooled);
+        }
+
+        @Bean
         Breakers breakers() {
             return new Breakers();
         }
@@ -346,6 +370,9 @@ public class HandOversTest {
 
     private final ExecutorService pool = Executors.newCachedThreadPool();
     private final List<LogRecord> logged = new CopyOnWriteArrayList<>();
+    private final AtomicBoolean hasBegunImport = new AtomicBoolean();
+    private volatile CompletableFuture<Void> firstWrite;
+    private volatile CompletableFuture<Void> importFailed;
     private volatile DataSource target;
 
     @Autowired
@@ -595,6 +622,118 @@ public class HandOversTest {
                         },
                         () -> await(() -> execute(INSERT))))
                 .hasMessageEndingWith("[context-lost]");
+    }
+
+    private void importAll(List<String> statements) {
+        statements.parallelStream().forEach(this::insertOrWait);
+    }
+
+    /** The class thus refers to insertOrWait in two methods. */
+    private void importInOrder(List<String> statements) {
+        statements.forEach(this::insertOrWait);
+    }
+
+    /** Holds back the workers' later writes until the stream's caller has got its exception. */
+    private void insertOrWait(String sql) {
+        if (!ForkJoinTask.inForkJoinPool()) {
+            firstWrite.join();
+            execute(sql);
+        } else if (hasBegunImport.getAndSet(true)) {
+            importFailed.join();
+            execute(sql);
+        } else {
+            try {
+                execute(sql);
+            } finally {
+                firstWrite.complete(null);
+            }
+        }
+    }
+
+    @Test
+    void noTaskOfARefusedParallelStreamWrites() throws Exception {
+        List<String> statements = Collections.nCopies(400, INSERT);
+        Runnable failingImport = () -> {
+            hasBegunImport.set(false);
+            firstWrite = new CompletableFuture<>();
+            importFailed = new CompletableFuture<>();
+            try {
+                importAll(statements);
+            } finally {
+                importFailed.complete(null);
+            }
+        };
+
+        assertFailsAlthoughCaught(failingImport::run);
+        assertFailsAlthoughCaught(() -> audit.onPool(failingImport).join());
+        assertThat(ForkJoinPool.commonPool().awaitQuiescence(1, HOURS)).isTrue();
+        assertThat(H2.rows(source)).isEmpty();
+
+        run(() -> importInOrder(statements));
+        importAll(statements);
+        assertThat(H2.rows(source)).hasSize(800);
+    }
+
+    @Test
+    void anotherRequestMayWriteAfterALoadThatARunHasStarted() throws Exception {
+        CompletableFuture<Void> subscribed = new CompletableFuture<>();
+        CompletableFuture<CompletableFuture<Void>> future = new CompletableFuture<>();
+        Mono<Void> cached = Mono.<Void>fromRunnable(subscribed::join)
+                .subscribeOn(Schedulers.boundedElastic())
+                .cache();
+        besideRun(
+                wait -> {
+                    future.complete(runAsync(subscribed::join, bean("pooled")));
+                    cached.subscribe();
+                    wait.run();
+                },
+                () -> {
+                    List<CompletableFuture<?>> writes = List.of(
+                            future.join().thenRun(() -> execute(INSERT)),
+                            future.join().thenRunAsync(() -> execute(INSERT), bean("pooled")),
+                            cached.doOnSuccess(_ -> execute(INSERT)).toFuture());
+                    subscribed.complete(null);
+                    writes.forEach(CompletableFuture::join);
+                });
+        assertThat(H2.rows(source)).hasSize(3);
+    }
+
+    /** A lazy bean that starts a worker. */
+    static class Mailer {
+        final CompletableFuture<Runnable> job = new CompletableFuture<>();
+        final CompletableFuture<Void> worker;
+
+        Mailer(Executor executor) {
+            worker = runAsync(() -> job.join().run(), executor);
+        }
+    }
+
+    @Test
+    void theWorkerOfABeanThatARunHasInitializedWrites() throws Exception {
+        run(() -> context.getBean(Mailer.class));
+        context.getBean(Mailer.class).job.complete(new Task(INSERT));
+        context.getBean(Mailer.class).worker.join();
+        assertThat(H2.rows(source)).hasSize(1);
+    }
+
+    @Test
+    void aJobThatARunSchedulesWritesAfterwards() throws Exception {
+        ThreadPoolTaskScheduler scheduler = new ThreadPoolTaskSchedulerBuilder()
+                .taskDecorator(context.getBean(TaskDecorator.class))
+                .build();
+        scheduler.initialize();
+        CompletableFuture<Void> ended = new CompletableFuture<>();
+        List<Future<?>> jobs = new ArrayList<>();
+        run(() -> jobs.add(scheduler.schedule(
+                () -> {
+                    ended.join();
+                    execute(INSERT);
+                },
+                Instant.now())));
+        ended.complete(null);
+        jobs.getFirst().get();
+        scheduler.shutdown();
+        assertThat(H2.rows(source)).hasSize(1);
     }
 
     // In the following programs, a run is executing the very method that creates another request's task.

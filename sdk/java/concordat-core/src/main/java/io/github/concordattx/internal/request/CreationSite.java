@@ -55,26 +55,26 @@ record CreationSite(Class<?> host, StackTraceElement place, Set<Integer> laterLi
         }
     }
 
+    boolean isIn(StackTraceElement frame) {
+        return frame.getClassName().equals(place.getClassName())
+                && frame.getMethodName().equals(place.getMethodName());
+    }
+
     /** Returns whether a frame is executing this site's method, and may have passed the site. */
     boolean precedes(StackTraceElement frame) {
-        return frame.getClassName().equals(place.getClassName())
-                && frame.getMethodName().equals(place.getMethodName())
-                && laterLines.contains(frame.getLineNumber());
+        return isIn(frame) && laterLines.contains(frame.getLineNumber());
     }
 
     /**
-     * Returns the sites in a class that create a closure. There are none if the class file is unavailable, or if
-     * several methods refer to the same method, because their references cannot be told apart.
+     * Returns the sites in a class that create a closure. There are none if the class file is unavailable.
      *
      * @param closure the name of the method that a lambda or method reference runs, or that of an anonymous class
      */
     static List<CreationSite> find(Class<?> host, String closure) {
-        List<List<CreationSite>> byMethod = methodsOf(host).stream()
+        return methodsOf(host).stream()
                 .filter(method -> !method.methodName().equalsString("$deserializeLambda$"))
-                .map(method -> inMethod(host, method, closure))
-                .filter(sites -> !sites.isEmpty())
+                .flatMap(method -> inMethod(host, method, closure).stream())
                 .toList();
-        return byMethod.size() == 1 ? byMethod.getFirst() : List.of();
     }
 
     /** Returns no methods if the class file is unavailable, as it is for a generated class. */

@@ -6,7 +6,6 @@ import io.github.concordattx.internal.support.Log;
 import io.github.concordattx.internal.support.Timers;
 import io.github.concordattx.internal.wire.RunState;
 import java.lang.System.Logger.Level;
-import java.util.List;
 import java.util.Map;
 import java.util.concurrent.ConcurrentHashMap;
 
@@ -18,15 +17,8 @@ import java.util.concurrent.ConcurrentHashMap;
  * can only suggest that. It fails the run, but lets the statement go on, because the statement may be another request's.
  */
 public final class LostContext {
-    private static final String ADVICE =
-            "To take part, submit Concordat.propagate(task) and wait for it. " + RunState.JOB_ADVICE;
-
-    private static final String REFUSED =
-            "this task runs on another thread without its transaction, so it may only make"
-                    + " plain reads. Other work would commit outside the transaction. " + ADVICE + " [context-lost]";
-
-    private static final String REFUSED_IF_SERIALIZABLE = "this task runs on another thread without its serializable"
-            + " transaction, which could not check its statements for conflicts. " + ADVICE + " [context-lost]";
+    private static final String ADVICE = "To take part, do the work on the transaction's thread, or submit"
+            + " Concordat.propagate(task) and wait for it. " + RunState.JOB_ADVICE;
 
     private static final String REFUSED_IF_STRICT = "this data source is strict, and the thread has no transaction. Use"
             + " Concordat.propagate for a task on another thread that the request waits for. " + RunState.JOB_ADVICE
@@ -43,31 +35,44 @@ public final class LostContext {
     public static void checkWork() {
         Mark mark = Mark.current();
         if (mark != null) {
-            throw refuse(mark.run(), REFUSED, new TaskStack().callSite());
+            checkMark(mark, new TaskStack());
+        }
+    }
+
+    private static void checkMark(Mark mark, TaskStack stack) {
+        if (mark.covers(stack)) {
+            String rule = mark.run.terms.serializable()
+                    ? ", which is serializable and could not check its statements for conflicts. "
+                    : ", so it may only make plain reads, which lock no rows and call only common built-in functions. ";
+            String message = "this task was handed to another thread at " + mark.submission + " without its transaction"
+                    + rule + ADVICE + " [context-lost]";
+            throw refuse(mark.run, message, mark.submission + stack.callSite());
         }
     }
 
     /** Checks a statement that is about to run outside any run. It is scanned only if it may belong to one. */
     public static <E extends Throwable> void checkStatement(Work<Boolean, E> onlyReads) throws E {
         Mark mark = Mark.current();
-        if (mark != null && mark.run().terms.serializable()) {
-            throw refuse(mark.run(), REFUSED_IF_SERIALIZABLE, new TaskStack().callSite());
+        if (mark == null && (Context.current() != null || RunThread.all().isEmpty())) {
+            return;
         }
-
-        boolean mayBelongToRun =
-                mark != null || (Context.current() == null && !RunThread.all().isEmpty());
-        if (!mayBelongToRun || onlyReads.call()) {
+        if (onlyReads.call()) {
+            if (mark != null && mark.run.terms.serializable()) {
+                checkWork();
+            }
             return;
         }
 
-        checkWork();
         TaskStack stack = new TaskStack();
-        TaskOrigin origin = stack.origin();
-        if (origin == null) {
-            return;
+        if (mark != null) {
+            checkMark(mark, stack);
         }
-        if (stack.isInParallelStream()) {
+        TaskOrigin origin = stack.isWrapped() ? null : stack.origin();
+        if (origin != null && stack.isInParallelStream()) {
             checkParallelStream(origin);
+        }
+        if (origin == null || origin.isAmbiguous) {
+            return;
         }
 
         // Any run that may have created the task can be the one that did, so each of them fails.
@@ -89,8 +94,7 @@ public final class LostContext {
     private static void checkParallelStream(TaskOrigin origin) {
         ConcordatException refusal = null;
         for (RunThread thread : RunThread.all()) {
-            List<StackTraceElement> frames = thread.frames();
-            if (origin.mayBeIn(frames) && frames.stream().anyMatch(TaskStack::evaluatesInParallel)) {
+            if (thread.hasStartedStream(origin)) {
                 String message = "the parallel stream at " + origin + " writes on another thread, where that would"
                         + " commit outside the transaction. Use a sequential stream [context-lost]";
                 refusal = refuse(thread.run, message, origin.toString());

@@ -9,7 +9,7 @@ import java.util.concurrent.Executor;
  * Ties a task that has no {@link Context} to the run that handed it over. A hook marks the task when it is submitted,
  * and a new thread inherits a mark from its creator. {@link LostContext} decides what a marked task may do.
  */
-public record Mark(RunState run, Kind kind) {
+public final class Mark {
     /** What is marked. Each kind is less certain to belong to the run than the one before it. */
     public enum Kind {
         /** A task that belongs to its request even after the request has ended. */
@@ -36,6 +36,16 @@ public record Mark(RunState run, Kind kind) {
         }
     };
 
+    final RunState run;
+    final Submission submission;
+    private final Kind kind;
+
+    private Mark(RunState run, Kind kind, Submission earlier) {
+        this.run = run;
+        this.kind = kind;
+        submission = new Submission(earlier);
+    }
+
     /** Makes this thread mark the threads that it creates. Java calls childValue only if the parent has a value. */
     @SuppressWarnings("ReturnValueIgnored")
     static void markNewThreads() {
@@ -60,9 +70,9 @@ public record Mark(RunState run, Kind kind) {
     private static Mark forTask(Kind kind, Mark own) {
         Context context = Context.current();
         if (context != null) {
-            return context.request() == null ? null : new Mark(context.request().run, kind);
+            return context.request() == null ? null : new Mark(context.request().run, kind, null);
         }
-        return own != null && own.applies() ? new Mark(own.run, kind) : null;
+        return own != null && own.applies() ? new Mark(own.run, kind, own.submission) : null;
     }
 
     /** Runs a task with this mark. If the run's own thread executes the task, the task takes part in the run instead. */
@@ -75,10 +85,26 @@ public record Mark(RunState run, Kind kind) {
         Mark outer = CURRENT.get();
         CURRENT.set(this);
         try {
-            return Context.call(null, task);
+            // The task may hand work over where no hook sees it, so its stack is compared like that of its run.
+            return Context.call(null, () -> kind == Kind.TASK ? RunThread.enter(run, task) : task.call());
         } finally {
             CURRENT.set(outer);
         }
+    }
+
+    /**
+     * Returns whether the work on this stack is certain to be the run's. A task that completes a future also executes
+     * the stages that other requests have added to it, for example in a cache.
+     */
+    boolean covers(TaskStack stack) {
+        if (submission.wasMadeByInitializer()) {
+            return false;
+        }
+        if (!stack.servesSubscriber() && !submission.wasMadeForSubscriber()) {
+            return true;
+        }
+        TaskOrigin origin = stack.origin();
+        return origin != null ? submission.involves(origin) : stack.hasCreatedItsClosures();
     }
 
     private boolean applies() {

@@ -1,6 +1,7 @@
 package io.github.concordattx.internal.request;
 
 import io.github.concordattx.Work;
+import io.github.concordattx.internal.support.Timers;
 import io.github.concordattx.internal.wire.RunState;
 import java.util.ArrayList;
 import java.util.Collection;
@@ -9,10 +10,12 @@ import java.util.List;
 import java.util.Map;
 import java.util.Set;
 import java.util.concurrent.ConcurrentHashMap;
+import java.util.concurrent.ForkJoinPool;
+import java.util.concurrent.ForkJoinTask;
 import java.util.concurrent.locks.LockSupport;
 
 /**
- * A thread that takes part in a run. Other threads inspect its stack to find out which code the run is executing.
+ * A thread that takes part in a run, or executes its marked task. Other threads inspect its stack to find out which code the run is executing.
  *
  * <p>A stack trace costs about as much as a statement, and the inspecting thread usually serves an ordinary request. So
  * a run's thread inspects itself if it is waiting in the library, and one wait for a future needs only one trace.
@@ -25,6 +28,11 @@ public final class RunThread {
 
     /** The frames of a thread that is parked on {@code blocker}. */
     private record Parked(Object blocker, List<StackTraceElement> frames) {}
+
+    private record RefusedStream(TaskOrigin origin, ForkJoinPool pool) {}
+
+    /** How many milliseconds a failed run waits for a pool that stays busy. */
+    private static final long MAX_DRAIN = 1000;
 
     /** The blockers on which a thread parks for only one wait, unlike a lock or a queue. */
     private static final Set<String> ONE_WAIT = Set.of(
@@ -40,6 +48,8 @@ public final class RunThread {
     private Set<Inspection> deferred; // guarded by this
 
     private volatile Parked parked;
+    /** The parallel stream of this thread whose write was refused, or null. */
+    private volatile RefusedStream refusedStream;
 
     private RunThread(RunState run) {
         this.run = run;
@@ -52,10 +62,36 @@ public final class RunThread {
         try {
             return work.call();
         } finally {
+            own.drainRefusedStream();
             if (outer == null) {
                 ALL.remove(own.thread);
             } else {
                 ALL.put(own.thread, outer);
+            }
+        }
+    }
+
+    /**
+     * Returns whether this thread has started the parallel stream whose task the current thread is executing. The
+     * stream's caller returns at the first exception, while the other tasks go on, so the answer is remembered.
+     */
+    boolean hasStartedStream(TaskOrigin origin) {
+        List<StackTraceElement> frames = frames();
+        if (origin.mayBeIn(frames) && frames.stream().anyMatch(TaskStack::evaluatesInParallel)) {
+            refusedStream = new RefusedStream(origin, ForkJoinTask.getPool());
+            return true;
+        }
+        RefusedStream known = refusedStream;
+        return known != null && known.origin.equals(origin);
+    }
+
+    /** Keeps this thread registered until the remaining tasks of a refused stream have failed too. */
+    private void drainRefusedStream() {
+        RefusedStream stream = refusedStream;
+        if (stream != null) {
+            long end = Timers.now() + MAX_DRAIN;
+            while (!stream.pool.isQuiescent() && Timers.now() < end) {
+                LockSupport.parkNanos(1_000_000);
             }
         }
     }
@@ -135,7 +171,7 @@ public final class RunThread {
         return List.of(); // The thread has left the run meanwhile.
     }
 
-    private static boolean isMethod(StackTraceElement frame, Class<?> type, String name) {
+    static boolean isMethod(StackTraceElement frame, Class<?> type, String name) {
         return frame.getClassName().equals(type.getName())
                 && frame.getMethodName().equals(name);
     }

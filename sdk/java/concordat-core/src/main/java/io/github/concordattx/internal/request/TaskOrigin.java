@@ -13,6 +13,8 @@ final class TaskOrigin {
 
     /** From the closure's own sites outward. */
     final List<CreationSite> sites;
+    /** Whether several methods refer to the same method. A stack does not show which reference is running. */
+    final boolean isAmbiguous;
 
     /**
      * The enclosing closures count because in {@code items.forEach(i -> tasks.add(runAsync(() -> …)))}, the run has
@@ -20,12 +22,19 @@ final class TaskOrigin {
      */
     TaskOrigin(List<CreationSite> own) {
         List<CreationSite> all = new ArrayList<>(own);
-        for (List<CreationSite> inner = own; !inner.isEmpty(); all.addAll(inner)) {
-            inner = enclosing(inner.getFirst()).stream()
+        for (List<CreationSite> inner = own; !inner.isEmpty() && !areInSeveralMethods(inner); all.addAll(inner)) {
+            List<CreationSite> outer = enclosing(inner.getFirst());
+            inner = outer.stream()
+                    .filter(_ -> !areInSeveralMethods(outer))
                     .filter(site -> COMBINATORS.stream().anyMatch(site.receiver()::startsWith) && !all.contains(site))
                     .toList();
         }
         sites = List.copyOf(all);
+        isAmbiguous = areInSeveralMethods(own);
+    }
+
+    private static boolean areInSeveralMethods(List<CreationSite> sites) {
+        return !sites.stream().allMatch(site -> site.isIn(sites.getFirst().place()));
     }
 
     /** Returns the sites of the lambda or anonymous class that contains a site. */

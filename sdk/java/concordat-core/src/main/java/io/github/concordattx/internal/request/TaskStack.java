@@ -5,7 +5,10 @@ import java.lang.StackWalker.StackFrame;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.Set;
+import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ForkJoinWorkerThread;
+import java.util.function.Supplier;
+import java.util.regex.Pattern;
 import java.util.stream.IntStream;
 import java.util.stream.Stream;
 
@@ -32,16 +35,21 @@ final class TaskStack {
 
     private static final String STREAMS = "java.util.stream.";
 
+    private static final Pattern SHARED_STREAM =
+            Pattern.compile("reactor\\.core\\.publisher\\.(MonoCache|FluxReplay|FluxPublish\\$|NextProcessor|Sink)");
+
     /** What is known about a class on a stack. */
     private static final class Code {
         final boolean isInfrastructure;
+        final boolean mayNotify;
         /** The class that creates this closure, or null if this is not a closure of the application. */
         final Class<?> host;
 
         volatile TaskOrigin origin;
 
         Code(Class<?> type) {
-            isInfrastructure = INFRASTRUCTURE.stream().anyMatch(type.getName()::startsWith);
+            isInfrastructure = isInfrastructure(type.getName());
+            mayNotify = notifiesSubscribers(type.getName(), () -> "postComplete");
             host = isInfrastructure ? null : CreationSite.hostOf(type);
         }
     }
@@ -65,19 +73,61 @@ final class TaskStack {
     /** The frames themselves, which take longer to read and are rarely needed. */
     private List<StackFrame> frames;
 
-    /** Returns null if the task is not a closure, or if the library has wrapped it and so knows that it is no run's. */
-    TaskOrigin origin() {
-        for (int index : classes.contains(Context.class)
-                ? List.<Integer>of()
-                : leadingClosures().reversed()) {
-            TaskOrigin origin = originOf(index);
+    /** The index of the frame at which the library's wrapper passed control to the task, or -1. */
+    private final int wrapper = classes.lastIndexOf(Context.class);
+    /** The index of the frame after which the present work begins. */
+    private final int start = findStart();
 
-            // The task is not a closure that this thread has created, such as a transaction template's callback.
-            if (origin.sites.stream().noneMatch(site -> isExecuting(site, index))) {
-                return origin.sites.isEmpty() ? null : origin;
+    static boolean isInfrastructure(String className) {
+        return INFRASTRUCTURE.stream().anyMatch(className::startsWith);
+    }
+
+    /** Returns whether a frame passes a result on to the stages of a future, or the subscribers of a shared stream. */
+    static boolean notifiesSubscribers(String className, Supplier<String> method) {
+        return className.equals(CompletableFuture.class.getName())
+                ? method.get().equals("postComplete")
+                : SHARED_STREAM.matcher(className).lookingAt();
+    }
+
+    private int findStart() {
+        for (int i = classes.size() - 1; i > wrapper; i--) {
+            int index = i;
+            Class<?> type = classes.get(i);
+            if (CODE.get(type).mayNotify
+                    && notifiesSubscribers(type.getName(), () -> frame(index).getMethodName())) {
+                return i;
+            }
+        }
+        return wrapper;
+    }
+
+    boolean servesSubscriber() {
+        return start > wrapper;
+    }
+
+    /** Returns whether the library has wrapped this very task, and so knows whether it is a run's. */
+    boolean isWrapped() {
+        return wrapper >= 0 && !servesSubscriber();
+    }
+
+    /** Returns null if the task is not a closure that another thread has created. */
+    TaskOrigin origin() {
+        for (int index : leadingClosures().reversed()) {
+            if (!isOwn(index)) {
+                return originOf(index).sites.isEmpty() ? null : originOf(index);
             }
         }
         return null;
+    }
+
+    boolean hasCreatedItsClosures() {
+        List<Integer> closures = leadingClosures();
+        return !closures.isEmpty() && closures.stream().allMatch(this::isOwn);
+    }
+
+    /** Returns whether this thread has created a closure itself, as it does a transaction template's callback. */
+    private boolean isOwn(int closure) {
+        return originOf(closure).sites.stream().anyMatch(site -> isExecuting(site, closure));
     }
 
     boolean isInParallelStream() {
@@ -110,7 +160,7 @@ final class TaskStack {
     private List<Integer> leadingClosures() {
         List<Integer> closures = new ArrayList<>();
         int methodsInRow = 0;
-        for (int i = 0; i < classes.size() && methodsInRow < 2; i++) {
+        for (int i = start + 1; i < classes.size() && methodsInRow < 2; i++) {
             Code code = CODE.get(classes.get(i));
             if (code.host != null) {
                 closures.add(i);

@@ -4,6 +4,7 @@ import io.github.concordattx.Concordat;
 import io.github.concordattx.HandOver;
 import io.github.concordattx.spring.internal.support.BeanProxies;
 import io.github.concordattx.spring.internal.support.FinalBeans;
+import java.util.concurrent.RunnableScheduledFuture;
 import org.springframework.beans.factory.InitializingBean;
 import org.springframework.beans.factory.config.BeanPostProcessor;
 import org.springframework.beans.factory.config.ConfigurableListableBeanFactory;
@@ -32,7 +33,7 @@ public final class ThreadsConfiguration {
     @Bean
     @ConditionalOnMissingBean
     TaskDecorator concordatTaskDecorator() {
-        return Concordat::guard;
+        return task -> guard(task, task);
     }
 
     /**
@@ -51,10 +52,18 @@ public final class ThreadsConfiguration {
                                 name,
                                 TaskDecorator.class,
                                 () -> BeanProxies.intercept(
-                                        bean, "decorate", call -> Concordat.guard((Runnable) call.proceed())))
+                                        bean,
+                                        "decorate",
+                                        call -> guard(call.getArguments()[0], (Runnable) call.proceed())))
                         : bean;
             }
         };
+    }
+
+    /** Spring Boot gives the decorator to schedulers too, but their jobs are meant to outlive the run. */
+    private static Runnable guard(Object task, Runnable decorated) {
+        boolean isRunsJob = task instanceof RunnableScheduledFuture && HandOver.ofTask() != null;
+        return isRunsJob ? decorated : Concordat.guard(decorated);
     }
 
     @Configuration(proxyBeanMethods = false)
