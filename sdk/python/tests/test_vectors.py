@@ -15,7 +15,7 @@ from concordat._internal.branch.mysql import MYSQL
 from concordat._internal.branch.postgres import POSTGRES
 from concordat._internal.caller.counts import Unreported
 from concordat._internal.cluster.credentials import verify_node
-from concordat._internal.localtx.sqltext.sqltext import PLAIN_WORDS, analyze
+from concordat._internal.localtx.sqltext.sqltext import HANDED_OVER_WORDS, PLAIN_WORDS, analyze, only_reads
 from concordat._internal.localtx.sqltext.token import tokenize
 from concordat._internal.wire.signing import load_keys, verify_request
 
@@ -25,6 +25,7 @@ IDENTITIES = json.loads((TESTDATA / "identities.json").read_text())
 STATEMENTS = json.loads((TESTDATA / "statements.json").read_text())["cases"]
 ACCESSES = json.loads((TESTDATA / "accesses.json").read_text())["cases"]
 PLAIN_READS = json.loads((TESTDATA / "plain-reads.json").read_text())
+HANDED_OVER_READS = json.loads((TESTDATA / "handed-over-reads.json").read_text())
 ERRORS = json.loads((TESTDATA / "database-errors.json").read_text())["errors"]
 REPORTS = json.loads((TESTDATA / "reports.json").read_text())
 VARIABLES = json.loads((TESTDATA / "variables.json").read_text())["cases"]
@@ -218,3 +219,10 @@ def test_a_run_hides_no_call(template: str) -> None:
 def test_similar_rows_hide_no_setting() -> None:
     rows = ", ".join(f"(set_config('app.{name}', '', true))" for name in "abcd")
     assert analyze(f"VALUES {rows}", POSTGRES).local == ["app.a", "app.b", "app.c", "app.d"]
+
+
+@pytest.mark.parametrize("postgres", [True, False])
+def test_handed_over_reads(postgres: bool) -> None:
+    assert sorted(HANDED_OVER_WORDS - PLAIN_WORDS) == HANDED_OVER_READS["words"]
+    assert [sql for sql in HANDED_OVER_READS["allowed"] if not only_reads(sql, postgres)] == []
+    assert [sql for sql in HANDED_OVER_READS["refused"] if only_reads(sql, postgres)] == []

@@ -134,9 +134,7 @@ public class HandOversTest {
                     CompletableFuture<Void> stage =
                             runAsync(chained::join, bean("pooled")).thenRun(() -> execute(sql));
                     chained.complete(null);
-                    while (!stage.isDone()) { // A thread in join could execute the stage itself.
-                        Thread.yield();
-                    }
+                    stage.join();
                 }),
                 new Row(
                         "a new thread",

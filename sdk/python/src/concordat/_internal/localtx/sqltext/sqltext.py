@@ -83,10 +83,23 @@ _HOUSEKEEPING = re.compile(
     r"|show|use|close|deallocate|discard|unlisten|reset(?! (binary|master|persist|replica|slave) )"
     r"|set(?! (statement|password|default) | (.* [,@] )?(global|persist|persist_only) )) "
 )
-_HOUSEKEEPING_WORDS = PLAIN_WORDS | {
-    *("convert_tz", "current_database", "current_schema", "current_setting", "database", "to_regtype", "version"),
-    *("pg_advisory_unlock_all", "set_config"),
-}
+# The further built-in functions that handed-over work may call; see sdk/testdata/handed-over-reads.json.
+HANDED_OVER_WORDS = PLAIN_WORDS | frozenset(
+    """
+    against age array_length array_position array_to_string ascii bit_length btrim cardinality ceil ceiling
+    char_length character_length chr concat_ws convert convert_tz cume_dist curdate current_database current_date
+    current_schema current_setting current_time current_timestamp curtime database date date_add date_format date_part
+    date_sub datediff day dayofmonth dayofweek dayofyear every exp first_value floor format from_unixtime
+    generate_series group_concat hour if ifnull index initcap instr interval isnull json_array json_arrayagg
+    json_contains json_extract json_object json_objectagg json_unquote json_value jsonb_array_elements
+    jsonb_array_length jsonb_extract_path_text jsonb_path_exists jsonb_typeof lag last_value lead left ln localtime
+    localtimestamp locate log lpad ltrim make_date make_interval match md5 minute mod month ntile octet_length overlay
+    partition percent_rank percentile_cont percentile_disc pg_advisory_unlock_all position power quarter rand random
+    regexp_like regexp_replace repeat replace reverse right rpad rtrim second set_config sign split_part sqrt
+    starts_with stddev str_to_date strpos substr substring_index time timestampadd timestampdiff timezone to_char
+    to_date to_number to_regtype to_timestamp trunc truncate unix_timestamp utc_timestamp variance version week year
+    """.split()  # noqa: SIM905
+)
 
 
 def analyze(sql: str, dialect: Dialect, parameters: object = None, mode: str | None = None) -> Statement:
@@ -116,7 +129,7 @@ def only_reads(sql: str, postgres: bool) -> bool:
         outline = _outline(tokens)
         if not (_QUERY.match(outline) or _HOUSEKEEPING.match(outline)) or _WRITING_CLAUSE.search(outline):
             return False
-        if " into " in outline or " next value for " in outline or not _only_calls(_HOUSEKEEPING_WORDS, tokens):
+        if " into " in outline or " next value for " in outline or not _only_calls(HANDED_OVER_WORDS, tokens):
             return False
     return not reader.may_hide_write
 

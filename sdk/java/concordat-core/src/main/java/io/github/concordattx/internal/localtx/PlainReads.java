@@ -25,12 +25,6 @@ final class PlainReads {
 
     private static final Set<String> COMMANDS = Set.of("select", "with", "values", "table");
 
-    /** What a pool or an ORM sends around a read, for example to choose a tenant. It affects only the session. */
-    private static final Set<String> SESSION_COMMANDS = Set.of("reset", "set", "show", "use");
-
-    private static final Set<String> SESSION_FUNCTIONS =
-            Set.of("current_database", "current_schema", "current_setting", "database", "set_config", "version");
-
     private PlainReads() {}
 
     /**
@@ -38,28 +32,28 @@ final class PlainReads {
      * as locking rows.
      */
     static boolean matches(List<Token> statement) {
-        return matches(statement, Set.of(), Set.of());
-    }
-
-    /** Like {@link #matches(List)}, but also accepts a statement that reads or changes the session's settings. */
-    static boolean matchesOrSetsSession(List<Token> statement) {
-        return statement.isEmpty() || matches(statement, SESSION_COMMANDS, SESSION_FUNCTIONS);
-    }
-
-    private static boolean matches(List<Token> statement, Set<String> otherCommands, Set<String> otherFunctions) {
         int first = 0;
         while (syntax(statement, first).equals("(")) {
             first++;
         }
-        if (!COMMANDS.contains(syntax(statement, first)) && !otherCommands.contains(syntax(statement, first))) {
+        if (!COMMANDS.contains(syntax(statement, first))) {
             return false;
         }
 
-        // Reject SELECT INTO, which stores its result, and calls to unknown functions.
-        for (int i = first; i < statement.size(); i++) {
+        for (Token token : statement) {
+            if (token.syntax().equals("into")) { // SELECT INTO stores its result.
+                return false;
+            }
+        }
+        return onlyCalls(WORDS, statement);
+    }
+
+    /** Returns whether every name before a parenthesis is one of the given words. */
+    static boolean onlyCalls(Set<String> words, List<Token> statement) {
+        for (int i = 0; i < statement.size(); i++) {
             boolean isCall = syntax(statement, i + 1).equals("(")
                     && !statement.get(i).name().isEmpty();
-            if (syntax(statement, i).equals("into") || (isCall && !isBuiltIn(statement, i, otherFunctions))) {
+            if (isCall && !isBuiltIn(words, statement, i)) {
                 return false;
             }
         }
@@ -70,13 +64,12 @@ final class PlainReads {
      * Accepts {@code count} and {@code pg_catalog.count}, but not {@code app.count}, which the application may have
      * defined.
      */
-    private static boolean isBuiltIn(List<Token> statement, int index, Set<String> otherFunctions) {
+    private static boolean isBuiltIn(Set<String> words, List<Token> statement, int index) {
         Token name = statement.get(index);
         boolean isQualified = syntax(statement, index - 1).equals(".");
         boolean isInCatalog = syntax(statement, index - 2).equals("pg_catalog")
                 && !syntax(statement, index - 3).equals(".");
-        boolean isListed = WORDS.contains(name.text()) || otherFunctions.contains(name.text());
-        return name.kind() == Kind.WORD && isListed && (!isQualified || isInCatalog);
+        return name.kind() == Kind.WORD && words.contains(name.text()) && (!isQualified || isInCatalog);
     }
 
     /** Returns the keyword or symbol at an index, or "" if the token is quoted or the index is out of range. */

@@ -80,13 +80,8 @@ public final class SqlTextScanner {
 
     /** Returns whether the SQL has only plain reads, and statements that affect nothing but their own session. */
     public static boolean onlyReads(String sql, Syntax syntax) {
-        SqlText text = scan(sql, syntax, Map.of());
-        if (text.has(Trait.WRITE) || text.has(Trait.GENERATES_ID)) {
-            return false;
-        }
-        return text.isPlainRead()
-                || split(new SqlReader(syntax == Syntax.MYSQL, null).read(sql, Map.of())).stream()
-                        .allMatch(PlainReads::matchesOrSetsSession);
+        SqlReader reader = new SqlReader(syntax == Syntax.MYSQL, null);
+        return split(reader.read(sql, Map.of())).stream().allMatch(HandedOverReads::matches) && !reader.mayHideWrite();
     }
 
     private SqlText examine(String sql, Map<Integer, String> parameters) {

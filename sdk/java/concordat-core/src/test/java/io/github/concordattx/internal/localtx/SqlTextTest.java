@@ -105,6 +105,17 @@ class SqlTextTest {
     }
 
     @Test
+    void agreesWithTheSharedHandedOverReads() throws IOException {
+        Json cases = Fixtures.shared("handed-over-reads.json");
+        assertThat(HandedOverReads.WORDS).containsExactlyInAnyOrderElementsOf(Fixtures.strings(cases.at("/words")));
+        for (Syntax syntax : Syntax.values()) {
+            Predicate<String> isAllowed = sql -> SqlTextScanner.onlyReads(sql, syntax);
+            assertThat(Fixtures.strings(cases.at("/allowed"))).isNotEmpty().allMatch(isAllowed);
+            assertThat(Fixtures.strings(cases.at("/refused"))).isNotEmpty().noneMatch(isAllowed);
+        }
+    }
+
+    @Test
     void similarRowsNeedFewTokens() {
         String sql = rows("(%1$d, lower('it''s %1$d'))", 1000);
         assertThat(SqlTokens.of(sql, false, "", Map.of()).tokens()).hasSizeLessThan(30);
