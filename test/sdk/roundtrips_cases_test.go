@@ -44,7 +44,7 @@ var roundTrips = map[string][]trips{
 // roundTripCases returns a case for each of a language's entries in roundTrips.
 func roundTripCases(language string) (cases []Case) {
 	for _, want := range roundTrips[language] {
-		name := fmt.Sprintf("round trips/ten reads and a write on %s", want.engine)
+		name := fmt.Sprintf("round trips/ten reads and a write with %s on %s", want.variant, want.engine)
 		cases = append(cases, Case{Name: name, Only: want.variant, On: []Engine{want.engine}, Run: func(c *C) { want.check(c) }})
 	}
 	return cases

@@ -109,7 +109,7 @@ public final class LostContext {
         @Override
         public void inspect(RunThread thread) {
             RunState run = thread.run;
-            if (origin.mayBeIn(thread.frames()) && !run.hasEnded()) {
+            if (!run.hasEnded() && origin.mayBeIn(thread.frames())) {
                 String message = "the task created at " + origin + " has sent a statement other than a plain read from"
                         + " another thread, and it may have committed outside the transaction. " + ADVICE
                         + ", and then call it within the task [context-lost]";
