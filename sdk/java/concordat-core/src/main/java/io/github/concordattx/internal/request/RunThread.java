@@ -26,8 +26,8 @@ public final class RunThread {
         void inspect(RunThread thread);
     }
 
-    /** The frames of a thread that is parked on {@code blocker}. */
-    private record Parked(Object blocker, List<StackTraceElement> frames) {}
+    /** The frames of a thread that is parked on {@code blocker}, and the inspections that have seen them. */
+    private record Parked(Object blocker, List<StackTraceElement> frames, Set<Inspection> done) {}
 
     private record RefusedStream(TaskOrigin origin, ForkJoinPool pool) {}
 
@@ -135,23 +135,36 @@ public final class RunThread {
                 return;
             }
         }
-        inspection.inspect(this);
+
+        Parked known = stillParked();
+        if (known == null || !known.done.contains(inspection)) {
+            inspection.inspect(this);
+            if (known != null) {
+                known.done.add(inspection);
+            }
+        }
+    }
+
+    @SuppressWarnings("ReferenceEquality")
+    private Parked stillParked() {
+        Parked known = parked;
+        return known != null && known.blocker == LockSupport.getBlocker(thread) ? known : null;
     }
 
     /** Returns the frames that the thread is executing for its run, innermost first. Outside work is left out. */
     @SuppressWarnings("ReferenceEquality")
     List<StackTraceElement> frames() {
-        Object blocker = LockSupport.getBlocker(thread);
-        Parked known = parked;
-        if (known != null && known.blocker == blocker) {
+        Parked known = stillParked();
+        if (known != null) {
             return known.frames;
         }
 
+        Object blocker = LockSupport.getBlocker(thread);
         List<StackTraceElement> frames = ofRun(thread.getStackTrace());
         if (blocker != null
                 && blocker == LockSupport.getBlocker(thread)
                 && ONE_WAIT.contains(blocker.getClass().getName())) {
-            parked = new Parked(blocker, frames);
+            parked = new Parked(blocker, frames, ConcurrentHashMap.newKeySet());
         }
         return frames;
     }
