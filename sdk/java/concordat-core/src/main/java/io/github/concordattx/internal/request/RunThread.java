@@ -15,7 +15,8 @@ import java.util.concurrent.ForkJoinTask;
 import java.util.concurrent.locks.LockSupport;
 
 /**
- * A thread that takes part in a run, or executes its marked task. Other threads inspect its stack to find out which code the run is executing.
+ * A thread that takes part in a run, or executes its marked task. Other threads inspect its stack to find out which
+ * code the run is executing.
  *
  * <p>A stack trace costs about as much as a statement, and the inspecting thread usually serves an ordinary request. So
  * a run's thread inspects itself if it is waiting in the library, and one wait for a future needs only one trace.
