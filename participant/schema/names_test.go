@@ -125,7 +125,11 @@ func TestLibrariesIgnoreTheSearchPath(t *testing.T) {
 	isSource := regexp.MustCompile(`^go/.*\.go$|^java/.*/src/main/.*\.java$|^python/src/.*\.py$|^typescript/src/.*\.ts$`)
 	isTestOrMySQL := regexp.MustCompile(`_test\.go$|(?i:/_?mysql2?\.\w+$)`)
 	// Libraries do not send these. They compare an ORM's statements with them.
-	recognized := map[string]string{"go/internal/adapters/sqldb/conn.go": `"SELECT VERSION()"`, "typescript/src/localtx/session.ts": `"select version();"`}
+	recognized := map[string]string{
+		"go/internal/adapters/sqldb/conn.go":        `"SELECT VERSION()"`,
+		"typescript/src/adapters/drivers/prisma.ts": `"SELECT set_config($1, $2, false)"`,
+		"typescript/src/localtx/session.ts":         `"select version();"`,
+	}
 	libraries := os.DirFS("../../sdk")
 	languages := map[string]bool{}
 	must(t, fs.WalkDir(libraries, ".", func(path string, entry fs.DirEntry, err error) error {

@@ -20,7 +20,9 @@ export const usageListeners = processWide("prismaListeners", new WeakSet<object>
 const dateStyles = new WeakMap<Client, string>();
 
 /** The statement that Prisma 8 sends on each connection that it has not seen before. */
-const SET_DATE_STYLE = { text: "SELECT set_config($1, $2, false)", values: ["DateStyle", "ISO"] };
+const PRISMA_SETTING = "SELECT set_config($1, $2, false)";
+/** The library's own form of it, which does not depend on the search path. */
+const SET_DATE_STYLE = { text: "SELECT pg_catalog.set_config($1, $2, false)", values: ["DateStyle", "ISO"] };
 
 export function noteWrappedClient(pool: Pool): void {
   wrappedClients.set(pool, (wrappedClients.get(pool) ?? 0) + 1);
@@ -99,7 +101,7 @@ function introduce<C extends Client>(proxy: C, listeners: ReturnType<typeof pris
   return Object.assign(proxy, {
     query(...args: unknown[]) {
       const { text, values } = Object(args[0]) as QueryConfig;
-      const isSetting = args.length === 1 && text === SET_DATE_STYLE.text && String(values) === "DateStyle,ISO";
+      const isSetting = args.length === 1 && text === PRISMA_SETTING && String(values) === "DateStyle,ISO";
       if (!isSetting || !hasIsoDates(Object.getPrototypeOf(proxy))) return query.apply(proxy, args);
 
       return Promise.resolve<QueryResult>({ command: "SELECT", rowCount: 0, oid: 0, rows: [], fields: [] });

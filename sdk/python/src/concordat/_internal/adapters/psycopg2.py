@@ -21,7 +21,7 @@ def _guard_cursor_class(kind: type) -> None:
     for name, sql_of in {
         **dict.fromkeys(["execute", "executemany", "copy_expert"], first_argument),
         "copy_from": lambda *args, **options: ANY_WRITE,
-        "callproc": lambda *args, **options: "SELECT * FROM a_function()",
+        "callproc": lambda *args, **options: "SELECT a_function()",
     }.items():
         guard_method(kind, name, sql_of, postgres=True, connection_of=lambda cursor: cursor.connection)
 
