@@ -345,7 +345,8 @@ class ThreadsTest {
     @Test
     @SuppressWarnings("FutureReturnValueIgnored")
     void aTimeoutThreadThatARunStartsServesOthersEvenDuringThatRun() throws Exception {
-        try (ForkJoinPool pool = new ForkJoinPool(1)) {
+        ForkJoinPool pool = new ForkJoinPool(1);
+        try {
             Executor onTimeout = task -> {
                 FutureTask<Void> afterTimeout = new FutureTask<>(task, null);
                 pool.submitWithTimeout(afterTimeout::get, 1, TimeUnit.MILLISECONDS, _ -> afterTimeout.run());
@@ -354,6 +355,8 @@ class ThreadsTest {
                 on(onTimeout, () -> {});
                 Concordat.outside(() -> on(onTimeout, this::write));
             });
+        } finally {
+            pool.shutdownNow(); // close() sometimes never returns after submitWithTimeout.
         }
         assertThat(H2.rows(source)).hasSize(1);
     }
