@@ -74,7 +74,7 @@ func xidOf(b receipt.Branch) string {
 // call calls concordat_begin_branch.
 func call(c *sql.Conn, arguments string) (b receipt.Branch, err error) {
 	var text string
-	if err = c.QueryRowContext(context.Background(), qualify(c, "CALL concordat_begin_branch("+arguments+", 1)")).Scan(&text); err == nil {
+	if err = c.QueryRowContext(context.Background(), qualify(c, "CALL concordat_begin_branch_2("+arguments+")")).Scan(&text); err == nil {
 		_, b, err = receipt.Parse("receipt", text)
 	}
 	return b, err
@@ -90,7 +90,7 @@ func begin(c *sql.Conn, run string, independent bool) (receipt.Branch, error) {
 }
 
 func prepareSteps(b receipt.Branch, watched bool) []string {
-	return []string{fmt.Sprintf("CALL concordat_mark_branch(%d)", branchtest.WatchedUntil(watched)), "XA END " + xidOf(b), "XA PREPARE " + xidOf(b), "CALL concordat_end_branch(true)"}
+	return []string{fmt.Sprintf("CALL concordat_mark_branch_2(%d)", branchtest.WatchedUntil(watched)), "XA END " + xidOf(b), "XA PREPARE " + xidOf(b), "CALL concordat_end_branch(true)"}
 }
 
 func rollbackSteps(b receipt.Branch) []string {
@@ -197,7 +197,7 @@ func mustSignal(t testing.TB, err error, state, message string) {
 	t.Helper()
 	if e, ok := errors.AsType[*mysql.MySQLError](err); !ok || string(e.SQLState[:]) != state || !strings.Contains(e.Message, message) {
 		t.Errorf("got %v, want SQLSTATE %s with %q", err, state, message)
-	} else if state != "YC003" && strings.HasPrefix(e.Message, "concordat: ") && !strings.HasSuffix(e.Message, "]") {
+	} else if strings.HasPrefix(e.Message, "concordat: ") && !strings.HasSuffix(e.Message, "]") {
 		t.Errorf("%v does not end with its name", err)
 	}
 }
@@ -259,14 +259,14 @@ func TestApplicationBranchThatIsNotDetached(t *testing.T) {
 		mustExec(t, c, "USE "+a.options.Name)
 		b := a.start(c)
 		if marks {
-			mustExec(t, c, "CALL concordat_mark_branch(0)")
+			mustExec(t, c, "CALL concordat_mark_branch_2(0)")
 			a.mustSettle(unsettled, commitOf(b), abortOf(b))
 		}
 		mustExec(t, c, either("SET pseudo_slave_mode = 0", "DO 1"), "XA END "+xidOf(b))
 		if mariaDB.IsMySQL() { // the variable cannot change in a transaction
 			mustExec(t, c, "XA ROLLBACK "+xidOf(b), "SET xa_detach_on_prepare = OFF", "XA START "+xidOf(b), "INSERT INTO counts VALUES ('"+b.ID+"', 1)")
 			if marks {
-				mustExec(t, c, "CALL concordat_mark_branch(0)")
+				mustExec(t, c, "CALL concordat_mark_branch_2(0)")
 			}
 			mustExec(t, c, "XA END "+xidOf(b))
 		}

@@ -23,7 +23,7 @@ func TestEndExpired(t *testing.T) {
 	b := a.start(running)
 	deadlineLock := fmt.Sprintf(sqlDeadlineLock, "DATABASE()", "CONNECTION_ID()", fmt.Sprintf(sqlTick, "@concordat_deadline"))
 	short := func(c *sql.Conn) {
-		mustExec(t, c, "CALL concordat_begin_branch('"+newRun()+"', 60000, 1, false, NULL, 1)")
+		mustExec(t, c, "CALL concordat_begin_branch('"+newRun()+"', 60000, 1, false, NULL, 5)")
 		if text(t, c, "SELECT RELEASE_LOCK("+deadlineLock+") IS TRUE") != "1" {
 			t.Fatal("the procedure has not taken the lock that the agent looks for")
 		}

@@ -87,7 +87,7 @@ func TestTemporaryTablesCannotOutliveABranch(t *testing.T) {
 				mustRun(t, a.m, next(plain(statement)))
 				return
 			}
-			mustSignal(t, execOn(t.Context(), c, qualify(c, "CALL concordat_mark_branch(0)")), "YC004", "temporary table")
+			mustSignal(t, execOn(t.Context(), c, qualify(c, "CALL concordat_mark_branch_2(0)")), "YC004", "temporary table")
 			mustExec(t, c, rollbackSteps(b)...)
 			mustAbort(t, a.m, next(plain(statement)), pb.Reason_UNSUPPORTED, "temporary table")
 		})

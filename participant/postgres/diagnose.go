@@ -100,6 +100,18 @@ func (s *store) Diagnose(ctx context.Context) ([]*pb.Finding, error) {
 		lacksRoutine = err == nil && !complete
 		return err
 	})
+	lacksGrant := false
+	if !lacksRoutine {
+		run("grants", func(ctx context.Context, conn *pgx.Conn, f *sqlbranch.Findings) error {
+			mayGoOn, err := pgschema.DiagnoseGrants(ctx, conn, f)
+			lacksGrant = err == nil && !mayGoOn
+			return err
+		})
+	}
+	if lacksGrant {
+		return d.Findings, nil
+	}
+
 	run("drain and list of settings", pgschema.Diagnose)
 	if !lacksRoutine {
 		run("application branches", s.diagnoseApplications)

@@ -122,7 +122,7 @@ func TestMarkBranch(t *testing.T) {
 		a.fails(sqlName, "22023", "ID:RUN")
 	}
 	for _, timeout := range []string{"0", "900001", "NULL"} {
-		a.fails("CALL concordat.begin_branch('t:12345678', "+timeout+", 1000, false, NULL, 1)", "22023", "1 to 60000 ms")
+		a.fails("CALL concordat.begin_branch('t:12345678', "+timeout+", 1000, false, NULL, 5)", "22023", "1 to 60000 ms")
 	}
 }
 
@@ -205,7 +205,7 @@ func TestEndExpired(t *testing.T) {
 	do(t, admin, "ALTER ROLE "+b.name+" NOINHERIT")
 	expiring := func(granted bool, key string) (app, string) {
 		a, role := b.newApp(granted)
-		a.do("BEGIN", "CALL concordat.begin_branch('"+newRun()+"', 30000, 1000, false, NULL, 1)", sqlAdd(key))
+		a.do("BEGIN", "CALL concordat.begin_branch('"+newRun()+"', 30000, 1000, false, NULL, 5)", sqlAdd(key))
 		return a, role
 	}
 	running, _ := b.newApp(true)
@@ -222,7 +222,7 @@ func TestEndExpired(t *testing.T) {
 		s.deadlines[branch] = deadline.Add(-31 * time.Second)
 	}
 	branch := prepared.prepare()
-	reused.do("ROLLBACK", "BEGIN", "CALL concordat.begin_branch('"+newRun()+"', 30000, 1000, false, NULL, 1)")
+	reused.do("ROLLBACK", "BEGIN", "CALL concordat.begin_branch('"+newRun()+"', 30000, 1000, false, NULL, 5)")
 	ended, err := s.EndExpired(within(t))
 	if len(ended) != 1 || ended[0] != uint64(frozen.conn.PgConn().PID()) || err == nil || strings.Count(err.Error(), "grant its login role") != 1 {
 		t.Errorf("ended %v, %v", ended, err)
@@ -461,7 +461,7 @@ func TestBranchIgnoresOtherParticipants(t *testing.T) {
 	b, s := openStore(t, Options{})
 	a, _ := b.newApp(true)
 	b.do("INSERT INTO concordat.owner SELECT 'other', 'x', instance, 'dropped' FROM concordat.owner")
-	begin := "BEGIN; CALL concordat.begin_branch('" + newRun() + "', 60000, 1000, false, 'suite', 1)"
+	begin := "BEGIN; CALL concordat.begin_branch('" + newRun() + "', 60000, 1000, false, 'suite', 5)"
 	for range 7 {
 		a.do(begin, sqlAdd("k"))
 		mustDecide(t, s, commitOf(a.prepare()), done)
@@ -478,7 +478,7 @@ func TestSeveralParticipantsInOneDatabase(t *testing.T) {
 	branchtest.Admit(t, other, branchtest.Binding)
 	mustFind(t, s, "application branches", pb.Finding_FINE, "one of other, suite")
 	named := func(name string) app {
-		a.do("BEGIN", "CALL concordat.begin_branch('"+newRun()+"', 60000, 1000, false, '"+name+"', 1)", sqlAdd("k"))
+		a.do("BEGIN", "CALL concordat.begin_branch('"+newRun()+"', 60000, 1000, false, '"+name+"', 5)", sqlAdd("k"))
 		return a
 	}
 	named("third").fails(sqlName, "YC002", "no participant third", "other, suite")

@@ -205,10 +205,6 @@ func TestDeferredTriggersWaitWhileNoSettingAffectsThem(t *testing.T) {
 	a.do("CALL concordat.allow_one_phase_commit()", "COMMIT")
 	a.wantLog("late:1::public late:2::public late:3::public")
 	a.want("SELECT count(*)::text FROM concordat.boundary", "0")
-
-	// A library before version 4 does not announce every change.
-	a.do("BEGIN", "CALL concordat.remember_settings()", strings.Replace(sqlBegin(newRun(), false), "5)", "3)", 1), tracked(insert(4)))
-	a.wantLog("late:4::public")
 }
 
 func TestWaitingTriggersDoNotSeeAnUnannouncedChange(t *testing.T) {

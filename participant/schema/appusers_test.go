@@ -26,7 +26,7 @@ func TestOnlyOwnApplicationsWriteMarkers(t *testing.T) {
 	receipt := d.text(d.root, "SELECT participant || '=t:12345678:' || owner || ':1000:0123456789ab' FROM $.owner")
 	session := d.connect(blog)
 	for _, end := range []string{"CALL $.mark_branch('" + receipt + "', 0)", "SELECT $.name_branch(true)", "CALL $.allow_one_phase_commit()"} {
-		d.do(session, "BEGIN", beginBranch(1))
+		d.do(session, "BEGIN", beginBranch(oldestLibrary))
 		d.mentions(d.try(session, end), "YC002", "--agent-user $DB_agent --app-user $DB_blog")
 		d.do(session, "ROLLBACK")
 	}
@@ -36,12 +36,12 @@ func TestOnlyOwnApplicationsWriteMarkers(t *testing.T) {
 
 	// Ordinary work and read-only branches need no setup.
 	d.do(session, "BEGIN", "SELECT pg_catalog.pg_current_xact_id()", "COMMIT")
-	d.do(session, "BEGIN", beginBranch(1), "SELECT $.name_branch(false)", "CALL $.end_read_only_branch()", "COMMIT")
+	d.do(session, "BEGIN", beginBranch(oldestLibrary), "SELECT $.name_branch(false)", "CALL $.end_read_only_branch()", "COMMIT")
 
 	// The advice works, also in an open session, and the earlier application stays admitted.
 	d.options.AppUsers = []string{blog}
 	must(d, d.setup())
-	d.do(session, "BEGIN", beginBranch(1), "CALL $.mark_branch('"+receipt+"', 0)", "ROLLBACK")
+	d.do(session, "BEGIN", beginBranch(oldestLibrary), "CALL $.mark_branch('"+receipt+"', 0)", "ROLLBACK")
 	d.commit(a, d.prepare())
 	d.mentions(d.finding(a, "application roles"), "FINE")
 }
@@ -56,7 +56,7 @@ func TestMembersAndTenantsOfAnApplicationWriteMarkers(t *testing.T) {
 
 	for _, user := range []string{d.name, d.name + "_lease"} {
 		session := d.connect(user)
-		d.do(session, "SET ROLE $DB_tenant", "BEGIN", beginBranch(1), "CALL $.mark_branch($.name_branch(true), 0)", "ROLLBACK")
+		d.do(session, "SET ROLE $DB_tenant", "BEGIN", beginBranch(oldestLibrary), "CALL $.mark_branch($.name_branch(true), 0)", "ROLLBACK")
 	}
 }
 
@@ -81,11 +81,11 @@ func TestAdviceToAdmitAUserCanBePasted(t *testing.T) {
 	session := d.connect(d.name + " O'Neil")
 	const flag = `--app-user '$DB O'\''Neil'`
 
-	d.do(session, "BEGIN", beginBranch(1))
+	d.do(session, "BEGIN", beginBranch(oldestLibrary))
 	d.mentions(d.try(session, "SELECT $.name_branch(true)"), "--agent-user $DB_agent "+flag)
 
 	d.do(d.root, `GRANT $DB TO "$DB O'Neil"`) // it is an application now, but the agent cannot act as it
-	d.do(session, "ROLLBACK", "BEGIN", beginBranch(1))
+	d.do(session, "ROLLBACK", "BEGIN", beginBranch(oldestLibrary))
 	d.mentions(d.try(session, "SELECT $.name_branch(true)"), "could not settle", flag)
 }
 
@@ -161,7 +161,7 @@ func TestUpgradeFromADatabaseWithAList(t *testing.T) {
 	})
 	t.Run("after the setup that knows no list", func(t *testing.T) {
 		d := start(t)
-		d.do(d.root, "SET ROLE concordat_owner", load("pgschema", withoutList).Routines, "RESET ROLE")
+		d.do(d.root, "SET ROLE concordat_owner", load(d.T, "pgschema", withoutList).Routines, "RESET ROLE")
 		d.upgradeNeeds(d.name + "_b")
 	})
 	t.Run("after dev", func(t *testing.T) {

@@ -244,7 +244,7 @@ func (d *database) commitOn(session *sql.Conn, inOnePhase bool) error {
 	const insert = "INSERT INTO item VALUES (1)"
 	if d.isPostgres {
 		defer d.try(session, "ROLLBACK")
-		if err := d.try(session, "BEGIN ISOLATION LEVEL REPEATABLE READ", beginBranch(1), insert); err != nil {
+		if err := d.try(session, "BEGIN ISOLATION LEVEL REPEATABLE READ", beginBranch(oldestLibrary), insert); err != nil {
 			return err
 		}
 		if inOnePhase {
@@ -258,7 +258,7 @@ func (d *database) commitOn(session *sql.Conn, inOnePhase bool) error {
 		return d.try(session, "CALL $.mark_branch('p=' || "+name+", 0)", "PREPARE TRANSACTION "+name, "COMMIT PREPARED "+name)
 	}
 
-	branch, err := d.receipt(session, beginBranch(1))
+	branch, err := d.receipt(session, beginBranch(oldestLibrary))
 	if err != nil {
 		return err
 	}
@@ -403,7 +403,7 @@ func TestOldSnapshotDoesNotHideThatTheServerIsClosed(t *testing.T) {
 		d.do(d.app, "BEGIN ISOLATION LEVEL REPEATABLE READ", "CALL $.remember_settings()")
 		must(d, d.drain(d.Context(), schema.Drain{KeepClosed: true}))
 
-		d.do(d.app, beginBranch(1), "INSERT INTO item VALUES (1)")
+		d.do(d.app, beginBranch(oldestLibrary), "INSERT INTO item VALUES (1)")
 		d.mentions(d.try(d.app, end), "YC002", "drain --keep-closed")
 		d.do(d.app, "ROLLBACK")
 		must(d, d.setup())
@@ -454,7 +454,7 @@ func TestDrainRefusesAServerWhoseBranchesItWouldNotStop(t *testing.T) {
 func TestBranchCannotHideFromADrain(t *testing.T) {
 	d := newMySQL(t)
 	d.setUpAndServe()
-	branch, err := d.receipt(d.app, beginBranch(1))
+	branch, err := d.receipt(d.app, beginBranch(oldestLibrary))
 	must(d, err)
 	d.do(d.app, "XA START "+xid(branch), "INSERT INTO item VALUES (1)", "DO RELEASE_ALL_LOCKS()")
 
@@ -494,7 +494,7 @@ func TestPreparedTransactionWithTheDrainLockIsNamed(t *testing.T) {
 	d := newPostgres(t)
 	a := d.setUpAndServe()
 
-	d.do(d.app, "BEGIN", beginBranch(1), lock)
+	d.do(d.app, "BEGIN", beginBranch(oldestLibrary), lock)
 	branch, err := d.receipt(d.app, "SELECT $.name_branch(true)")
 	must(d, err)
 	d.do(d.app, "CALL $.mark_branch('p="+branch.Name+"', 0)", "PREPARE TRANSACTION '"+branch.Name+"'")

@@ -120,7 +120,7 @@ func (d *database) routinesInstance(settings ...string) string {
 	if d.isPostgres {
 		return d.text(session, "SELECT $.instance()")
 	}
-	d.do(session, beginBranch(1), "CALL $.end_branch(true)")
+	d.do(session, beginBranch(oldestLibrary), "CALL $.end_branch(true)")
 	return d.text(session, "SELECT @concordat_instance LIMIT 1")
 }
 

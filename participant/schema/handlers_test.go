@@ -82,13 +82,13 @@ func TestHandlersThatHideALockTimeout(t *testing.T) {
 	})
 }
 
-// A library notices a hidden timeout only by its length, and an old library does not notice it at all.
+// A library notices a hidden timeout only by its length.
 func TestLockTimeoutBesideHandlers(t *testing.T) {
 	onBoth(t, func(d *database) {
 		d.setUpAndServe()
-		timeout := func(asked, version int) (milliseconds int) {
+		timeout := func(asked int) (milliseconds int) {
 			session := d.connect(d.name)
-			begin := fmt.Sprintf("CALL $.begin_branch('t:%s', 60000, %d, false, NULL, %d)", rand.Text()[:15], asked, either(d, version, 1))
+			begin := fmt.Sprintf("CALL $.begin_branch('t:%s', 60000, %d, false, NULL, %d)", rand.Text()[:15], asked, oldestLibrary)
 			d.do(session, either(d, []string{"BEGIN", begin}, []string{begin})...)
 			defer d.do(session, either(d, "ROLLBACK", "CALL $.end_branch(true)"))
 
@@ -96,17 +96,14 @@ func TestLockTimeoutBesideHandlers(t *testing.T) {
 			must(d, err)
 			return milliseconds
 		}
-		if got := timeout(10, 3); got > 10 && (d.isPostgres || !myServer.IsMySQL()) {
+		if got := timeout(10); got > 10 && (d.isPostgres || !myServer.IsMySQL()) {
 			d.Errorf("without handlers, the timeout is %d ms", got)
 		}
 
 		d.do(d.root, tolerantCode(d))
 		must(d, d.setup())
-		if short, long := timeout(10, 3), timeout(5000, 3); short < 1000 || short > 1500 || long != 5000 {
+		if short, long := timeout(10), timeout(5000); short < 1000 || short > 1500 || long != 5000 {
 			d.Errorf("the timeouts are %d and %d ms", short, long)
-		}
-		if old := timeout(5000, 2); d.isPostgres && old != 60000 {
-			d.Errorf("the timeout of an old library is %d ms", old)
 		}
 	})
 }
@@ -126,7 +123,7 @@ func TestDeferredTriggersHaveNoLockTimeoutBesideHandlers(t *testing.T) {
 
 	for _, want := range []string{"5s", "0"} {
 		d.commit(a, d.prepare())
-		d.do(d.app, "BEGIN", beginBranch(3), "INSERT INTO item VALUES (1)", "CALL $.save_settings('app.tenant', '')", "SET LOCAL app.tenant = 1", "SELECT $.restore_settings()")
+		d.do(d.app, "BEGIN", beginBranch(oldestLibrary), "INSERT INTO item VALUES (1)", "CALL $.save_settings('app.tenant', '')", "SET LOCAL app.tenant = 1", "SELECT $.restore_settings()")
 		d.want(d.app, "SHOW lock_timeout", "5s")
 		d.do(d.app, "INSERT INTO item VALUES (1)", "CALL $.allow_one_phase_commit()", "COMMIT")
 		d.want(d.app, "SELECT timeout FROM seen", strings.Join(slices.Repeat([]string{want}, 3), "\n"))

@@ -1,56 +1,41 @@
 package schema_test
 
 import (
-	"os"
+	"fmt"
 	"os/exec"
 	"regexp"
-	"slices"
+	"strconv"
 	"strings"
 	"testing"
 
-	"github.com/concordat-tx/concordat/participant/schema"
-	"github.com/concordat-tx/concordat/participant/schema/myschema"
 	"github.com/concordat-tx/concordat/participant/schema/pgschema"
 )
 
-var createRoutine = regexp.MustCompile(`(?m)^CREATE (?:OR REPLACE )?(?:FUNCTION|PROCEDURE) concordat[._](\w+)`)
+var libraries = []string{"go", "java/concordat-core/src/main", "python/src", "typescript/src"}
 
-func routineNames(source schema.Source) (names []string) {
-	for _, match := range createRoutine.FindAllStringSubmatch(source.Routines+source.ServerRoutines["mysql"]+source.ServerRoutines["mariadb"], -1) {
-		names = append(names, match[1])
-	}
-	return names
+// search returns the matches of an extended regular expression in the source of a library.
+func search(library, pattern string) string {
+	matches, _ := exec.Command("grep", "-rhoIE", "--exclude=*_test.go", pattern, "../../sdk/"+library).Output()
+	return strings.TrimSpace(string(matches))
 }
 
-// A database tells a library which side to upgrade only if the library asks for a version that has all the routines it calls.
-func TestLibrariesRequireTheSchemaThatTheyUse(t *testing.T) {
-	const java = "java/concordat-core/src/main/java/io/github/concordattx/internal/branch/"
-	for _, library := range []struct{ dialect, sources, file, constant string }{
-		{"pgschema", "go", "go/internal/branch/begin.go", "postgresSchemaVersion"},
-		{"myschema", "go", "go/internal/branch/begin.go", "mysqlSchemaVersion"},
-		{"pgschema", "java/concordat-core/src/main", java + "Postgres.java", "SCHEMA_VERSION"},
-		{"myschema", "java/concordat-core/src/main", java + "Mysql.java", "SCHEMA_VERSION"},
-		{"pgschema", "python/src", "python/src/concordat/_internal/branch/postgres.py", "SCHEMA_VERSION"},
-		{"myschema", "python/src", "python/src/concordat/_internal/branch/mysql.py", "SCHEMA_VERSION"},
-		{"pgschema", "typescript/src", "typescript/src/branch/postgres.ts", "SCHEMA_VERSION"},
-		{"myschema", "typescript/src", "typescript/src/branch/mysql.ts", "SCHEMA_VERSION"},
-	} {
-		text, err := os.ReadFile("../../sdk/" + library.file)
-		must(t, err)
-		match := regexp.MustCompile(library.constant + ` += (\d+)`).FindSubmatch(text)
-		if match == nil {
-			t.Fatalf("sdk/%s does not define %s", library.file, library.constant)
+// PostgreSQL tells a library which side to upgrade only if the library asks for a revision that has all the routines it calls.
+// On MySQL, the names of the procedures do that.
+func TestLibrariesRequireTheRevisionThatTheyUse(t *testing.T) {
+	for _, library := range libraries {
+		number := regexp.MustCompile(`\d+`).FindString(search(library, `(const revision|REVISION) = [0-9]+`))
+		required, err := strconv.Atoi(number)
+		if err != nil || required > pgschema.Current.Revision {
+			t.Fatalf("sdk/%s requires the revision %q", library, number)
 		}
 
-		fixture := "v" + string(match[1])
-		if fixture == "v1" {
-			fixture = withoutList // the earlier form
-		}
-		required := routineNames(load(library.dialect, fixture))
-		current := map[string]schema.Source{"pgschema": pgschema.Current, "myschema": myschema.Current}[library.dialect]
-		for _, name := range slices.DeleteFunc(routineNames(current), func(name string) bool { return slices.Contains(required, name) }) {
-			if callers, _ := exec.Command("grep", "-rlIE", `[._"']`+name+`\(`, "../../sdk/"+library.sources).Output(); len(callers) > 0 {
-				t.Errorf("sdk/%s: raise %s, because that version lacks %s, which is called in %s", library.file, library.constant, name, strings.Fields(string(callers)))
+		revision := 0
+		for _, line := range pgschema.Current.Released {
+			_, _ = fmt.Sscanf(line, "revision %d", &revision)
+			signature, isSignature := strings.CutPrefix(line, "concordat.")
+			name, _, _ := strings.Cut(signature, "(")
+			if isSignature && revision > required && search(library, `[."'`+"`]"+name+`\b`) != "" {
+				t.Errorf("sdk/%s calls %s, and so must require revision %d", library, name, revision)
 			}
 		}
 	}

@@ -273,11 +273,17 @@ func (d *database) finding(a agent, subject string) string {
 	return ""
 }
 
+// oldestLibrary is the lowest revision that the routines of both dialects serve. On MySQL, it uses the earlier names.
+const oldestLibrary = 5
+
+// oldestOnMySQL is what the same release's libraries pass there.
+const oldestOnMySQL = 4
+
 func beginBranch(version int) string {
 	return fmt.Sprintf("CALL $.begin_branch('t:%s', 60000, 5000, false, NULL, %d)", rand.Text()[:15], version)
 }
 
-// begin sends what a library for schema version 1 sends, and inserts a row. The function that it returns prepares the branch.
+// begin sends what the oldest library sends, and inserts a row. The function that it returns prepares the branch.
 func (d *database) begin() (prepare func() (receipt.Branch, error)) { return d.beginAs(d.name) }
 
 func (d *database) beginAs(user string) (prepare func() (receipt.Branch, error)) {
@@ -287,11 +293,11 @@ func (d *database) beginAs(user string) (prepare func() (receipt.Branch, error))
 	var steps []string
 	var err error
 	if d.isPostgres {
-		if err = d.try(session, "BEGIN", beginBranch(1), insert); err == nil {
+		if err = d.try(session, "BEGIN", beginBranch(oldestLibrary), insert); err == nil {
 			branch, err = d.receipt(session, "SELECT $.name_branch(false)")
 		}
 		steps = []string{fmt.Sprintf("CALL $.mark_branch('p=%s', %d)", branch.Name, d.watchedUntil), "PREPARE TRANSACTION '" + branch.Name + "'"}
-	} else if branch, err = d.receipt(session, beginBranch(1)); err == nil {
+	} else if branch, err = d.receipt(session, beginBranch(oldestOnMySQL)); err == nil {
 		err = d.try(session, "XA START "+xid(branch), insert)
 		steps = []string{fmt.Sprintf("CALL $.mark_branch(%d)", d.watchedUntil), "XA END " + xid(branch), "XA PREPARE " + xid(branch), "CALL $.end_branch(true)"}
 	}

@@ -64,7 +64,7 @@ func TestAuroraReaderIsNotAPrimary(t *testing.T) {
 
 	session := d.connect(d.name)
 	d.want(session, d.protectedReads("'serializable'"), "")
-	branch, err := d.receipt(session, beginBranch(1))
+	branch, err := d.receipt(session, beginBranch(oldestLibrary))
 	must(d, err)
 	d.mentions(d.try(session, "XA START "+xid(branch), "CALL $.mark_branch(0)"), "YC002", "a read-only replica")
 
@@ -141,7 +141,7 @@ func TestRotatingUserInPostgres(t *testing.T) {
 	d.mentions(err, "YC002", "SET role", "docs/operate/databases.md#rotating-users")
 
 	d.rotateUser()
-	d.do(d.connect(clone), "BEGIN", "CALL $.begin_branch('t:12345678', 1000, 1000, false, NULL, 1); SET LOCAL idle_in_transaction_session_timeout = 0")
+	d.do(d.connect(clone), "BEGIN", "CALL $.begin_branch('t:12345678', 1000, 1000, false, NULL, 5); SET LOCAL idle_in_transaction_session_timeout = 0")
 	eventually.True(d, "the agent ends the user's expired branch", func() bool {
 		ended, err := a.(sqldb.SessionEnder).EndExpired(d.Context())
 		must(d, err)

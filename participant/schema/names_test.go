@@ -30,9 +30,10 @@ func TestRoutinesIgnoreTheSearchPath(t *testing.T) {
 
 	shadowed := d.connect(d.adminUser)
 	d.do(shadowed, "SET search_path = "+dbserver.ShadowPath)
-	for name := range strings.Lines(d.text(d.root, "SELECT oid::regprocedure"+unfixed)) {
+	for routine := range strings.Lines(d.text(d.root, "SELECT concat(oid, ' ', oid::regprocedure)"+unfixed)) {
+		id, name, _ := strings.Cut(routine, " ")
 		// On this path, the definition qualifies the types of the parameters. The body is returned as it was written.
-		definition := d.text(shadowed, fmt.Sprintf("SELECT pg_catalog.pg_get_functiondef('%s'::pg_catalog.regproc)", name[:strings.Index(name, "(")]))
+		definition := d.text(shadowed, fmt.Sprintf("SELECT pg_catalog.pg_get_functiondef(%s)", id))
 		if _, err := shadowed.ExecContext(d.Context(), definition); err != nil {
 			t.Errorf("%s: %v", strings.TrimSpace(name), err)
 		}
@@ -53,7 +54,7 @@ func TestRoutinesSaveAndRestoreTheSearchPath(t *testing.T) {
 	must(d, pgServer.ShadowCatalog(d.Context(), d.name))
 	const first, local, session = dbserver.ShadowPath, dbserver.ShadowPath + ", local", dbserver.ShadowPath + ", session"
 
-	d.do(d.app, "SET search_path = "+first, "BEGIN", beginBranch(1), "CALL $.save_settings('search_path', '')", "SET LOCAL search_path = "+local)
+	d.do(d.app, "SET search_path = "+first, "BEGIN", beginBranch(oldestLibrary), "CALL $.save_settings('search_path', '')", "SET LOCAL search_path = "+local)
 	state := d.text(d.app, "SELECT $.suspend_settings()")
 	d.want(d.app, "SHOW search_path", first)
 
@@ -70,7 +71,7 @@ func TestRoutinesSaveAndRestoreTheSearchPath(t *testing.T) {
 	const insert = "INSERT INTO public.item VALUES (1)"
 	d.do(d.app, "RESET search_path", "CREATE TABLE seen (path text)", triggerFunction("record", "INSERT INTO public.seen VALUES (pg_catalog.current_setting('search_path'))"),
 		"CREATE CONSTRAINT TRIGGER record AFTER INSERT ON item INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION record()")
-	d.do(d.app, "SET search_path = "+first, "BEGIN", beginBranch(4), insert, "SELECT $.restore_settings()",
+	d.do(d.app, "SET search_path = "+first, "BEGIN", beginBranch(oldestLibrary), insert, "SELECT $.restore_settings()",
 		insert, "CALL $.save_settings('search_path', '')", "SET LOCAL search_path = "+local, "SELECT $.restore_settings()")
 	d.want(d.app, "SELECT path FROM public.seen", first+"\n"+local)
 	d.do(d.app, "ROLLBACK")

@@ -160,7 +160,7 @@ func TestRoutinesGiveUpOnLockedTables(t *testing.T) {
 			const settings = "SELECT CONCAT_WS(' ', @@lock_wait_timeout, @@time_zone, @@group_concat_max_len)"
 			before := d.text(d.app, settings)
 			d.do(d.root, "LOCK TABLES $.marker WRITE, $.owner WRITE")
-			for _, call := range []string{d.outcome(branch), d.protectedReads("'serializable'"), "CALL $.begin_branch('t:12345678', 60000, 1, false, NULL, 1)"} {
+			for _, call := range []string{d.outcome(branch), d.protectedReads("'serializable'"), "CALL $.begin_branch('t:12345678', 60000, 1, false, NULL, 5)"} {
 				d.mentions(d.try(d.app, call), "1205")
 				d.want(d.app, settings, before)
 			}
@@ -180,13 +180,13 @@ func TestReadOnAStandby(t *testing.T) {
 	defer standby.Close()
 
 	session := d.connectTo(standby.DSN(d.name, d.name))
-	d.do(session, "BEGIN ISOLATION LEVEL REPEATABLE READ", beginBranch(1), "SAVEPOINT a", "SELECT * FROM item")
+	d.do(session, "BEGIN ISOLATION LEVEL REPEATABLE READ", beginBranch(oldestLibrary), "SAVEPOINT a", "SELECT * FROM item")
 	d.want(session, "SELECT concat($.savepoint_has_written(), $.name_branch(false))", "f")
 	d.do(session, "CALL $.end_read_only_branch()", "COMMIT")
 	d.want(session, d.protectedReads("'repeatable read'"), "")
 	d.want(session, d.outcome(onPrimary), "unknown") // a standby shows no prepared transactions
 
-	d.mentions(d.try(session, "BEGIN", beginBranch(1), "SELECT $.name_branch(true)"), "YC002", "read replica")
+	d.mentions(d.try(session, "BEGIN", beginBranch(oldestLibrary), "SELECT $.name_branch(true)"), "YC002", "read replica")
 }
 
 // A replica is read-only, and has the primary's rows: its name for the server, and the markers of its prepared branches.
@@ -199,7 +199,7 @@ func TestReadOnAReplica(t *testing.T) {
 	defer d.do(d.root, "SET GLOBAL read_only = OFF")
 
 	session := d.connect(d.name)
-	_, branch, err := receipt.Parse("receipt", d.text(session, "CALL $.begin_branch('t:"+onPrimary.Run+"', 60000, 5000, false, NULL, 1)"))
+	_, branch, err := receipt.Parse("receipt", d.text(session, "CALL $.begin_branch('t:"+onPrimary.Run+"', 60000, 5000, false, NULL, 5)"))
 	must(d, err)
 	d.do(session, "XA START "+xid(branch), "SAVEPOINT a", "SELECT * FROM item")
 	d.mentions(d.try(session, "CALL $.mark_branch(0)"), "YC002", "a read-only replica")
@@ -213,7 +213,7 @@ func TestUserVariablesEndWithTheirCall(t *testing.T) {
 	session := d.connect(d.name)
 	d.do(session, "SET @Region = 'west', @`odd``näme` = 1.50, sql_mode = 'ANSI_QUOTES'")
 
-	_, branch, err := receipt.Parse("receipt", d.text(session, "CALL $.begin_branch('t:12345678', 60000, 5000, false, NULL, 1)"))
+	_, branch, err := receipt.Parse("receipt", d.text(session, "CALL $.begin_branch('t:12345678', 60000, 5000, false, NULL, 5)"))
 	must(d, err)
 	d.do(session, "XA START "+xid(branch), "CALL $.hold_branch()")
 

@@ -18,12 +18,12 @@ func TestBeginChecksEachArgument(t *testing.T) {
 		d.setUpAndServe()
 		refused := map[string]string{
 			"60000, 1, false, NULL, NULL": "YC002",
-			"0, 1, false, NULL, 1":        "22023",
-			"60001, 1, false, NULL, 1":    "22023",
+			"0, 1, false, NULL, 5":        "22023",
+			"60001, 1, false, NULL, 5":    "22023",
 		}
 		if !d.isPostgres {
-			refused["60000, 60001, false, NULL, 1"] = "22023"
-			refused["60000, 1, 2, NULL, 1"] = "22023"
+			refused["60000, 60001, false, NULL, 5"] = "22023"
+			refused["60000, 1, 2, NULL, 5"] = "22023"
 		}
 
 		for arguments, state := range refused {
@@ -40,7 +40,7 @@ func TestOnlyADebugSetupAcceptsLongTimeouts(t *testing.T) {
 		begin := func(timeout int) error {
 			session := d.connect(d.name)
 			d.do(session, either(d, "BEGIN", "DO 0"))
-			return d.try(session, fmt.Sprintf("CALL $.begin_branch('t:%s', %d, 1000, false, NULL, 4)", rand.Text()[:15], timeout))
+			return d.try(session, fmt.Sprintf("CALL $.begin_branch('t:%s', %d, 1000, false, NULL, 5)", rand.Text()[:15], timeout))
 		}
 		d.mentions(begin(900000), "CONCORDAT_DEBUG_TIMEOUTS")
 
@@ -60,7 +60,7 @@ func TestOnlyADebugSetupAcceptsLongTimeouts(t *testing.T) {
 func TestLockWaitIsAlwaysLimited(t *testing.T) {
 	d := newPostgres(t)
 	d.setUpAndServe()
-	d.do(d.app, "BEGIN", "CALL $.begin_branch('t:12345678', 60000, 0, false, NULL, 1)")
+	d.do(d.app, "BEGIN", "CALL $.begin_branch('t:12345678', 60000, 0, false, NULL, 5)")
 	d.want(d.app, "SHOW lock_timeout", "1ms")
 }
 
@@ -116,7 +116,7 @@ func TestStandbyNeverAnswersAbsent(t *testing.T) {
 func TestMarkerNeedsTheParticipantOfItsReceipt(t *testing.T) {
 	d := newPostgres(t)
 	d.setUpAndServe()
-	d.do(d.app, "BEGIN", beginBranch(1))
+	d.do(d.app, "BEGIN", beginBranch(oldestLibrary))
 	named := d.text(d.app, "SELECT $.name_branch(true)")
 	d.mentions(d.try(d.app, "CALL $.mark_branch('other"+named+"', 0)"), "40001", "outdated information")
 }
@@ -125,7 +125,7 @@ func TestMarkerNeedsTheParticipantOfItsReceipt(t *testing.T) {
 func TestNameHasNoTimeoutBeyondTheLimit(t *testing.T) {
 	d := newPostgres(t)
 	d.setUpAndServe()
-	d.do(d.app, "BEGIN", beginBranch(1), "SET LOCAL concordat.branch = 't:12345678 60001 '")
+	d.do(d.app, "BEGIN", beginBranch(oldestLibrary), "SET LOCAL concordat.branch = 't:12345678 60001 '")
 	d.mentions(d.try(d.app, "SELECT $.name_branch(true)"), "22023")
 }
 
@@ -146,7 +146,7 @@ func TestBranchNeedsTheLockOfItsSession(t *testing.T) {
 	d := newMySQL(t)
 	d.setUpAndServe()
 	d.do(d.root, fmt.Sprintf("DO GET_LOCK(CONCAT_WS(':', 'concordat', CRC32('$DB'), %s), 0)", d.text(d.app, "SELECT CONNECTION_ID()")))
-	d.mentions(d.try(d.app, beginBranch(1)), "40001")
+	d.mentions(d.try(d.app, beginBranch(oldestLibrary)), "40001")
 }
 
 // A session remembers the name of the instance. That of one database must not admit or refuse a branch in another.
@@ -157,7 +157,7 @@ func TestSessionMayUseSeveralDatabases(t *testing.T) {
 
 	session := first.root
 	for _, d := range []*database{first, second, first} {
-		branch, err := d.receipt(session, beginBranch(1))
+		branch, err := d.receipt(session, beginBranch(oldestLibrary))
 		must(d, err)
 		d.do(session, "XA START "+xid(branch), "CALL $.allow_one_phase_commit()")
 		d.do(session, "XA END "+xid(branch), "XA ROLLBACK "+xid(branch), "CALL $.end_branch(true)")
@@ -167,7 +167,7 @@ func TestSessionMayUseSeveralDatabases(t *testing.T) {
 // beginHold begins a held branch in the session of the application.
 func (d *database) beginHold() {
 	d.Helper()
-	branch, err := d.receipt(d.app, beginBranch(1))
+	branch, err := d.receipt(d.app, beginBranch(oldestLibrary))
 	must(d, err)
 	d.do(d.app, "XA START "+xid(branch), "CALL $.hold_branch()")
 }

@@ -19,7 +19,7 @@ type serializable struct {
 func (d *database) beginSerializable(statements ...string) *serializable {
 	d.Helper()
 	s := &serializable{d: d, session: d.connect(d.name)}
-	d.do(s.session, "BEGIN ISOLATION LEVEL SERIALIZABLE", beginBranch(1))
+	d.do(s.session, "BEGIN ISOLATION LEVEL SERIALIZABLE", beginBranch(oldestLibrary))
 	d.do(s.session, statements...)
 	return s
 }

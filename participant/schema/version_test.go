@@ -1,9 +1,7 @@
 package schema_test
 
 import (
-	"flag"
 	"fmt"
-	"maps"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -12,27 +10,31 @@ import (
 	"testing"
 
 	"github.com/concordat-tx/concordat/participant/schema"
-	"github.com/concordat-tx/concordat/participant/schema/myschema"
-	"github.com/concordat-tx/concordat/participant/schema/pgschema"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/branchtest"
+	"github.com/concordat-tx/concordat/test/support/releases"
 )
-
-var update = flag.Bool("update", false, "freeze a new schema version in testdata")
 
 // laterSource returns the schema of an imagined next release.
 func (d *database) laterSource(oldestAgent int) schema.Source {
 	version := d.source.Version() + 1
 	prefix := either(d, "concordat.", "concordat_")
 	migration := fmt.Sprintf("ALTER TABLE %soverlay ADD added_in_%d int;\nINSERT INTO %[1]smigration (version, oldest_agent) VALUES (%[2]d, %[3]d);\n", prefix, version, oldestAgent)
-	return schema.Source{
-		Migrations:     append(slices.Clone(d.source.Migrations), migration),
-		ServerRoutines: d.source.ServerRoutines,
-		Routines:       regexp.MustCompile(`(schema_version (CONSTANT integer :=|INT DEFAULT)) \d+`).ReplaceAllString(d.source.Routines, fmt.Sprint("$1 ", version)),
-	}
+	later := d.source
+	later.Migrations = append(slices.Clone(later.Migrations), migration)
+	return later
 }
 
-// tryLibrary begins a branch as a library that was made for a schema version.
+// laterRoutines returns the schema of an imagined next release that changes only routines.
+func (d *database) laterRoutines() schema.Source {
+	later := d.source
+	later.Revision++
+	later.Routines += either(d, "\nCREATE OR REPLACE PROCEDURE concordat.added() LANGUAGE sql AS $$ SELECT $$;\n",
+		"\nCREATE PROCEDURE concordat_added()\nSQL SECURITY INVOKER\nBEGIN\nEND//\n")
+	return later
+}
+
+// tryLibrary begins a branch as a library that was made for a revision of the routines.
 func (d *database) tryLibrary(version int) error {
 	return d.try(d.connect(d.name), either(d, "BEGIN", "DO 0"), beginBranch(version), "ROLLBACK")
 }
@@ -41,12 +43,8 @@ func TestSchemaOnlyMovesForward(t *testing.T) {
 	onBoth(t, func(d *database) {
 		current := d.source
 		d.setUpAndServe()
-		must(d, d.tryLibrary(1))
-		d.mentions(d.tryLibrary(current.Version()+1), "YC002", "Upgrade the database", "concordat database setup")
-		d.mentions(d.tryLibrary(0), "YC002", "Upgrade the library")
-
 		later := d.laterSource(current.Version())
-		d.mentions(later.Fits(schema.Installed{Version: current.Version()}), "upgrade the database")
+		d.mentions(later.Fits(current.Installed()), "upgrade the database")
 		d.source = later
 		must(d, d.setup())
 
@@ -57,7 +55,7 @@ func TestSchemaOnlyMovesForward(t *testing.T) {
 		d.mentions(d.finding(a, either(d, "schema concordat", "schema")), fmt.Sprint("FINE version ", later.Version()))
 		d.mentions(d.setup(), "upgrade this program")
 		d.mentions(d.remove(0, false), "upgrade this program")
-		must(d, d.tryLibrary(later.Version()))
+		must(d, d.tryLibrary(oldestLibrary))
 
 		d.source = later
 		d.source = d.laterSource(later.Version())
@@ -66,72 +64,84 @@ func TestSchemaOnlyMovesForward(t *testing.T) {
 	})
 }
 
-// A script that --print-sql has written may be run much later.
-func TestPrintedScriptRefusesANewerSchema(t *testing.T) {
+func TestRoutinesOnlyMoveForward(t *testing.T) {
 	onBoth(t, func(d *database) {
-		current := d.source
-		d.install("v1")
-		script := d.plan().Statements
-
-		d.source = d.laterSource(current.Version())
-		must(d, d.setup())
-		routines := d.routines()
-		session := d.connect(d.adminUser)
-		d.mentions(d.try(session, script...), "print it again")
-		d.do(session, "ROLLBACK")
-		if d.routines() != routines {
-			d.Error("the script has changed the routines")
+		current, later := d.source, d.laterRoutines()
+		d.setUpAndServe()
+		must(d, d.tryLibrary(either(d, oldestLibrary, oldestOnMySQL)))
+		d.mentions(d.tryLibrary(either(d, oldestLibrary, oldestOnMySQL)-1), "YC002", "Upgrade the library")
+		if d.isPostgres {
+			must(d, d.tryLibrary(current.Revision))
+			d.mentions(d.tryLibrary(later.Revision), "YC002", "Upgrade the database", "concordat database setup")
 		}
+
+		d.mentions(later.Fits(current.Installed()), "upgrade the database")
+		d.source = later
+		must(d, d.setup())
+		must(d, d.tryLibrary(later.Revision))
+		d.do(d.app, "ROLLBACK", "CALL $.added()")
+
+		// Neither the older agent nor the older setup puts its routines back.
+		d.source = current
+		a := d.serve()
+		d.commit(a, d.prepare())
+		d.mentions(d.finding(a, either(d, "schema concordat", "schema")), "FINE "+later.Installed().Describe())
+		d.mentions(d.setup(), "upgrade this program")
+		d.mentions(d.remove(0, false), "upgrade this program")
 	})
 }
 
-// load returns the schema in a directory of testdata.
-func load(dialect, fixture string) schema.Source {
-	return schema.MustLoad(os.DirFS(filepath.Join("testdata", fixture, dialect)))
+// A script that --print-sql has written may be run much later.
+func TestPrintedScriptRefusesANewerSchema(t *testing.T) {
+	for name, later := range map[string]func(*database) schema.Source{
+		"tables":   func(d *database) schema.Source { return d.laterSource(d.source.Version()) },
+		"routines": (*database).laterRoutines,
+	} {
+		t.Run(name, func(t *testing.T) {
+			onBoth(t, func(d *database) {
+				if name == "tables" {
+					d.install("v1")
+				} else {
+					must(d, d.setup())
+					d.do(d.root, either(d, "DROP PROCEDURE $.check_slow_statement", "DROP PROCEDURE $.revision_"+fmt.Sprint(d.source.Revision)))
+				}
+				script := d.plan().Statements
+
+				d.source = later(d)
+				must(d, d.setup())
+				routines := d.routines()
+				session := d.connect(d.adminUser)
+				d.mentions(d.try(session, script...), "print it again")
+				d.do(session, "ROLLBACK")
+				if d.routines() != routines {
+					d.Error("the script has changed the routines")
+				}
+			})
+		})
+	}
 }
 
-// Two databases with the same version must have the same schema, whichever release has installed it.
-func TestReleasedVersionsAreUnchanged(t *testing.T) {
-	for dialect, current := range map[string]schema.Source{"pgschema": pgschema.Current, "myschema": myschema.Current} {
-		for version := 1; version <= current.Version(); version++ {
-			fixture := fmt.Sprint("v", version)
-			dir := filepath.Join("testdata", fixture, dialect)
-			if _, err := os.Stat(dir); err != nil {
-				if !*update || version != current.Version() {
-					t.Fatalf("%v: to freeze a new version, run this test with -update", err)
-				}
-				must(t, os.CopyFS(filepath.Join(dir, "migrations"), os.DirFS(filepath.Join(dialect, "migrations"))))
-				must(t, os.WriteFile(filepath.Join(dir, "routines.sql"), []byte(current.Routines), 0o644))
-				for server, routines := range current.ServerRoutines {
-					must(t, os.WriteFile(filepath.Join(dir, "routines_"+server+".sql"), []byte(routines), 0o644))
-				}
-			}
+const root = "../.."
 
-			frozen := load(dialect, fixture)
-			if !slices.Equal(frozen.Migrations, current.Migrations[:version]) {
-				t.Errorf("%s: a migration of version %d has changed: undo the change, and add a migration", dialect, version)
-			}
-			sameRoutines := frozen.Routines == current.Routines && maps.Equal(frozen.ServerRoutines, current.ServerRoutines)
-			if version == current.Version() && !sameRoutines {
-				t.Errorf("%s: the routines of version %d have changed: add a migration to both dialects, which need only record its version", dialect, version)
-			}
-		}
+// load returns the schema of an earlier release, which is a directory of testdata or a commit.
+func load(t *testing.T, dialect, release string) schema.Source {
+	dir := filepath.Join("testdata", release, dialect)
+	if !strings.HasPrefix(release, "v") {
+		dir = filepath.Join("participant/schema", dialect)
+		dir = filepath.Join(releases.CheckOut(t, root, release, dir), dir)
 	}
-
-	if pgschema.Current.Version() != myschema.Current.Version() {
-		t.Error("the dialects have different versions")
-	}
+	return schema.MustLoad(os.DirFS(dir))
 }
 
 // withoutList is the form of version 1 in which PostgreSQL has no list of applications.
 const withoutList = "v1-0a85d329"
 
-// install sets the database up as the release of a fixture did.
+// install sets the database up as an earlier release did.
 func (d *database) install(fixture string) {
 	d.Helper()
 	current := d.source
 	defer func() { d.source = current }()
-	d.source = load(either(d, "pgschema", "myschema"), fixture)
+	d.source = load(d.T, either(d, "pgschema", "myschema"), fixture)
 
 	admin := d.admin()
 	defer admin.Close()
@@ -143,8 +153,16 @@ func (d *database) install(fixture string) {
 	if d.source.Version() < 3 {
 		plan.Statements = slices.DeleteFunc(plan.Statements, aboutFindings.MatchString)
 	}
+	if d.source.Version() < 4 {
+		plan.Statements = slices.DeleteFunc(plan.Statements, func(s string) bool { return strings.Contains(s, "ON concordat.boundary TO") })
+	}
+	if d.source.Revision == 0 {
+		plan.Statements = slices.DeleteFunc(plan.Statements, storesRevision.MatchString)
+	}
 	must(d, admin.Apply(d.Context(), plan))
 }
+
+var storesRevision = regexp.MustCompile(`^CREATE [A-Z ]+ concordat[._]revision`)
 
 // aboutFindings matches the statements of a setup that use what version 3 has added.
 var aboutFindings = regexp.MustCompile(`^(GRANT SELECT ON concordat.acceptance|CALL concordat.set_has_handlers|(INSERT INTO|DELETE FROM) \S+[._](acceptance|finding) )`)
@@ -163,18 +181,6 @@ func (d *database) columns() string {
 		WHERE table_schema = '`+either(d, "concordat", "concordat_$DB")+`' ORDER BY 1`)
 }
 
-// signatures lists the routines with their parameters and results.
-func (d *database) signatures() []string {
-	return strings.Split(d.text(d.root, either(d,
-		`SELECT concat(proname, '(', pg_get_function_arguments(oid), ') ', pg_get_function_result(oid)) FROM pg_proc WHERE pronamespace = 'concordat'::regnamespace`,
-		`SELECT CONCAT_WS(' ', routine_name, (SELECT GROUP_CONCAT(data_type ORDER BY ordinal_position) FROM information_schema.parameters p
-			WHERE specific_schema = 'concordat_$DB' AND p.specific_name = r.routine_name))
-		FROM information_schema.routines r WHERE routine_schema = 'concordat_$DB'`)), "\n")
-}
-
-// unstableRoutine matches the routines for settings and session locks, which docs/reference/compatibility.md exempts.
-var unstableRoutine = regexp.MustCompile(`^(\w*setting\w*|\w+_(values|changes?|role_and_path|locks)|change_lock|unlock|end_shared_reads)\b`)
-
 func TestUpgradeFromEveryReleasedVersion(t *testing.T) {
 	fixtures, err := os.ReadDir("testdata")
 	must(t, err)
@@ -185,31 +191,61 @@ func TestUpgradeFromEveryReleasedVersion(t *testing.T) {
 	}
 }
 
-func (d *database) upgradeFrom(fixture string) {
-	d.install(fixture)
-	released := slices.DeleteFunc(d.signatures(), unstableRoutine.MatchString)
+func TestUpgradeFromLaterRoutines(t *testing.T) {
+	for _, commit := range releases.SupportedLibraries(t, root) {
+		t.Run(commit, func(t *testing.T) {
+			onBoth(t, func(d *database) {
+				d.upgradeFrom(commit)
+				for _, line := range frozenLines(load(d.T, either(d, "pgschema", "myschema"), commit)) {
+					name, _, _ := strings.Cut(line, "(")
+					if isDropped := strings.Contains(d.source.Routines, "DROP ROUTINE IF EXISTS "+name+"("); !isDropped && !slices.Contains(d.source.Released, line) {
+						d.Errorf("revisions.txt lacks %s", line)
+					}
+				}
+			})
+		})
+	}
+}
+
+func (d *database) upgradeFrom(release string) {
+	d.install(release)
 	d.do(d.root, "INSERT INTO $.participant (name, incarnation, cluster_id, term) VALUES ('p', 'released', 'c1', 7)")
-	if fixture != fmt.Sprint("v", d.source.Version()) {
+	if load(d.T, either(d, "pgschema", "myschema"), release).Installed() != d.source.Installed() {
 		d.openFails("upgrade the database")
 	}
+	// MySQL keeps each of its released procedures, where a new database has one that forwards the call.
+	kept := slices.DeleteFunc(strings.Split(d.routines(), "\n"), func(line string) bool { return !slices.Contains(d.source.Released, line) })
 
 	a := d.setUpAndServe()
 	if id, err := a.Identity(d.Context()); err != nil || id.Incarnation != "released" {
 		d.Errorf("the participant's identity is %+v, %v", id, err)
 	}
 	d.commit(a, d.prepare())
+	d.mentions(d.finding(a, either(d, "schema concordat", "schema")), "FINE")
 
 	fresh := newDatabase(d.T, d.isPostgres)
 	must(d, fresh.setup())
-	if got, want := d.columns()+d.routines(), fresh.columns()+fresh.routines(); got != want {
+	routines := fresh.routines()
+	for _, line := range kept {
+		name, _, _ := strings.Cut(line, " ")
+		routines = regexp.MustCompile("(?m)^"+name+" .*").ReplaceAllString(routines, line)
+	}
+	if got, want := d.columns()+d.routines(), fresh.columns()+routines; got != want {
 		d.Errorf("the upgraded schema has\n%s\nand a new one has\n%s", got, want)
 	}
+}
 
-	// An old library must also work in a database that never had its version.
-	installed := fresh.signatures()
-	for _, signature := range released {
-		if !slices.Contains(installed, signature) {
-			d.Errorf("that version had %s", signature)
+// Replacing a procedure would fail the calls at that moment, and first wait for the prepared branches that have called it.
+func TestUpgradeReplacesNoProcedure(t *testing.T) {
+	for _, commit := range releases.SupportedLibraries(t, root) {
+		d := newMySQL(t)
+		d.install(commit)
+		installed := d.routines()
+		for _, statement := range d.plan().Statements {
+			match := regexp.MustCompile(`(?m)^(?:DROP|CREATE OR REPLACE) PROCEDURE (?:IF EXISTS )?(\w+)`).FindStringSubmatch(statement)
+			if match != nil && strings.Contains(installed, match[1]+" Concordat") {
+				d.Errorf("the upgrade from %s replaces %s", commit, match[1])
+			}
 		}
 	}
 }
@@ -229,6 +265,7 @@ func TestSetupDoesNotWaitForPreparedBranches(t *testing.T) {
 
 		version := d.source.Version() + 1
 		migration := d.expand(fmt.Sprintf("INSERT INTO $.migration (version, oldest_agent) VALUES (%d, 1);\n", version))
+		d.source = d.laterRoutines()
 		d.source.Migrations = append(slices.Clone(d.source.Migrations), migration)
 		must(d, d.setup())
 		d.commit(a, branch)

@@ -279,7 +279,7 @@ func (f fixture) loggedEnding(id string) (e ending.Ending) {
 // prepareBranch prepares a branch as a library would, and reports whether the database was ready for it.
 func prepareBranch(t *testing.T, conn *pgx.Conn, id string, timeout time.Duration) bool {
 	_, err := conn.Exec(t.Context(), fmt.Sprintf(
-		"BEGIN; CALL concordat.begin_branch('%s:run00001', %d, 1000, false, NULL, 1); CREATE TABLE t%s ()", id, timeout.Milliseconds(), rand.Text()))
+		"BEGIN; CALL concordat.begin_branch('%s:run00001', %d, 1000, false, NULL, 5); CREATE TABLE t%s ()", id, timeout.Milliseconds(), rand.Text()))
 	var receipt string
 	if err == nil {
 		err = conn.QueryRow(t.Context(), "SELECT concordat.name_branch(false)").Scan(&receipt)

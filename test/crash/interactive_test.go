@@ -139,7 +139,7 @@ func (db *database) prepare(ctx context.Context, x *tx) error {
 		x.req.Run = "run00001"
 		x.req.Since = &db.since
 		x.req.Receipts = make([]string, 1)
-		_, err := conn.Exec(ctx, "BEGIN; CALL concordat.begin_branch($1, $2, $2, false, NULL, 1); INSERT INTO done VALUES ($3)",
+		_, err := conn.Exec(ctx, "BEGIN; CALL concordat.begin_branch($1, $2, $2, false, NULL, 5); INSERT INTO done VALUES ($3)",
 			x.req.GetId()+":"+x.req.GetRun(), receipt.MaxTimeout.Milliseconds(), x.req.GetId())
 		if err := errors.Join(err, conn.QueryRow(ctx, "SELECT concordat.name_branch(false)").Scan(&x.req.Receipts[0])); err != nil {
 			return err

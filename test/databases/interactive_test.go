@@ -93,7 +93,7 @@ func prepareRun(ctx context.Context, c *client.Client, id string, timeout time.D
 
 // prepareBranch is the part of prepareRun in one database. It returns the receipt.
 func (v *directDB) prepareBranch(ctx context.Context, kind string, req *pb.SubmitRequest, timeout time.Duration) (string, error) {
-	arguments := fmt.Sprintf("'%s:%s', %d, %[3]d, false, NULL, 1", req.GetId(), req.GetRun(), timeout.Milliseconds())
+	arguments := fmt.Sprintf("'%s:%s', %d, %[3]d, false, NULL, 5", req.GetId(), req.GetRun(), timeout.Milliseconds())
 	work := "INSERT INTO mark VALUES ('" + req.GetId() + "')"
 	conn, err := v.Conn(ctx)
 	if err != nil {

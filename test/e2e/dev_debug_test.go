@@ -17,7 +17,7 @@ func (s shop) beginLongBranch(t *testing.T) (*sql.Conn, error) {
 	must(t, err)
 	t.Cleanup(func() { _ = conn.Close() }) // fails if dev has ended the session
 
-	arguments := fmt.Sprintf("('t:%s', 900000, 1000, false, NULL, 4)", rand.Text()[:15])
+	arguments := fmt.Sprintf("('t:%s', 900000, 1000, false, NULL, 5)", rand.Text()[:15])
 	_, err = conn.ExecContext(t.Context(), map[string]string{
 		"pgx":   "BEGIN; CALL concordat.begin_branch" + arguments,
 		"mysql": "CALL concordat_" + s.name + ".concordat_begin_branch" + arguments,

@@ -13,7 +13,7 @@ import (
 const commitByHand = `
 psql "$BANK" -qAt -v ON_ERROR_STOP=1 <<'SQL'
 BEGIN;
-CALL concordat.begin_branch('transfer-1:run00001', 60000, 2500, false, NULL, 1);
+CALL concordat.begin_branch('transfer-1:run00001', 60000, 2500, false, NULL, 5);
 CREATE TABLE debit ();
 SELECT receipt, split_part(receipt, '=', 2) AS branch FROM concordat.name_branch(false) receipt \gset
 CALL concordat.mark_branch(:'receipt', 0);

@@ -42,7 +42,8 @@ func (in *installation) transfer(application, kind, name string, databases []*da
 }
 
 func (in *installation) startApplication(application, kind string, user int) {
-	p := in.transfer(application, kind, fmt.Sprint("load", len(in.applications)), in.busy, busyStore, user)
+	p := in.transfer(application, kind, fmt.Sprint("load", in.started), in.busy, busyStore, user)
+	in.started++
 	in.Restart(p)
 	in.applications = append(in.applications, p)
 }
@@ -70,9 +71,11 @@ func (in *installation) awaitCommits() {
 	}
 }
 
-// stopApplications returns all their transfers.
-func (in *installation) stopApplications() (ids []string) {
-	for _, p := range in.applications {
+// stopApplications stops the first few, and returns all their transfers.
+func (in *installation) stopApplications(count int) (ids []string) {
+	stopped := in.applications[:count]
+	in.applications = in.applications[count:]
+	for _, p := range stopped {
 		must(in.t, p.Crashed())
 		must(in.t, p.Stop(cluster.Patience))
 		ids = append(ids, committed(in.t, p)...)

@@ -27,7 +27,7 @@ func buildNextVersion(t *testing.T) release {
 		}`, featureUsed)),
 	})
 	must(t, err)
-	return release{build(t, root, "-overlay", file), fsm.MaxVersion + 1}
+	return release{build(t, root, "-overlay", file), fsm.MaxVersion + 1, true}
 }
 
 const featureUsed = "used the feature of the next version"

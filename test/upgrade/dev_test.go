@@ -7,8 +7,8 @@ import (
 	"testing"
 )
 
-// upgradeDev starts 'concordat dev' on the data of an older release. That release's quickstart must still work, both as it
-// was built and with the new library.
+// upgradeDev starts 'concordat dev' on the data of an older release. That release's quickstart must still work with the
+// new library, and also as it was built, if the routines serve that library.
 func upgradeDev(t *testing.T, s servers, tree string, older release) {
 	newer := thisTree()
 	databases := s.newDatabases(t, "")
@@ -33,21 +33,28 @@ func upgradeDev(t *testing.T, s servers, tree string, older release) {
 	source := filepath.Join(tree, "docs/examples/quickstart/main.go")
 	quickstart := buildWithLibrary(t, source, tree)
 	book(older, quickstart, "1A")
+	upgraded := buildWithLibrary(t, source, root)
+	if !older.hasSupportedLibraries {
+		quickstart = upgraded
+	}
 	book(newer, quickstart, "2A")
-	book(newer, buildWithLibrary(t, source, root), "3A")
+	book(newer, upgraded, "3A")
 	got := slices.Concat(lastColumn(t, payments, "SELECT balance FROM accounts"), lastColumn(t, seats, "SELECT passenger FROM seats"))
 	if !slices.Equal(got, []string{"140", "ann", "ann", "ann"}) {
 		t.Errorf("after three bookings, the balance and the passengers are %v", got)
 	}
 
-	application := buildWithLibrary(t, applicationSource, tree)
+	applications := map[release]string{older: buildWithLibrary(t, applicationSource, tree)}
+	if applications[newer] = applications[older]; !older.hasSupportedLibraries {
+		applications[newer] = buildWithLibrary(t, applicationSource, root)
+	}
 	for _, d := range databases[1:] {
 		dir := t.TempDir()
 		dsn := strings.Replace(d.adminDSN, ":"+d.password, "", 1)
 		transfer := func(with release, name string) {
 			t.Helper()
 			dev(with, dir, append(env, "MYSQL_PWD="+d.password), "--mysql", "bank="+dsn, "--kv", "store", "--",
-				application, "-once", "interactive", name, "store", "bank=mysql="+d.dsn(d.name))
+				applications[with], "-once", "interactive", name, "store", "bank=mysql="+d.dsn(d.name))
 		}
 		transfer(older, "dev-before")
 		transfer(newer, "dev-since")

@@ -1,5 +1,5 @@
 // Package upgrade replaces the program of a running cluster under load, one process at a time. The older program is built
-// from the git history. 'make test-upgrade' starts from the oldest supported commit, and 'make soak PARTS=upgrade' from
+// from the git history. 'make test-upgrade' starts from two of the listed releases, and 'make soak PARTS=upgrade' from
 // the others too.
 package upgrade
 
@@ -23,9 +23,11 @@ const root = "../.."
 type release struct {
 	binary     string
 	maxVersion uint32
+
+	hasSupportedLibraries bool // the routines of this tree serve them
 }
 
-func thisTree() release { return release{cluster.Program("concordat"), fsm.MaxVersion} }
+func thisTree() release { return release{cluster.Program("concordat"), fsm.MaxVersion, true} }
 
 func build(t *testing.T, source string, flags ...string) (binary string) {
 	binary = filepath.Join(t.TempDir(), "concordat")

@@ -1,6 +1,7 @@
 package upgrade
 
 import (
+	"encoding/json"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -15,19 +16,27 @@ import (
 	"github.com/concordat-tx/concordat/participant/schema/pgschema"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/eventually"
+	"github.com/concordat-tx/concordat/test/support/releases"
 )
 
-func TestUpgradeFromOldestRelease(t *testing.T) { upgradeFrom(t, listedCommits(t)[0]) }
-
-func TestUpgradeFromLaterReleases(t *testing.T) {
-	for _, commit := range listedCommits(t)[1:] {
+// These are the oldest release whose data must open, and the oldest whose libraries must keep working.
+func TestUpgradeFromOldestRelease(t *testing.T) {
+	for _, commit := range []string{releases.Listed(t, root)[0], releases.OldestLibraries} {
 		t.Run(commit, func(t *testing.T) { upgradeFrom(t, commit) })
 	}
 }
 
+func TestUpgradeFromLaterReleases(t *testing.T) {
+	for _, commit := range releases.Listed(t, root)[1:] {
+		if commit != releases.OldestLibraries {
+			t.Run(commit, func(t *testing.T) { upgradeFrom(t, commit) })
+		}
+	}
+}
+
 func upgradeFrom(t *testing.T, commit string) {
-	tree := checkOut(t, commit)
-	older := release{binary: build(t, tree)}
+	tree := releases.CheckOut(t, root, commit)
+	older := release{binary: build(t, tree), hasSupportedLibraries: slices.Contains(releases.SupportedLibraries(t, root), commit)}
 	_, highest, _ := strings.Cut(run(t, tree, older.binary, "version"), "cluster versions up to ")
 	_, err := fmt.Sscanf(highest, "%d", &older.maxVersion)
 	must(t, err)
@@ -45,7 +54,8 @@ type installation struct {
 	busy, inDoubt    []*database
 	hasCurrentSchema bool // from the start
 	token            string
-	applications     []*localcluster.Process // of the busy databases
+	applications     []*localcluster.Process // those of the busy databases that are running
+	started          int                     // counts them, including the stopped ones
 }
 
 // The key-value stores that take part in the transfers of the two groups of databases.
@@ -69,15 +79,37 @@ func upgradeCluster(t *testing.T, s servers, tree string, older release) {
 	in.mustRun(older, "cluster", "backup", filepath.Join(t.TempDir(), "backup"))
 	early := in.transfer(newerApplication, "interactive", "early", in.busy, busyStore, 0, "-once")
 	in.Restart(early)
-	if early.Wait() != nil && !strings.Contains(early.Tail(2000), "Upgrade the database") {
+	if early.Wait() != nil && !strings.Contains(early.Tail(2000), "concordat database setup") {
 		t.Errorf("the new library does not say what to upgrade: %s", early.Tail(2000))
 	}
 
-	// Step 2.
+	// Step 2. Libraries that the routines no longer serve must stop their interactive transactions first.
+	transfers := committed(t, early)
+	if !older.hasSupportedLibraries {
+		transfers = append(transfers, in.stopApplications(2)...)
+	}
+	var complaints []string
+	if older.hasSupportedLibraries {
+		complaints = in.complaints(older)
+	}
 	for _, d := range slices.Concat(in.busy, in.inDoubt) {
 		in.upgradeSchema(d, older, newer)
 	}
 	in.awaitCommits()
+
+	if older.hasSupportedLibraries { // the operator keeps using the older program, and follows its advice
+		if now := in.complaints(older); !slices.Equal(now, complaints) {
+			t.Errorf("the older doctor reported %q before the setup, and reports %q now", complaints, now)
+		}
+	} else {
+		stale := in.transfer(olderApplication, "interactive", "stale", in.busy, busyStore, 0, "-once")
+		in.Restart(stale)
+		if stale.Wait() != nil && !strings.Contains(stale.Tail(2000), "Upgrade the library") {
+			t.Errorf("the older library does not say what to upgrade: %s", stale.Tail(2000))
+		}
+		transfers = append(transfers, committed(t, stale)...)
+		olderApplication = newerApplication
+	}
 
 	// Steps 3 and 4, after a downgrade while one node still has the older release.
 	var nodes []*localcluster.Process
@@ -93,7 +125,7 @@ func upgradeCluster(t *testing.T, s servers, tree string, older release) {
 	in.startApplication(newerApplication, "interactive", 1)
 	in.startApplication(newerApplication, "submitted", 0)
 	in.awaitCommits()
-	in.wantLedgers(in.busy, busyStore, append(in.stopApplications(), committed(t, early)...))
+	in.wantLedgers(in.busy, busyStore, append(transfers, in.stopApplications(len(in.applications))...))
 	in.wantLedgers(in.inDoubt, inDoubtStore, []string{"shop-interactive-1", "shop-submitted-1"})
 
 	// Another team's agents may stay on the older release.
@@ -177,6 +209,27 @@ func (in *installation) upgradeSchema(d *database, older, newer release) {
 	if _, err := setUp(in.t, d, older, d.users[0]); !strings.Contains(fmt.Sprint(err), "upgrade this program") {
 		in.t.Errorf("%s: the older setup did not refuse the newer schema: %v", d.participant, err)
 	}
+}
+
+// complaints returns the subjects of what doctor finds wrong with the busy databases.
+func (in *installation) complaints(with release) (subjects []string) {
+	out, _ := in.run(with, "doctor", "--all", "-o", "jsonl") // it fails, because some agents are stopped
+	isComplete := false
+	for line := range strings.Lines(out) {
+		var f struct{ About, Level, Subject string }
+		must(in.t, json.Unmarshal([]byte(line), &f))
+		if slices.ContainsFunc(in.busy, func(d *database) bool { return f.About == "participant/"+d.participant }) {
+			isComplete = true
+			if f.Level == "BROKEN" || f.Level == "ADVICE" {
+				subjects = append(subjects, f.About+" "+f.Subject)
+			}
+		}
+	}
+	if !isComplete {
+		in.t.Fatalf("doctor has checked no database: %s", out)
+	}
+	slices.Sort(subjects)
+	return slices.Compact(subjects)
 }
 
 // leaveInDoubt leaves three branches prepared in each of those databases, and their agents stopped. The cluster has committed

@@ -18,7 +18,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-//go:embed migrations routines*.sql
+//go:embed migrations routines*.sql revisions.txt
 var files embed.FS
 
 // Current is the schema of this release.
@@ -41,8 +41,8 @@ func (s Server) readInstalled(ctx context.Context, db Querier) (installed schema
 			"Find out who has created them, and undo that", s.Journal(), strings.Join(foreign, ", "))}
 	}
 
-	err = db.QueryRowContext(ctx, "SELECT COALESCE(MAX(version), 0), COALESCE(MAX(oldest_agent), 0) FROM "+s.Table("concordat_migration")).
-		Scan(&installed.Version, &installed.OldestAgent)
+	err = db.QueryRowContext(ctx, "SELECT COALESCE(MAX(version), 0), COALESCE(MAX(oldest_agent), 0), "+sqlRevision("?")+" FROM "+s.Table("concordat_migration"), s.Journal()).
+		Scan(&installed.Version, &installed.OldestAgent, &installed.Revision)
 	if slices.Contains([]uint16{errNoSuchDatabase, errNoSuchTable, errTableDenied}, errorNumber(err)) {
 		err = nil
 	}
@@ -61,9 +61,10 @@ func (s Server) Verify(ctx context.Context, db Querier) error {
 	return Current.Fits(installed)
 }
 
-// Diagnose checks the schema, and looks for a drain.
+// Diagnose checks the schema and the grants, and looks for a drain.
 func (s Server) Diagnose(ctx context.Context, db *sql.DB, d *sqlbranch.Diagnosis) {
 	d.Run(ctx, "schema", func(f *sqlbranch.Findings) error { return s.diagnoseSchema(ctx, db, f) })
+	d.Run(ctx, "grants", func(f *sqlbranch.Findings) error { return s.diagnoseGrants(ctx, db, f) })
 	d.Run(ctx, "drain", func(f *sqlbranch.Findings) error {
 		holder, err := s.findDrainHolder(ctx, db)
 		holder.Diagnose(f)
@@ -88,7 +89,7 @@ func (s Server) diagnoseSchema(ctx context.Context, db *sql.DB, f *sqlbranch.Fin
 	if err != nil {
 		return err
 	}
-	f.Check(len(updates) == 0 || installed.Version > Current.Version(), pb.Finding_BROKEN, "schema", fmt.Sprint("version ", installed.Version),
+	f.Check(len(updates) == 0 || Current.Predates(installed), pb.Finding_BROKEN, "schema", installed.Describe(),
 		"a procedure is missing or was changed", "run "+schema.SetupCommand)
 	return nil
 }

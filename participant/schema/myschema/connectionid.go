@@ -79,9 +79,9 @@ func (p *planner) planDefiner(ctx context.Context, updates []string) error {
 		return err
 	}
 
-	for _, statement := range s.createProcedures(p.source, nil) {
-		if creates(statement) && !isReplaced {
-			p.Statements = append(p.Statements, statement)
+	for _, procedure := range s.Procedures(p.source) {
+		if procedure.Name == restoreConnectionID && !isReplaced {
+			p.Statements = append(p.Statements, s.create(procedure)...)
 		}
 	}
 	return nil

@@ -97,7 +97,7 @@ func (a *admin) Inspect(ctx context.Context) (state schema.State, err error) {
 	if err != nil {
 		return state, err
 	}
-	state.UpToDate = state.Version > a.source.Version() || state.Version == a.source.Version() && len(updates) == 0
+	state.UpToDate = a.source.Predates(state.Installed) || state.Version == a.source.Version() && len(updates) == 0
 
 	if state.Clusters, err = pairs(ctx, a.conn, "SELECT name, cluster_id FROM "+s.Table("concordat_participant")); err != nil {
 		return state, err
@@ -283,7 +283,8 @@ func (p *planner) planSchema(ctx context.Context) error {
 	}
 
 	// Outside a procedure, a statement cannot SIGNAL conditionally. The error for an invalid mode quotes the mode.
-	p.Add("SET sql_mode = (SELECT IF(MAX(version) = %d, @@sql_mode, '%s') FROM concordat_migration)", p.To, schema.OutdatedScript)
+	p.Add("SET sql_mode = (SELECT IF(MAX(version) = %d AND %s <= %d, @@sql_mode, '%s') FROM concordat_migration)",
+		p.To, sqlRevision("DATABASE()"), p.source.Revision, schema.OutdatedScript)
 
 	updates, err := s.updateProcedures(ctx, p.conn, p.source)
 	p.Statements = append(p.Statements, updates...)
@@ -327,9 +328,8 @@ func (p *planner) planRole(ctx context.Context) error {
 	p.Require(len(namesakes) == 0 && role != p.agents[0].Name, "Concordat needs the name %s for a role: give that user another name", role)
 
 	p.Add("CREATE ROLE IF NOT EXISTS %s", role)
-	p.Add("GRANT SELECT, EXECUTE ON %s TO %s", s.Table("*"), role) // without EXECUTE, the server would hide the procedures from doctor
-	for _, table := range []string{"participant", "entry", "overlay", "owner", "marker"} {
-		p.Add("GRANT SELECT, INSERT, UPDATE, DELETE ON %s TO %s", s.Table("concordat_"+table), role)
+	for _, grant := range s.grantsTo(schema.Agent) {
+		p.Add("GRANT %s TO %s", grant, role)
 	}
 	p.Add("GRANT PROCESS ON *.* TO %s", role)
 
@@ -386,10 +386,9 @@ func (p *planner) planGrants(ctx context.Context) error {
 	}
 
 	for _, app := range p.apps {
-		p.Add("GRANT EXECUTE ON %s TO %s", s.Table("*"), app)
-		p.Add("GRANT SELECT ON %s TO %s", s.Table("concordat_owner"), app)
-		p.Add("GRANT SELECT ON %s TO %s", s.Table("concordat_allowed"), app)
-		p.Add("GRANT SELECT, INSERT ON %s TO %s", s.Table("concordat_marker"), app)
+		for _, grant := range s.grantsTo(schema.Applications) {
+			p.Add("GRANT %s TO %s", grant, app)
+		}
 	}
 	return nil
 }

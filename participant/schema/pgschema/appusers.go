@@ -26,6 +26,8 @@ func (p *planner) planAppUsers(ctx context.Context) error {
 			return fmt.Errorf("list the applications of earlier setups: %w", err)
 		}
 
+		p.earlierAppUsers = earlier
+
 		if p.From < p.To && !isEnforced && !p.options.AdmitsAnyUser {
 			var ofOtherAgents []string
 			if err := p.conn.QueryRow(ctx, sqlUnnamedApplications, p.agent.name, slices.Concat(added, earlier)).Scan(&unnamed, &ofOtherAgents); err != nil {

@@ -20,7 +20,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-//go:embed migrations routines
+//go:embed migrations routines revisions.txt
 var files embed.FS
 
 // Current is the schema of this release.
@@ -54,6 +54,9 @@ SELECT ARRAY(
 	UNION SELECT 'PUBLIC' FROM owners WHERE role = 0 ORDER BY 1),
 	EXISTS (SELECT FROM schema), session_user`
 
+// sqlRevision is the revision of the installed routines. It reads the function's body, so that it is 0 if the function is missing.
+const sqlRevision = `coalesce(substr(pg_get_function_sqlbody(to_regprocedure('concordat.revision()')), length('RETURN ') + 1)::integer, 0)`
+
 // readInstalled returns the schema's version. It first checks the owners, because even a SELECT runs their code: a table
 // may be a view, or have a policy.
 func readInstalled(ctx context.Context, conn *pgx.Conn) (installed schema.Installed, err error) {
@@ -70,8 +73,8 @@ func readInstalled(ctx context.Context, conn *pgx.Conn) (installed schema.Instal
 		return installed, err
 	}
 
-	err = conn.QueryRow(ctx, `SELECT coalesce(max(version), 0), coalesce(max(oldest_agent), 0) FROM concordat.migration`, pgx.QueryExecModeExec).
-		Scan(&installed.Version, &installed.OldestAgent)
+	err = conn.QueryRow(ctx, `SELECT coalesce(max(version), 0), coalesce(max(oldest_agent), 0), `+sqlRevision+` FROM concordat.migration`, pgx.QueryExecModeExec).
+		Scan(&installed.Version, &installed.OldestAgent, &installed.Revision)
 	if err == nil && installed.Version == 0 {
 		return installed, unusableSchema{fmt.Errorf("the schema concordat has no version, as after the restore of a dump without data. "+
 			"If no cluster has used this database, run DROP SCHEMA concordat CASCADE; and then %s", schema.SetupCommand)}
@@ -154,10 +157,10 @@ WHERE nspname = 'concordat' AND (r.rolname = '`+ownerRole+`' OR `+sqlCanBecome("
 	return instance, err
 }
 
-// isUpToDate reports whether the database has the tables and routines of source, or a later version.
+// isUpToDate reports whether the database has the tables and routines of source, or later ones.
 func isUpToDate(ctx context.Context, conn *pgx.Conn, source schema.Source, installed schema.Installed) (same bool, err error) {
-	if installed.Version != source.Version() {
-		return installed.Version > source.Version(), nil
+	if installed.Version != source.Version() || installed.Revision != source.Revision {
+		return source.Predates(installed), nil
 	}
 
 	var bodies []string
@@ -181,7 +184,7 @@ func DiagnoseSchema(ctx context.Context, conn *pgx.Conn, f *sqlbranch.Findings) 
 	if complete, err = isUpToDate(ctx, conn, Current, installed); err != nil {
 		return false, err
 	}
-	f.Check(complete, pb.Finding_BROKEN, "schema concordat", fmt.Sprint("version ", installed.Version),
+	f.Check(complete, pb.Finding_BROKEN, "schema concordat", installed.Describe(),
 		"a routine is missing or was changed", "run "+schema.SetupCommand)
 	return complete, nil
 }

@@ -144,6 +144,9 @@ type planner struct {
 	// These are the administrator, the agent and the schema's owner. readRoles sets them before any other step, and they
 	// describe the roles as they are before the plan is applied. Two or all three may be the same role.
 	self, agent, owner role
+
+	earlierAppUsers []string // the applications that earlier setups have listed; set by planAppUsers
+	isUpToDate      bool     // the plan changes no table and no routine; set by planSchema
 }
 
 func (a *admin) Plan(ctx context.Context, options schema.Options) (*schema.Plan, error) {
@@ -158,7 +161,7 @@ func (a *admin) Plan(ctx context.Context, options schema.Options) (*schema.Plan,
 	// The statements run in the order of these steps. Those after planSchema also rely on it to set p.From.
 	steps := []func(context.Context) error{
 		p.readRoles, p.planAgent, p.planApplications,
-		p.planSchema, p.planAppUsers, p.planSettings, p.checkOwner, p.planAccess,
+		p.planSchema, p.planAppUsers, p.planSettings, p.checkOwner, p.planGrants,
 	}
 	for _, step := range steps {
 		if err := read(ctx, a.conn, func() error { return step(ctx) }); err != nil {
@@ -297,7 +300,7 @@ WHERE pg_has_role($1::name, g.oid, 'MEMBER') AND g.rolname <> $1 AND NOT starts_
 	return err
 }
 
-// planSchema creates or upgrades the schema as its owner, and gives the agent access to it.
+// planSchema creates or upgrades the schema as its owner.
 func (p *planner) planSchema(ctx context.Context) error {
 	state, err := p.Inspect(ctx)
 	if errors.Is(err, schema.ErrNotSetUp) { // its advice is for an agent, and would make this role one
@@ -308,6 +311,7 @@ func (p *planner) planSchema(ctx context.Context) error {
 	p.Require(err == nil, "%w", err)
 	p.From = state.Version
 	p.Clusters = state.Clusters
+	p.isUpToDate = state.UpToDate
 
 	if !p.owner.exists {
 		p.Require(p.self.createsRoles, "%s may not create the role %s: use the DSN of a superuser, or of a role with CREATEROLE", p.self, p.owner)
@@ -330,17 +334,14 @@ func (p *planner) planSchema(ctx context.Context) error {
 
 	p.Add("SET LOCAL ROLE %s", p.owner)
 	if p.schemaExists() { // otherwise CREATE SCHEMA fails after another setup
-		p.Add("DO $$ BEGIN IF (SELECT max(version) FROM concordat.migration) <> %d THEN RAISE '%s'; END IF; END $$", p.From, schema.OutdatedScript)
+		p.Add("DO $$ BEGIN IF (SELECT max(version) FROM concordat.migration) <> %d OR %s > %d THEN RAISE '%s'; END IF; END $$",
+			p.From, sqlRevision, p.source.Revision, schema.OutdatedScript)
 	}
 	p.Statements = append(p.Statements, pending...)
 	if !state.UpToDate {
+		p.Add("CREATE OR REPLACE FUNCTION concordat.revision() RETURNS integer IMMUTABLE LANGUAGE sql RETURN %d", p.source.Revision)
 		p.Add("%s", p.source.Routines)
 	}
-	p.Add("GRANT USAGE ON SCHEMA concordat TO %s", p.agent)
-	p.Add("GRANT SELECT ON concordat.migration TO %s", p.agent)
-	p.Add("GRANT SELECT ON concordat.acceptance TO %s", p.agent)
-	p.Add("GRANT SELECT, INSERT, UPDATE, DELETE ON concordat.participant, concordat.owner, concordat.entry, concordat.overlay, concordat.marker TO %s", p.agent)
-	p.Add("GRANT SELECT ON SEQUENCE concordat.closed_instance TO %s", p.agent)
 	for _, name := range p.NewParticipants(p.options.Participants, state) {
 		p.Add("INSERT INTO concordat.participant (name, incarnation) VALUES ('%s', '%s') ON CONFLICT DO NOTHING", name, rand.Text())
 		p.Add("INSERT INTO concordat.owner (participant) VALUES ('%s') ON CONFLICT DO NOTHING", name)
@@ -371,28 +372,6 @@ func (p *planner) checkOwner(ctx context.Context) error {
 WHERE pg_has_role(r.oid, $1::name, 'MEMBER') AND (r.rolcanlogin OR r.rolname <> '`+ownerRole+`') AND NOT `+trusted+` ORDER BY 1)`, p.owner.name, name).Scan(&weaker)
 	p.Require(len(weaker) == 0, "the agent would refuse the schema, because %s can act as its owner %s, and could so run code as %s: "+
 		"revoke that membership, and make sure that the owner is NOLOGIN", strings.Join(weaker, ", "), p.owner, p.agent)
-	return err
-}
-
-// planAccess lets the applications call the routines of an existing schema. The first setup allows that to every role,
-// but an administrator may have revoked it, and pg_restore --no-acl leaves it out.
-func (p *planner) planAccess(ctx context.Context) error {
-	if !p.schemaExists() {
-		return nil
-	}
-
-	var lacking []string
-	err := p.conn.QueryRow(ctx, `SELECT ARRAY(SELECT rolname::text FROM pg_roles r WHERE rolname = ANY ($1) AND NOT (
-	has_schema_privilege(r.oid, 'concordat', 'USAGE') AND has_column_privilege(r.oid, 'concordat.owner', 'participant', 'SELECT')
-	AND has_table_privilege(r.oid, 'concordat.setting', 'SELECT')
-	AND (SELECT bool_and(has_function_privilege(r.oid, f.oid, 'EXECUTE')) FROM pg_proc f WHERE pronamespace = 'concordat'::regnamespace)) ORDER BY 1)`,
-		append([]string{p.agent.name}, p.options.AppUsers...)).Scan(&lacking)
-	for _, name := range lacking {
-		p.Add("GRANT USAGE ON SCHEMA concordat TO %s", quoteName(name))
-		p.Add("GRANT EXECUTE ON ALL ROUTINES IN SCHEMA concordat TO %s", quoteName(name))
-		p.Add("GRANT SELECT (participant) ON concordat.owner TO %s", quoteName(name))
-		p.Add("GRANT SELECT ON concordat.setting TO %s", quoteName(name))
-	}
 	return err
 }
 

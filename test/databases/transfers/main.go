@@ -5,11 +5,9 @@
 //
 // Each transfer adds its id to the table ledger of every database, and to the key-value store. KIND is interactive,
 // submitted or abandoned. The program prints the id of each commit until SIGTERM, and exits with status 1 at the first failure.
-// The exception is the moment in which a setup replaces MySQL's begin_branch, which the changelog announces.
 package main
 
 import (
-	"cmp"
 	"context"
 	"database/sql"
 	"flag"
@@ -28,9 +26,6 @@ import (
 
 	concordat "github.com/concordat-tx/concordat/sdk/go"
 )
-
-// longestReplacement is how long the procedure may be missing on a busy machine.
-const longestReplacement = 5 * time.Second
 
 type database struct {
 	participant string
@@ -64,17 +59,9 @@ func main() {
 	transfer := map[string]func(string, ...concordat.Option) error{
 		"interactive": a.interactive, "submitted": a.submitted, "abandoned": a.abandoned,
 	}[flag.Arg(0)]
-	var firstMissing time.Time
 	for number := 1; stopping.Err() == nil; number++ {
 		id := fmt.Sprint(flag.Arg(1), "-", number)
-		err := transfer(id, concordat.WithID(id), concordat.WithTimeout(30*time.Second))
-		if !*once && err != nil && strings.Contains(err.Error(), "concordat_begin_branch does not exist") {
-			if firstMissing = cmp.Or(firstMissing, time.Now()); time.Since(firstMissing) < longestReplacement {
-				log.Println("rolled back", id) // the test checks that no ledger has it
-				continue
-			}
-		}
-		check(err)
+		check(transfer(id, concordat.WithID(id), concordat.WithTimeout(30*time.Second)))
 		fmt.Println("committed", id)
 		if *once {
 			return

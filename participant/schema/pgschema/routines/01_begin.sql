@@ -33,8 +33,7 @@
 -- application that changes its path for each tenant.
 --
 -- All their settings and locks end with the branch, so the routines work through a pooler in transaction mode.
--- 'concordat database setup' installs the routines. Later versions keep the signatures of those that begin, end and
--- look up a branch. Those for settings, deferred triggers and advisory locks are unstable.
+-- 'concordat database setup' installs the routines, and revisions.txt freezes their signatures.
 
 -- Whether the current value of a timeout is longer than this.
 CREATE OR REPLACE FUNCTION concordat.timeout_exceeds(setting text, milliseconds integer)
@@ -84,19 +83,15 @@ BEGIN
 END
 $$;
 
--- Fails unless this schema serves a library that was made for another version.
+-- Fails for a library that these routines do not serve, and says which side to upgrade. schema_version is their revision.
 CREATE OR REPLACE PROCEDURE concordat.check_library_version(version integer, schema_version integer)
 SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
-DECLARE
-	oldest_library CONSTANT integer := 1;
 BEGIN
 	IF version > schema_version THEN
-		RAISE 'concordat: the library needs schema version %, and the database has %. Upgrade the database by running ''concordat database setup'' from a newer release [unsupported-server]',
+		RAISE 'concordat: the library needs revision % of the routines, and the database has %. Upgrade the database by running ''concordat database setup'' from a newer release [unsupported-server]',
 			version, schema_version USING ERRCODE = 'YC002';
-	ELSIF version IS NULL OR version < oldest_library THEN
-		RAISE 'concordat: the library was made for schema version %, which the database no longer supports. Upgrade the library [unsupported-server]', version USING ERRCODE = 'YC002';
-	ELSIF version < 4 THEN -- such a library does not announce every change of a setting, so its triggers cannot wait
-		PERFORM set_config('concordat.runs_triggers_early', 'on', true);
+	ELSIF version IS NULL OR version < schema_version THEN
+		RAISE 'concordat: the library was made for revision % of the routines, which the database no longer supports. Upgrade the library [unsupported-server]', version USING ERRCODE = 'YC002';
 	END IF;
 END
 $$;
@@ -115,17 +110,17 @@ END
 $$;
 
 -- Makes the current transaction a branch of the run ID:RUN. The participant may be NULL if the database has only one.
--- version is that of the schema for which the library was made. key is lock_key(run): a library passes it, to save the
+-- version is the revision of the routines that the library needs. key is lock_key(run): a library passes it, to save the
 -- server the hash.
 CREATE OR REPLACE PROCEDURE concordat.begin_branch(run text, timeout integer, lock_timeout integer, independent boolean, participant text, version integer,
 	key bigint DEFAULT NULL, caller_path text DEFAULT pg_catalog.current_setting('search_path'))
 SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 DECLARE
-	schema_version CONSTANT integer := 5;
+	oldest_library CONSTANT integer := 5;
 	unused integer; -- an assignment is much cheaper than PERFORM, which runs a query
 BEGIN
-	IF version IS DISTINCT FROM schema_version THEN
-		CALL concordat.check_library_version(version, schema_version);
+	IF (version BETWEEN oldest_library AND concordat.revision()) IS NOT TRUE THEN
+		CALL concordat.check_library_version(version, concordat.revision());
 	END IF;
 	IF (timeout BETWEEN 1 AND 60000) IS NOT TRUE THEN
 		CALL concordat.check_long_timeout(timeout);
@@ -149,7 +144,7 @@ BEGIN
 	END IF;
 
 	IF concordat.has_handlers() THEN
-		lock_timeout := concordat.safe_lock_timeout(lock_timeout, timeout, version);
+		lock_timeout := concordat.safe_lock_timeout(lock_timeout);
 	END IF;
 
 	-- num_nulls only serves to make these calls one expression.
@@ -171,7 +166,7 @@ BEGIN
 	-- lists_settings is a constant, which the first migration creates and setup replaces.
 	IF concordat.lists_settings() THEN
 		IF coalesce(current_setting('concordat.expected_settings', true), '') = '' THEN
-			RAISE 'concordat: this database has settings to compare, so CALL concordat.remember_settings() must precede begin_branch. A library does that by itself after this error, once for each pool'
+			RAISE 'concordat: this database has settings to compare, so concordat.remember_settings must precede begin_branch. A library does that by itself after this error, once for each pool'
 				USING ERRCODE = 'YC006';
 		ELSIF current_setting('concordat.expected_settings')::jsonb ?| '{lock_timeout, statement_timeout, idle_in_transaction_session_timeout}' THEN
 			CALL concordat.keep_settings(NULL, caller_path); -- these changes are not the application's

@@ -2,15 +2,14 @@
 -- Concordat could then skip a write, and no error would reach the library. The routines below prevent that in a database
 -- for which has_handlers() is true.
 
--- Returns the lock timeout of a branch, given that of its run. In such a database, a library since version 3 reports a statement
--- that has outlasted both the run's lock timeout and a second, so the timeout must not be shorter than that. The random part
--- leaves one survivor of a deadlock. An older library reports nothing, so its statements wait until the branch's timeout.
+-- Returns the lock timeout of a branch, given that of its run. In such a database, a library reports a statement that has
+-- outlasted both the run's lock timeout and a second, so the timeout must not be shorter than that. The random part leaves
+-- one survivor of a deadlock. The other parameters only keep the signature.
 CREATE OR REPLACE FUNCTION concordat.safe_lock_timeout(lock_timeout integer, timeout integer DEFAULT NULL, version integer DEFAULT 3)
 RETURNS integer SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 BEGIN
 	RETURN CASE
 		WHEN NOT concordat.has_handlers() THEN lock_timeout
-		WHEN version < 3 THEN timeout
 		WHEN lock_timeout < 1000 THEN 1000 + floor(random() * 500)
 		ELSE lock_timeout
 	END;

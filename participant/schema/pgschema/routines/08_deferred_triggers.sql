@@ -142,16 +142,6 @@ BEGIN
 END
 $$;
 
--- Takes the place of end_earlier_transactions for a library before version 4.
-CREATE OR REPLACE PROCEDURE concordat.run_earlier_triggers(caller_path text DEFAULT pg_catalog.current_setting('search_path'))
-SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
-BEGIN
-	IF coalesce(current_setting('concordat.trigger_tables', true), '') = '' THEN
-		CALL concordat.run_deferred_triggers(caller_path);
-	END IF;
-END
-$$;
-
 -- Fails if triggers from before the branch tracked settings may still be pending. It is too late to run them, because no
 -- boundary separates them from those of the open transaction.
 CREATE OR REPLACE PROCEDURE concordat.check_earlier_triggers()

@@ -69,20 +69,37 @@ END
 $$;
 
 -- Notes the values of the listed settings. It precedes begin_branch in a database whose table concordat.setting has a row.
-CREATE OR REPLACE PROCEDURE concordat.remember_settings()
+--
+-- A setting with a declared scope is one that stored code changes, perhaps behind a view. The reads after that view must see
+-- the value that its scope demands, so they cannot share a savepoint. A library assumes that no scope is declared, and passes
+-- true. If that is wrong, the error tells it so, and it passes false from then on. Libraries look for the words
+-- "settings to compare" in this message, and in that of begin_branch.
+CREATE OR REPLACE PROCEDURE concordat.remember_settings(shares_reads boolean)
 SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 DECLARE
 	listed jsonb;
+	has_scopes boolean;
 	unused text;
 BEGIN
 	BEGIN
-		SELECT coalesce(jsonb_object_agg(name, current_setting(name, true)), '{}') INTO listed FROM concordat.setting;
+		SELECT jsonb_object_agg(name, current_setting(name, true)), count(scope) > 0 INTO listed, has_scopes FROM concordat.setting;
 	EXCEPTION WHEN insufficient_privilege THEN -- rare, and asking about each name is slower
-		SELECT coalesce(jsonb_object_agg(name, current_setting(name, true)), '{}') INTO listed FROM concordat.setting WHERE concordat.may_read(name);
+		SELECT jsonb_object_agg(name, current_setting(name, true)) FILTER (WHERE concordat.may_read(name)), count(scope) > 0
+		INTO listed, has_scopes FROM concordat.setting;
 	END;
 
-	unused := set_config('concordat.expected_settings', listed::text, true);
+	IF shares_reads AND has_scopes THEN
+		RAISE 'concordat: this database has settings to compare that have a declared scope, so reads must not share a savepoint. A library follows that by itself after this error, once for each pool'
+			USING ERRCODE = 'YC008';
+	END IF;
+	unused := set_config('concordat.expected_settings', coalesce(listed, '{}')::text, true);
 END
+$$;
+
+-- Serves the libraries before revision 7, whose reads always share. shared_reads_have_written and end_shared_reads protect them.
+CREATE OR REPLACE PROCEDURE concordat.remember_settings()
+LANGUAGE sql AS $$
+	CALL concordat.remember_settings(false)
 $$;
 
 -- Follows a statement whose text has changed these settings for the session: their present values are meant to stay.
@@ -231,7 +248,7 @@ DECLARE
 	unused text;
 BEGIN
 	IF commits AND pg_current_xact_id_if_assigned() IS NOT NULL THEN
-		CALL concordat.commit_triggers(situation, caller_path, current_setting('concordat.runs_triggers_early', true) = 'on');
+		CALL concordat.commit_triggers(situation, caller_path, false);
 	END IF;
 
 	saved := concordat.classify_changes(situation, caller_path);

@@ -1,0 +1,2 @@
+-- Routines of earlier revisions that no supported library calls.
+DROP ROUTINE IF EXISTS concordat.run_earlier_triggers(text);
