@@ -20,9 +20,10 @@ type laneViews struct {
 
 func (l *lane) defineViews(t testing.TB) {
 	l.views = laneViews{credit: Unique("public.crediting"), logIn: Unique("public.logging_in")}
-	l.db.Define(t,
-		fmt.Sprintf("CREATE VIEW %s AS SELECT credit(%d, 7) AS done", l.views.credit, l.firstID+firstRow),
-		fmt.Sprintf("CREATE VIEW %s AS SELECT set_config('app.login', 'alice', true) AS done", l.views.logIn))
+	l.db.Define(t, fmt.Sprintf("CREATE VIEW %s AS SELECT credit(%d, 7) AS done", l.views.credit, l.firstID+firstRow))
+	if *listing == "b" { // elsewhere, this view would fail every handler that catches the error of a shared read
+		l.db.Define(t, fmt.Sprintf("CREATE VIEW %s AS SELECT set_config('app.login', 'alice', true) AS done", l.views.logIn))
+	}
 }
 
 // heldHandler returns a handler that is spread over several calls of a hold.
@@ -135,7 +136,7 @@ func (g *generator) afterViewWrite() part {
 	}
 
 	// After a write, the library needs a baseline to detect that of the view.
-	p := g.afterWrite(oneOf(g, []Step{view}, []Step{Begin(g.pool, g.write()), g.read(), view})...)
+	p := g.afterWrite(oneOf(g, []Step{view}, []Step{Begin(g.pool, g.write()), g.read(), g.read(), view})...)
 	if inOneCall := !slices.ContainsFunc(p.steps, isNextCall); inOneCall {
 		p.feature = viewWrite
 	}
@@ -152,6 +153,6 @@ func (g *generator) viewSetting() part {
 	if g.oneIn(3) {
 		return part{steps: []Step{g.settings(), view, g.settings()}}
 	}
-	shared := oneOf(g, []Step{g.read(), view}, []Step{view, visibleDocuments(g.pool)})
-	return part{feature: viewSetting, steps: append(shared, g.settings())}
+	among := oneOf(g, []Step{g.read(), view}, []Step{view, visibleDocuments(g.pool)}, append([]Step{view}, g.caughtRead()...))
+	return part{steps: append(among, g.settings())}
 }

@@ -21,7 +21,6 @@ const (
 	readOnlyWrite      feature = "a write in a read-only session of InnoDB"
 	sharedSnapshot     feature = "a second snapshot in InnoDB"
 	viewWrite          feature = "a failing read after a view's write"
-	viewSetting        feature = "a view that changes a setting among plain reads"
 	ignoredError       feature = "an ignored error after a write"
 	lostID             feature = "a generated id after another connection's write"
 	lostDiagnostics    feature = "diagnostics after an intervening statement"
@@ -59,7 +58,6 @@ var knownDifferences = map[feature]struct {
 	readOnlyWrite:      {"[read-with-side-effects]", unsupported},
 	sharedSnapshot:     {"[isolation-not-declared]", unsupported},
 	viewWrite:          {"[read-with-side-effects]", unsupported},
-	viewSetting:        {"[read-with-side-effects]", unsupported},
 	ignoredError:       {"[ignored-error]", unsupported},
 	lostID:             {"[last-value-overwritten]", unsupported},
 	lostDiagnostics:    {"[last-value-overwritten]", unsupported},

@@ -42,7 +42,7 @@ func passesFor(cases []Case, language Language, everyCombination bool) []*pass {
 	}
 
 	for _, k := range cases {
-		if language.Skip.Reason(k.Name) != "" || k.Thorough && !everyCombination || k.Declares && *listing != "a" {
+		if language.Skip.Reason(k.Name) != "" || k.Thorough && !everyCombination || (k.Declares || k.SharesReads) && *listing != "a" {
 			continue
 		}
 		possible := where(list, func(p *pass) bool { return p.canRun(k) })
@@ -129,7 +129,7 @@ func TestEveryCaseRuns(t *testing.T) {
 			if k.Once && k.Layer != 0 {
 				t.Errorf("%q has a Layer, which Once overrides", k.Name)
 			}
-			if language.Skip.Reason(k.Name) != "" || k.Declares && *listing != "a" {
+			if language.Skip.Reason(k.Name) != "" || (k.Declares || k.SharesReads) && *listing != "a" {
 				continue
 			}
 

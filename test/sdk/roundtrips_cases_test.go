@@ -89,9 +89,9 @@ func (want trips) check(c *C, env ...string) {
 	})
 
 	if c.Engine == Postgres {
-		// The first two reads after the write set a savepoint each, and the others share the second.
+		// The first three reads after the write set a savepoint each, and the others share the third.
 		steps = append([]Step{y.Exec(1)}, slices.Repeat([]Step{Query("b", y.Select())}, 100)...)
-		measure("with 100 reads after the write", 106, func() { c.PostTo(app, "/run", nil, Transaction(steps...)).OK() })
+		measure("with 100 reads after the write", 107, func() { c.PostTo(app, "/run", nil, Transaction(steps...)).OK() })
 	}
 	y.Is(100 + requests)
 }

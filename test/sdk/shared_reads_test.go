@@ -128,7 +128,7 @@ var sharedReadCases = []Case{
 		c.Request(read, Try(failingReads("b")[0]), view, view).OK("other", "1", "1")
 		y.Is(103)
 	}},
-	{Name: "L1/shared reads: a view that writes fails the run if a later read fails", On: onPostgres, BothRoles: true, Run: func(c *C) {
+	{Name: "L1/shared reads: a view that writes fails the run if a later read fails", On: onPostgres, BothRoles: true, SharesReads: true, Run: func(c *C) {
 		y := c.Row("b")
 		read := plainRead(y)
 		view := creditThroughView(c, y, 1)
@@ -138,14 +138,14 @@ var sharedReadCases = []Case{
 			c.Request(read, view, read, Try(failing)).FailsWith("rollback-only", "read-with-side-effects")
 		}
 	}},
-	{Name: "L1/shared reads: a view that writes or locks after a write fails the run if a later read fails", Layer: DatabaseRule, On: onPostgres, BothRoles: true, Run: func(c *C) {
+	{Name: "L1/shared reads: a view that writes or locks after a write fails the run if a later read fails", Layer: DatabaseRule, On: onPostgres, BothRoles: true, SharesReads: true, Run: func(c *C) {
 		y := c.Row("b")
 		read, write := plainRead(y), y.Exec(1)
 
 		for i, view := range hiddenEffects(c, y) {
 			failing := Try(failingReads("b")[i%2])
-			c.Request(write, read, view, failing).FailsWith("rollback-only", "read-with-side-effects")
-			c.Request(write, read, read, failing, read, read, view, read, failing).FailsWith("rollback-only", "read-with-side-effects")
+			c.Request(write, read, read, view, failing).FailsWith("rollback-only", "read-with-side-effects")
+			c.Request(write, read, read, read, failing, read, read, view, read, failing).FailsWith("rollback-only", "read-with-side-effects")
 		}
 		y.Is(100)
 	}},
@@ -155,41 +155,49 @@ var sharedReadCases = []Case{
 		failing := Try(failingReads("b")[1])
 
 		c.Request(write, read, read, view, read).OK("101", "101", "1", "102")
-		c.Request(write, view, read, read, failing, read, read, failing, read).OK("other", "104")
-		c.Request(write, read, view, write, read, read, failing).OK("other")
-		c.Request(write, Exec("b", "SET CONSTRAINTS ALL IMMEDIATE"), read, read, failing).OK("other")
-		y.Is(108)
+		c.Request(write, view, read, read, read, failing, read, read, read, failing, read).OK("other", "104")
+		c.Request(write, read, view, failing).OK("other") // the first two reads have a savepoint each
+		c.Request(write, Exec("b", "SET CONSTRAINTS ALL IMMEDIATE"), read, read, read, failing).OK("other")
+		y.Is(107)
 	}},
-	{Name: "L1/shared reads: a view that writes fails only its own held call", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {
+	{Name: "L1/shared reads: a view that writes fails only its own held call", Layer: DatabaseRule, On: onPostgres, SharesReads: true, Run: func(c *C) {
 		y := c.Row("b")
 		read, write, view := plainRead(y), y.Exec(1), creditThroughView(c, y, 1)
 		failing, other := Try(failingReads("b")[0]), Query("b", "SHOW timezone")
 		first := c.Call(write, read, read, read, write)
 
-		for _, before := range [][]Step{{}, {other, read}, {write, read}} {
+		for _, before := range [][]Step{{}, {other, read, read}, {write, read, read}} {
 			c.Holding(first, c.Call(append(before, view, failing)...)).FailsWith("rollback-only", "read-with-side-effects")
 		}
 
 		// A call that only reads may decline, so neither its baseline nor its check must count as a write.
-		c.Holding(first, Try(c.Call(read, read, failing, other, read, read, failing, Fail(404))), c.Call(write, read, read, failing)).OK("other")
+		c.Holding(first, Try(c.Call(read, read, failing, other, read, read, read, failing, Fail(404))), c.Call(write, read, read, read, failing)).OK("other")
 		y.Is(103)
 	}},
-	{Name: "L1/shared reads: a view that changes a setting fails the run", Layer: DatabaseRule, On: onPostgres, BothRoles: true, Declares: true, Run: func(c *C) {
+	{Name: "L1/shared reads: a view's change of a setting has its declared scope", Layer: DatabaseRule, On: onPostgres, BothRoles: true, Declares: true, Run: func(c *C) {
 		x := c.Row("a")
-		for scope, local := range map[string]bool{"transaction": true, "session": false} {
-			change := Query("a", "SELECT * FROM "+viewThatSets(c, newSetting(c, scope), "alice", local))
-			c.Request(plainRead(x), change).FailsWith("rollback-only", "read-with-side-effects")
-			c.Request(change, plainRead(x), Try(x.Add(1))).FailsWith("rollback-only", "read-with-side-effects")
+		read, failing := plainRead(x), Try(failingReads("a")[0])
+		for scope, later := range map[string]string{"transaction": "unset", "session": "alice"} {
+			name := newSetting(c, scope)
+			change := Query("a", "SELECT * FROM "+viewThatSets(c, name, "alice", scope == "transaction"))
+			reset := Query("a", "SELECT * FROM "+viewThatSets(c, name, "", scope == "transaction"))
+			for _, before := range [][]Step{{}, {x.Exec(0), read, read}} {
+				steps := append(before, change, valueOf(name), failing, valueOf(name), reset)
+				c.Request(OnConnection("a", steps...)).OK("alice", later, "other", later, Any)
+			}
 		}
 	}},
-	{Name: "L1/shared reads: a view that writes or changes a setting fails a held call too", Layer: DatabaseRule, On: onPostgres, Declares: true, Run: func(c *C) {
-		x := c.Row("a")
-		read := plainRead(x)
-		failing := Try(failingReads("a")[0])
-		c.Holding(c.Call(read), c.Call(creditThroughView(c, x, 1), failing)).FailsWith("rollback-only", "read-with-side-effects")
-
-		change := Query("a", "SELECT * FROM "+viewThatSets(c, newSetting(c, "transaction"), "alice", true))
-		c.Holding(c.Call(x.Read()), c.Call(read, change), Try(c.Call(read))).FailsWith("rollback-only", "read-with-side-effects")
+	{Name: "L1/shared reads: a view that has another side effect fails the run if a later read fails", Layer: DatabaseRule, On: onPostgres, BothRoles: true, SharesReads: true, Run: func(c *C) {
+		y := c.Row("b")
+		read, failing := plainRead(y), Try(failingReads("b")[0])
+		for _, effect := range []string{"set_config('app.unlisted', 'on', true)", "pg_notify('a', 'b')::text", "pg_try_advisory_xact_lock(" + Unique("") + ")"} {
+			// The branch creates the view, and never commits, so that no other case sees it. No earlier scan could have found it.
+			name := Unique("effect")
+			c.B.Define(c, fmt.Sprintf("CREATE FUNCTION %s() RETURNS int LANGUAGE plpgsql AS $$ BEGIN CREATE VIEW %[1]s AS SELECT %s AS done; RETURN 1; END $$", name, effect))
+			create, view := Query("b", "SELECT "+name+"()"), Query("b", "SELECT done FROM "+name)
+			c.Request(y.Exec(1), create, read, read, view, failing, Fail(500)).FailsWith("rollback-only", "read-with-side-effects")
+		}
+		y.Is(100)
 	}},
 }
 

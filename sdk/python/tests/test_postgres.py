@@ -21,7 +21,7 @@ READ, FAILING_READ, WRITING_READ, WRITE = "SELECT 1", "SELECT 1 / 0", "TABLE wri
 SAVEPOINT, RELEASE = "SAVEPOINT concordat_0", "RELEASE SAVEPOINT concordat_0"
 RESTORE, END_SHARED = "SELECT concordat.restore_settings()", "CALL concordat.end_shared_reads()"
 BASELINE, QUESTION = "CALL concordat.begin_shared_reads(0)", "SELECT concordat.shared_reads_have_written(0)"
-REMEMBER = "CALL concordat.remember_settings()"
+REMEMBER = "CALL concordat.remember_settings(true)"
 
 
 class ServerError(Exception):
@@ -180,11 +180,11 @@ def test_a_pool_learns_once_that_its_database_lists_settings(service: Service, s
 
 
 def test_plain_reads_share_a_savepoint_before_and_after_a_write(service: Service, server: Server) -> None:
-    Call(service, server).send(READ, READ, READ, WRITE, READ, READ, READ).end()
-    assert server.since(SAVEPOINT)[:20] == [
+    Call(service, server).send(READ, READ, READ, WRITE, READ, READ, READ, READ).end()
+    assert server.since(SAVEPOINT)[:24] == [
         *(SAVEPOINT, READ, READ, READ, RELEASE, END_SHARED),
         *(SAVEPOINT, WRITE, RELEASE, RESTORE),
-        *(SAVEPOINT, READ, RELEASE, RESTORE),
+        *(SAVEPOINT, READ, RELEASE, RESTORE) * 2,
         *(BASELINE, SAVEPOINT, READ, READ, RELEASE, END_SHARED),
     ]
 
@@ -192,7 +192,7 @@ def test_plain_reads_share_a_savepoint_before_and_after_a_write(service: Service
 @pytest.mark.parametrize("first", ["SELECT debit(1)", FAILING_READ])
 def test_reads_take_one_baseline_after_any_other_statement(service: Service, server: Server, first: str) -> None:
     Call(service, server).send(first, READ, READ, READ, READ).end()
-    assert (server.sent.count(BASELINE), server.sent.count(SAVEPOINT)) == (1, 3)
+    assert (server.sent.count(BASELINE), server.sent.count(SAVEPOINT)) == (1, 4)
 
 
 def test_a_failed_read_is_an_ordinary_error_unless_an_earlier_one_has_written(service: Service) -> None:

@@ -71,8 +71,8 @@ test("a pool learns once that its database lists settings, without an error or a
     outline(log).filter((text) => text.includes("BEGIN")),
     [
       `${begin}; ${rest}`,
-      `ROLLBACK; ${begin}; CALL concordat.remember_settings(); ${rest}`,
-      `${begin}; CALL concordat.remember_settings(); ${rest}`,
+      `ROLLBACK; ${begin}; CALL concordat.remember_settings(true); ${rest}`,
+      `${begin}; CALL concordat.remember_settings(true); ${rest}`,
     ],
   );
   assert.equal(log.filter((text) => text.includes("restore_settings")).length, 2);

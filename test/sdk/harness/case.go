@@ -47,6 +47,8 @@ type Case struct {
 	Alone bool
 	// Declares is for a case that declares settings in the database a, which it must not do with -listing b.
 	Declares bool
+	// SharesReads is for a case whose reads in the database b must share a savepoint, which they do not with -listing b.
+	SharesReads bool
 	// Thorough is for a case that costs too much for 'make check'. It runs only with -all.
 	Thorough bool
 	Run      func(c *C)

@@ -50,6 +50,7 @@ type FirstUse struct {
 func Begin(ctx context.Context, scope *Scope, p *Pool, options Options) (*Branch, error) {
 	for tries := 1; ; tries++ {
 		b := &Branch{Pool: p, scope: scope, independent: options.Independent, first: options.First, connectCtx: ctx}
+		b.settingsList, _ = p.settingsList.Load().(SettingsList)
 		b.chooseIsolation(options.Declared, options.First.Isolation)
 		if options.TakeSlot != nil {
 			b.Depth = 1 // a held branch has one savepoint per call, and this is its first call
@@ -73,11 +74,8 @@ func Begin(ctx context.Context, scope *Scope, p *Pool, options Options) (*Branch
 
 		// No application statement has run yet, so it is safe to start over after either of the errors below.
 		switch {
-		case hasState(err, stateListsSettings) && !b.TracksSettings:
-			// An administrator has declared that the application's stored functions may change certain settings. In
-			// such a database, begin_branch accepts only branches that save and restore those settings. This tracking
-			// costs extra statements, so a pool starts without it. Turn it on now and try again.
-			p.listsSettings.Store(true)
+		case settingsListOf(err) > b.settingsList:
+			p.settingsList.Store(settingsListOf(err))
 		case errors.Is(err, driver.ErrBadConn) && tries < 100: // the connection broke while it was idle
 		default:
 			return nil, b.explain(err, "begin")
@@ -127,21 +125,15 @@ func (b *Branch) connect(ctx context.Context, options Options) (err error) {
 	return Final(err)
 }
 
-// The versions of Concordat's schema that this library requires.
-const (
-	postgresSchemaVersion = 5
-	mysqlSchemaVersion    = 4
-)
-
 // beginArguments returns the arguments of the begin_branch routine that are common to all databases.
-func (b *Branch) beginArguments(schemaVersion int) string {
+func (b *Branch) beginArguments() string {
 	participant := "NULL"
 	if b.Pool.Participant != "" {
 		participant = "'" + b.Pool.Participant + "'"
 	}
 	timeout := wire.Millis(b.scope.Remaining())
 	lockTimeout := wire.Millis(b.scope.LockTimeout)
-	return fmt.Sprintf("'%s', %s, %s, %t, %s, %d", b.scope.Run, timeout, lockTimeout, b.independent, participant, schemaVersion)
+	return fmt.Sprintf("'%s', %s, %s, %t, %s", b.scope.Run, timeout, lockTimeout, b.independent, participant)
 }
 
 // setReceipt validates and stores the branch's receipt, and caches the participant's name in the pool.

@@ -57,13 +57,14 @@ type Branch struct {
 
 	// Packages localtx and hold maintain these fields as they execute the application's statements. This package reads
 	// them to decide how to end the branch. For example, if RanDML is set, the branch is known to need a prepare.
-	RanDML          bool // an INSERT, UPDATE or DELETE has succeeded
-	Queried         bool // a statement of any other kind was sent
-	SentWrite       bool // a statement looked like a write
-	SentSessionLock bool // a statement's SQL took or released a session lock
-	TracksSettings  bool // settings must be saved and restored around local transactions
-	Depth           int  // the number of open savepoints that mark the start of a call; 0 unless held
-	HasEarlierCalls bool // the branch contains work from an earlier call in its hold
+	RanDML          bool         // an INSERT, UPDATE or DELETE has succeeded
+	Queried         bool         // a statement of any other kind was sent
+	SentWrite       bool         // a statement looked like a write
+	SentSessionLock bool         // a statement's SQL took or released a session lock
+	TracksSettings  bool         // settings must be saved and restored around local transactions
+	settingsList    SettingsList // what the pool knew when the branch began
+	Depth           int          // the number of open savepoints that mark the start of a call; 0 unless held
+	HasEarlierCalls bool         // the branch contains work from an earlier call in its hold
 	callState
 
 	scope        *Scope   // the request that is using the branch

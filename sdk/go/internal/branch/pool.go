@@ -45,9 +45,7 @@ type Pool struct {
 
 	lockingCode atomic.Pointer[regexp.Regexp] // see lockingcode.go
 
-	// listsSettings is set once the database has reported entries in the concordat.setting table, where an
-	// administrator lists the settings that stored functions may change. Branches must then save and restore them.
-	listsSettings atomic.Bool
+	settingsList atomic.Value // the SettingsList that the database has reported; nil until then
 
 	// receipts caches each connection's latest receipt, which lets the next prepare skip a round trip.
 	receipts lastReceipts

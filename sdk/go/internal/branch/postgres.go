@@ -85,22 +85,25 @@ func (postgresLocks) Transfer(kept string) string {
 	return "CALL concordat.transfer_locks('" + strings.ReplaceAll(kept, "'", "''") + "')"
 }
 
+// revision is that of the routines which this library needs.
+const revision = 7
+
 // postgresProtocol implements a branch as a PostgreSQL prepared transaction.
 type postgresProtocol struct{ b *Branch }
 
 // begin starts the transaction, calls begin_branch and executes the given statements, all in one round trip.
 func (p postgresProtocol) begin(ctx context.Context, then []string) error {
 	b := p.b
-	b.TracksSettings = b.Pool.listsSettings.Load()
+	b.TracksSettings = b.settingsList != NoSettings
 
 	statements := []string{"BEGIN"}
 	if b.isolation != "" {
 		statements[0] += " ISOLATION LEVEL " + b.isolation
 	}
 	if b.TracksSettings { // the application's stored functions may change settings, so save them to restore later
-		statements = append(statements, "CALL concordat.remember_settings()")
+		statements = append(statements, fmt.Sprintf("CALL concordat.remember_settings(%t)", b.SharesReads()))
 	}
-	statements = append(statements, fmt.Sprintf("CALL concordat.begin_branch(%s, %d)", b.beginArguments(postgresSchemaVersion), lockKey(b.scope.Run)))
+	statements = append(statements, fmt.Sprintf("CALL concordat.begin_branch(%s, %d, %d)", b.beginArguments(), revision, lockKey(b.scope.Run)))
 	return b.Exec(ctx, append(statements, then...)...)
 }
 

@@ -25,6 +25,7 @@ const (
 	stateSessionState   = "YC004" // an unsupported session lock or temporary table
 	stateSettingChanged = "YC005" // a setting was changed in a way that a savepoint cannot emulate
 	stateListsSettings  = "YC006" // the branch began without saving the settings listed in concordat.setting
+	stateScopesSettings = "YC008" // the branch would share savepoints, although a setting has a declared scope
 
 	stateNotSupported          = "0A000"
 	stateReadOnly              = "25006"
@@ -182,7 +183,7 @@ func (b *Branch) explain(err error, step string) error {
 		return b.Fail(wire.RollbackOnly("connection-lost", "the branch was lost before its "+step, err))
 	case step == "begin" && (state == stateUndefinedSchema || state == stateUndefinedFunction),
 		step == "begin" && (number == numberUndefinedRoutine || number == numberRoutineDenied):
-		return wire.Errorf("not-set-up", "concordat: the database is not set up for this user; run 'concordat database setup' with --app-user (for rotating users, see docs/operate/databases.md), or restart 'concordat dev' if you use that: %w", err)
+		return wire.Errorf("not-set-up", "concordat: the database is not set up for this user, or not for this release of the library; run 'concordat database setup' with --app-user (for rotating users, see docs/operate/databases.md), or restart 'concordat dev' if you use that: %w", err)
 	case step == "begin":
 		return wire.Errorf("connection-lost", "concordat: cannot begin the branch: %w", err)
 	}

@@ -9,8 +9,8 @@ package localtx
 // them made a write that is not apparent from its SQL, for example through a view that calls a function. After such a
 // rollback, the library therefore asks PostgreSQL whether the reads had written, and fails the run if they had.
 //
-// PostgreSQL can tell that for the first savepoint of a call. Any other needs a baseline, which a single read should
-// not pay for. The second read in a row therefore takes the baseline, and sets the savepoint that later ones share.
+// PostgreSQL can tell that for the first savepoint of a call. Any other needs a baseline, which one or two reads should
+// not pay for. The third read in a row therefore takes the baseline, and sets the savepoint that later ones share.
 
 import (
 	"fmt"
@@ -19,9 +19,12 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
+const readsBeforeBaseline = 2
+
 // sharedReads describes the plain reads that have run in the open savepoint.
 type sharedReads struct {
 	count     int
+	earlier   int  // the reads in a row before these, each of which had its own savepoint
 	open      bool // the last read succeeded
 	checkable bool // after a rollback, the database can tell whether they wrote
 }
@@ -39,20 +42,25 @@ func (s *Statement) enterSavepoint() ([]string, error) {
 	if !s.mayShare() {
 		return s.tx.becomeCurrent()
 	}
-	if b.shared.open && b.shared.checkable {
+	followsRead := b.shared.open && b.SharesReads()
+	if followsRead && b.shared.checkable {
 		b.current = s.tx
 		b.shared.count++
 		b.shared.open = false // until this read has succeeded
 		return nil, nil
 	}
 
+	earlier := 0
+	if followsRead {
+		earlier = b.shared.earlier + 1
+	}
 	var baseline []string
-	if b.shared.open {
+	if earlier == readsBeforeBaseline {
 		baseline = []string{fmt.Sprintf(b.Dialect.BeginSharedReads, b.Depth)}
 	}
 	isFirst := b.savepoint == unused
 	statements, err := s.tx.becomeCurrent(baseline...)
-	b.shared = sharedReads{count: 1, checkable: isFirst || baseline != nil}
+	b.shared = sharedReads{count: 1, earlier: earlier, checkable: isFirst || baseline != nil}
 	return statements, err
 }
 

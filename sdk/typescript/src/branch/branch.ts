@@ -344,18 +344,18 @@ export class Branch implements BranchState {
    * rows, joined with spaces.
    */
   async sql(...statements: string[]): Promise<string> {
-    const all = [...this.#deferred, ...statements];
+    let batch = [...this.#deferred, ...statements];
     this.#deferred = [];
 
-    try {
-      return await this.#sendAll(all);
-    } catch (error) {
-      // In PostgreSQL, an administrator can configure Concordat to save and restore certain settings, such as a tenant
-      // id. The library must then call the stored routine remember_settings before begin_branch. It finds this out only
-      // when begin_branch fails. In that case, add the missing call and resend the batch.
-      const corrected = this.protocol.beginAgain?.(error, all);
-      if (!corrected) throw error;
-      return this.#sendAll(corrected);
+    for (;;) {
+      try {
+        return await this.#sendAll(batch);
+      } catch (error) {
+        // A pool learns from such an error how its database wants a branch to begin: see settings-list.ts.
+        const corrected = this.protocol.beginAgain?.(error, batch);
+        if (!corrected) throw error;
+        batch = corrected;
+      }
     }
   }
 
@@ -389,10 +389,10 @@ export class Branch implements BranchState {
   }
 
   /** The arguments of the routine that begins a branch. */
-  beginArguments(schemaVersion: number): string {
+  beginArguments(): string {
     const { run, lockTimeout, independent } = this.scope;
     const participant = this.pool.participant ? `'${this.pool.participant}'` : "NULL";
-    return `'${run}', ${millis(timeLeft(this.scope))}, ${millis(lockTimeout)}, ${independent}, ${participant}, ${schemaVersion}`;
+    return `'${run}', ${millis(timeLeft(this.scope))}, ${millis(lockTimeout)}, ${independent}, ${participant}`;
   }
 
   setReceipt(receipt: string): void {

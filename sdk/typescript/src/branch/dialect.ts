@@ -76,7 +76,7 @@ export interface BranchState {
   /** Whether the branch stays open between calls. If it does, `depth` is the number of calls so far. */
   readonly held: boolean;
   readonly depth: number;
-  beginArguments(schemaVersion: number): string;
+  beginArguments(): string;
   readonly receipt: string;
   /** The last part of the receipt, which distinguishes this branch from the run's other branches. */
   readonly qualifier: string;
@@ -193,6 +193,8 @@ export interface SavepointRoutines {
 
 /** The operations that let consecutive simple SELECTs share one savepoint, which saves round trips. */
 export interface SharedSavepoints {
+  /** Whether consecutive plain reads may use one savepoint. */
+  readonly sharesReads: boolean;
   /** Queues the baseline for `readsHaveWritten`, directly before a savepoint that is not the first of its call. */
   beginReads(): void;
   /** Reports whether the SELECTs in a savepoint that was just rolled back had written or locked a row. */

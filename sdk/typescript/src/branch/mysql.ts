@@ -10,9 +10,6 @@ import type { BranchState, Dialect, Protocol } from "./dialect.js";
 import type { IsolationLevel } from "./isolation.js";
 import type { BranchScope } from "./scope.js";
 
-/** The version of Concordat's schema that this library requires. */
-const SCHEMA_VERSION = 4;
-
 /** The name of each pool's database. */
 const databases = new WeakMap<object, string>();
 
@@ -97,7 +94,7 @@ class MysqlProtocol implements Protocol {
     }
 
     try {
-      const result = await branch.step(this.#call(`begin_branch(${branch.beginArguments(SCHEMA_VERSION)})`));
+      const result = await branch.step(this.#call(`begin_branch_2(${branch.beginArguments()})`));
       const [receipt = "", ...pattern] = result.split(" ");
       branch.setReceipt(receipt);
       if (pattern.length > 0) this.#lockingCode = new RegExp(pattern.join(" "), "i");
@@ -183,7 +180,7 @@ class MysqlProtocol implements Protocol {
     const { branch } = this;
     branch.mayBePrepared = true;
     await this.#end(
-      this.#call(`mark_branch(${branch.watchedUntil})`),
+      this.#call(`mark_branch_2(${branch.watchedUntil})`),
       `XA END ${this.#xid}`,
       `XA PREPARE ${this.#xid}`,
     );
@@ -191,7 +188,7 @@ class MysqlProtocol implements Protocol {
 
   async commitOnePhase(): Promise<void> {
     const xid = this.#xid;
-    await this.branch.sql(this.#call("allow_one_phase_commit()"), `XA END ${xid}`, `XA COMMIT ${xid} ONE PHASE`);
+    await this.branch.sql(this.#call("allow_one_phase_commit_2()"), `XA END ${xid}`, `XA COMMIT ${xid} ONE PHASE`);
   }
 
   async rollBack(): Promise<void> {

@@ -5,6 +5,7 @@
 // at the commit. See "Settings" in docs/design/libraries/localtx.md.
 
 import type { BranchState, SavepointRoutines, SharedSavepoints } from "./dialect.js";
+import { SettingsList } from "./settings-list.js";
 
 const RESTORE_SETTINGS = "SELECT concordat.restore_settings()";
 const SUSPEND_SETTINGS = "SELECT concordat.suspend_settings()";
@@ -22,6 +23,9 @@ export class PostgresSavepoints implements SavepointRoutines, SharedSavepoints {
    * settings in the concordat.setting table. If that table has any entries, the flag is true from the start.
    */
   tracksSettings = false;
+
+  /** What the branch assumed about that table when it began. */
+  settingsList: SettingsList = SettingsList.none;
 
   /**
    * Whether a local transaction has committed, and so may have left deferred triggers. It is never cleared, because
@@ -43,6 +47,10 @@ export class PostgresSavepoints implements SavepointRoutines, SharedSavepoints {
 
   hasWritten(): Promise<boolean> {
     return this.#ask(`savepoint_has_written(${this.branch.depth + 1})`);
+  }
+
+  get sharesReads(): boolean {
+    return this.settingsList !== SettingsList.scoped;
   }
 
   beginReads(): void {

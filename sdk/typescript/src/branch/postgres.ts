@@ -14,13 +14,14 @@ import type { BranchState, Dialect, Protocol } from "./dialect.js";
 import type { IsolationLevel } from "./isolation.js";
 import { PostgresSavepoints } from "./postgres-savepoints.js";
 import { timeLeft } from "./scope.js";
-import { isListingSettings, isOutdatedReceipt } from "./sql-error.js";
+import { SettingsList, settingsListOf } from "./settings-list.js";
+import { isOutdatedReceipt } from "./sql-error.js";
 
-/** The version of Concordat's schema that this library requires. */
-const SCHEMA_VERSION = 5;
+/** The revision of the routines that this library needs. */
+const REVISION = 7;
 
 const BEGIN_BRANCH = "CALL concordat.begin_branch";
-const REMEMBER_SETTINGS = "CALL concordat.remember_settings()";
+const REMEMBER_SETTINGS = "CALL concordat.remember_settings";
 
 export const POSTGRES: Dialect = {
   syntax: "postgres",
@@ -48,12 +49,7 @@ export const POSTGRES: Dialect = {
 interface PoolCache {
   /** The database's participant name, or "" until it has been queried. */
   participant: string;
-  /**
-   * Whether every branch must track changes to certain settings. The application's stored functions may change a
-   * setting such as a tenant id, so an administrator can list the settings to track. This field starts as false, and
-   * becomes true when begin_branch fails because such a list exists.
-   */
-  listsSettings: boolean;
+  settingsList: SettingsList;
   /**
    * The last receipt issued on each connection. `#deriveReceipt` uses it as a template for the next receipt. After a
    * server restart or failover, these templates are stale but harmless, because the old connections are closed.
@@ -66,7 +62,7 @@ const poolCaches = new WeakMap<object, PoolCache>();
 function cacheOf(pool: object): PoolCache {
   let cache = poolCaches.get(pool);
   if (!cache) {
-    cache = { participant: "", listsSettings: false, lastReceipts: new WeakMap() };
+    cache = { participant: "", settingsList: SettingsList.none, lastReceipts: new WeakMap() };
     poolCaches.set(pool, cache);
   }
   return cache;
@@ -127,28 +123,32 @@ class PostgresProtocol implements Protocol {
   /** Queues the opening statements without sending them, so that they share a round trip with the first savepoint. */
   async begin(isolation?: IsolationLevel): Promise<void> {
     const { branch } = this;
-    const { listsSettings } = this.#cache;
-    this.savepoints.tracksSettings = listsSettings;
-
     branch.defer(isolation ? `BEGIN ISOLATION LEVEL ${isolation}` : "BEGIN");
-    if (listsSettings) branch.defer(REMEMBER_SETTINGS);
-    branch.defer(`${BEGIN_BRANCH}(${branch.beginArguments(SCHEMA_VERSION)}, ${lockKey(branch.scope.run)})`);
+    for (const statement of this.#assume(this.#cache.settingsList)) branch.defer(statement);
+    branch.defer(`${BEGIN_BRANCH}(${branch.beginArguments()}, ${REVISION}, ${lockKey(branch.scope.run)})`);
     if (branch.held) branch.setCallSavepoint();
   }
 
-  /**
-   * Returns a corrected batch to send after begin_branch fails, or undefined if resending would not help. If an
-   * administrator has listed settings to track, begin_branch requires an earlier call to remember_settings, so the new
-   * batch adds that call. Resending is safe, because the server skipped the rest of the batch, and no application
-   * statement has been sent yet.
-   */
-  beginAgain(error: unknown, statements: string[]): string[] | undefined {
-    const beginIndex = statements.findIndex((statement) => statement.startsWith(BEGIN_BRANCH));
-    if (beginIndex < 0 || !isListingSettings(error)) return undefined;
+  /** Makes the branch follow a list of settings, and returns the statements that must precede begin_branch. */
+  #assume(list: SettingsList): string[] {
+    const { savepoints } = this;
+    savepoints.settingsList = list;
+    savepoints.tracksSettings ||= list !== SettingsList.none;
+    return list === SettingsList.none ? [] : [`${REMEMBER_SETTINGS}(${savepoints.sharesReads})`];
+  }
 
-    this.#cache.listsSettings = true;
-    this.savepoints.tracksSettings = true;
-    return ["ROLLBACK", ...statements.slice(0, beginIndex), REMEMBER_SETTINGS, ...statements.slice(beginIndex)];
+  /**
+   * Returns a corrected batch if the routines have reported a list of settings, or undefined if resending would not
+   * help. It is safe, because the server skipped the rest of the batch, and no application statement has been sent yet.
+   */
+  beginAgain(error: unknown, sent: string[]): string[] | undefined {
+    const statements = sent.filter((statement) => statement !== "ROLLBACK" && !statement.startsWith(REMEMBER_SETTINGS));
+    const beginIndex = statements.findIndex((statement) => statement.startsWith(BEGIN_BRANCH));
+    const reported = settingsListOf(error);
+    if (beginIndex < 0 || reported <= this.savepoints.settingsList) return undefined;
+
+    this.#cache.settingsList = reported;
+    return ["ROLLBACK", ...statements.toSpliced(beginIndex, 0, ...this.#assume(reported))];
   }
 
   // While the application uses the branch.

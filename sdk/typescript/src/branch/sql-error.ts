@@ -17,7 +17,7 @@ interface DriverError {
 }
 
 /** Returns a server error's SQLSTATE and, for MariaDB and MySQL, its error number. */
-function codes(error: unknown): { state?: string; errno?: number } {
+export function codes(error: unknown): { state?: string; errno?: number } {
   const { sqlState, errno, severity, code } = (error ?? {}) as DriverError;
 
   // mysql2 has `sqlState`. pg uses `code` for both SQLSTATEs and network errors, but only the former have a `severity`.
@@ -94,15 +94,6 @@ export function isSecondCall(error: unknown): boolean {
 /** Reports whether one of Concordat's stored routines found a session lock that is not allowed in a branch. */
 export function isRefusedLock(error: unknown): boolean {
   return codes(error).state === "YC004";
-}
-
-/**
- * Reports whether the branch must be restarted so that the library can save the session's settings first. If an
- * application's stored functions change settings, an administrator can list those settings in the concordat.setting
- * table. Concordat's begin_branch routine then raises YC006 unless their values have been saved.
- */
-export function isListingSettings(error: unknown): boolean {
-  return codes(error).state === "YC006";
 }
 
 /** Reports whether mark_branch has rejected a receipt for its owner. Real conflicts have the same SQLSTATE. */
@@ -222,7 +213,8 @@ export function explain(cause: unknown, step: Step, scope: BranchScope, hasEarli
   const isMissing = state === "3F000" || state === "42883" || errno === 1305 || errno === 1370;
   const problem =
     isMissing && step === "use" && !messageOf(cause).includes("SAVEPOINT")
-      ? "the database is not set up for this user; run 'concordat database setup' with --app-user" +
+      ? "the database is not set up for this user, or not for this release of the library;" +
+        " run 'concordat database setup' with --app-user" +
         " (for rotating users, see docs/operate/databases.md), or restart 'concordat dev' if you use that [not-set-up]"
       : step === "use"
         ? "cannot use the branch [connection-lost]"

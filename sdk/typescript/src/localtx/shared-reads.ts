@@ -10,17 +10,21 @@
 // committed. After such a rollback, the library therefore asks the database whether the reads had written, and fails
 // the run if they had.
 //
-// The database can tell that for the first savepoint of a call. Any other needs a baseline, which a single read should
-// not pay for. The second read in a row therefore takes the baseline, and sets the savepoint that later ones share.
+// The database can tell that for the first savepoint of a call. Any other needs a baseline, which one or two reads should
+// not pay for. The third read in a row therefore takes the baseline, and sets the savepoint that later ones share.
 
 import type { Branch } from "../branch/branch.js";
 import type { SharedSavepoints } from "../branch/dialect.js";
 import type { Statement } from "./sqltext/sqltext.js";
 
+const READS_BEFORE_BASELINE = 2;
+
 /** Tracks the savepoint shared by a request's most recent plain reads. */
 export class SharedReads {
   /** The number of plain reads that have used the open savepoint. */
   #reads = 0;
+  /** The reads in a row before the open savepoint, each of which had its own. */
+  #earlierReads = 0;
   /** Cancels the queued release of the savepoint. Returns false if another statement has been issued since. */
   #reopen?: () => boolean;
   #hasFailed = false;
@@ -45,7 +49,7 @@ export class SharedReads {
    */
   join(statement: Statement, isAutocommit: boolean): boolean {
     const mayShare = isAutocommit && statement.isPlainRead;
-    const reopen = mayShare ? this.#reopen : undefined;
+    const reopen = mayShare && this.database.sharesReads ? this.#reopen : undefined;
     this.#reopen = undefined;
     this.#hasFailed = false;
 
@@ -54,8 +58,10 @@ export class SharedReads {
       return true;
     }
 
-    if (reopen) this.database.beginReads();
-    this.#isCheckable = this.#isFirst || reopen !== undefined;
+    this.#earlierReads = reopen ? this.#earlierReads + 1 : 0;
+    const takesBaseline = this.#earlierReads === READS_BEFORE_BASELINE;
+    if (takesBaseline) this.database.beginReads();
+    this.#isCheckable = this.#isFirst || takesBaseline;
     this.#isFirst = false;
     this.#reads = mayShare ? 1 : 0;
     return false;

@@ -420,7 +420,9 @@ class Branch(ABC):
                     ", or restart `concordat dev` if you use that"
                 )
                 raise self.state.forbid(
-                    f"the database is not set up for this user: {advice} [not-set-up]", error
+                    "the database is not set up for this user, or not for this release of the library: "
+                    f"{advice} [not-set-up]",
+                    error,
                 ) from error
             self.notice(error)
             raise
@@ -587,6 +589,10 @@ class Branch(ABC):
         """Queue a check for changed settings. Called after releasing a savepoint that several SELECTs shared."""
         return None
 
+    def shares_reads(self) -> bool:
+        """Return whether consecutive plain reads may use one savepoint."""
+        return True
+
     def begin_shared_reads(self) -> None:
         """Queue the baseline for ``shared_reads_have_written``. Called directly before the savepoint is set."""
         return None
@@ -746,12 +752,12 @@ class Branch(ABC):
             ) from error
         state.protected_reads.update(filter(None, participants.split("+")))
 
-    def _begin_arguments(self, schema_version: int) -> str:
+    def _begin_arguments(self) -> str:
         state = self.state
         participant = f"'{self.database.participant}'" if self.database.participant else "NULL"
         return (
             f"'{state.id}:{state.run}', {milliseconds(state.remaining())}, {state.header.lock_timeout_ms}, "
-            f"{str(state.independent).lower()}, {participant}, {schema_version}"
+            f"{str(state.independent).lower()}, {participant}"
         )
 
     def _outcome_query(self) -> str:

@@ -26,8 +26,6 @@ from .sqlerror import NEEDS_AUTOCOMMIT, error_code
 from .state import RunState
 from .statement import Statement
 
-_SCHEMA_VERSION = 4  # the version of Concordat's schema that this library requires
-
 # Returns the sum of the session's write counters, or no row if any counter is missing.
 _COUNTERS = (
     "SELECT SUM(variable_value) FROM /*M! information_schema.session_status */"
@@ -157,7 +155,7 @@ class MySQLBranch(Branch):
             self.database.is_mariadb = "MariaDB" in version
             self.database.name = name or ""
 
-        receipt = self.query(self._call(f"begin_branch({self._begin_arguments(_SCHEMA_VERSION)})"))[0][0]
+        receipt = self.query(self._call(f"begin_branch_2({self._begin_arguments()})"))[0][0]
         receipt, _, self._locking_code = receipt.partition(" ")
         self._participant, self.name = receipt.split("=")
         self.database.reported_participant = self._participant
@@ -225,7 +223,7 @@ class MySQLBranch(Branch):
     def _prepare(self) -> None:
         """Prepare the branch and reset the session, stopping at the first error. On MariaDB this is one round trip."""
         statements = [
-            self._call(f"mark_branch({self.watched_until})"),
+            self._call(f"mark_branch_2({self.watched_until})"),
             f"XA END {self._xid}",
             f"XA PREPARE {self._xid}",
             self._end_branch,
@@ -249,7 +247,7 @@ class MySQLBranch(Branch):
             return
 
         with self._committing():
-            self.query(self._call("allow_one_phase_commit()"))
+            self.query(self._call("allow_one_phase_commit_2()"))
             self.query(f"XA END {self._xid}")
             self.query(f"XA COMMIT {self._xid} ONE PHASE")
 

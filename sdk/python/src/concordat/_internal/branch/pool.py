@@ -18,6 +18,7 @@ from ..runtime import Runtime, WaitQueue
 from ..wire.names import PARTICIPANT
 from .dialect import Dialect
 from .driver import Lease, query
+from .settings_list import KnownSettings
 from .state import RunState
 
 
@@ -47,11 +48,7 @@ class Database:
         self.last_receipts: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
         # The participant name to use in failure reports: as configured, or else as last returned by the database.
         self.reported_participant = participant or ""
-        # The application's stored functions may change settings, such as a tenant id. An administrator can list those
-        # settings in the database, and this flag is set once the database reports that it has such a list. Every later
-        # branch then tracks the settings, so that a change does not leak into the next local transaction. The flag is
-        # an Event rather than a bool, so that copies of this object share it.
-        self.lists_settings = threading.Event()
+        self.known_settings = KnownSettings()
 
     def lease(self, wait: float) -> Lease:
         """Acquire a connection within ``wait`` seconds, or raise PoolTimeoutError."""

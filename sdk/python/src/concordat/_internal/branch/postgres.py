@@ -24,10 +24,11 @@ from .branch import Branch
 from .dialect import Dialect, Query
 from .driver import Lease
 from .isolation import Isolation, parse_level
-from .sqlerror import LISTS_SETTINGS, NOT_SUPPORTED, error_code, is_outdated_receipt
+from .settings_list import SettingsList, settings_list_of
+from .sqlerror import NOT_SUPPORTED, error_code, is_outdated_receipt
 from .statement import UNKNOWN, Statement
 
-_SCHEMA_VERSION = 5  # the version of Concordat's schema that this library requires
+_REVISION = 7  # of the routines that this library needs
 
 _SUSPEND_SETTINGS = "SELECT concordat.suspend_settings()"
 _WRITE_WITHOUT_LOCK = (
@@ -201,6 +202,9 @@ class PostgresBranch(Branch):
         if self.tracks_settings:
             self.defer(sql)
 
+    def shares_reads(self) -> bool:
+        return self.database.known_settings.case is not SettingsList.SCOPED
+
     def begin_shared_reads(self) -> None:
         self.defer(f"CALL concordat.begin_shared_reads({len(self._steps)})")
 
@@ -265,37 +269,37 @@ class PostgresBranch(Branch):
         return True
 
     def _begin(self, isolation: Isolation | None, then: list[str]) -> None:
+        assumed = self.database.known_settings.case
         try:
-            self._send_begin(isolation, then)
+            self._send_begin(isolation, assumed, then)
         except Exception as error:
             if self.state.header.serializable and error_code(error) == NOT_SUPPORTED:  # the server is a standby
                 raise self.refuse_read_only() from None
-            if error_code(error) != LISTS_SETTINGS or self.tracks_settings:
+            reported = settings_list_of(error)
+            if reported <= assumed:
                 raise
 
-            # The library cannot see a SET inside one of the application's stored functions, so an administrator can
-            # declare which settings those functions change. If any are declared, begin_branch raises LISTS_SETTINGS
-            # unless their values have been saved. Begin again, this time saving them first. No application statement
-            # has run yet, so the retry is invisible.
-            self.database.lists_settings.set()
+            # No application statement has run yet, so the retry is invisible.
+            self.database.known_settings.case = reported
             self._abort()
-            self._send_begin(isolation, then)
+            self._begin(isolation, then)
 
     def _lock_key(self) -> int:
         """Return the key of the advisory lock that identifies the run. It must match the stored routine lock_key."""
         digest = hashlib.sha256(f"{self.state.id}:{self.state.run}".encode()).digest()
         return int.from_bytes(digest[:8], "big", signed=True)
 
-    def _send_begin(self, isolation: Isolation | None, then: list[str]) -> None:
+    def _send_begin(self, isolation: Isolation | None, settings: SettingsList, then: list[str]) -> None:
         begin = "BEGIN"
         if level := isolation or parse_level(self.lease.setting("isolation_level")):
             begin += f" ISOLATION LEVEL {level}"
         if self.lease.setting("read_only") or self.lease.setting("readonly"):
             begin += " READ ONLY"
 
-        self.tracks_settings = self.database.lists_settings.is_set()
-        remember = ["CALL concordat.remember_settings()"] if self.tracks_settings else []
-        arguments = self._begin_arguments(_SCHEMA_VERSION)
+        self.tracks_settings = settings is not SettingsList.NONE
+        shares_reads = str(settings is not SettingsList.SCOPED).lower()
+        remember = [f"CALL concordat.remember_settings({shares_reads})"] if self.tracks_settings else []
+        arguments = f"{self._begin_arguments()}, {_REVISION}"
         statements = begin, *remember, f"CALL concordat.begin_branch({arguments}, {self._lock_key()})"
 
         self.is_open = True

@@ -17,9 +17,6 @@ CONFLICTS: dict[object, str] = {
 NOT_READY = ("YC002", 1644)
 # A routine has found a lock or a setting that a savepoint cannot handle. The name applies if its message has none.
 REFUSED: dict[object, str] = {"YC004": " [session-lock]", "YC005": " [setting-changed]"}
-# An administrator has listed settings that the application's stored functions may change. This is not a failure. The
-# library must begin the branch again, this time calling remember_settings first to save their values.
-LISTS_SETTINGS = "YC006"
 # Concordat's stored routines are missing, or this user may not call them.
 NO_ROUTINE = {"3F000", "42883", 1305, 1370}
 # The agent has already settled the prepared branch. In the case of 55000, the agent is still settling it.

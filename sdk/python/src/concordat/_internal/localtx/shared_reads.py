@@ -9,13 +9,15 @@ second read fails. Rolling back the shared savepoint also removes the audit row,
 committed. After such a rollback, the library therefore asks the database whether the reads had written, and fails the
 run if they had.
 
-The database can tell that for the first savepoint of a call. Any other needs a baseline, which a single read should not
-pay for. The second read in a row therefore takes the baseline, and sets the savepoint that later ones share.
+The database can tell that for the first savepoint of a call. Any other needs a baseline, which one or two reads should
+not pay for. The third read in a row therefore takes the baseline, and sets the savepoint that later ones share.
 """
 
 from contextlib import suppress
 
 from ..branch.branch import Branch
+
+_READS_BEFORE_BASELINE = 2
 
 
 class SharedReads:
@@ -23,6 +25,7 @@ class SharedReads:
 
     def __init__(self) -> None:
         self._reads = 0  # the number of successful reads in the open savepoint; 0 if none is open
+        self._earlier_reads = 0  # the reads in a row before the open savepoint, each of which had its own
         self._is_checkable = False  # after a rollback, the database can tell whether those reads wrote
         self._is_first = True  # the call has set no savepoint yet
         self.is_driver_exposed = False  # the application has the raw connection, and could write undetected
@@ -33,14 +36,16 @@ class SharedReads:
 
     def join(self, branch: Branch, is_plain_read: bool) -> bool:
         """Return whether a statement may run in the open savepoint. If not, prepare for a new one."""
-        follows_read = is_plain_read and self._reads > 0 and not self.is_driver_exposed
+        follows_read = is_plain_read and self._reads > 0 and not self.is_driver_exposed and branch.shares_reads()
         if follows_read and self._is_checkable:
             return True
 
         self.release(branch)
-        if follows_read:
+        self._earlier_reads = self._earlier_reads + 1 if follows_read else 0
+        takes_baseline = self._earlier_reads == _READS_BEFORE_BASELINE
+        if takes_baseline:
             branch.begin_shared_reads()
-        self._is_checkable, self._is_first = follows_read or self._is_first, False
+        self._is_checkable, self._is_first = takes_baseline or self._is_first, False
         return False
 
     def keep_open(self) -> None:

@@ -36,7 +36,8 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
     private static final List<String> AFTER_COMMIT = List.of("08", "25P03", "53", "57", "58", "XX");
 
     private static final String NOT_SET_UP =
-            "the database is not set up for this user; run 'concordat database setup' with --app-user (for rotating"
+            "the database is not set up for this user, or not for this release of the library;"
+                    + " run 'concordat database setup' with --app-user (for rotating"
                     + " users, see docs/operate/databases.md), or restart 'concordat dev' if you use that. If it is set"
                     + " up, the JDBC driver may route statements to other databases, as ShardingSphere's does. Such a"
                     + " driver cannot take part: connect with the database's own driver";
@@ -412,7 +413,8 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
     public abstract void rollbackTo(String name) throws SQLException;
 
     /**
-     * Returns whether the release of this savepoint is the only deferred SQL. If so, the release can be cancelled, and
+     * Returns whether reads may share a savepoint, and the release of this one is the only deferred SQL.
+     * If so, the release can be cancelled, and
      * the next query can reuse the savepoint without an extra round trip.
      */
     public boolean canCancelRelease(String name) {

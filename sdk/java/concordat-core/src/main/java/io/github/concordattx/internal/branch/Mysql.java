@@ -29,9 +29,6 @@ import java.util.regex.Pattern;
  * and only MySQL executes one marked {@code !80000}.
  */
 final class Mysql extends Dialect {
-    /** The version of Concordat's schema that this library needs. */
-    private static final int SCHEMA_VERSION = 4;
-
     /** Selects the sum of the session's write counters. It returns no row if any counter is unavailable. */
     private static final String WRITE_COUNTERS =
             "SELECT SUM(variable_value) FROM /*M! information_schema.session_status */"
@@ -143,7 +140,7 @@ final class Mysql extends Dialect {
         routines = database == null || database.isEmpty() ? "" : "`concordat_" + database.replace("`", "``") + "`.";
 
         String[] result =
-                run(call("begin_branch", beginArguments(independent))).get(0).split(" ", 2);
+                run(call("begin_branch_2", beginArguments(independent))).get(0).split(" ", 2);
         setReceipt(result[0]);
         lockingCode = result.length == 1 ? null : Pattern.compile(result[1], Pattern.CASE_INSENSITIVE);
         pool.onlyParticipant = receipt.participant();
@@ -189,7 +186,7 @@ final class Mysql extends Dialect {
     private String beginArguments(boolean independent) {
         String participant = pool.participant == null ? "NULL" : "'" + pool.participant + "'";
         return "'" + state.terms.name() + "', " + state.timeLeft() + ", " + state.terms.lockTimeout() + ", "
-                + independent + ", " + participant + ", " + SCHEMA_VERSION;
+                + independent + ", " + participant;
     }
 
     private String call(String routine, Object arguments) {
@@ -207,12 +204,12 @@ final class Mysql extends Dialect {
     /** Writes the marker row that will prove a commit, and prepares the XA transaction. */
     @Override
     void prepare(long watchedUntil) throws SQLException {
-        end(call("mark_branch", watchedUntil), "XA END " + xid(), "XA PREPARE " + xid());
+        end(call("mark_branch_2", watchedUntil), "XA END " + xid(), "XA PREPARE " + xid());
     }
 
     @Override
     void commitOnePhase() throws SQLException {
-        run(call("allow_one_phase_commit", ""));
+        run(call("allow_one_phase_commit_2", ""));
         run("XA END " + xid());
         run("XA COMMIT " + xid() + " ONE PHASE");
     }

@@ -48,12 +48,8 @@ public final class Pool {
      * transaction after reconnecting.
      */
     volatile boolean knownWithoutReplay;
-    /**
-     * Whether the table concordat.setting has any entries. An administrator uses it to list the settings that the
-     * application's stored functions may change, and every branch must then save and restore those settings. This flag
-     * is never reset.
-     */
-    volatile boolean listsSettings;
+    /** What the database has reported about its settings. */
+    volatile SettingsList settingsList = SettingsList.NONE;
     /**
      * The database's participant name, or null if it is not yet known. Failure reports use it when a branch does not
      * know its own participant. In PostgreSQL, the name is queried after a failure. In MariaDB and MySQL, it is taken

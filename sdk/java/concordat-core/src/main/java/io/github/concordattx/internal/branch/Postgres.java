@@ -37,21 +37,13 @@ import java.util.stream.Collectors;
  * locks must last until the global commit, so other routines transfer them to the prepared transaction.
  */
 final class Postgres extends Dialect {
-    /** The version of Concordat's schema that this library needs. */
-    private static final int SCHEMA_VERSION = 5;
+    /** The revision of the routines that this library needs. */
+    private static final int REVISION = 7;
 
     private static final String SUSPEND_SETTINGS = "SELECT concordat.suspend_settings()";
     private static final String RESTORE_SETTINGS = "SELECT concordat.restore_settings()";
     private static final String END_SHARED_READS = "CALL concordat.end_shared_reads()";
     private static final String RELEASE = "RELEASE SAVEPOINT ";
-    /**
-     * The SQLSTATE with which begin_branch asks the library to track settings. The library cannot see a SET inside one
-     * of the application's stored functions, so an administrator can store a list of the affected settings in the
-     * database. If begin_branch finds such a list, it raises this error. The library then begins the branch again, this
-     * time calling remember_settings first to record the settings' initial values.
-     */
-    private static final String LISTS_SETTINGS = "YC006";
-
     private static final String NO_SUCH_SAVEPOINT = "3B001";
     /**
      * The SQLSTATE prefixes that mean the branch failed to begin, even if an application statement shared the round
@@ -91,7 +83,7 @@ final class Postgres extends Dialect {
     /**
      * Whether settings must be saved and restored around local transactions. Most branches change no settings and avoid
      * this cost. Tracking starts with the first statement that needs it, or at the beginning of the branch if the
-     * database requires that; see {@link #LISTS_SETTINGS}.
+     * database requires that; see {@link SettingsList}.
      */
     private boolean tracksSettings;
     /**
@@ -494,7 +486,7 @@ final class Postgres extends Dialect {
 
     @Override
     public boolean canCancelRelease(String name) {
-        return pending.equals(List.of(RELEASE + name));
+        return pool.settingsList != SettingsList.SCOPED && pending.equals(List.of(RELEASE + name));
     }
 
     @Override
@@ -647,17 +639,17 @@ final class Postgres extends Dialect {
     private <T> T sendBegin(List<String> then, BeginTrip<T> trip) throws SQLException {
         Begin begin = pendingBegin;
         pendingBegin = null;
-        boolean remembersSettings = pool.listsSettings;
-        tracksSettings |= remembersSettings;
+        SettingsList assumed = pool.settingsList;
+        tracksSettings |= assumed != SettingsList.NONE;
 
         List<String> statements = new ArrayList<>();
         if (begin.isolation != Isolation.DEFAULT) {
             statements.add("SET TRANSACTION ISOLATION LEVEL " + IsolationLevels.sql(begin.isolation));
         }
-        if (remembersSettings) {
-            statements.add("CALL concordat.remember_settings()");
+        if (assumed != SettingsList.NONE) {
+            statements.add("CALL concordat.remember_settings(" + (assumed != SettingsList.SCOPED) + ")");
         }
-        statements.add("CALL concordat.begin_branch(?, ?, ?, ?, ?, " + SCHEMA_VERSION + ", ?)");
+        statements.add("CALL concordat.begin_branch(?, ?, ?, ?, ?, " + REVISION + ", ?)");
         statements.addAll(then);
 
         try {
@@ -666,24 +658,17 @@ final class Postgres extends Dialect {
             pool.provenLevels.add(begin.isolation);
             return result;
         } catch (SQLException e) {
-            if (remembersSettings || !asksForSettings(e)) {
+            SettingsList reported = SettingsList.of(e);
+            if (reported.compareTo(assumed) <= 0) {
                 throw e;
             }
+            pool.settingsList = reported;
         }
 
-        // Begin again with settings tracking. No application statement has run yet, so the retry is invisible.
-        pool.listsSettings = true;
+        // No application statement has run yet, so the retry is invisible.
         run("ROLLBACK"); // Druid would ignore Connection.rollback, because it has seen no statement.
         pendingBegin = begin;
         return sendBegin(then, trip);
-    }
-
-    /**
-     * Returns whether begin_branch has asked for settings tracking. The message is checked too, because an application
-     * function could raise the same SQLSTATE, and the retry would then run that function twice.
-     */
-    private static boolean asksForSettings(SQLException error) {
-        return LISTS_SETTINGS.equals(error.getSQLState()) && error.getMessage().contains("settings to compare");
     }
 
     /**

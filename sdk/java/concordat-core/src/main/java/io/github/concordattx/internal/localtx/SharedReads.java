@@ -9,14 +9,18 @@ import io.github.concordattx.internal.branch.Branch;
  *
  * <p>If one read fails, rolling back to the savepoint also undoes the others. That is harmless unless one of them made
  * a hidden write, for example through a view, in which case the run must fail. The database can tell that for the first
- * savepoint of a call. Any other needs a baseline, which a single read should not pay for. The second read in a row
+ * savepoint of a call. Any other needs a baseline, which one or two reads should not pay for. The third read in a row
  * therefore takes the baseline, and sets the savepoint that later ones share.
  *
  * <p>The library defers each RELEASE SAVEPOINT until the next statement. A successful read <em>offers</em> its
  * savepoint, and the next read <em>takes</em> it by cancelling that release.
  */
 final class SharedReads {
+    private static final int READS_BEFORE_BASELINE = 2;
+
     private final Branch branch;
+    /** The reads in a row before the open savepoint, each of which had its own. */
+    private int earlierReads;
     /** Whether the call has set no savepoint yet. */
     private boolean isFirst = true;
     /** Whether the database can tell, after a rollback, whether the reads in the open savepoint wrote. */
@@ -51,10 +55,12 @@ final class SharedReads {
             return offered;
         }
 
-        if (followsRead) {
+        earlierReads = followsRead ? earlierReads + 1 : 0;
+        boolean takesBaseline = earlierReads == READS_BEFORE_BASELINE;
+        if (takesBaseline) {
             branch.dialect().beginSharedReads();
         }
-        isCheckable = followsRead || isFirst;
+        isCheckable = takesBaseline || isFirst;
         isFirst = false;
         return null;
     }

@@ -36,7 +36,7 @@ class SharedReadsTest {
 
     @Test
     void readsShareASavepointBeforeAndAfterAWrite() throws Exception {
-        serve(() -> execute("SELECT 1", "SELECT 2", "UPDATE 1", "SELECT 3", "SELECT 4", "SELECT 5"));
+        serve(() -> execute("SELECT 1", "SELECT 2", "UPDATE 1", "SELECT 3", "SELECT 4", "SELECT 5", "SELECT 6"));
         assertThat(database.trips)
                 .startsWith(
                         "begin_branch; SAVEPOINT s1",
@@ -46,9 +46,11 @@ class SharedReadsTest {
                         "UPDATE 1",
                         "RELEASE SAVEPOINT s3; SAVEPOINT s4",
                         "SELECT 3",
-                        "RELEASE SAVEPOINT s4; begin_shared_reads; SAVEPOINT s5",
+                        "RELEASE SAVEPOINT s4; SAVEPOINT s5",
                         "SELECT 4",
-                        "SELECT 5");
+                        "RELEASE SAVEPOINT s5; begin_shared_reads; SAVEPOINT s6",
+                        "SELECT 5",
+                        "SELECT 6");
     }
 
     @Test
@@ -62,10 +64,10 @@ class SharedReadsTest {
     @Test
     void theBaselineFollowsTheRestoreWhichMayWrite() throws Exception {
         database.listsSettings = true;
-        serve(() -> execute("SELECT f()", "SELECT 1", "SELECT 2", "SELECT 3"));
+        serve(() -> execute("SELECT f()", "SELECT 0", "SELECT 1", "SELECT 2", "SELECT 3"));
         assertThat(database.trips)
                 .containsSequence(
-                        "RELEASE SAVEPOINT s2; restore_settings; begin_shared_reads; SAVEPOINT s3",
+                        "RELEASE SAVEPOINT s3; restore_settings; begin_shared_reads; SAVEPOINT s4",
                         "SELECT 2",
                         "SELECT 3");
     }
