@@ -47,7 +47,7 @@ func (mysql) accesses(ts tokens) []Access {
 	switch {
 	case len(ts) == 0, verb.is("show", "get", "use", "savepoint", "release", "rollback"):
 		return nil
-	case isWrite && (nests || joins || listsTables):
+	case isWrite && (nests || joins || listsTables || verb.is("with")):
 		return []Access{JoinedWrite}
 	case verb.is("insert", "replace"):
 		return []Access{Insert}

@@ -48,31 +48,57 @@ func (mysql) command(a *analysis, ts tokens) {
 	}
 }
 
-// clause looks for constructs at token i that can appear in the middle of a statement.
-func (mysql) clause(a *analysis, ts tokens, i int) {
-	switch before, t, after := ts.at(i-1), ts[i], ts.at(i+1); {
-	case t.is("wait") && before.is("update", "mode"): // as in FOR UPDATE WAIT 5
-		a.OwnWait = true
-	case t.is("innodb_lock_wait_timeout", "lock_wait_timeout") && ts[0].is("set") && after.is("=", ":"):
-		value := ts.from(i + 1)
-		value.cut(":")
-		isDefault := value.cut("=", "default") || value.cut("=", "@", "@", "global")
-		a.lockTimeout(isDefault && !ts.at(1).is("statement"))
-	case t.is(":") && after.is("="), t.is("into") && after.is("@"):
-		// A user variable is assigned, as in @total := 1 or SELECT 1 INTO @total, and outlives the statement.
-		a.Session = true
-	case t.is("only") && before.is("read"), strings.HasSuffix(t.name(), "_read_only"):
-		a.NamesReadOnly = true
-	case t.is("found_rows", "row_count") && after.is("("), t.is("warning_count", "error_count") && before.is("@"),
-		t.is("warnings", "errors") && ts[0].is("show") && before.is("show", ")"), t.is("diagnostics") && ts[0].is("get"):
-		// Nothing can come between the statements of one string, so only the first is at risk.
-		a.ReadsDiagnostics = a.ReadsDiagnostics || a.isFirst
+// clauses looks for built-in functions, variables and assignments.
+func (mysql) clauses(a *analysis, ts tokens) {
+	verb := ts.at(0)
+	readsDiagnostics := verb.is("get")
+
+	for i, t := range ts {
+		before, after := ts.at(i-1), ts.at(i+1)
+		switch function, variable := ts.function(i), ts.systemVariable(i); {
+		case function == "get_lock": // its lock belongs to the session, and cannot be kept until the global commit
+			a.SessionLock = true
+		case function == "last_insert_id" && !ts.at(i+2).is(")"):
+			a.GeneratesID = true
+		case function == "last_insert_id", variable == "last_insert_id", variable == "identity":
+			a.ReadsID = true
+		case function == "found_rows", function == "row_count", variable == "warning_count", variable == "error_count",
+			verb.is("show") && t.is("warnings", "errors") && before.is("show", ")"):
+			readsDiagnostics = true
+		case verb.is("set") && ts.assignsLockTimeout(i):
+			value := ts.from(i + 1)
+			value.cut(":")
+			isDefault := value.cut("=", "default") || value.cut("=", "@", "@", "global")
+			a.lockTimeout(isDefault && !ts.at(1).is("statement"))
+		case t.is(":") && after.is("=") && ts.at(i-2).is("@", "."), t.is("into") && after.is("@"):
+			// A user variable is assigned, as in @total := 1 or SELECT 1 INTO @total, and outlives the statement.
+			a.Session = true
+		case t.is("only") && before.is("read"), strings.HasSuffix(t.name(), "_read_only"):
+			a.NamesReadOnly = true
+		}
 	}
+
+	// Nothing can come between the statements of one string, so only the first is at risk.
+	a.ReadsDiagnostics = a.ReadsDiagnostics || readsDiagnostics && a.isFirst
 }
 
-// call recognizes GET_LOCK, whose lock belongs to the session and cannot be kept until the global commit.
-func (mysql) call(a *analysis, function string, _ tokens) {
-	a.SessionLock = a.SessionLock || function == "get_lock"
+// systemVariable returns the name at i if it is that of a session's system variable, as in @@name or @@session.name.
+func (ts tokens) systemVariable(i int) string {
+	start := i
+	if ts.at(i-1).is(".") && ts.at(i-2).is("session", "local") {
+		start -= 2
+	}
+	if !ts.at(start-1).is("@") || !ts.at(start-2).is("@") {
+		return ""
+	}
+	return ts[i].name()
+}
+
+// assignsLockTimeout reports whether a SET statement assigns to one of the session's lock timeouts at i.
+func (ts tokens) assignsLockTimeout(i int) bool {
+	name := ts[i].name()
+	return (name == "innodb_lock_wait_timeout" || name == "lock_wait_timeout") && ts.at(i+1).is("=", ":") &&
+		(ts.at(i-1).is("set", ",", "session", "local", "statement") || ts.systemVariable(i) != "")
 }
 
 // isPlainRead always returns false. The answer only decides whether queries can share a savepoint, and in MariaDB and

@@ -49,5 +49,6 @@ func isHarmless(ts tokens, i int) bool {
 
 // hasEffect reports whether any trait indicates a side effect.
 func (t Traits) hasEffect() bool {
-	return t.Control || t.Notify || t.SessionLock || t.Write || t.Session || t.OwnWait || t.AdvisoryLock || t.AdvisoryUnlock
+	return t.Control || t.Notify || t.SessionLock || t.Write || t.Session || t.OwnWait || t.AdvisoryLock || t.AdvisoryUnlock ||
+		t.GeneratesID || t.ReadsSequence
 }

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"reflect"
 	"regexp"
+	"slices"
 	"strconv"
 	"strings"
 )
@@ -17,8 +18,9 @@ func (t Traits) ChangesSettings() bool {
 	return len(t.LocalSettings) > 0 || len(t.SessionSettings) > 0 || t.UnknownSetting || t.UnknownSessionSetting
 }
 
-// set analyzes the tokens that follow PostgreSQL's SET or RESET.
-func (a *analysis) set(ts tokens) {
+// set analyzes PostgreSQL's SET or RESET.
+func (a *analysis) set(statement tokens) {
+	ts := statement.from(1)
 	local := false
 
 	// A leading LOCAL or SESSION specifies the scope, except in SET SESSION AUTHORIZATION and in a name such as
@@ -35,6 +37,15 @@ func (a *analysis) set(ts tokens) {
 		for ; ts.at(1).is("."); ts = ts.from(2) {
 			name += "." + ts.at(2).name()
 		}
+	case ts.at(1).is("&"): // U&"…" may contain escapes
+		name = ""
+	case ts.cut("transaction"):
+		a.Write = true
+		return
+	case ts.cut("constraints"):
+		a.Write = true
+		a.setConstraints(ts)
+		return
 	case ts.cut("session", "authorization"):
 		name = "session_authorization"
 	case ts.cut("time", "zone"):
@@ -45,7 +56,7 @@ func (a *analysis) set(ts tokens) {
 		name = "client_encoding"
 	case ts.cut("xml", "option"):
 		name = "xmloption"
-	case ts.cut("characteristics"): // sets the defaults for later transactions
+	case ts.cut("characteristics"), ts.cut("session", "characteristics"): // sets the defaults for later transactions
 		for _, mode := range []string{"isolation", "read_only", "deferrable"} {
 			a.setting("default_transaction_"+mode, local)
 		}
@@ -54,11 +65,7 @@ func (a *analysis) set(ts tokens) {
 	a.setting(name, local)
 
 	if name == "lock_timeout" {
-		value := "default" // as RESET means
-		if ts.at(1).is("=", "to") {
-			value = ts.from(2).text()
-		}
-		a.lockTimeout(noLimit.MatchString(value))
+		a.lockTimeout(statement[0].is("reset") || noLimit.MatchString(ts.from(2).text()))
 	}
 }
 
@@ -77,7 +84,7 @@ func (a *analysis) isolation(ts tokens) {
 	for i, t := range ts {
 		switch value := ts.at(i + 2); { // the token after "=" or TO
 		case t.is("isolation"):
-			mode, _ := transactionMode(ts[i:])
+			mode, _ := transactionMode(ts[i:min(i+4, len(ts))]) // no level has more than two words
 			a.Isolation = mode.Isolation
 		case t.is("default_transaction_isolation", "transaction_isolation", "tx_isolation") && (value.kind == literal || value.is("serializable")):
 			a.Isolation = strings.ToUpper(strings.ReplaceAll(value.text, "-", " "))
@@ -123,6 +130,18 @@ func (a *analysis) setting(name string, local bool) {
 	}
 }
 
+// overlap reports whether two lists have a name in common.
+func overlap(names, others []string) bool {
+	if len(names) == 0 {
+		return false
+	}
+	isListed := make(map[string]bool, len(names))
+	for _, name := range names {
+		isListed[name] = true
+	}
+	return slices.ContainsFunc(others, func(name string) bool { return isListed[name] })
+}
+
 // validSetting reports whether a setting's name is safe to embed in an SQL literal.
 func validSetting(name string) bool {
 	return name != "" && strings.Trim(name, "abcdefghijklmnopqrstuvwxyz0123456789_.$") == ""
@@ -166,7 +185,7 @@ func (a *analysis) argument(position int) any {
 // triggers of earlier local transactions. ts starts after the first two words.
 func (a *analysis) setConstraints(ts tokens) {
 	switch {
-	case !strings.HasSuffix(ts.text(), "immediate"):
+	case !ts.at(len(ts) - 1).is("immediate"):
 	case ts.at(0).is("all"):
 		a.setting("concordat.all_constraints", true)
 	default:

@@ -5,11 +5,7 @@
 // cautious, but the absence of a trait proves nothing.
 package sqltext
 
-import (
-	"slices"
-
-	"github.com/concordat-tx/concordat/sdk/go/internal/branch"
-)
+import "github.com/concordat-tx/concordat/sdk/go/internal/branch"
 
 // SQL is a string of one or more statements, with its arguments.
 type SQL struct {
@@ -27,7 +23,7 @@ type Traits struct {
 	Write       bool // may write or lock
 	DML         bool // starts with INSERT, UPDATE, DELETE or REPLACE
 	NonDML      bool // starts with anything else; a batch can be both DML and NonDML
-	ContainsDML bool // contains INSERT, UPDATE, DELETE or MERGE anywhere, as in a WITH clause
+	ContainsDML bool // contains INSERT, UPDATE, DELETE or MERGE anywhere, as in a WITH clause, or is a SELECT INTO a table
 	Session     bool // changes the state of the session
 	OwnWait     bool // sets its own lock timeout, as with NOWAIT
 	DefaultWait bool // its last change of the lock timeout removes the application's limit, as RESET does
@@ -87,9 +83,7 @@ func analyze(g grammar, possible []escaping, batch []SQL) Traits {
 		a.args = sql.Args
 		for i, statement := range a.read(sql.Text).statements() {
 			a.isFirst = i == 0
-			if len(statement) > 0 {
-				a.Statements++
-			}
+			a.Statements++
 			a.command(statement)
 			a.clauses(statement)
 			a.Accesses = append(a.Accesses, a.grammar.accesses(statement)...)
@@ -100,9 +94,7 @@ func analyze(g grammar, possible []escaping, batch []SQL) Traits {
 	// To undo SET LOCAL when a local transaction ends, the library must first save the setting's previous value. If one
 	// batch runs SET and then SET LOCAL on the same setting, that value is visible only between the two statements. The
 	// library cannot run a query in the middle of a batch, so report the setting as unknown.
-	for _, name := range a.LocalSettings {
-		a.UnknownSetting = a.UnknownSetting || slices.Contains(a.SessionSettings, name)
-	}
+	a.UnknownSetting = a.UnknownSetting || overlap(a.LocalSettings, a.SessionSettings)
 
 	// An advisory lock must last until the global commit, so the library acquires it a second time before the
 	// application releases it. That is impossible if one batch both takes and releases the lock.
@@ -118,10 +110,8 @@ type grammar interface {
 	next(s *scanner) token
 	// command analyzes statements other than queries, DML, transaction control and savepoint commands.
 	command(a *analysis, ts tokens)
-	// clause analyzes the token at index i.
-	clause(a *analysis, ts tokens, i int)
-	// call analyzes a function call. rest contains the tokens after the opening parenthesis.
-	call(a *analysis, function string, rest tokens)
+	// clauses analyzes the constructs that only this database has, and that can appear anywhere in a statement.
+	clauses(a *analysis, ts tokens)
 	// isPlainRead reports whether a statement has the syntax required for Traits.PlainRead.
 	isPlainRead(ts tokens) bool
 	// accesses returns a statement's part of Traits.Accesses.
@@ -139,6 +129,7 @@ type analysis struct {
 	escapings []escaping // those that the session may have
 	args      []any      // the arguments of the SQL being scanned
 	isFirst   bool       // the statement being scanned is the first of its SQL string
+	depth     int        // the number of DO blocks around the statement being scanned
 }
 
 // command classifies a statement by its first words.
@@ -150,8 +141,8 @@ func (a *analysis) command(ts tokens) {
 	}
 
 	dml := verb.is("insert", "update", "delete", "replace")
-	a.NonDML = a.NonDML || len(ts) > 0 && !dml
-	a.MayInsert = a.MayInsert || len(ts) > 0 && !verb.is("select", "update", "delete")
+	a.NonDML = a.NonDML || !dml
+	a.MayInsert = a.MayInsert || !verb.is("select", "update", "delete")
 
 	switch {
 	case len(ts) == 0:
@@ -166,10 +157,10 @@ func (a *analysis) command(ts tokens) {
 		a.savepoint(Release, ts)
 	case verb.is("rollback") && (second.is("to") || ts.at(2).is("to")):
 		a.savepoint(RollbackTo, ts)
-	case verb.is("commit", "rollback"), verb.is("begin") && !second.is("not"), verb.is("start", "prepare") && second.is("transaction"):
-		a.Control = true // MariaDB's BEGIN NOT ATOMIC is excluded, because it starts a block, not a transaction
-	case verb.is("set") && second.is("transaction"):
+	case verb.is("begin") && ts.at(2).is("atomic"): // MariaDB's BEGIN NOT ATOMIC starts a block, not a transaction
 		a.Write = true
+	case verb.is("begin", "commit", "rollback"), verb.is("start") && second.is("transaction"):
+		a.Control = true
 	default:
 		a.grammar.command(a, ts)
 	}
@@ -194,40 +185,56 @@ func (ts tokens) isQuery() bool {
 
 // startsDML reports whether the INSERT, UPDATE, DELETE or MERGE at i is a verb, rather than the name of a function, a
 // column or a variable.
-func (ts tokens) startsDML(i int) bool {
+func (ts tokens) startsDML(i int, inQuery bool) bool {
 	before, t, after := ts.at(i-1), ts[i], ts.at(i+1)
 	if before.is(".", "@") || after.is(")", ",") || after.is("(") && !t.is("update") || t.is("merge") && !after.is("into") {
 		return false
 	}
 
 	// In a query, DML begins only in or after a WITH clause, which may end with SEARCH … SET a or CYCLE … USING a.
-	return !ts.isQuery() || before.is("(", ")") || ts.at(i-2).is("set", "using")
+	return !inQuery || before.is("(", ")") || ts.at(i-2).is("set", "using")
+}
+
+// locksRows reports whether the token at i is the UPDATE or SHARE of a locking clause, such as FOR UPDATE.
+func (ts tokens) locksRows(i int) bool {
+	before := ts.at(i - 1)
+	return ts[i].is("update", "share") &&
+		(before.is("for") || before.is("key") && ts.at(i-2).is("for", "no") || before.is("in") && ts.at(i+1).is("mode"))
+}
+
+// function returns the name of the function that is called at i, or "".
+func (ts tokens) function(i int) string {
+	if !ts.at(i + 1).is("(") {
+		return ""
+	}
+	return ts[i].name()
 }
 
 // clauses looks for keywords and function calls that can appear anywhere in a statement.
 func (a *analysis) clauses(ts tokens) {
+	isQuery := ts.isQuery()
+
+	// NOWAIT and WAIT are keywords only in DDL and after a request for a lock. Elsewhere they are names.
+	mayWait := ts.at(0).is("alter", "create", "drop", "optimize", "rename", "truncate")
+
 	for i, t := range ts {
 		before, after := ts.at(i-1), ts.at(i+1)
-		if after.is("(") && t.name() != "" {
-			a.grammar.call(a, t.name(), ts.from(i+2))
-		}
-
-		switch {
-		case t.is("update", "share") && before.is("for", "key", "in"): // a locking read, such as FOR UPDATE
+		switch function := ts.function(i); {
+		case ts.locksRows(i):
 			a.Write = true
-		case t.is("insert", "update", "delete", "merge") && ts.startsDML(i):
-			a.Write = true
+			mayWait = true
+		case t.is("lock"):
+			mayWait = true
+		case t.is("insert", "update", "delete", "merge") && ts.startsDML(i, isQuery):
+			a.Write = a.Write || isQuery // any other statement is classified by its command
 			a.ContainsDML = true
-		case t.is("nowait"):
-			a.OwnWait = true
-		case t.is("nextval", "setval", "last_insert_id") && after.is("(") && !ts.at(i+2).is(")"), t.is("value") && before.is("next") && after.is("for"):
+		case t.is("nowait") && !before.is("."), t.is("wait") && (after.isNumber() || after.is("?")):
+			a.OwnWait = a.OwnWait || mayWait
+		case function == "nextval", function == "setval", t.is("value") && before.is("next") && after.is("for"):
 			a.GeneratesID = true
-		case t.is("currval", "lastval") && after.is("("), t.is("value") && before.is("previous") && after.is("for"):
+		case function == "currval", function == "lastval", t.is("value") && before.is("previous") && after.is("for"):
 			a.ReadsSequence = true
-		case t.is("last_insert_id"), t.is("identity") && before.is("@"):
-			a.ReadsID = true
-		default:
-			a.grammar.clause(a, ts, i)
 		}
 	}
+	a.grammar.clauses(a, ts)
 }

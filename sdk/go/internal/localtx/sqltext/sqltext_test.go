@@ -34,10 +34,14 @@ func (t Traits) words() (words []string) {
 }
 
 func (t Traits) settings() string {
+	local, session := t.LocalSettings, t.SessionSettings
 	if t.UnknownSetting {
-		return fmt.Sprint([]string{"?"}, t.SessionSettings)
+		local = []string{"?"}
 	}
-	return fmt.Sprint(t.LocalSettings, t.SessionSettings)
+	if t.UnknownSessionSetting {
+		session = []string{"?"}
+	}
+	return fmt.Sprint(local, session)
 }
 
 func syntaxOf(database string) branch.Syntax {

@@ -45,6 +45,17 @@ func (t token) name() string {
 	return ""
 }
 
+// escapes resolves the escapes of a PostgreSQL string. It keeps the others, such as \x61, which no valid name contains.
+var escapes = strings.NewReplacer(`''`, `'`, `\'`, `'`, `\"`, `"`, `\\`, `\`, `\n`, "\n", `\r`, "\r", `\t`, "\t")
+
+// unescaped returns a PostgreSQL string with its value as its text, which matters if it is the body of a DO block.
+func (t token) unescaped(backslashEscapes bool) token {
+	if backslashEscapes {
+		return token{t.kind, escapes.Replace(t.text)}
+	}
+	return token{t.kind, strings.ReplaceAll(t.text, "''", "'")}
+}
+
 type tokens []token
 
 // at returns the token at index i, or the zero token if i is out of range.
@@ -57,15 +68,13 @@ func (ts tokens) at(i int) token {
 
 func (ts tokens) from(i int) tokens { return ts[min(i, len(ts)):] }
 
-// text concatenates the tokens before the first semicolon.
-func (ts tokens) text() (text string) {
+// text concatenates the tokens.
+func (ts tokens) text() string {
+	var text strings.Builder
 	for _, t := range ts {
-		if t.is(";") {
-			break
-		}
-		text += t.text
+		text.WriteString(t.text)
 	}
-	return text
+	return text.String()
 }
 
 // cut removes the given keywords from the start of ts if they all match, and reports whether they did.
@@ -204,43 +213,55 @@ var wordParts = func() (parts [256]bool) {
 	return parts
 }()
 
-// statements splits ts at semicolons, except in the body of CREATE FUNCTION … BEGIN ATOMIC … END.
+// statements returns the statements that are not empty. It splits ts at semicolons, except in the body of CREATE
+// FUNCTION … BEGIN ATOMIC … END.
 func (ts tokens) statements() (result []tokens) {
 	start := 0
-	depth := 0 // the number of open BEGIN ATOMIC and CASE constructs, both of which close with END
-	for i, t := range ts {
-		switch {
-		case t.is("begin") && ts.at(i+1).is("atomic") && ts.at(start).is("create"), depth > 0 && t.is("case"):
-			depth++
-		case depth > 0 && t.is("end"):
-			depth--
-		case depth == 0 && t.is(";"):
-			result = append(result, ts[start:i])
+	inBody := false
+	for i := 0; i <= len(ts); i++ {
+		switch t := ts.at(i); {
+		case t.is("atomic") && ts.at(i-1).is("begin") && ts[start].is("create"):
+			inBody = true
+		case t.is("end") && ts.at(i-1).is(";", "atomic"):
+			inBody = false
+		case t.is(";") && !inBody, i == len(ts):
+			if start < i {
+				result = append(result, ts[start:i])
+			}
 			start = i + 1
 		}
-	}
-	if start < len(ts) {
-		result = append(result, ts[start:])
 	}
 	return result
 }
 
-// arguments splits a function call's arguments. ts must start after the opening parenthesis.
-func (ts tokens) arguments() (result []tokens) {
-	start := 0
-	depth := 0
+// callsOf returns the arguments of each call of a function, with a nested call before the one that contains it.
+func (ts tokens) callsOf(function string) (calls [][]tokens) {
+	type group struct {
+		isCall    bool
+		start     int // of the current argument
+		arguments []tokens
+	}
+	var open []group
+
 	for i, t := range ts {
-		switch {
-		case t.is("(", "["):
-			depth++
-		case depth > 0 && t.is(")", "]"):
-			depth--
-		case depth == 0 && t.is(")"):
-			return append(result, ts[start:i])
-		case depth == 0 && t.is(","):
-			result = append(result, ts[start:i])
-			start = i + 1
+		if t.is("(", "[") {
+			open = append(open, group{isCall: i > 0 && ts.function(i-1) == function, start: i + 1})
+		}
+		if len(open) == 0 || !t.is(",", ")", "]") {
+			continue
+		}
+
+		g := &open[len(open)-1]
+		if g.isCall {
+			g.arguments = append(g.arguments, ts[g.start:i])
+			g.start = i + 1
+		}
+		if !t.is(",") {
+			if g.isCall {
+				calls = append(calls, g.arguments)
+			}
+			open = open[:len(open)-1]
 		}
 	}
-	return nil
+	return calls
 }

@@ -1,15 +1,22 @@
 package sqltext
 
-import (
-	"slices"
-	"strings"
-)
+import "strings"
 
 // repeatsPreviousRow reports whether ts ends with a row and a comma, which differ from those before them only in
 // constants.
 func (ts tokens) repeatsPreviousRow(start int) bool {
 	length := len(ts) - start
-	return start >= length && ts.at(len(ts)-2).is(")") && slices.EqualFunc(ts[start-length:start], ts[start:], areAlike)
+	if start < length || !ts.at(len(ts)-2).is(")") {
+		return false
+	}
+
+	// From the end, the comparison stops within the shorter row, however deeply the other is nested.
+	for i := len(ts) - 1; i >= start; i-- {
+		if !areAlike(ts[i-length], ts[i]) {
+			return false
+		}
+	}
+	return true
 }
 
 func areAlike(a, b token) bool {

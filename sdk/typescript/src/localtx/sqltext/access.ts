@@ -17,7 +17,7 @@ const WRITE = /^((insert|replace|update|delete) |with .* \) (update|delete) )/;
 const QUERY = /^(select|with|values|table|do|set(?! statement)) /;
 const NESTED = / (select|table) /;
 const JOIN = / (straight_)?join |^(update|delete)( (?!(set|where|order|returning) )\S+)* , /;
-const LOCK = / (for|in) (update|share) /;
+const LOCK = / (for (update|share)|in share mode) /;
 const TABLE = /(^| )(from|table) /;
 
 /** The words that may precede a parenthesis in a query that reads no table. */
@@ -29,7 +29,7 @@ export function findAccesses(tokens: Token[], outline: string): Access[] {
 
   const nests = NESTED.test(words);
   if (WRITE.test(words)) {
-    if (nests || JOIN.test(words)) return ["join"];
+    if (nests || words.startsWith("with ") || JOIN.test(words)) return ["join"];
     return /^(insert|replace) /.test(words) ? ["insert"] : ["search"];
   }
 

@@ -22,7 +22,7 @@ export function isPlainQuery(command: Token[]): boolean {
   if (!["select", "with", "values", "table"].includes(first) || words.includes("into")) return false;
 
   return command.every((token, i) => {
-    const mayBeCall = words[i + 1] === "(" && token.kind !== "symbol";
+    const mayBeCall = words[i + 1] === "(" && (token.kind === "word" || token.kind === "name");
     if (!mayBeCall) return true;
 
     // count() and pg_catalog.count() are built in, but a function in another schema, such as app.count(), is not.

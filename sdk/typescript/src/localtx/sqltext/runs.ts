@@ -9,8 +9,7 @@ const ROW = String.raw`${SPACE}\(${VALUE}(?:,${VALUE}){0,100}\)${SPACE}`;
 // A name that touches a dot or follows AS is never a keyword. These words are left to the tokenizer nevertheless, so
 // that a statement's traits do not depend on the length of a list.
 const NOTABLE =
-  "delete|from|insert|into|(?:straight_)?join|last_insert_id|(?:innodb_)?lock_wait_timeout|" +
-  "nowait|order|returning|select|set|table|update|using|where";
+  "delete|from|insert|into|(?:straight_)?join|lock|nowait|order|returning|select|set|table|update|using|where";
 const WORD = String.raw`(?!(?:${NOTABLE})\b)[a-z_]\w*`;
 
 /** The patterns that may follow a token, by its text. Their upper bounds limit the memory of a match. */

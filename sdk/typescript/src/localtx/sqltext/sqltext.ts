@@ -8,7 +8,7 @@ import { type Access, findAccesses } from "./access.js";
 import { type Control, parseControl } from "./control.js";
 import { isPlainQuery } from "./plain-read.js";
 import { Reader } from "./quoting.js";
-import { argumentsAt, keyword, outline, splitCommands, type Token } from "./token.js";
+import { callsOf, functionsIn, identifier, keyword, outline, type Range, splitCommands, type Token } from "./token.js";
 
 /**
  * A property of a statement, as defined by the cases in sdk/testdata/statements.json:
@@ -46,37 +46,39 @@ export type Trait =
 /** Stands for a setting whose name or scope cannot be determined from the text. */
 export const UNKNOWN_SETTING = "?";
 
-// These patterns match a command's outline: its lowercased words and symbols, separated by spaces, with "?" for
-// anything quoted. For example, the outline of SELECT 'a' FROM t is "select ? from t".
-const CONTROL: Record<Syntax, RegExp> = {
-  postgres:
-    /^(begin|commit|end|abort|(start|prepare) transaction|rollback(?!( \w+)? to )|(close|reset|discard) all)( |$)/,
-  mysql: /^(begin(?! not atomic)|commit|xa|start transaction|rollback(?!( \w+)? to ))( |$)/,
-};
+// These patterns match a command's outline: its lowercased words and symbols, each followed by a space, with "?" for
+// anything quoted. For example, the outline of SELECT 'a' FROM t is "select ? from t ".
+const CONTROL = /^(begin(?! not atomic )|commit|start transaction|rollback(?!( \w+)? to )) /;
+const POSTGRES_CONTROL = /^(end|abort|prepare transaction \?|(close|reset|discard) all) /;
 const SAVEPOINT = /^(savepoint|release|rollback( \w+)? to) /;
-const READ = /^(\( )*(select|with|show|values|table|savepoint|release|rollback)\b/;
-const WRITING_CLAUSE = / ((for|key) (update|share)|in share mode|into(?! @))( |$)/;
+const READ = /^(\( )*(select|with|show|values|table) /;
+const LOCKS_ROWS = "(for|for key|no key) (update|share)|in share mode";
+const LOCKING_CLAUSE = new RegExp(` (${LOCKS_ROWS}) `);
 /**
  * In a query, DML begins only in or after a WITH clause, which may end with SEARCH … SET a or CYCLE … USING a.
  * Elsewhere, or before these symbols, its verb is the name of a function, a column or a variable.
  */
-const NESTED_DML = /([()]| (set|using) \S+) ((insert|delete) (?![(),])|update (?![),]))/;
-const SETTING = /^(set(?! (constraints|statement) )|reset|use) /;
-const SETS_MYSQL_WAIT = / (?:innodb_)?lock_wait_timeout :?=( default\b| @ @ global )?/g;
+const NESTED_DML = /([()]| (set|using) [^\s.@]+) ((insert|delete) (?![(),])|update (?![),])|merge into )/;
+const INTO_TABLE = /(?<! \.| as) into /;
+/** NOWAIT and WAIT are keywords only in DDL and after a request for a lock. Elsewhere they are names. */
+const MAY_WAIT = new RegExp(`^(alter|create|drop|lock|optimize|rename|truncate) | (lock|${LOCKS_ROWS}) `);
+const OWN_WAIT = /(?<! \.) nowait | wait (\d+|\?) /;
 /** The values with which an application gives up its own lock_timeout in PostgreSQL. */
-const NO_LIMIT = /^\s*(default|[0.]+\s*[a-z]*)\s*$/;
-const READS_ID = /\s(last_insert_id\b(?! \( [^)])|@ identity\b)/;
-const READS_SEQUENCE = /\s((currval|lastval) \(|previous value for )/;
-const GENERATES_ID = /\s((nextval|setval|last_insert_id) \( [^)]|next value for )/;
-const READS_DIAGNOSTICS =
-  /\s(found_rows|row_count) \(|@ (warning|error)_count\b|^show (count \( \* \) )?(warnings|errors)\b|^get /;
+const NO_LIMIT = /^\s*(default|[0.]+(\s*[a-z]+)?)\s*$/;
+/** The start of a section of a PL/pgSQL block. */
+const SECTION = /(?<! \.| as) (declare|begin)(?= )/g;
+const SHOWS_DIAGNOSTICS = /^(show (count \( \* \) )?(warnings|errors)|get) /;
+const ASSIGNS_USER_VARIABLE = / ([@.] \S+ :=|into @) /;
 /** Special forms of SET, mapped to the setting that each one changes. */
-const SETTING_ALIASES = {
-  schema: "search_path",
-  names: "client_encoding",
-  "time zone": "timezone",
-  "session authorization": "session_authorization",
-};
+const SETTING_PHRASES = new Map([
+  ["schema", "search_path"],
+  ["names", "client_encoding"],
+  ["time zone", "timezone"],
+  ["xml option", "xmloption"],
+  ["session authorization", "session_authorization"],
+]);
+/** Limits the scanning of DO blocks within DO blocks, because each level reads its text again. */
+const DEEPEST_BLOCK = 4;
 /** The settings that SET SESSION CHARACTERISTICS can change. */
 const CHARACTERISTICS = ["isolation", "read_only", "deferrable"].map((mode) => `default_transaction_${mode}`);
 
@@ -129,24 +131,26 @@ export class Statement {
     this.modifiesRows = modifiesRows(first);
     this.onlyModifiesRows = commands.every(modifiesRows);
 
+    let createsTable = false;
     for (const command of commands) {
-      const words = outline(command);
-      if (CONTROL[syntax].test(words)) this.traits.add("control");
-      if (!this.control && SAVEPOINT.test(words)) this.traits.add("untracked-savepoint");
-      if (/ (nowait|wait \d+)( |$)/.test(words)) this.traits.add("own-wait");
-      if (READS_ID.test(words)) this.traits.add("reads-id");
-      if (READS_SEQUENCE.test(words)) this.traits.add("reads-sequence");
-      if (GENERATES_ID.test(words)) this.traits.add("generates-id");
+      const words = `${outline(command)} `;
+      if (SAVEPOINT.test(words)) {
+        if (!this.control) this.traits.add("untracked-savepoint");
+        continue;
+      }
+      if (CONTROL.test(words)) this.traits.add("control");
+      if (words.startsWith("rollback ")) continue; // it is no write, so a pool that is not wrapped may send it
 
-      // Nothing can come between the commands of one string, so only the first is at risk.
-      if (syntax === "mysql" && command === first && READS_DIAGNOSTICS.test(words))
-        this.traits.add("reads-diagnostics");
+      const isRead = READ.test(words);
+      createsTable ||= isRead && syntax === "postgres" && INTO_TABLE.test(words);
+      if (createsTable || (isRead && NESTED_DML.test(words))) this.traits.add("write");
 
-      const looksLikeRead = READ.test(words) && !WRITING_CLAUSE.test(words) && !NESTED_DML.test(words);
-      if (!looksLikeRead && !SETTING.test(words)) this.traits.add("write");
-
-      if (syntax === "postgres") this.#readPostgres(command);
-      else this.#readMysql(command, words);
+      if (syntax === "mysql") {
+        this.#readMysql(command, words, command === first);
+      } else {
+        if (!isRead) this.#readCommand(command, 0);
+        this.#readCalls(command, words);
+      }
     }
 
     if (this.#reader.mayHideWrite) this.traits.add("write");
@@ -157,7 +161,8 @@ export class Statement {
 
     this.mayInsert =
       this.traits.has("write") && commands.some(([verb]) => !["select", "update", "delete"].includes(keyword(verb)));
-    this.isLockingRead = this.traits.has("write") && commands.length === 1 && keyword(first[0]) === "select";
+    this.isLockingRead =
+      this.traits.has("write") && commands.length === 1 && keyword(first[0]) === "select" && !createsTable;
     this.isPlainRead =
       syntax === "postgres" && this.traits.size === 0 && commands.length > 0 && commands.every(isPlainQuery);
     if (this.traits.has("session") && /isolation/i.test(text)) this.isolation = isolationIn(text);
@@ -183,78 +188,138 @@ export class Statement {
     return this.traits.has("advisory-lock") || this.traits.has("advisory-unlock");
   }
 
-  /**
-   * Scans the outline of a MariaDB or MySQL command. `:=` and `INTO @` assign user variables, which are session state.
-   */
-  #readMysql(tokens: Token[], words: string): void {
-    this.accesses.push(...findAccesses(tokens, words));
-    const isGetLock = (token: Token, i: number) => keyword(tokens[i + 1]) === "(" && /^get_lock$/i.test(token.text);
-    if (/^lock tables? /.test(words) || tokens.some(isGetLock)) this.traits.add("session-lock");
-    if (SETTING.test(words) || /@ \S+ :=| into @/.test(words)) this.traits.add("session");
-    if (!words.startsWith("set ")) return;
-    for (const [, toDefault] of words.matchAll(SETS_MYSQL_WAIT)) {
-      this.#changeLockTimeout(toDefault !== undefined && !words.startsWith("set statement "));
-    }
+  /** Scans the clauses and calls that mean the same in every database, wherever they are in a command. */
+  #readClauses(words: string, functions: Set<string>): void {
+    if (LOCKING_CLAUSE.test(words)) this.traits.add("write");
+
+    const lock = words.includes("wait ") ? words.search(MAY_WAIT) : -1;
+    if (lock >= 0 && OWN_WAIT.test(words.slice(lock))) this.traits.add("own-wait");
+
+    if (functions.has("currval") || functions.has("lastval") || words.includes(" previous value for "))
+      this.traits.add("reads-sequence");
+    if (functions.has("nextval") || functions.has("setval") || words.includes(" next value for "))
+      this.traits.add("generates-id");
   }
 
-  /** Scans one command, including the body of a DO block. */
-  #readPostgres(tokens: Token[]): void {
-    const isBlock = keyword(tokens[0]) === "do";
+  /** Scans a command of MariaDB or MySQL. */
+  #readMysql(tokens: Token[], words: string, isFirst: boolean): void {
+    const functions = functionsIn(tokens);
+    const variables = new Set(words.includes(" @ @ ") ? tokens.map((_, i) => systemVariable(tokens, i)) : []);
+    this.#readClauses(words, functions);
+    this.accesses.push(...findAccesses(tokens, words.trimEnd()));
 
+    if (words.startsWith("xa ")) this.traits.add("control");
+    if (words.startsWith("lock ") || functions.has("get_lock")) this.traits.add("session-lock");
+    if (words.startsWith("set ")) this.#readMysqlLockTimeouts(tokens);
+
+    if (variables.has("last_insert_id") || variables.has("identity")) this.traits.add("reads-id");
+    if (functions.has("last_insert_id")) {
+      for (const list of callsOf("last_insert_id", tokens)) {
+        this.traits.add(list.some(([start, end]) => start < end) ? "generates-id" : "reads-id");
+      }
+    }
+
+    // Nothing can come between the commands of one string, so only the first is at risk.
+    const countsRows = functions.has("found_rows") || functions.has("row_count");
+    const countsWarnings = variables.has("warning_count") || variables.has("error_count");
+    if (isFirst && (countsRows || countsWarnings || SHOWS_DIAGNOSTICS.test(words)))
+      this.traits.add("reads-diagnostics");
+
+    // MariaDB's SET STATEMENT … FOR runs another statement, which may write. Any command can change the session by
+    // assigning a user variable.
+    const onlySets = /^(set(?! statement )|use) /.test(words);
+    if (onlySets || ASSIGNS_USER_VARIABLE.test(words)) this.traits.add("session");
+    if (!onlySets && !READ.test(words)) this.traits.add("write");
+  }
+
+  /** Scans a SET command for assignments to the session's lock timeouts. */
+  #readMysqlLockTimeouts(tokens: Token[]): void {
     for (const [i, token] of tokens.entries()) {
-      if (isBlock && token.kind === "string") this.#readBlock(this.#reader.read(token.text));
+      if (!/^(innodb_)?lock_wait_timeout$/.test(identifier(token))) continue;
 
-      const isName = token.kind === "word" || token.kind === "name";
-      if (isName && keyword(tokens[i + 1]) === "(") this.#readCall(token.text.toLowerCase(), tokens, i + 1);
-    }
-    this.#readUtility(tokens);
-  }
-
-  /** Scans a PL/pgSQL block, in which a command can also follow a keyword such as THEN. */
-  #readBlock(tokens: Token[]): void {
-    for (const command of splitCommands(tokens)) {
-      this.#readPostgres(command);
-      for (const [i, token] of command.entries()) {
-        if (["begin", "then", "else", "loop"].includes(keyword(token))) this.#readUtility(command.slice(i + 1));
+      const isTarget = ["set", ",", "session", "local", "statement"].includes(keyword(tokens[i - 1]));
+      if ((isTarget || systemVariable(tokens, i)) && ["=", ":="].includes(keyword(tokens[i + 1]))) {
+        const isDefault = /^(default|@ @ global)( |$)/.test(outline(tokens.slice(i + 2, i + 5)));
+        this.#changeLockTimeout(isDefault && keyword(tokens[1]) !== "statement");
       }
     }
   }
 
-  /** Scans a command that may be NOTIFY, LISTEN, SET or RESET. */
-  #readUtility(tokens: Token[]): void {
-    const start = outline(tokens.slice(0, 4));
-    if (/^(notify|listen|unlisten) /.test(start)) this.traits.add("notify");
+  /** Scans a PostgreSQL command that is no query. `depth` is the number of DO blocks around it. */
+  #readCommand(tokens: Token[], depth: number): void {
+    const verb = keyword(tokens[0]);
+    if (POSTGRES_CONTROL.test(`${outline(tokens.slice(0, 3))} `)) this.traits.add("control");
 
-    // Reporting this as a setting lets the routines first deal with the deferred triggers of earlier transactions.
-    if (start.startsWith("set constraints ") && keyword(tokens.at(-1)) === "immediate") {
-      const name = keyword(tokens[2]) === "all" ? "concordat.all_constraints" : "concordat.named_constraints";
-      this.#addSetting(name, true);
-    }
-    if (!SETTING.test(start) || /^set (local )?transaction /.test(start)) return;
+    if (["notify", "listen", "unlisten"].includes(verb)) this.traits.add("notify");
+    if (verb === "set" || verb === "reset") this.#readSet(tokens);
+    else this.traits.add("write");
+    if (verb !== "do" || depth >= DEEPEST_BLOCK) return;
 
-    // LOCAL or SESSION after SET normally gives the scope. The exceptions are SET SESSION AUTHORIZATION and dotted
-    // setting names, as in SET local.tenant.
-    const scope = /^set (local|session(?! authorization)) (?!\.)/.exec(start)?.[1];
-    const name = settingName(tokens.slice(scope ? 2 : 1));
-    for (const each of name === "characteristics" ? CHARACTERISTICS : [name]) this.#addSetting(each, scope === "local");
-
-    if (name === "lock_timeout") {
-      const value = tokens.slice(scope ? 4 : 3).map((token) => token.text);
-      this.#changeLockTimeout(start.startsWith("reset ") || NO_LIMIT.test(value.join("")));
+    // The body of a DO block is a string that contains more code.
+    for (const body of tokens.filter((token) => token.kind === "string")) {
+      let declares = false; // between DECLARE and BEGIN, a piece starts with the name of a variable
+      for (const piece of splitCommands(this.#reader.read(body.text))) {
+        const words = `${outline(piece)} `;
+        this.#readCalls(piece, words);
+        this.#readCommand(commandInBlock(piece, declares), depth + 1);
+        for (const [, section] of ` ${words}`.matchAll(SECTION)) declares = section === "declare";
+      }
     }
   }
 
-  /** Scans a call to the function `name`, whose opening parenthesis is at index `open`. */
-  #readCall(name: string, tokens: Token[], open: number): void {
-    if (name === "pg_notify") this.traits.add("notify");
-    if (/^pg_(try_)?advisory_lock(_shared)?$/.test(name)) this.traits.add("advisory-lock");
-    if (/^pg_advisory_unlock(_shared|_all)?$/.test(name)) this.traits.add("advisory-unlock");
-    if (/^pg_(try_)?advisory_xact_lock(_shared)?$/.test(name)) this.traits.add("write");
-    if (name !== "set_config") return;
+  /** Scans PostgreSQL's SET or RESET. */
+  #readSet(tokens: Token[]): void {
+    // LOCAL or SESSION after SET normally gives the scope. The exceptions are SET SESSION AUTHORIZATION and dotted
+    // setting names, as in SET local.tenant.
+    const scope = keyword(tokens[1]);
+    const hasScope = ["local", "session"].includes(scope) && !["authorization", "."].includes(keyword(tokens[2]));
+    const isLocal = hasScope && scope === "local";
+    const rest = tokens.slice(hasScope ? 2 : 1);
+    const [first, second] = [keyword(rest[0]), keyword(rest[1])];
 
-    // The call is set_config(name, value, is_local). If the value of is_local is unknown, treat the change as both
-    // transaction-local and session-level.
-    const [setting = "", value = "", isLocal = ""] = argumentsAt(tokens, open).map((each) => this.#constant(each));
+    // Before a dot, a keyword is part of a name, as in transaction.author.
+    if (second === ".") {
+      this.#addSetting(dottedName(rest), isLocal);
+    } else if (second === "&") {
+      this.#addSetting(UNKNOWN_SETTING, isLocal); // U&"…" may contain escapes
+    } else if (first === "transaction" || first === "constraints") {
+      this.traits.add("write");
+
+      // Reporting this as a setting lets the routines first deal with the deferred triggers of earlier transactions.
+      if (first === "constraints" && keyword(rest.at(-1)) === "immediate")
+        this.#addSetting(second === "all" ? "concordat.all_constraints" : "concordat.named_constraints", true);
+    } else if (first === "characteristics" || (first === "session" && second === "characteristics")) {
+      for (const name of CHARACTERISTICS) this.#addSetting(name, isLocal);
+    } else {
+      const name = SETTING_PHRASES.get(`${first} ${second}`) ?? SETTING_PHRASES.get(first) ?? identifier(rest[0]);
+      this.#addSetting(name, isLocal);
+      if (name !== "lock_timeout") return;
+
+      const value = rest.slice(2).map((token) => token.text);
+      this.#changeLockTimeout(keyword(tokens[0]) === "reset" || NO_LIMIT.test(value.join("")));
+    }
+  }
+
+  /** Scans a PostgreSQL command's clauses, and its calls that notify, take advisory locks or change settings. */
+  #readCalls(tokens: Token[], words: string): void {
+    const functions = functionsIn(tokens);
+    this.#readClauses(words, functions);
+
+    for (const name of functions) {
+      if (name === "pg_notify") this.traits.add("notify");
+      if (/^pg_(try_)?advisory_lock(_shared)?$/.test(name)) this.traits.add("advisory-lock");
+      if (/^pg_advisory_unlock(_shared|_all)?$/.test(name)) this.traits.add("advisory-unlock");
+      if (/^pg_(try_)?advisory_xact_lock(_shared)?$/.test(name)) this.traits.add("write");
+    }
+
+    if (!functions.has("set_config")) return;
+    for (const list of callsOf("set_config", tokens)) {
+      this.#readSetConfig(list.map((range) => this.#constant(tokens, range)));
+    }
+  }
+
+  /** Scans set_config(name, value, is_local). If the scope is unknown, it assumes both. */
+  #readSetConfig([setting = "", value = "", isLocal = ""]: (string | undefined)[]): void {
     if (setting === "lock_timeout") this.#changeLockTimeout(NO_LIMIT.test(value));
     if (/^(t|true|on|y|yes|1)$/.test(isLocal)) {
       this.#addSetting(setting, true);
@@ -267,8 +332,10 @@ export class Statement {
   }
 
   /** Returns the lowercased value of a literal or parameter, ignoring any cast. */
-  #constant([token, ...rest]: Token[]): string | undefined {
-    if (!token || !/^(:: \w+)?$/.test(outline(rest))) return undefined;
+  #constant(tokens: Token[], [start, end]: Range): string | undefined {
+    const token = tokens[start];
+    const isSimple = end === start + 1 || (end === start + 3 && keyword(tokens[start + 1]) === "::");
+    if (!token || !isSimple) return undefined;
 
     if (token.kind === "parameter") return this.parameters[Number(token.text) - 1]?.toString().toLowerCase();
     return token.kind === "string" || /^(true|false)$/.test(keyword(token)) ? token.text.toLowerCase() : undefined;
@@ -294,14 +361,31 @@ function modifiesRows(command: Token[]): boolean {
 }
 
 /** Returns the name at the start of the tokens, such as app.tenant. */
-function settingName(tokens: Token[]): string {
-  let end = 1;
-  while (keyword(tokens[end]) === ".") end += 2;
+function dottedName(tokens: Token[]): string {
+  const parts = [identifier(tokens[0])];
+  for (let i = 1; keyword(tokens[i]) === "."; i += 2) parts.push(identifier(tokens[i + 1]));
+  return parts.join(".");
+}
 
-  const words = `${outline(tokens)} `;
-  const alias = Object.entries(SETTING_ALIASES).find(([phrase]) => words.startsWith(`${phrase} `));
-  if (alias && end === 1) return alias[1];
+/** Returns the name at an index if it is that of a session's system variable, as in @@name or @@session.name. */
+function systemVariable(tokens: Token[], index: number): string {
+  const hasScope = keyword(tokens[index - 1]) === "." && ["session", "local"].includes(keyword(tokens[index - 2]));
+  const start = hasScope ? index - 2 : index;
+  return keyword(tokens[start - 2]) === "@" && keyword(tokens[start - 1]) === "@" ? identifier(tokens[index]) : "";
+}
 
-  const parts = tokens.slice(0, end).map((token) => token.text);
-  return parts.join("").toLowerCase();
+/**
+ * Returns the SET, notification or nested block at the end of a piece of PL/pgSQL, as in IF a THEN SET b = 1. The SET
+ * of an UPDATE is no such command, and nor is a variable or a column that has the name of one.
+ */
+function commandInBlock(tokens: Token[], declares: boolean): Token[] {
+  const start = tokens.findIndex((token, i) => {
+    const after = tokens[i + 1];
+    if (!after || !["set", "reset", "notify", "listen", "unlisten", "do"].includes(keyword(token))) return false;
+
+    const mayStart = (i === 0 && !declares) || ["begin", "then", "else", "loop"].includes(keyword(tokens[i - 1]));
+    const isOperand = after.kind !== "symbol" && !["end", "else", "when"].includes(keyword(after));
+    return mayStart && (isOperand || keyword(after) === "*");
+  });
+  return start < 0 ? [] : tokens.slice(start);
 }

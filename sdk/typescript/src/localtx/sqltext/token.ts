@@ -26,6 +26,10 @@ const SYMBOL: Rule = ["symbol", /::|:=|./sy];
 /** No keyword is this long, but a hexadecimal literal can be far longer. */
 const LONGEST_KEYWORD = 64;
 
+/** The escapes of a PostgreSQL string. The others, such as \x61, stay as they are, and no valid name contains them. */
+const ESCAPE = /''|\\['"\\nrt]/g;
+const ESCAPED_SPACES: Record<string, string> = { "\\n": "\n", "\\r": "\r", "\\t": "\t" };
+
 function quoted(quote: string, escaping: Escaping, suffix = ""): RegExp {
   const plain = escaping.includes(quote) ? `[^${quote}\\\\]*` : `[^${quote}]*`;
   const escaped = escaping.includes(quote) ? `\\\\.|${quote}${quote}` : quote + quote;
@@ -48,10 +52,9 @@ function postgresRules(escaping: Escaping): Rule[] {
 
 function mysqlRules(escaping: Escaping): Rule[] {
   return [
-    ["skip", /[ \t-\r]+|(?:#|--(?=\s|$))[^\n]*/y],
+    ["skip", /[ \t-\r]+|(?:#|--(?![!-\uffff]))[^\n]*/y],
     WORD,
-    // The server executes the content of /*! … */, so only its delimiters are skipped.
-    ["skip", /\/\*M?!\d*|\*\/(?!\*)|\/\*.*?(?:\*\/|$)/sy],
+    ["skip", /\/\*M?!\d*|\/\*.*?(?:\*\/|$)/sy], // the server executes the content of /*! … */
     ["string", quoted("'", escaping)],
     ["name", quoted('"', escaping, "(?=\\s*\\()")], // a function's name, with ANSI_QUOTES
     ["string", quoted('"', escaping)],
@@ -76,6 +79,7 @@ export function tokenize(sql: string, syntax: Syntax, escaping: Escaping): Token
   const opened: number[] = []; // the indexes of the open parentheses
   let row = 0; // the index of the parenthesis that was closed last
   let constantsMatter = false; // they do in the arguments of set_config
+  let inExecutable = false; // inside /*! … */
   let position = 0;
 
   while (position < sql.length) {
@@ -87,17 +91,25 @@ export function tokenize(sql: string, syntax: Syntax, escaping: Escaping): Token
       position = endOfNestedComment(sql, position);
       continue;
     }
+    if (inExecutable && sql.startsWith("*/", position)) {
+      inExecutable = false;
+      position += 2;
+      continue;
+    }
 
     for (const [kind, pattern] of rules) {
       pattern.lastIndex = position;
       const text = pattern.exec(sql)?.at(-1);
       if (text === undefined) continue;
 
-      if (kind !== "skip") {
+      if (kind === "skip") {
+        inExecutable ||= text.startsWith("/*!") || text.startsWith("/*M!");
+      } else {
         const disputedQuote = hasBackslash
           ? disputedQuoteOf(sql.slice(position, pattern.lastIndex), syntax)
           : undefined;
-        tokens.push({ kind, text: kind === "word" ? text.toLowerCase() : text, disputedQuote });
+        const value = kind === "string" && syntax === "postgres" ? unescaped(text, sql[position], escaping) : text;
+        tokens.push({ kind, text: kind === "word" ? text.toLowerCase() : value, disputedQuote });
       }
       position = pattern.lastIndex;
 
@@ -117,15 +129,27 @@ export function tokenize(sql: string, syntax: Syntax, escaping: Escaping): Token
   return tokens;
 }
 
+/** Returns the value of a PostgreSQL string, which may be the body of a DO block. `opening` is its first character. */
+function unescaped(text: string, opening: string | undefined, escaping: Escaping): string {
+  if (opening === "$") return text;
+  if (opening === "'" && escaping === "") return text.replaceAll("''", "'");
+  return text.replace(ESCAPE, (sequence) => ESCAPED_SPACES[sequence] ?? sequence.slice(1));
+}
+
 /** Reports whether the tokens end with a row and a comma, which differ from those before them only in constants. */
 function repeatsPreviousRow(tokens: Token[], start: number): boolean {
   const length = tokens.length - start;
   if (start < length || keyword(tokens.at(-2)) !== ")") return false;
-  return tokens.slice(start).every((token, i) => areAlike(token, tokens[start - length + i]));
+
+  // From the end, the comparison stops within the shorter row, however deeply the other is nested.
+  for (let i = tokens.length - 1; i >= start; i--) {
+    if (!areAlike(tokens[i], tokens[i - length])) return false;
+  }
+  return true;
 }
 
-function areAlike(first: Token, second: Token | undefined): boolean {
-  if (first.kind !== second?.kind || first.disputedQuote !== second.disputedQuote) return false;
+function areAlike(first: Token | undefined, second: Token | undefined): boolean {
+  if (!first || first.kind !== second?.kind || first.disputedQuote !== second.disputedQuote) return false;
   if (first.text === second.text) return keyword(first) !== ";";
   return first.kind === "string" || first.kind === "parameter" || /^\d+$/.test(keyword(first) + keyword(second));
 }
@@ -148,6 +172,11 @@ function endOfNestedComment(sql: string, start: number): number {
 /** Returns the text of a word or symbol, or "?" for any other token, so that quoted text never matches a keyword. */
 export function keyword(token: Token | undefined): string {
   return token?.kind === "word" || token?.kind === "symbol" ? token.text : "?";
+}
+
+/** Returns an identifier in lower case, or "" for any other token. */
+export function identifier(token: Token | undefined): string {
+  return token?.kind === "word" || token?.kind === "name" ? token.text.toLowerCase() : "";
 }
 
 /** Joins each token's `keyword` with single spaces, for matching against a pattern. */
@@ -176,18 +205,34 @@ export function splitCommands(tokens: Token[]): Token[][] {
   return commands.filter((command) => command.length > 0);
 }
 
-/** Returns the arguments of the function call whose opening parenthesis is at index `open`. */
-export function argumentsAt(tokens: Token[], open: number): Token[][] {
-  const list: Token[][] = [[]];
-  let depth = 0;
-
-  for (const token of tokens.slice(open + 1)) {
-    const word = keyword(token);
-    if (word === "(" || word === "[") depth++;
-    if ((word === ")" || word === "]") && --depth < 0) break;
-
-    if (word === "," && depth === 0) list.push([]);
-    else list.at(-1)?.push(token);
+/** Returns the names of the functions that a command calls. */
+export function functionsIn(tokens: Token[]): Set<string> {
+  const functions = new Set<string>();
+  for (const [i, token] of tokens.entries()) {
+    if (keyword(token) === "(") functions.add(identifier(tokens[i - 1]));
   }
-  return list;
+  return functions;
+}
+
+/** The indexes of an expression's first token, and of the one after its last. */
+export type Range = [start: number, end: number];
+
+/** Yields the arguments of each call of a function, with a nested call before the one that contains it. */
+export function* callsOf(name: string, tokens: Token[]): Generator<Range[]> {
+  const opened: { isCall: boolean; start: number; list: Range[] }[] = [];
+
+  for (const [i, token] of tokens.entries()) {
+    const word = keyword(token);
+    const group = opened.at(-1);
+    if (word === "(" || word === "[") {
+      opened.push({ isCall: word === "(" && identifier(tokens[i - 1]) === name, start: i + 1, list: [] });
+    } else if (group && (word === "," || word === ")" || word === "]")) {
+      group.list.push([group.start, i]);
+      group.start = i + 1;
+      if (word === ",") continue;
+
+      opened.pop();
+      if (group.isCall) yield group.list;
+    }
+  }
 }

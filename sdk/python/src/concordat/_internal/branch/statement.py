@@ -85,7 +85,8 @@ class Statement:
     @property
     def is_locking_read(self) -> bool:
         """Whether this is a SELECT that takes locks, such as SELECT FOR UPDATE."""
-        return "write" in self.traits and self.outline.lstrip("( ").startswith("select ")
+        creates_table = " into " in self.outline and " into @ " not in self.outline
+        return "write" in self.traits and self.outline.lstrip("( ").startswith("select ") and not creates_table
 
     @property
     def suits_read_committed(self) -> bool:

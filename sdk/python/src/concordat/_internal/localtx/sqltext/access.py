@@ -11,7 +11,7 @@ _WRITE = re.compile(r"(insert|replace|update|delete) |with .* \) (update|delete)
 _QUERY = re.compile(r"(select|with|values|table|do|set(?! statement)) ")
 _NESTED = re.compile(r" (select|table) ")
 _JOIN = re.compile(r" (straight_)?join |^(update|delete)(?: (?!(set|where|order|returning) )\S+)* , ")
-_LOCK = re.compile(r" (for|in) (update|share) ")
+_LOCK = re.compile(r" (for (update|share)|in share mode) ")
 _TABLE = re.compile(r"(^| )(from|table) ")
 
 # The words that may precede a parenthesis in a query that reads no table.
@@ -27,7 +27,7 @@ def find_accesses(tokens: list[Token], outline: str) -> list[Access]:
 
     nests = _NESTED.search(outline)
     if _WRITE.match(outline):
-        if nests or _JOIN.search(outline):
+        if nests or outline.startswith("with ") or _JOIN.search(outline):
             return ["join"]
         return ["insert"] if outline.startswith(("insert ", "replace ")) else ["search"]
 

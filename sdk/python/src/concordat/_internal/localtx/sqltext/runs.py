@@ -13,8 +13,8 @@ _ROW = rf"{_SPACE} \( {_VALUE} (?: ,{_VALUE} ){{0,100}} \) {_SPACE}"
 
 # A name that touches a dot or follows AS is never a keyword. These words are left to the tokenizer nevertheless, so
 # that a statement's traits do not depend on the length of a list.
-_NOTABLE = """case|delete|end|from|immediate|insert|into|(?:straight_)?join|last_insert_id|(?:innodb_)?lock_wait_timeout
-    |nowait|order|returning|select|set|table|update|using|where"""
+_NOTABLE = """delete|from|insert|into|(?:straight_)?join|lock|nowait|order|returning|select|set|table|update|using
+    |where"""
 _WORD = rf"(?!(?ai:{_NOTABLE})\b) [A-Za-z_][A-Za-z0-9_]*+"
 
 # The patterns that may follow a token, by its text. Their upper bounds limit the memory of a match.

@@ -14,40 +14,39 @@ Each statement is labeled with *traits*, such as "write" or "session". They are 
 import functools
 import itertools
 import re
+from collections.abc import Iterator
 from typing import Any, Final
 
 from ...branch.dialect import Dialect
 from ...branch.statement import UNKNOWN, Statement
 from .access import find_accesses
 from .quoting import Reader
-from .token import Token, split
+from .token import Token, keyword_at, name_at, split
 
 # These patterns match the *outline* of one statement: its lowercased words and symbols, each followed by a space, with
 # "?" for anything quoted. For example, the outline of SELECT 'a' FROM t is "select ? from t ".
 _SAVEPOINT = re.compile(r"(savepoint|release|rollback (?:work |transaction )?to) (?:savepoint )?(?P<name>.+) $")
 _CONTROL = re.compile(r"(begin(?! not atomic)|start transaction|commit|rollback) ")
-_POSTGRES_CONTROL = re.compile(r"(end|abort|prepare transaction|(close|reset|discard) all) ")
+_POSTGRES_CONTROL = re.compile(r"(end|abort|prepare transaction \?|(close|reset|discard) all) ")
 _READ = re.compile(r"(\( )*(select|show|with|values|table) ")
 _QUERY = re.compile(r"(\( )*(select|with|values|table) ")
+_LOCKS_ROWS = r"(for|for key|no key) (update|share)|in share mode"
+_LOCKING_CLAUSE = re.compile(rf" ({_LOCKS_ROWS}) ")
 # In a query, DML begins only in or after a WITH clause, which may end with SEARCH ... SET a or CYCLE ... USING a.
 # Elsewhere, or before these symbols, its verb is the name of a function, a column or a variable.
-_WRITING_CLAUSE = re.compile(
-    r" ((for|key) (update|share)|in share mode) "
-    r"|([()]| (set|using) \S+) ((insert|delete) (?![(),])|update (?![),])|merge into )"
-)
+_NESTED_DML = re.compile(r"([()]| (set|using) [^\s.@]+) ((insert|delete) (?![(),])|update (?![),])|merge into )")
+_INTO_TABLE = re.compile(r" into (?<! \. into )(?<! as into )")
 _CERTAIN_WRITE = re.compile(
     r"(insert|update|delete|replace|merge|truncate|call|do|load data|create|alter|drop|rename|grant|revoke|refresh) "
     r"|with .*[()] (insert into|update|delete from|merge into) |copy [^(].* from "
 )
-_OWN_WAIT = re.compile(r" (nowait|wait [0-9]+) ")
-_SETS_MYSQL_WAIT = re.compile(r" (?:innodb_)?lock_wait_timeout :?= (default |@ @ global )?")
-_NO_LIMIT = re.compile(r"\s*(default|[0.]+\s*[a-z]*)\s*")  # the values that give up the application's lock_timeout
-_READS_ID = re.compile(r" (last_insert_id(?! \( [^)])|@ identity) ")
-_READS_SEQUENCE = re.compile(r" ((currval|lastval) \(|previous value for) ")
-_GENERATES_ID = re.compile(r" ((nextval|setval|last_insert_id) \( [^)]|next value for )")
-_READS_DIAGNOSTICS = re.compile(
-    r" (found_rows|row_count) \(|@ (warning|error)_count |^show (count \( \* \) )?(warnings|errors) |^get "
-)
+# NOWAIT and WAIT are keywords only in DDL and after a request for a lock. Elsewhere they are names.
+_MAY_WAIT = re.compile(rf"^(alter|create|drop|lock|optimize|rename|truncate) | (lock|{_LOCKS_ROWS}) ")
+_OWN_WAIT = re.compile(r" (nowait(?<! \. nowait)|wait ([0-9]+|\?)) ")
+_NO_LIMIT = re.compile(r"\s*(default|[0.]+(\s*[a-z]+)?)\s*")  # the values that give up the application's lock_timeout
+_SECTION = re.compile(r"(?<! \.)(?<! as) (declare|begin)(?= )")  # of a PL/pgSQL block
+_SHOWS_DIAGNOSTICS = re.compile(r"show (count \( \* \) )?(warnings|errors) |get ")
+_ASSIGNS_USER_VARIABLE = re.compile(r" ([@.] \S+ :=|into @) ")
 
 _SESSION_LOCK = re.compile(r"pg_(try_)?advisory_lock(_shared)?")
 _SESSION_UNLOCK = re.compile(r"pg_advisory_(unlock|unlock_shared|unlock_all)")
@@ -64,6 +63,7 @@ _SETTING_PHRASES = {
 # The settings that SET SESSION CHARACTERISTICS can change.
 _CHARACTERISTICS = ("default_transaction_isolation", "default_transaction_read_only", "default_transaction_deferrable")
 _LONGEST_CACHED_TEXT = 10_000
+_DEEPEST_BLOCK = 4  # limits the scanning of DO blocks within DO blocks, because each level reads its text again
 
 # The only words allowed before a parenthesis in a plain read: keywords, types and harmless built-in functions.
 _PLAIN_WORDS = """
@@ -80,8 +80,9 @@ PLAIN_WORDS: Final = frozenset(_PLAIN_WORDS.split())
 # What drivers, pools and ORMs send around a plain read, to set up or reset its session and its local transaction.
 _HOUSEKEEPING = re.compile(
     r"(begin(?! not atomic)|start transaction|commit(?! prepared)|rollback(?! prepared)|savepoint|release"
-    r"|show|use|close|deallocate|discard|unlisten|reset(?! (binary|master|persist|replica|slave) )"
-    r"|set(?! (statement|password|default) | (.* [,@] )?(global|persist|persist_only) )) "
+    r"|show|use|close|deallocate|discard|unlisten|reset(?! (binary|master|persist|replica|slave) (?!\.))"
+    r"|set(?! (statement|password|default) [^.]"
+    r"|( .* ,)? (@ @ (global|persist|persist_only) |(global|persist|persist_only) [^.,]))) "
 )
 # The further built-in functions that handed-over work may call; see sdk/testdata/handed-over-reads.json.
 HANDED_OVER_WORDS = PLAIN_WORDS | frozenset(
@@ -127,7 +128,9 @@ def only_reads(sql: str, postgres: bool) -> bool:
     reader = Reader(postgres)
     for tokens in split(reader.read(sql)):
         outline = _outline(tokens)
-        if not (_QUERY.match(outline) or _HOUSEKEEPING.match(outline)) or _WRITING_CLAUSE.search(outline):
+        if not (_QUERY.match(outline) or _HOUSEKEEPING.match(outline)):
+            return False
+        if _LOCKING_CLAUSE.search(outline) or _NESTED_DML.search(outline):
             return False
         if " into " in outline or " next value for " in outline or not _only_calls(HANDED_OVER_WORDS, tokens):
             return False
@@ -140,7 +143,9 @@ def _outline(tokens: list[Token]) -> str:
 
 def _analyze(sql: str, postgres: bool, mode: str | None, parameters: object = None) -> Statement:
     reader = Reader(postgres, mode)
-    statements = split(reader.read(sql))
+    all_tokens = reader.read(sql)
+    statements = split(all_tokens)
+    bound_statements = split(_bind(all_tokens, sql, parameters)) if parameters else statements
     lowered = sql.lower()
     result = Statement(
         text=sql,
@@ -149,7 +154,7 @@ def _analyze(sql: str, postgres: bool, mode: str | None, parameters: object = No
         is_plain_read=postgres and bool(statements),
     )
 
-    for tokens in statements:
+    for tokens, bound in zip(statements, bound_statements, strict=True):
         outline = _outline(tokens)
         result.is_plain_read = result.is_plain_read and _only_queries(tokens, outline)
         savepoint = _SAVEPOINT.match(outline)
@@ -166,25 +171,12 @@ def _analyze(sql: str, postgres: bool, mode: str | None, parameters: object = No
 
         if _CONTROL.match(outline):
             result.traits.add("control")
-        if _OWN_WAIT.search(outline):
-            result.traits.add("own-wait")
-        if _READS_ID.search(outline):
-            result.traits.add("reads-id")
-        if _READS_SEQUENCE.search(outline):
-            result.traits.add("reads-sequence")
-        if _GENERATES_ID.search(outline):
-            result.traits.add("generates-id")
-
-        # Nothing can come between the statements of one string, so only the first is at risk.
-        if not postgres and tokens is statements[0] and _READS_DIAGNOSTICS.search(outline):
-            result.traits.add("reads-diagnostics")
-
         if postgres:
-            bound = [_bind(token, sql, parameters) for token in tokens] if parameters else tokens
             _read_postgres(result, bound, outline, reader)
         else:
-            _read_mysql(result, tokens, outline)
+            _read_mysql(result, tokens, outline, is_first=tokens is statements[0])
 
+    result.local, result.session = list(dict.fromkeys(result.local)), list(dict.fromkeys(result.session))
     result.needs_mode = reader.needs_mode
     if reader.may_hide_write:
         result.traits.add("write")
@@ -202,7 +194,7 @@ _cached = functools.lru_cache(maxsize=1024)(_analyze)
 
 
 def _looks_like_read(outline: str) -> bool:
-    return bool(_READ.match(outline)) and not _WRITING_CLAUSE.search(outline)
+    return bool(_READ.match(outline)) and not _NESTED_DML.search(outline)
 
 
 def _only_queries(tokens: list[Token], outline: str) -> bool:
@@ -231,91 +223,165 @@ def _calls(tokens: list[Token]) -> list[tuple[str, int]]:
     ]
 
 
-def _read_mysql(result: Statement, tokens: list[Token], outline: str) -> None:
+def _read_clauses(result: Statement, outline: str, functions: set[str]) -> None:
+    """Record the clauses and calls that mean the same in every database, wherever they are in a statement."""
+    if _LOCKING_CLAUSE.search(outline):
+        result.traits.add("write")
+    if "wait " in outline and (lock := _MAY_WAIT.search(outline)) and _OWN_WAIT.search(outline, lock.end() - 1):
+        result.traits.add("own-wait")
+    if not functions.isdisjoint(("currval", "lastval")) or " previous value for " in outline:
+        result.traits.add("reads-sequence")
+    if not functions.isdisjoint(("nextval", "setval")) or " next value for " in outline:
+        result.traits.add("generates-id")
+
+
+def _read_mysql(result: Statement, tokens: list[Token], outline: str, is_first: bool) -> None:
     """Add the traits of one MariaDB or MySQL statement to ``result``."""
+    calls = _calls(tokens)
+    functions = {name for name, _ in calls}
+    variables = {_system_variable(tokens, i) for i in range(len(tokens))} if " @ @ " in outline else set()
+    _read_clauses(result, outline, functions)
     result.accesses += find_accesses(tokens, outline)
+
     if outline.startswith("xa "):
         result.traits.add("control")
-    if outline.startswith("lock ") or any(name == "get_lock" for name, _ in _calls(tokens)):
+    if outline.startswith("lock ") or "get_lock" in functions:
         result.traits.add("session-lock")
     if outline.startswith("set "):
-        for default in _SETS_MYSQL_WAIT.findall(outline):
-            _note_lock_timeout(result, bool(default) and not outline.startswith("set statement "))
+        _read_mysql_lock_timeouts(result, tokens)
+
+    for name, first_argument in calls:
+        if name == "last_insert_id":
+            result.traits.add("reads-id" if keyword_at(tokens, first_argument) == ")" else "generates-id")
+    if variables & {"last_insert_id", "identity"}:
+        result.traits.add("reads-id")
+
+    # Nothing can come between the statements of one string, so only the first is at risk.
+    counts = functions & {"found_rows", "row_count"} or variables & {"warning_count", "error_count"}
+    if is_first and (counts or _SHOWS_DIAGNOSTICS.match(outline)):
+        result.traits.add("reads-diagnostics")
 
     # MariaDB's SET STATEMENT ... FOR is not an ordinary SET, because it runs another statement, which may write. Any
     # statement can change the session by assigning a user variable with ":=" or "INTO @".
     only_sets = outline.startswith(("set ", "use ")) and not outline.startswith("set statement ")
-    if only_sets or " := " in outline or " into @ " in outline:
+    if only_sets or _ASSIGNS_USER_VARIABLE.search(outline):
         result.traits.add("session")
     if not only_sets and not _looks_like_read(outline):
         result.traits.add("write")
 
 
+def _system_variable(tokens: list[Token], index: int) -> str:
+    """Return the name at an index if it is that of a session's system variable, as in @@name or @@session.name."""
+    has_scope = keyword_at(tokens, index - 1) == "." and keyword_at(tokens, index - 2) in ("session", "local")
+    start = index - 2 if has_scope else index
+    return name_at(tokens, index) if keyword_at(tokens, start - 2) == keyword_at(tokens, start - 1) == "@" else ""
+
+
+def _read_mysql_lock_timeouts(result: Statement, tokens: list[Token]) -> None:
+    """Record the assignments of a SET statement to the session's lock timeouts."""
+    for i in range(len(tokens)):
+        if name_at(tokens, i) not in ("innodb_lock_wait_timeout", "lock_wait_timeout"):
+            continue
+        is_target = keyword_at(tokens, i - 1) in ("set", ",", "session", "local", "statement")
+        if (is_target or _system_variable(tokens, i)) and keyword_at(tokens, i + 1) in ("=", ":="):
+            is_default = _outline(tokens[i + 2 : i + 5]).startswith(("default ", "@ @ global "))
+            _note_lock_timeout(result, is_default and tokens[1].keyword != "statement")
+
+
 def _read_postgres(result: Statement, tokens: list[Token], outline: str, reader: Reader) -> None:
     """Add the traits and the changed settings of one PostgreSQL statement to ``result``."""
-    if _POSTGRES_CONTROL.match(outline):
-        result.traits.add("control")
-    elif not _read_command(result, tokens) and not _looks_like_read(outline):
+    if not _READ.match(outline):
+        _read_command(result, tokens, reader, depth=0)
+    elif _NESTED_DML.search(outline) or _INTO_TABLE.search(outline):
         result.traits.add("write")
-    _read_calls(result, tokens)
-
-    # The body of a DO block is a string literal. Scan it too, at every position where a command can start.
-    if outline.startswith("do "):
-        for literal in (token for token in tokens if token.kind == "literal"):
-            body = reader.read(literal.text)
-            _read_calls(result, body)
-            for i, token in enumerate(body[:-1]):
-                if token.keyword in (";", "begin", "then", "else", "loop"):
-                    _read_command(result, body[i + 1 :])
+    _read_calls(result, tokens, outline)
 
 
-def _read_command(result: Statement, tokens: list[Token]) -> bool:
-    """If the tokens start with SET, RESET or a notification command, record its traits and return True."""
+def _read_command(result: Statement, tokens: list[Token], reader: Reader, depth: int) -> None:
+    """Classify a PostgreSQL statement that is no query. ``depth`` is the number of DO blocks around it."""
     verb = tokens[0].keyword
-    if verb in ("notify", "listen", "unlisten"):
+    if _POSTGRES_CONTROL.match(_outline(tokens[:3])):
+        result.traits.add("control")
+    elif verb in ("notify", "listen", "unlisten"):
         result.traits.add("notify")
-        return True
-    if [token.keyword for token in tokens[:2]] == ["set", "constraints"]:
-        _read_set_constraints(result, [token.keyword for token in tokens[2:]])
-    if verb not in ("set", "reset") or len(tokens) < 2 or tokens[1].keyword in ("constraints", "transaction"):
-        return False
+    elif verb in ("set", "reset"):
+        _read_set(result, tokens)
+    else:
+        result.traits.add("write")
 
-    # Remove the optional scope (LOCAL or SESSION) before the setting's name. In SET SESSION AUTHORIZATION and in dotted
-    # names such as local.tenant, the first word is part of the name and must be kept. The two empty strings make it
-    # safe to look ahead.
-    words = [token.text.lower() for token in tokens[1:]] + ["", ""]
-    has_scope = words[0] in ("local", "session") and words[1] not in ("authorization", ".")
-    scope = words.pop(0) if has_scope else "session"
+    # The body of a DO block is a string literal that contains more code.
+    if verb == "do" and depth < _DEEPEST_BLOCK:
+        for body in (token.text for token in tokens if token.kind == "literal"):
+            _read_block(result, reader.read(body), reader, depth + 1)
 
-    if words[:2] == ["characteristics", "as"]:
+
+def _read_block(result: Statement, body: list[Token], reader: Reader, depth: int) -> None:
+    declares = False  # between DECLARE and BEGIN, a piece starts with the name of a variable
+    for piece in split(body):
+        outline = _outline(piece)
+        _read_calls(result, piece, outline)
+        if command := _command_in_block(piece, declares):
+            _read_command(result, command, reader, depth)
+        if sections := _SECTION.findall(" " + outline):
+            declares = sections[-1] == "declare"
+
+
+def _command_in_block(tokens: list[Token], declares: bool) -> list[Token]:
+    """Return the SET, notification or nested block at the end of a piece of PL/pgSQL, as in IF a THEN SET b = 1.
+
+    The SET of an UPDATE is no such command, and nor is a variable or a column that has the name of one.
+    """
+    for i, token in enumerate(tokens[:-1]):
+        if token.keyword in ("set", "reset", "notify", "listen", "unlisten", "do"):
+            after = tokens[i + 1]
+            may_start = (i == 0 and not declares) or keyword_at(tokens, i - 1) in ("begin", "then", "else", "loop")
+            is_operand = after.kind != "symbol" and after.keyword not in ("end", "else", "when")
+            if may_start and (is_operand or after.keyword == "*"):
+                return tokens[i:]
+    return []
+
+
+def _read_set(result: Statement, tokens: list[Token]) -> None:
+    """Record PostgreSQL's SET or RESET."""
+    # LOCAL or SESSION gives the scope, except in SET SESSION AUTHORIZATION and in a name such as local.tenant.
+    has_scope = keyword_at(tokens, 1) in ("local", "session") and keyword_at(tokens, 2) not in ("authorization", ".")
+    local = has_scope and tokens[1].keyword == "local"
+    rest = tokens[2:] if has_scope else tokens[1:]
+    first, second = keyword_at(rest, 0), keyword_at(rest, 1)
+
+    # Before a dot, a keyword is part of a name, as in transaction.author.
+    if second == ".":
+        last = 2
+        while keyword_at(rest, last + 1) == ".":
+            last += 2
+        _note_setting(result, ".".join(name_at(rest, i) for i in range(0, last + 1, 2)), local)
+    elif second == "&":  # U&"..." may contain escapes
+        _note_setting(result, UNKNOWN, local)
+    elif first in ("transaction", "constraints"):
+        result.traits.add("write")
+
+        # Reporting this as a setting lets the routines first deal with the deferred triggers of earlier transactions.
+        if first == "constraints" and rest[-1].keyword == "immediate":
+            _note_setting(
+                result, "concordat.all_constraints" if second == "all" else "concordat.named_constraints", True
+            )
+    elif first == "characteristics" or (first, second) == ("session", "characteristics"):
         for name in _CHARACTERISTICS:
-            _note_setting(result, name, scope == "local")
-        return True
-
-    # A dotted name, such as app.tenant, consists of several tokens.
-    length = 1
-    while words[length : length + 1] == ["."]:
-        length += 2
-    name = "".join(words[:length])
-    _note_setting(
-        result, _SETTING_PHRASES.get(" ".join(words[:2])) or _SETTING_PHRASES.get(name, name), scope == "local"
-    )
-    if name == "lock_timeout":
-        value = "default" if verb == "reset" else "".join(words[2:]).partition(";")[0]
-        _note_lock_timeout(result, bool(_NO_LIMIT.fullmatch(value)))
-    return True
+            _note_setting(result, name, local)
+    else:
+        name = _SETTING_PHRASES.get(f"{first} {second}") or _SETTING_PHRASES.get(first) or name_at(rest, 0)
+        _note_setting(result, name, local)
+        if name == "lock_timeout":
+            value = "".join(token.text.lower() for token in rest[2:])
+            _note_lock_timeout(result, tokens[0].keyword == "reset" or bool(_NO_LIMIT.fullmatch(value)))
 
 
-def _read_set_constraints(result: Statement, words: list[str]) -> None:
-    """Report SET CONSTRAINTS ... IMMEDIATE as a setting, so that the routines can first deal with earlier triggers."""
-    if "immediate" in itertools.takewhile(lambda word: word != ";", words):
-        name = "concordat.all_constraints" if words[0] == "all" else "concordat.named_constraints"
-        _note_setting(result, name, local=True)
+def _read_calls(result: Statement, tokens: list[Token], outline: str) -> None:
+    """Record a PostgreSQL statement's clauses, and its calls that notify, take advisory locks or change settings."""
+    functions = {name for name, _ in _calls(tokens)}
+    _read_clauses(result, outline, functions)
 
-
-def _read_calls(result: Statement, tokens: list[Token]) -> None:
-    """Record calls to the PostgreSQL functions that notify, take advisory locks or change settings."""
-    for name, start in _calls(tokens):
+    for name in functions:
         if name == "pg_notify":
             result.traits.add("notify")
         elif _SESSION_LOCK.fullmatch(name):
@@ -326,14 +392,15 @@ def _read_calls(result: Statement, tokens: list[Token]) -> None:
             result.traits.add("write")
             result.names_transaction_lock = True
         elif name == "set_config":
-            _read_set_config(result, _arguments(tokens[start:]))
+            for arguments in _calls_of_set_config(tokens):
+                _read_set_config(result, arguments)
 
 
-def _read_set_config(result: Statement, arguments: list[list[Token]]) -> None:
+def _read_set_config(result: Statement, arguments: list[str]) -> None:
     """Record a call to set_config(name, value, is_local). If its scope is not a constant, assume both scopes."""
-    name, is_local = _constant(arguments[0]), _constant(arguments[-1])
-    if name == "lock_timeout" and len(arguments) == 3:
-        _note_lock_timeout(result, bool(_NO_LIMIT.fullmatch(_constant(arguments[1]))))
+    name, value, is_local = arguments if len(arguments) == 3 else [UNKNOWN] * 3
+    if name == "lock_timeout":
+        _note_lock_timeout(result, bool(_NO_LIMIT.fullmatch(value)))
     if is_local in ("true", "t", "on", "yes", "y", "1"):
         _note_setting(result, name, local=True)
     elif is_local in ("false", "f", "off", "no", "n", "0"):
@@ -347,9 +414,7 @@ def _note_setting(result: Statement, name: str, local: bool) -> None:
     if not re.fullmatch(r"[a-z0-9_.$]+", name):  # the name will be embedded in a SQL literal
         name = UNKNOWN
 
-    names = result.local if local else result.session
-    if name not in names:
-        names.append(name)
+    (result.local if local else result.session).append(name)
     if not local:
         result.traits.add("session")
 
@@ -360,45 +425,49 @@ def _note_lock_timeout(result: Statement, is_default: bool) -> None:
     result.traits.add("default-wait" if is_default else "own-wait")
 
 
-def _arguments(tokens: list[Token]) -> list[list[Token]]:
-    """Split an argument list at its top-level commas, stopping at the closing parenthesis."""
-    arguments: list[list[Token]] = [[]]
-    depth = 0
-    for token in tokens:
-        depth += (token.keyword in ("(", "[")) - (token.keyword in (")", "]"))
-        if depth < 0:
-            break
-        if depth == 0 and token.keyword == ",":
-            arguments.append([])
-        else:
-            arguments[-1].append(token)
-    return arguments
+def _calls_of_set_config(tokens: list[Token]) -> Iterator[list[str]]:
+    """Yield the constant arguments of each call, with a nested call before the one that contains it."""
+    opened: list[list[int]] = []  # for each open parenthesis or bracket, its index and those of the commas in it
+    for i, token in enumerate(tokens):
+        if token.keyword in ("(", "["):
+            opened.append([i])
+        elif opened and token.keyword == ",":
+            opened[-1].append(i)
+        elif opened and token.keyword in (")", "]"):
+            bounds = [*opened.pop(), i]
+            if token.keyword == ")" and name_at(tokens, bounds[0] - 1) == "set_config":
+                yield [_constant(tokens, before + 1, end) for before, end in itertools.pairwise(bounds)]
 
 
-def _constant(argument: list[Token]) -> str:
+def _constant(tokens: list[Token], start: int, end: int) -> str:
     """Return the lowercased value of a literal with an optional cast, or UNKNOWN for any other expression."""
-    is_simple = len(argument) == 1 or (len(argument) == 3 and argument[1].keyword == "::")
-    if is_simple and (argument[0].kind == "literal" or argument[0].keyword in ("true", "false")):
-        return argument[0].text.lower()
+    is_simple = end == start + 1 or (end == start + 3 and tokens[start + 1].keyword == "::")
+    if is_simple and (tokens[start].kind == "literal" or tokens[start].keyword in ("true", "false")):
+        return tokens[start].text.lower()
     return UNKNOWN
 
 
-def _bind(token: Token, sql: str, parameters: Any) -> Token:
-    """Replace a psycopg or asyncpg placeholder with its value."""
-    if token.kind != "parameter":
-        return token
+def _bind(tokens: list[Token], sql: str, parameters: Any) -> list[Token]:
+    """Replace psycopg's or asyncpg's placeholders with their values."""
+    bound = tokens.copy()
+    position = placeholders = 0  # how many placeholders the text has before that position
+    for i, token in enumerate(tokens):
+        if token.kind != "parameter":
+            continue
 
-    key: int | str
-    if token.text.startswith("$"):
-        key = int(token.text[1:]) - 1
-    elif token.text.startswith("%("):
-        key = token.text[2:-2]
-    else:
-        # The index of a positional %s is the number of placeholders before it.
-        key = sql[: token.position].replace("%%", "").count("%")
+        key: int | str
+        if token.text.startswith("$"):
+            key = int(token.text[1:]) - 1
+        elif token.text.startswith("%("):
+            key = token.text[2:-2]
+        else:
+            placeholders += sql[position : token.position].replace("%%", "").count("%")
+            key, position = placeholders, token.position
 
-    try:
-        value = parameters[key]
-    except LookupError, TypeError:  # leave it to the driver to report the missing parameter
-        return token
-    return Token("literal", str(value), token.position) if type(value) in (str, bool, int) else token
+        try:
+            value = parameters[key]
+        except LookupError, TypeError:  # leave it to the driver to report the missing parameter
+            continue
+        if type(value) in (str, bool, int):
+            bound[i] = Token("literal", str(value), token.position)
+    return bound

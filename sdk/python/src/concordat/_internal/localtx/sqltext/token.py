@@ -27,6 +27,9 @@ _COMMON = rf"""
     | (?P<symbol> :: | := | %% | . )
 """
 _COMMENT_MARK = re.compile(r"/\*|\*/")
+# The escapes of a PostgreSQL string. The others, such as \x61, stay as they are, and no valid name contains them.
+_ESCAPES = {"''": "'", r"\'": "'", r"\"": '"', "\\\\": "\\", r"\n": "\n", r"\r": "\r", r"\t": "\t"}
+_ESCAPE = re.compile("|".join(map(re.escape, _ESCAPES)))
 
 
 def _quoted(quote: str, escaping: str = "") -> str:
@@ -49,7 +52,9 @@ def _pattern(postgres: bool, escaping: str) -> re.Pattern[str]:
     # MariaDB and MySQL execute the contents of /*! */ and /*M! */ comments, so only their delimiters count as
     # whitespace. With ANSI_QUOTES, double quotes enclose a name, which matters only in a call.
     mysql_rules = rf"""
-          (?P<space> (?:\#|--(?=\s|$))[^\n]* | /\*M?![0-9]* | /\*.*?\*/ | \*/(?!\*) )
+          (?P<space> (?:\#|--(?![^\x00-\x20]))[^\n]* | /\*(?!M?!).*?(?:\*/|\Z) )
+        | (?P<executable> /\*M?![0-9]* )
+        | (?P<end> \*/ )
         | (?P<name> {_quoted("`")} | {double}(?=\s*\() )
         | (?P<literal> {single} | {double} )
         | (?P<unclosed> ['"`].* )"""
@@ -65,6 +70,7 @@ def tokenize(sql: str, postgres: bool, escaping: str) -> list[Token]:
     opened: list[int] = []  # the indexes of the open parentheses
     row = 0  # the index of the parenthesis that was closed last
     constants_matter = False  # they do in the arguments of set_config
+    in_executable = False  # inside /*! */
     position = 0
     while match := next_match(sql, position):
         kind = match.lastgroup or ""
@@ -88,6 +94,11 @@ def tokenize(sql: str, postgres: bool, escaping: str) -> list[Token]:
             tokens.append(Token(kind, text, start))
         elif kind == "comment":
             position = _end_of_comment(sql, start)
+        elif kind == "end" and not in_executable:  # a comment may start here, as in 2*/* c */3
+            tokens.append(Token("symbol", "*", start, "*"))
+            position -= 1
+        elif kind in ("executable", "end"):
+            in_executable = kind == "executable"
         elif kind == "dollar":
             # A dollar-quoted string, such as $tag$...$tag$, runs until its opening delimiter appears again.
             end = sql.find(text, position)
@@ -99,7 +110,11 @@ def tokenize(sql: str, postgres: bool, escaping: str) -> list[Token]:
             quote = quoted[0]
             follows_mode = text[0] in ("'" if postgres else "'\"")
             is_disputed = follows_mode and "\\" in text and "\\" + quote in text.replace("\\\\", "")
-            tokens.append(Token(kind, quoted[1:-1].replace(quote * 2, quote), start, "", quote if is_disputed else ""))
+            if postgres and kind == "literal" and (escaping or not follows_mode):  # it may be the body of a DO block
+                value = _ESCAPE.sub(lambda escape: _ESCAPES[escape[0]], quoted[1:-1])
+            else:
+                value = quoted[1:-1].replace(quote * 2, quote)
+            tokens.append(Token(kind, value, start, "", quote if is_disputed else ""))
     return tokens
 
 
@@ -108,7 +123,9 @@ def _repeats_previous_row(tokens: list[Token], start: int) -> bool:
     length = len(tokens) - start
     if start < length or tokens[-2].keyword != ")":
         return False
-    return all(map(_are_alike, tokens[start - length : start], tokens[start:], strict=True))
+
+    # From the end, the comparison stops within the shorter row, however deeply the other is nested.
+    return all(_are_alike(tokens[i - length], tokens[i]) for i in reversed(range(start, len(tokens))))
 
 
 def _are_alike(first: Token, second: Token) -> bool:
@@ -135,17 +152,26 @@ def split(tokens: list[Token]) -> list[list[Token]]:
         return [tokens] if tokens else []
 
     statements: list[list[Token]] = [[]]
-    depth = 0  # inside a function's BEGIN ATOMIC ... END, a semicolon does not end the statement
+    in_body = False  # inside a function's BEGIN ATOMIC ... END, a semicolon does not end the statement
     for token in tokens:
         statement, word = statements[-1], token.keyword
-        if word == ";" and not depth:
+        if word == ";" and not in_body:
             statements.append([])
             continue
 
-        opens_body = word == "atomic" and [t.keyword for t in statement[:1] + statement[-1:]] == ["create", "begin"]
-        if opens_body or (depth and word == "case"):
-            depth += 1
-        elif depth and word == "end":
-            depth -= 1
+        if word == "atomic" and [t.keyword for t in statement[:1] + statement[-1:]] == ["create", "begin"]:
+            in_body = True
+        elif in_body and word == "end" and statement[-1].keyword in (";", "atomic"):
+            in_body = False
         statement.append(token)
     return [statement for statement in statements if statement]
+
+
+def keyword_at(tokens: list[Token], index: int) -> str:
+    """Return the word or symbol at an index, or "" if the token is neither, or the index is out of range."""
+    return tokens[index].keyword if 0 <= index < len(tokens) else ""
+
+
+def name_at(tokens: list[Token], index: int) -> str:
+    """Return the identifier at an index in lower case, or "" if there is none."""
+    return tokens[index].text.lower() if 0 <= index < len(tokens) and tokens[index].kind in ("word", "name") else ""

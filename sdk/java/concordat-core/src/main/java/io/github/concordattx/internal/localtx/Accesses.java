@@ -54,8 +54,8 @@ final class Accesses {
             return List.of(Access.JOIN);
         }
 
-        boolean isQuery = QUERIES.contains(verb) && !has(words, "set", "statement");
-        boolean locks = has(words, "for", "update") || has(words, "for", "share") || has(words, "in", "share");
+        boolean isQuery = QUERIES.contains(verb) && Collections.indexOfSubList(words, List.of("set", "statement")) != 0;
+        boolean locks = has(words, "for", "update") || has(words, "for", "share") || has(words, "in", "share", "mode");
         if (!isQuery || (locks && nests)) { // FOR UPDATE does not extend to a subquery.
             return List.of(Access.READ, Access.LOCK);
         }

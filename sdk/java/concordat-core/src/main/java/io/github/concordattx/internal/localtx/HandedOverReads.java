@@ -34,11 +34,12 @@ final class HandedOverReads {
 
     private static final Pattern COMMAND = Pattern.compile("(\\( )*(select|with|values|table) "
             + "|(begin(?! not atomic)|start transaction|commit(?! prepared)|rollback(?! prepared)|savepoint|release"
-            + "|show|use|close|deallocate|discard|unlisten|reset(?! (binary|master|persist|replica|slave) )"
-            + "|set(?! (statement|password|default) | (.* [,@] )?(global|persist|persist_only) )) ");
+            + "|show|use|close|deallocate|discard|unlisten|reset(?! (binary|master|persist|replica|slave) (?!\\.))"
+            + "|set(?! (statement|password|default) [^.]"
+            + "|( .* ,)? (@ @ (global|persist|persist_only) |(global|persist|persist_only) [^.,]))) ");
 
     private static final Pattern EFFECT =
-            Pattern.compile(" ((for|key) (update|share)|in share mode|into|next value for) "
+            Pattern.compile(" ((for|for key|no key) (update|share)|in share mode|into|next value for) "
                     + "|([()]| (set|using) \\S+) ((insert|delete) (?![(),])|update (?![),]))");
 
     private HandedOverReads() {}

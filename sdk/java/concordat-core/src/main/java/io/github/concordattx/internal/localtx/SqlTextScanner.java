@@ -7,9 +7,11 @@ import io.github.concordattx.internal.branch.SqlText.Trait;
 import io.github.concordattx.internal.branch.Syntax;
 import io.github.concordattx.internal.localtx.SqlTokens.Kind;
 import io.github.concordattx.internal.localtx.SqlTokens.Token;
+import java.util.ArrayDeque;
 import java.util.ArrayList;
 import java.util.Arrays;
 import java.util.Collections;
+import java.util.Deque;
 import java.util.EnumSet;
 import java.util.LinkedHashSet;
 import java.util.List;
@@ -36,7 +38,10 @@ public final class SqlTextScanner {
     private static final Pattern TRANSACTION_LOCK = Pattern.compile("pg_(try_)?advisory_xact_lock(_shared)?");
 
     /** The values with which an application gives up its own lock_timeout in PostgreSQL. */
-    private static final Pattern NO_LIMIT = Pattern.compile("\\s*(default|[0.]+\\s*[a-z]*)\\s*");
+    private static final Pattern NO_LIMIT = Pattern.compile("\\s*(default|[0.]+(\\s*[a-z]+)?)\\s*");
+
+    /** Limits the scanning of DO blocks within DO blocks, because each level reads its text again. */
+    private static final int DEEPEST_BLOCK = 4;
 
     private final Set<Trait> traits = EnumSet.noneOf(Trait.class);
     private final Set<Form> forms = EnumSet.noneOf(Form.class);
@@ -53,6 +58,8 @@ public final class SqlTextScanner {
     private List<Token> tokens;
     /** Whether the scanner has passed the end of a statement. */
     private boolean hasEarlierStatement;
+    /** The number of DO blocks around the statement that is being examined. */
+    private int depth;
 
     private SqlTextScanner(Syntax syntax, String mode) {
         mysql = syntax == Syntax.MYSQL;
@@ -93,8 +100,8 @@ public final class SqlTextScanner {
             examineForm();
             examineWords();
             examineCommand();
-            addIf(Form.NOT_FIRST, hasEarlierStatement && !statement.isEmpty());
-            hasEarlierStatement |= !statement.isEmpty();
+            addIf(Form.NOT_FIRST, hasEarlierStatement);
+            hasEarlierStatement = true;
         }
 
         addIf(Form.NEEDS_MODE, reader.needsMode());
@@ -114,42 +121,32 @@ public final class SqlTextScanner {
         return new SqlText(sql, traits, forms, localSettings, sessionSettings, savepoints, accesses);
     }
 
-    /** Splits at semicolons, except those in the body of BEGIN [NOT] ATOMIC. */
+    /** Returns the statements that are not empty. A semicolon in the body of BEGIN ATOMIC does not end one. */
     private static List<List<Token>> split(List<Token> all) {
         List<List<Token>> statements = new ArrayList<>();
         int start = 0;
-        int depth = 0;
+        boolean inBody = false;
         String previous = "";
         for (int i = 0; i < all.size(); i++) {
             String word = all.get(i).syntax();
-            boolean opensBody = word.equals("atomic")
-                    && (previous.equals("begin")
-                            || (i >= 2
-                                    && previous.equals("not")
-                                    && all.get(i - 2).syntax().equals("begin")));
-
-            // Inside a body, CASE is closed by an END too, so it counts as a level of nesting.
-            if (opensBody || (depth > 0 && word.equals("case") && !previous.equals("end"))) {
-                depth++;
-            } else if (depth > 0 && word.equals("end")) {
-                depth--;
-            } else if (depth == 0 && word.equals(";")) {
+            if (word.equals("atomic") && previous.equals("begin")) {
+                inBody |= all.get(start).syntax().equals("create");
+            } else if (word.equals("end") && (previous.equals(";") || previous.equals("atomic"))) {
+                inBody = false;
+            } else if (!inBody && word.equals(";")) {
                 statements.add(all.subList(start, i));
                 start = i + 1;
             }
             previous = word;
         }
         statements.add(all.subList(start, all.size()));
+        statements.removeIf(List::isEmpty);
         return statements;
     }
 
     /** Records whether the statement is a plain read, meaning a query that calls only harmless built-in functions. */
     private void examineForm() {
-        if (PlainReads.matches(tokens)) {
-            forms.add(Form.PLAIN);
-        } else if (!tokens.isEmpty()) {
-            forms.add(Form.NOT_PLAIN);
-        }
+        forms.add(PlainReads.matches(tokens) ? Form.PLAIN : Form.NOT_PLAIN);
     }
 
     /** Classifies the statement by its first keyword. An unknown command is assumed to write. */
@@ -158,7 +155,7 @@ public final class SqlTextScanner {
         int second = first + 1;
         String command = token(first).syntax();
         addIf(Form.OTHER_COMMAND, !is(first, "", "insert", "update", "delete", "replace"));
-        addIf(Form.MAY_INSERT, !tokens.isEmpty() && !is(first, "select", "update", "delete"));
+        addIf(Form.MAY_INSERT, !is(first, "select", "update", "delete"));
         switch (command) {
             case "select", "with" -> forms.add(Form.QUERY);
             case "", "show", "values", "table" -> {}
@@ -168,9 +165,10 @@ public final class SqlTextScanner {
             }
             case "commit", "abort", "xa" -> traits.add(Trait.CONTROL);
             case "end" -> controlIf(!mysql);
-            case "begin" -> controlIf(!is(second, "not"));
-            case "start", "prepare" -> controlIf(is(second, "transaction"));
-            case "close", "discard" -> controlIf(is(second, "all"));
+            case "begin" -> controlIf(!is(second + 1, "atomic"));
+            case "start" -> controlIf(is(second, "transaction"));
+            case "prepare" -> controlIf(is(second, "transaction") && !is(second + 1, "as", "(", "from"));
+            case "close", "discard" -> controlIf(!mysql && is(second, "all"));
             case "savepoint", "release" -> addSavepoint(command);
             case "rollback" -> {
                 if (is(second, "to") || is(second + 1, "to")) {
@@ -179,10 +177,17 @@ public final class SqlTextScanner {
                     traits.add(Trait.CONTROL);
                 }
             }
-            case "notify", "listen", "unlisten" -> traits.add(Trait.NOTIFY);
+            case "notify", "listen", "unlisten" -> traits.add(mysql ? Trait.WRITE : Trait.NOTIFY);
             case "lock" -> traits.add(mysql ? Trait.SESSION_LOCK : Trait.WRITE);
             case "use" -> addSetting(SqlText.CATALOG, false);
-            case "set", "reset" -> examineSet(second);
+            case "set" -> examineSet(second);
+            case "reset" -> {
+                if (mysql || is(second, "all")) {
+                    controlIf(!mysql);
+                } else {
+                    examineSet(second);
+                }
+            }
             case "do" -> examineBlock();
             default -> traits.add(Trait.WRITE);
         }
@@ -197,15 +202,14 @@ public final class SqlTextScanner {
     }
 
     /** Returns whether an INSERT, UPDATE, DELETE or MERGE is a verb, not the name of a function, column or variable. */
-    private boolean startsDml(int i) {
+    private boolean startsDml(int i, boolean inQuery) {
         boolean isName = is(i - 1, ".", "@")
                 || is(i + 1, ")", ",")
                 || (is(i + 1, "(") && !is(i, "update"))
                 || (is(i, "merge") && !is(i + 1, "into"));
 
         // In a query, DML begins only in or after a WITH clause, which may end with SEARCH SET a or CYCLE USING a.
-        boolean isQuery = is(verbIndex(), "select", "with", "values", "table", "show");
-        return !isName && (!isQuery || is(i - 1, "(", ")") || is(i - 2, "set", "using"));
+        return !isName && (!inQuery || is(i - 1, "(", ")") || is(i - 2, "set", "using"));
     }
 
     /**
@@ -225,72 +229,110 @@ public final class SqlTextScanner {
         savepoints.add(new SavepointCommand(verb, quote + name.replace(quote, quote + quote) + quote));
     }
 
+    /** Returns whether the token at an index is the UPDATE or SHARE of a locking clause, such as FOR UPDATE. */
+    private boolean locksRows(int i) {
+        return is(i - 1, "for")
+                || (is(i - 1, "key") && is(i - 2, "for", "no"))
+                || (is(i - 1, "in") && is(i + 1, "mode"));
+    }
+
     /** Looks for keywords and function calls that can appear anywhere in a statement. */
     private void examineWords() {
+        boolean isQuery = is(verbIndex(), "select", "with", "values", "table", "show");
+        boolean callsSetConfig = false;
+
+        // NOWAIT and WAIT are keywords only in DDL and after a request for a lock. Elsewhere they are names.
+        boolean mayWait = is(0, "alter", "create", "drop", "optimize", "rename", "truncate");
+
         for (int i = 0; i < tokens.size(); i++) {
             switch (token(i).syntax()) {
-                case "insert", "update", "delete", "merge" -> {
-                    // FOR UPDATE and FOR NO KEY UPDATE lock rows without changing them.
-                    boolean locks = is(i, "update") && is(i - 1, "for", "key");
-                    addIf(Trait.WRITE, locks || startsDml(i));
-                    addIf(Form.CONTAINS_DML, !locks && startsDml(i));
-                }
-                case "share" -> addIf(Trait.WRITE, is(i - 1, "for", "key", "in"));
-                case "nowait" -> traits.add(Trait.OWN_WAIT);
-                case "wait" -> addIf(Trait.OWN_WAIT, mysql && is(i - 1, "update", "share", "mode"));
-                case "innodb_lock_wait_timeout", "lock_wait_timeout" -> {
-                    if (mysql && is(i + 1, "=", ":=")) {
-                        boolean isDefault = is(i + 2, "default") || (is(i + 3, "@") && is(i + 4, "global"));
-                        changeLockTimeout(isDefault && !is(1, "statement"));
+                case "insert", "update", "delete", "merge", "share" -> {
+                    if (is(i, "update", "share") && locksRows(i)) {
+                        traits.add(Trait.WRITE);
+                        mayWait = true;
+                    } else if (!is(i, "share") && startsDml(i, isQuery)) {
+                        addIf(Trait.WRITE, isQuery); // Any other statement is classified by its command.
+                        forms.add(Form.CONTAINS_DML);
                     }
                 }
+                case "into" -> {
+                    boolean createsTable = !mysql && isQuery && !is(i - 1, ".", "as");
+                    addIf(Trait.WRITE, createsTable);
+                    addIf(Form.CONTAINS_DML, createsTable);
+                }
+                case "lock" -> mayWait = true;
+                case "nowait" -> addIf(Trait.OWN_WAIT, mayWait && !is(i - 1, "."));
+                case "wait" -> addIf(Trait.OWN_WAIT, mayWait && isValue(i + 1));
+                case "previous" -> addIf(Trait.READS_SEQUENCE, is(i + 1, "value") && is(i + 2, "for"));
+                case "next" -> addIf(Trait.GENERATES_ID, is(i + 1, "value") && is(i + 2, "for"));
                 case "from" -> forms.add(Form.READS_TABLES);
                 case "only" -> addIf(Form.NAMES_READ_ONLY, is(i - 1, "read"));
-                case ";" -> hasEarlierStatement = true;
-                default -> examineLastValue(i);
+                default -> {}
             }
-            addIf(Form.NAMES_READ_ONLY, mysql && token(i).name().endsWith("_read_only"));
 
-            // A MySQL user variable is session state that the library cannot restore.
-            boolean assignsVariable = mysql && (is(i, ":=") || (is(i, "into") && is(i + 1, "@")));
-            if (assignsVariable) {
-                addSetting(SqlText.UNKNOWN, false);
+            if (mysql) {
+                examineMysqlWord(i);
             }
             if (is(i + 1, "(")) {
                 examineCall(token(i).name(), i + 2);
+                callsSetConfig |= !mysql && token(i).name().equals("set_config");
             }
+        }
+
+        if (callsSetConfig) {
+            examineCallsOfSetConfig();
         }
     }
 
-    /** Recognizes the words that read or change what the session remembers of earlier statements. */
-    private void examineLastValue(int i) {
-        switch (token(i).syntax()) {
-            case "currval", "lastval" -> addIf(Trait.READS_SEQUENCE, is(i + 1, "("));
-            case "nextval", "setval" -> addIf(Trait.GENERATES_ID, is(i + 1, "("));
-            case "previous" -> addIf(Trait.READS_SEQUENCE, is(i + 1, "value") && is(i + 2, "for"));
-            case "next" -> addIf(Trait.GENERATES_ID, is(i + 1, "value") && is(i + 2, "for"));
-            case "identity" -> addIf(Trait.READS_ID, is(i - 1, "@"));
-            case "last_insert_id" ->
-                traits.add(is(i + 1, "(") && !is(i + 2, ")") ? Trait.GENERATES_ID : Trait.READS_ID);
-            case "found_rows", "row_count" -> readsDiagnosticsIf(is(i + 1, "("));
-            case "warning_count", "error_count" -> readsDiagnosticsIf(is(i - 1, "@"));
+    /** Returns whether the token at an index is a number or a parameter, bound or not. */
+    private boolean isValue(int i) {
+        return SqlTokens.isNumber(token(i)) || is(i, "?") || token(i).kind() == Kind.LITERAL;
+    }
+
+    /** Recognizes the variables and diagnostics of MariaDB and MySQL. */
+    private void examineMysqlWord(int i) {
+        String name = token(i).name();
+        switch (name) {
+            case "identity", "last_insert_id" -> addIf(Trait.READS_ID, isSystemVariable(i));
+            case "warning_count", "error_count" -> readsDiagnosticsIf(isSystemVariable(i));
             case "warnings", "errors" -> readsDiagnosticsIf(is(0, "show") && is(i - 1, "show", ")"));
             case "diagnostics" -> readsDiagnosticsIf(is(0, "get"));
-            default -> {}
+            case "innodb_lock_wait_timeout", "lock_wait_timeout" -> {
+                boolean isTarget = is(i - 1, "set", ",", "session", "local", "statement") || isSystemVariable(i);
+                if (is(0, "set") && isTarget && is(i + 1, "=", ":=")) {
+                    boolean isDefault = is(i + 2, "default") || (is(i + 3, "@") && is(i + 4, "global"));
+                    changeLockTimeout(isDefault && !is(1, "statement"));
+                }
+            }
+            default -> addIf(Form.NAMES_READ_ONLY, name.endsWith("_read_only"));
         }
+
+        // A user variable is session state that the library cannot restore.
+        if ((is(i, ":=") && is(i - 2, "@", ".")) || (is(i, "into") && is(i + 1, "@"))) {
+            addSetting(SqlText.UNKNOWN, false);
+        }
+    }
+
+    /** Returns whether a name is that of a session's system variable, as in {@code @@a} or {@code @@session.a}. */
+    private boolean isSystemVariable(int i) {
+        int start = is(i - 1, ".") && is(i - 2, "session", "local") ? i - 2 : i;
+        return is(start - 1, "@") && is(start - 2, "@");
     }
 
     /** Nothing can come between the statements of one string, so only the first is at risk. */
     private void readsDiagnosticsIf(boolean condition) {
-        addIf(Trait.READS_DIAGNOSTICS, condition && mysql && !hasEarlierStatement);
+        addIf(Trait.READS_DIAGNOSTICS, condition && !hasEarlierStatement);
     }
 
-    /** Recognizes the built-in functions that take locks, change settings or send notifications. */
+    /** Recognizes the built-in functions that take locks, send notifications, or concern earlier statements. */
     private void examineCall(String function, int firstArgument) {
+        addIf(Trait.READS_SEQUENCE, function.equals("currval") || function.equals("lastval"));
+        addIf(Trait.GENERATES_ID, function.equals("nextval") || function.equals("setval"));
+
         if (mysql) {
             addIf(Trait.SESSION_LOCK, function.equals("get_lock"));
-        } else if (function.equals("set_config")) {
-            examineSetConfig(constantArguments(firstArgument));
+            addIf(is(firstArgument, ")") ? Trait.READS_ID : Trait.GENERATES_ID, function.equals("last_insert_id"));
+            readsDiagnosticsIf(function.equals("found_rows") || function.equals("row_count"));
         } else if (function.startsWith("pg_")) {
             addIf(Trait.NOTIFY, function.equals("pg_notify"));
             addIf(Trait.ADVISORY_LOCK, SESSION_LOCK.matcher(function).matches());
@@ -298,6 +340,25 @@ public final class SqlTextScanner {
             if (TRANSACTION_LOCK.matcher(function).matches()) {
                 traits.add(Trait.WRITE);
                 forms.add(Form.TRANSACTION_LOCK);
+            }
+        }
+    }
+
+    /** Examines each call of set_config in one pass, with a nested call before the one that contains it. */
+    private void examineCallsOfSetConfig() {
+        // For each open parenthesis or bracket, its index and those of the commas in it.
+        Deque<List<Integer>> open = new ArrayDeque<>();
+        for (int i = 0; i < tokens.size(); i++) {
+            if (is(i, "(", "[")) {
+                open.push(new ArrayList<>(List.of(i)));
+            } else if (!open.isEmpty() && is(i, ",")) {
+                open.element().add(i);
+            } else if (!open.isEmpty() && is(i, ")", "]")) {
+                List<Integer> bounds = open.pop();
+                bounds.add(i);
+                if (is(i, ")") && token(bounds.getFirst() - 1).name().equals("set_config")) {
+                    examineSetConfig(constantArguments(bounds));
+                }
             }
         }
     }
@@ -317,34 +378,26 @@ public final class SqlTextScanner {
         }
     }
 
-    /** Returns a function call's arguments in lower case, with UNKNOWN in place of any that are not constant. */
-    private List<String> constantArguments(int first) {
+    /** Returns the arguments between some indexes in lower case, with UNKNOWN for any that are not constant. */
+    private List<String> constantArguments(List<Integer> bounds) {
         List<String> arguments = new ArrayList<>();
-        int start = first;
-        int depth = 0;
-        for (int i = first; i < tokens.size() && depth >= 0; i++) {
-            if (depth == 0 && is(i, ",", ")")) {
-                // A constant is a single literal, optionally followed by a cast, as in 'x'::text.
-                boolean literal = token(start).kind() == Kind.LITERAL || is(start, "true", "false");
-                boolean alone = i == start + 1 || (i == start + 3 && is(start + 1, "::"));
-                arguments.add(literal && alone ? token(start).text().toLowerCase(Locale.ROOT) : SqlText.UNKNOWN);
-                start = i + 1;
-            }
-            if (is(i, "(", "[")) {
-                depth++;
-            } else if (is(i, ")", "]")) {
-                depth--;
-            }
+        for (int i = 1; i < bounds.size(); i++) {
+            int start = bounds.get(i - 1) + 1;
+            int length = bounds.get(i) - start;
+
+            // A constant is a single literal, optionally followed by a cast, as in 'x'::text.
+            boolean literal = token(start).kind() == Kind.LITERAL || is(start, "true", "false");
+            boolean alone = length == 1 || (length == 3 && is(start + 1, "::"));
+            arguments.add(literal && alone ? token(start).text().toLowerCase(Locale.ROOT) : SqlText.UNKNOWN);
         }
         return arguments;
     }
 
     /** Reports the mode IMMEDIATE as a setting, so that the routines can first deal with earlier deferred triggers. */
     private void examineSetConstraints(int start) {
-        for (int i = start; i < tokens.size() && !is(i, ";"); i++) {
-            if (is(i, "immediate")) {
-                addSetting(is(start, "all") ? "concordat.all_constraints" : "concordat.named_constraints", true);
-            }
+        traits.add(Trait.WRITE);
+        if (is(tokens.size() - 1, "immediate")) {
+            addSetting(is(start, "all") ? "concordat.all_constraints" : "concordat.named_constraints", true);
         }
     }
 
@@ -355,26 +408,37 @@ public final class SqlTextScanner {
                         || tokens.stream().map(Token::syntax).toList().containsAll(List.of("isolation", "level"));
         addIf(Form.SETS_ISOLATION, setsIsolation);
 
-        if (!mysql && is(start, "constraints")) {
-            examineSetConstraints(start + 1);
-        }
-
-        if (is(start, "constraints", "statement", "transaction", "all")) {
-            controlIf(is(start, "all"));
-        } else if (mysql) {
+        if (!mysql) {
+            examinePostgresSet(start);
+        } else if (is(start, "statement")) { // SET STATEMENT runs another statement, and affects only that one.
+            traits.add(Trait.WRITE);
+        } else {
             addSetting(SqlText.UNKNOWN, false);
-        } else if (is(start, "session") && is(start + 1, "characteristics")) {
+        }
+    }
+
+    private void examinePostgresSet(int start) {
+        boolean hasScope = is(start, "local", "session") && !is(start + 1, "authorization", ".");
+        boolean local = hasScope && is(start, "local");
+        int first = hasScope ? start + 1 : start;
+
+        // Before a dot, a keyword is part of a name, as in transaction.author.
+        boolean isKeyword = !is(first + 1, ".");
+        if (isKeyword && is(first, "transaction")) {
+            traits.add(Trait.WRITE);
+        } else if (isKeyword && is(first, "constraints")) {
+            examineSetConstraints(first + 1);
+        } else if (isKeyword
+                && (is(first, "characteristics") || (is(first, "session") && is(first + 1, "characteristics")))) {
             for (String mode : List.of("isolation", "read_only", "deferrable")) {
-                addSetting("default_transaction_" + mode, false);
+                addSetting("default_transaction_" + mode, local);
             }
         } else {
-            boolean hasScope = is(start, "local", "session") && !is(start + 1, "authorization", ".");
-            int nameIndex = hasScope ? start + 1 : start;
-            String name = settingName(nameIndex);
-            addSetting(name, hasScope && is(start, "local"));
+            String name = settingName(first);
+            addSetting(name, local);
             if (name.equals("lock_timeout")) {
                 changeLockTimeout(is(start - 1, "reset")
-                        || NO_LIMIT.matcher(textFrom(nameIndex + 2)).matches());
+                        || NO_LIMIT.matcher(textFrom(first + 2)).matches());
             }
         }
     }
@@ -384,6 +448,10 @@ public final class SqlTextScanner {
      * translated, so SET TIME ZONE yields {@code timezone}.
      */
     private String settingName(int start) {
+        if (is(start + 1, "&")) { // A name after U& may contain escapes.
+            return SqlText.UNKNOWN;
+        }
+
         StringBuilder name = new StringBuilder(token(start).name());
         for (int i = start + 1; is(i, "."); i += 2) {
             name.append('.').append(token(i + 1).name());
@@ -391,6 +459,7 @@ public final class SqlTextScanner {
         return switch (name.toString()) {
             case "schema" -> "search_path";
             case "time" -> "timezone";
+            case "xml" -> "xmloption";
             case "names" -> "client_encoding";
             case "session" -> "session_authorization";
             default -> name.toString();
@@ -401,19 +470,51 @@ public final class SqlTextScanner {
     private void examineBlock() {
         traits.add(Trait.WRITE);
         List<Token> bodies = tokens.stream()
-                .filter(token -> !mysql && token.kind() == Kind.LITERAL)
+                .filter(token -> !mysql && depth < DEEPEST_BLOCK && token.kind() == Kind.LITERAL)
                 .toList();
+        depth++;
         for (Token body : bodies) {
-            tokens = reader.read(body.text(), Map.of());
-            examineWords();
-            for (int i = 1; i < tokens.size(); i++) {
-                boolean startsStatement = is(i - 1, ";", "begin", "then", "else", "loop");
-                addIf(Trait.NOTIFY, startsStatement && is(i, "notify", "listen", "unlisten"));
-                if (startsStatement && is(i, "set", "reset")) {
-                    examineSet(i + 1);
+            boolean declares = false; // Between DECLARE and BEGIN, a piece starts with the name of a variable.
+            for (List<Token> statement : split(reader.read(body.text(), Map.of()))) {
+                tokens = statement;
+                examineWords();
+                int command = commandInBlock(declares);
+                declares = endsInDeclarations(declares);
+                tokens = statement.subList(command, statement.size());
+                if (!tokens.isEmpty()) {
+                    examineCommand();
                 }
             }
         }
+        depth--;
+    }
+
+    /**
+     * Finds the SET, notification or nested block at the end of a piece of PL/pgSQL, as in {@code IF a THEN SET b = 1}.
+     * The SET of an UPDATE is no such command, and nor is a variable or a column that has the name of one.
+     *
+     * @return the index of the command, or the number of tokens if there is none
+     */
+    private int commandInBlock(boolean declares) {
+        for (int i = 0; i < tokens.size(); i++) {
+            boolean mayStart = (i == 0 && !declares) || is(i - 1, "begin", "then", "else", "loop");
+            boolean hasOperand =
+                    is(i + 1, "*") || (token(i + 1).kind() != Kind.SYMBOL && !is(i + 1, "end", "else", "when"));
+            if (mayStart && hasOperand && is(i, "set", "reset", "notify", "listen", "unlisten", "do")) {
+                return i;
+            }
+        }
+        return tokens.size();
+    }
+
+    /** Returns whether a piece of PL/pgSQL ends between DECLARE and BEGIN, given whether it starts there. */
+    private boolean endsInDeclarations(boolean startsThere) {
+        for (int i = tokens.size() - 1; i >= 0; i--) {
+            if (is(i, "declare", "begin") && !is(i - 1, ".", "as")) {
+                return is(i, "declare");
+            }
+        }
+        return startsThere;
     }
 
     private void addSetting(String name, boolean local) {
@@ -430,7 +531,7 @@ public final class SqlTextScanner {
     /** Concatenates the tokens from an index to the end of the statement. */
     private String textFrom(int index) {
         StringBuilder text = new StringBuilder();
-        for (int i = index; i < tokens.size() && !is(i, ";"); i++) {
+        for (int i = index; i < tokens.size(); i++) {
             text.append(token(i).text());
         }
         return text.toString();

@@ -15,7 +15,7 @@ import java.util.regex.Pattern;
  */
 final class SqlTokens {
     /** The delimiter of a PostgreSQL dollar-quoted string, such as {@code $$} or {@code $body$}. */
-    private static final Pattern DOLLAR_QUOTE = Pattern.compile("\\$(?:[\\p{L}_][\\p{L}\\p{N}_]*)?\\$");
+    private static final Pattern DOLLAR_QUOTE = Pattern.compile("\\$(?![0-9])[\\w\\P{ASCII}]*+\\$");
     /** The start of a MySQL or MariaDB executable comment. The server runs its contents, so they are scanned as SQL. */
     private static final Pattern EXECUTABLE_COMMENT = Pattern.compile("/\\*M?![0-9]*");
 
@@ -60,6 +60,7 @@ final class SqlTokens {
     /** Constants matter in the arguments of set_config. */
     private boolean constantsMatter;
 
+    private boolean inExecutableComment;
     private String disputedQuotes = "";
     private int position;
     private int placeholders;
@@ -92,6 +93,9 @@ final class SqlTokens {
             while (position < sql.length() && peek(0) != '\n' && (mysql || peek(0) != '\r')) {
                 position++;
             }
+        } else if (inExecutableComment && at("*/")) {
+            inExecutableComment = false;
+            position += 2;
         } else if (at("/*")) {
             blockComment();
         } else if (c == '\'' || (mysql && c == '"')) {
@@ -121,6 +125,7 @@ final class SqlTokens {
     private void blockComment() {
         String opening = mysql ? match(EXECUTABLE_COMMENT) : "";
         if (!opening.isEmpty()) {
+            inExecutableComment = true;
             position += opening.length();
             return;
         }
@@ -156,16 +161,31 @@ final class SqlTokens {
         char quote = sql.charAt(position++);
         StringBuilder text = new StringBuilder();
         for (; position < sql.length(); position++) {
-            boolean escaped = (backslashEscapes && peek(0) == '\\') || (peek(0) == quote && peek(1) == quote);
-            if (escaped) {
+            if (backslashEscapes && peek(0) == '\\') {
                 position++;
-            } else if (peek(0) == quote) {
+                text.append(unescape(peek(0)));
+            } else if (peek(0) != quote) {
+                text.append(peek(0));
+            } else if (peek(1) == quote) {
+                position++;
+                text.append(quote);
+            } else {
                 break;
             }
-            text.append(peek(0));
         }
         tokens.add(new Token(position < sql.length() ? kind : Kind.UNCLOSED, text.toString()));
         position++;
+    }
+
+    /** Resolves the character after a backslash. Other escapes stay as they are, and no valid name contains them. */
+    private static String unescape(char c) {
+        return switch (c) {
+            case 'n' -> "\n";
+            case 'r' -> "\r";
+            case 't' -> "\t";
+            case '\'', '"', '\\' -> String.valueOf(c);
+            default -> "\\" + c;
+        };
     }
 
     private void dollarQuoted() {
@@ -206,7 +226,9 @@ final class SqlTokens {
         if (row < length || !tokens.get(tokens.size() - 2).syntax().equals(")")) {
             return false;
         }
-        for (int i = row; i < tokens.size(); i++) {
+
+        // From the end, the comparison stops within the shorter row, however deeply the other is nested.
+        for (int i = tokens.size() - 1; i >= row; i--) {
             if (!areAlike(tokens.get(i - length), tokens.get(i))) {
                 return false;
             }
@@ -221,7 +243,7 @@ final class SqlTokens {
         return first.kind() == second.kind() && (first.kind() == Kind.LITERAL || (isNumber(first) && isNumber(second)));
     }
 
-    private static boolean isNumber(Token token) {
+    static boolean isNumber(Token token) {
         return token.kind() == Kind.WORD && token.text().chars().allMatch(Character::isDigit);
     }
 
