@@ -139,6 +139,7 @@ BEGIN
 		key := concordat.lock_key(run);
 	END IF;
 	IF NOT (CASE WHEN independent THEN pg_try_advisory_xact_lock_shared(key) ELSE pg_try_advisory_xact_lock(key) END) THEN
+		-- Libraries read the participant's name from this message.
 		RAISE 'concordat: second call to participant %: run % already has a branch in this database, whose work this call could not see. Use a hold, or declare that the calls are independent [second-call]',
 			coalesce(participant, concordat.participant_name()), run USING ERRCODE = 'YC001';
 	END IF;

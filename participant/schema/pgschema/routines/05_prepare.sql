@@ -110,6 +110,7 @@ BEGIN
 	IF NOT FOUND OR concordat.is_closed() OR NOT concordat.has_expected_role_and_path(caller_path) THEN
 		CALL concordat.check_role_and_path(caller_path);
 		unused := concordat.name_branch(true); -- name_branch calls check_branch
+		-- Libraries look for the words "outdated information".
 		RAISE 'concordat: this transaction began with outdated information about the database, which is normal just after a restart, a failover or a move to another cluster. Run the transaction again [database-interrupted]'
 			USING ERRCODE = 'serialization_failure';
 	END IF;

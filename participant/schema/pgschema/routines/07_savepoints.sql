@@ -101,7 +101,8 @@ BEGIN
 			ELSE lanispl
 		END
 	)
-	SELECT pg_describe_object(catalog, id, 0) INTO source FROM (SELECT * FROM suspect LIMIT 1) AS first;
+	SELECT coalesce(pg_describe_object('pg_class'::regclass, r.ev_class, 0), pg_describe_object(catalog, id, 0)) INTO source
+	FROM (SELECT * FROM suspect LIMIT 1) AS first LEFT JOIN pg_rewrite r ON (r.tableoid, r.oid) = (catalog, id);
 	RAISE no_data_found;
 EXCEPTION WHEN no_data_found THEN
 END
