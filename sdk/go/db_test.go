@@ -152,7 +152,7 @@ func TestPoolLearnsOnceThatSettingsAreListed(t *testing.T) {
 	equal(t, "begins", w.matching("remember_settings|BEGIN; CALL concordat.begin_branch"), "BEGIN; CALL concordat.begin_branch | remember_settings | remember_settings")
 
 	// If the database keeps asking for remember_settings, the library must fail instead of looping.
-	w.database.fail("CALL concordat.remember_settings", postgresError("YC006"))
+	w.database.fail("CALL concordat.remember_settings", postgresError("YC006 settings to compare"))
 	if _, err := w.Transaction(background, w.write); !strings.Contains(fmt.Sprint(err), "YC006") {
 		t.Errorf("got the error %v", err)
 	}

@@ -365,7 +365,7 @@ func (c *fakeConn) ExecContext(ctx context.Context, text string, _ []driver.Name
 		c.run, _, _ = strings.Cut(rest, "'")
 		c.wrote = false
 		if c.listsSettings && !strings.Contains(text, "remember_settings") {
-			return nil, postgresError("YC006")
+			return nil, postgresError("YC006 settings to compare")
 		}
 	}
 	c.wrote = c.wrote || text == "TABLE writes"

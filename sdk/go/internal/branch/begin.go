@@ -50,7 +50,7 @@ type FirstUse struct {
 func Begin(ctx context.Context, scope *Scope, p *Pool, options Options) (*Branch, error) {
 	for tries := 1; ; tries++ {
 		b := &Branch{Pool: p, scope: scope, independent: options.Independent, first: options.First, connectCtx: ctx}
-		b.settingsList, _ = p.settingsList.Load().(SettingsList)
+		b.Settings.list, _ = p.settingsList.Load().(SettingsList)
 		b.chooseIsolation(options.Declared, options.First.Isolation)
 		if options.TakeSlot != nil {
 			b.Depth = 1 // a held branch has one savepoint per call, and this is its first call
@@ -64,7 +64,7 @@ func Begin(ctx context.Context, scope *Scope, p *Pool, options Options) (*Branch
 			err = b.protocol.begin(scope.Ctx, options.Savepoints(b.Dialect))
 		}
 		if err == nil {
-			b.begun = true
+			b.markBegun()
 			return b, nil
 		}
 
@@ -74,11 +74,11 @@ func Begin(ctx context.Context, scope *Scope, p *Pool, options Options) (*Branch
 
 		// No application statement has run yet, so it is safe to start over after either of the errors below.
 		switch {
-		case settingsListOf(err) > b.settingsList:
+		case settingsListOf(err) > b.Settings.list:
 			p.settingsList.Store(settingsListOf(err))
 		case errors.Is(err, driver.ErrBadConn) && tries < 100: // the connection broke while it was idle
 		default:
-			return nil, b.explain(err, "begin")
+			return nil, b.explain(err, stepBegin)
 		}
 	}
 }

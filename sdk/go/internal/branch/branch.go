@@ -25,7 +25,6 @@ package branch
 import (
 	"context"
 	"strings"
-	"sync/atomic"
 	"time"
 
 	"github.com/concordat-tx/concordat/sdk/go/internal/contexts"
@@ -36,14 +35,6 @@ import (
 // operations.
 const StepTimeout = 5 * time.Second
 
-type state int
-
-const (
-	running  state = iota // the transaction is open and accepts statements
-	prepared              // the transaction is prepared, and awaits the decision
-	done                  // the branch has ended, or has been left to the agent
-)
-
 // Branch is a request's transaction in one database. A held branch stays open between the calls of a run, and so passes
 // from one request to the next. A Branch is not safe for concurrent use.
 type Branch struct {
@@ -51,82 +42,38 @@ type Branch struct {
 	Conn    Conn // nil once released
 	Dialect *Dialect
 
-	// RunsReadCommitted means that the session's level is REPEATABLE READ, which Isolation also reports, but that the
-	// branch runs at READ COMMITTED to give autocommit statements a snapshot each.
-	RunsReadCommitted bool
+	// Package localtx maintains these as it executes the application's statements.
+	Effects      Effects
+	Settings     TrackedSettings
+	SessionLocks SessionLocks
+	Call         Call
 
-	// Packages localtx and hold maintain these fields as they execute the application's statements. This package reads
-	// them to decide how to end the branch. For example, if RanDML is set, the branch is known to need a prepare.
-	RanDML          bool         // an INSERT, UPDATE or DELETE has succeeded
-	Queried         bool         // a statement of any other kind was sent
-	SentWrite       bool         // a statement looked like a write
-	SentSessionLock bool         // a statement's SQL took or released a session lock
-	TracksSettings  bool         // settings must be saved and restored around local transactions
-	settingsList    SettingsList // what the pool knew when the branch began
-	Depth           int          // the number of open savepoints that mark the start of a call; 0 unless held
-	HasEarlierCalls bool         // the branch contains work from an earlier call in its hold
-	callState
+	// Package hold maintains these.
+	Depth           int  // the number of open savepoints that mark the start of a call; 0 unless held
+	HasEarlierCalls bool // the branch contains work from an earlier call in its hold
 
-	scope        *Scope   // the request that is using the branch
-	first        FirstUse // what the branch begins for
-	protocol     protocol // sends the database-specific SQL that begins and ends the branch
-	independent  bool     // the run may have other branches in the same database
-	isolation    string   // the isolation level; empty if it is the session's default and has not been queried
-	maybeLowered bool     // a local transaction chose the isolation level, which may be weaker than the default
+	state       state
+	scope       *Scope   // the request that is using the branch
+	first       FirstUse // what the branch begins for
+	protocol    protocol // sends the database-specific SQL that begins and ends the branch
+	independent bool     // the run may have other branches in the same database
+	isolation   isolation
 
 	connectCtx context.Context // the context with which Conn was acquired
 	tenant     string          // in a multi-tenant application, the tenant for which Conn was acquired
 	discard    bool            // Conn must be closed instead of returning to the pool
 	freeSlot   func()          // stops counting this branch toward the pool's limit on held branches; may be nil
 
-	begun         bool // the database transaction was started successfully
-	state         state
-	receipt       wire.Receipt // zero until the prepared transaction's name is chosen
-	watchedUntil  int64        // when the service stops polling for the outcome (Unix ms); 0 if it does not poll
-	mayBePrepared bool         // a prepare was sent, and may have succeeded even if it returned an error
-	committed     bool         // a one-phase commit succeeded
-
-	hasDerivedReceipt bool // the receipt was built from an earlier one, and so may be outdated
-
-	hasSlowStatement atomic.Bool // see NoteDuration
-	commitErr        error       // the error from a one-phase commit
-	rolledBack       bool        // the database confirmed the rollback of the unprepared branch
-}
-
-// callState is the part of a branch's state that is reset whenever a held branch passes to the next request.
-type callState struct {
-	// Watched means that the handler has registered callbacks to run after the commit or rollback, and that the service
-	// will learn the outcome by polling this branch. Polling relies on the marker, so the branch must be prepared even
-	// if it wrote nothing.
-	Watched bool
-
-	// Lost is nil while the branch is usable. Otherwise it describes what went wrong, such as a broken connection. A
-	// request with a lost branch fails only if it tries to prepare.
-	Lost *wire.Failure
-
-	// Writes tracks whether the current request has written in the branch.
-	Writes Writes
-
-	// SentOwnSQL means that the library has sent SQL since the application's last statement. In MariaDB and MySQL, that
-	// overwrites values such as ROW_COUNT().
-	SentOwnSQL bool
-}
-
-// PassTo assigns a held branch to a request and resets the per-request state. It can also be called for the request
-// that already owns the branch.
-func (b *Branch) PassTo(scope *Scope) {
-	b.scope = scope
-	b.callState = callState{}
+	receipt           wire.Receipt // zero until the prepared transaction's name is chosen
+	hasDerivedReceipt bool         // the receipt was built from an earlier one, and so may be outdated
+	watchedUntil      int64        // when the service stops polling for the outcome (Unix ms); 0 if it does not poll
+	triedToPrepare    bool         // a prepare was sent, and may have succeeded even if it returned an error
+	rolledBack        bool         // the database confirmed the rollback of the unprepared branch
+	onePhase          onePhase
 }
 
 // IsHeld reports whether the branch may serve several requests.
 func (b *Branch) IsHeld() bool { return b.Depth > 0 }
-
-// IsRunning reports whether the branch has neither been prepared nor ended.
-func (b *Branch) IsRunning() bool { return b.state == running }
-
-// IsDone reports whether the branch has ended, or has been left for the agent to settle.
-func (b *Branch) IsDone() bool { return b.state == done }
 
 // IsBroken pings an idle branch's connection, and reports whether the ping failed.
 func (b *Branch) IsBroken() bool {
@@ -137,7 +84,7 @@ func (b *Branch) IsBroken() bool {
 
 // Exec runs statements until one fails, in one round trip if the dialect allows that.
 func (b *Branch) Exec(ctx context.Context, statements ...string) error {
-	b.SentOwnSQL = b.SentOwnSQL || len(statements) > 0
+	b.Call.SentOwnSQL = b.Call.SentOwnSQL || len(statements) > 0
 	if len(statements) > 1 && b.Dialect.batchesStatements {
 		return b.Conn.Exec(ctx, strings.Join(statements, "; "))
 	}
@@ -157,7 +104,7 @@ func (b *Branch) Send(statements ...string) error {
 
 // Ask executes one of the library's own queries, and returns its first value.
 func (b *Branch) Ask(query string, args ...any) (string, error) {
-	b.SentOwnSQL = true
+	b.Call.SentOwnSQL = true
 	return first(b.Conn.Query(b.scope.Ctx, query, args...))
 }
 
@@ -181,19 +128,19 @@ func (b *Branch) LoseAfter(err error) error {
 		return nil
 	}
 	switch {
-	case b.Lost != nil: // keep the first reason
-	case hasState(err, stateSettingChanged), hasState(err, stateSessionState), postgresFailure(SQLState(err), err) != nil:
+	case b.Call.Lost != nil: // keep the first reason
+	case failsRunAtOnce(err):
 		// One of Concordat's stored routines detected an unsupported change to the session's state, or ran a deferred
 		// trigger that had a conflict. Fail the run immediately.
-		b.Lost = b.FailureOf(err)
-		_ = b.Fail(b.Lost)
+		b.Call.Lost = b.FailureOf(err)
+		_ = b.Fail(b.Call.Lost)
 	case b.HasEarlierCalls && sessionHasEnded(codes(err)):
 		// The work of earlier calls was lost with the connection. This counts as a conflict, so the caller retries.
-		b.Lost = LostConnection(Final(err))
+		b.Call.Lost = LostConnection(Final(err))
 	default:
-		b.Lost = wire.RollbackOnly("connection-lost", "the branch was lost with its connection or its transaction", Final(err))
+		b.Call.Lost = wire.RollbackOnly("connection-lost", "the branch was lost with its connection or its transaction", Final(err))
 	}
-	return b.Lost
+	return b.Call.Lost
 }
 
 // reconnect acquires a new connection if the branch has released its original one.

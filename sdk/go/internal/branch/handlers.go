@@ -12,13 +12,13 @@ import (
 // NoteDuration records how long an application statement has taken. It does not need the request lock.
 func (b *Branch) NoteDuration(d, lockTimeout time.Duration) {
 	if d >= max(lockTimeout.Truncate(b.Dialect.lockTimeoutUnit), time.Second) {
-		b.hasSlowStatement.Store(true)
+		b.Effects.hasSlowStatement.Store(true)
 	}
 }
 
 // needsPrepare is that of the protocol, but first fails if a handler may have hidden a lock timeout.
 func (b *Branch) needsPrepare(ctx context.Context) (bool, error) {
-	if b.hasSlowStatement.Load() {
+	if b.Effects.hasSlowStatement.Load() {
 		if err := b.Exec(ctx, b.protocol.checkSlowStatement()...); err != nil {
 			return false, err
 		}

@@ -16,6 +16,17 @@ import (
 // levels lists the isolation levels from weakest to strictest.
 var levels = []string{"READ UNCOMMITTED", "READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE"}
 
+// isolation is what a branch knows about its level.
+type isolation struct {
+	level             string // empty if it is the session's default and has not been queried
+	maybeLowered      bool   // a local transaction chose it, so it may be weaker than the default
+	runsReadCommitted bool   // see RunsReadCommitted
+}
+
+// RunsReadCommitted reports whether the session's level is REPEATABLE READ, which Isolation also reports, but the branch
+// runs at READ COMMITTED to give autocommit statements a snapshot each.
+func (b *Branch) RunsReadCommitted() bool { return b.isolation.runsReadCommitted }
+
 // CheckIsolation returns an error unless level is empty or the SQL name of an isolation level.
 func CheckIsolation(level string) error {
 	if level != "" && !slices.Contains(levels, level) {
@@ -46,27 +57,27 @@ func LevelName(level sql.IsolationLevel) string {
 // chooseIsolation sets a new branch's level. declared is the level configured for the route or transaction function,
 // and asked is the level passed to the first BeginTx. If both are empty, the session's default applies.
 func (b *Branch) chooseIsolation(declared, asked string) {
-	b.isolation = Strictest(asked, declared)
+	b.isolation.level = Strictest(asked, declared)
 
 	// Without a declared level, the first BeginTx may have chosen a weaker level than the session's default. Record
 	// this, because a later local transaction may expect the default; see RequireDefaultIsolation.
-	b.maybeLowered = declared == "" && asked != "" && asked != "SERIALIZABLE"
+	b.isolation.maybeLowered = declared == "" && asked != "" && asked != "SERIALIZABLE"
 }
 
 // InheritIsolation is called when a held branch passes to the next request. It fails the run if that request declares a
 // stricter level than the branch is running at. declared may be empty.
 func (b *Branch) InheritIsolation(declared string) error {
-	b.maybeLowered = declared == "" && b.isolation != "" && b.isolation != "SERIALIZABLE"
+	b.isolation.maybeLowered = declared == "" && b.isolation.level != "" && b.isolation.level != "SERIALIZABLE"
 	return b.RequireIsolation(declared)
 }
 
 // Isolation returns the branch's level, querying the database if necessary. If the query fails, the branch is marked as
 // lost (unusable).
 func (b *Branch) Isolation() (_ string, err error) {
-	if b.isolation == "" {
-		b.isolation, err = b.askIsolation(b.Dialect.selectIsolation)
+	if b.isolation.level == "" {
+		b.isolation.level, err = b.askIsolation(b.Dialect.selectIsolation)
 	}
-	return b.isolation, err
+	return b.isolation.level, err
 }
 
 // PreventsLostUpdates reports whether the branch's isolation level protects against lost updates.
@@ -76,9 +87,9 @@ func (b *Branch) PreventsLostUpdates() (bool, error) {
 	}
 
 	switch {
-	case b.isolation == "READ UNCOMMITTED", b.isolation == "READ COMMITTED":
+	case b.isolation.level == "READ UNCOMMITTED", b.isolation.level == "READ COMMITTED":
 		return false, nil
-	case b.isolation == "REPEATABLE READ" && b.Dialect.selectSnapshotIsolation != "":
+	case b.isolation.level == "REPEATABLE READ" && b.Dialect.selectSnapshotIsolation != "":
 		// At this level, MySQL allows lost updates, and MariaDB prevents them only with innodb_snapshot_isolation.
 		value, err := b.Ask(b.Dialect.selectSnapshotIsolation)
 		return value == "ON", b.LoseAfter(err)
@@ -93,15 +104,15 @@ func (b *Branch) RequireIsolation(level string) error {
 		return nil
 	}
 
-	if _, err := b.Isolation(); b.isolation == "" { // the query failed, or a mock database returned no level
+	if _, err := b.Isolation(); b.isolation.level == "" { // the query failed, or a mock database returned no level
 		return err
 	}
-	if Strictest(level, b.isolation) != b.isolation {
+	if Strictest(level, b.isolation.level) != b.isolation.level {
 		advice := "set the level from the start, with Route.Isolation in a service or WithIsolation in a caller"
 		if b.HasEarlierCalls {
 			advice = "the first call determines the level, so set it for the whole service, with ServiceConfig.Default.Isolation"
 		}
-		return b.Fail(wire.RollbackOnly("isolation-too-late", fmt.Sprintf("the isolation level was set too late: the request already runs at %s, and cannot change to %s; %s", b.isolation, level, advice), nil))
+		return b.Fail(wire.RollbackOnly("isolation-too-late", fmt.Sprintf("the isolation level was set too late: the request already runs at %s, and cannot change to %s; %s", b.isolation.level, level, advice), nil))
 	}
 	return nil
 }
@@ -113,10 +124,10 @@ func (b *Branch) RequireIsolation(level string) error {
 // COMMITTED, which fixes the branch's level. A second transaction without options would silently get READ COMMITTED
 // too.
 func (b *Branch) RequireDefaultIsolation() error {
-	if !b.maybeLowered {
+	if !b.isolation.maybeLowered {
 		return nil
 	}
-	b.maybeLowered = false
+	b.isolation.maybeLowered = false
 
 	level, err := b.askIsolation(b.Dialect.selectDefaultIsolation)
 	if err != nil {

@@ -22,8 +22,8 @@ func TestIsolationLevelThatCannotBeRead(t *testing.T) {
 			Dialect: &Dialect{mayBeMock: isMock},
 			scope:   &Scope{Ctx: context.Background(), Failures: wire.NewFailures()},
 		}
-		if err := b.RequireIsolation("SERIALIZABLE"); !errors.Is(err, want) || (b.Lost == nil) != isMock {
-			t.Errorf("mock %t: got the error %v, and the loss %v", isMock, err, b.Lost)
+		if err := b.RequireIsolation("SERIALIZABLE"); !errors.Is(err, want) || (b.Call.Lost == nil) != isMock {
+			t.Errorf("mock %t: got the error %v, and the loss %v", isMock, err, b.Call.Lost)
 		}
 	}
 }

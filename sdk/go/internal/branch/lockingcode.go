@@ -23,7 +23,7 @@ func (p *Pool) compileLockingCode(pattern string) (*regexp.Regexp, error) {
 
 // NoteRead takes the text of a statement that looks like a read.
 func (b *Branch) NoteRead(text string) {
-	if p, ok := b.protocol.(*mysqlProtocol); ok && p.lockingCode != nil && !p.mayHoldLocks {
-		p.mayHoldLocks = p.lockingCode.MatchString(text)
+	if p, ok := b.protocol.(*mysqlProtocol); ok && p.lockingCode != nil && !b.Effects.namedLockingCode {
+		b.Effects.namedLockingCode = p.lockingCode.MatchString(text)
 	}
 }

@@ -6,6 +6,12 @@ import "context"
 // directly. The cluster keeps no record of such a commit. If the commit returns an error, the library must work out
 // from the database's responses alone whether the branch rolled back or its outcome is unknown.
 
+// onePhase is the database's response to a one-phase commit. It is zero until one is sent.
+type onePhase struct {
+	committed bool
+	err       error
+}
+
 // OnePhaseOutcome is the result of a one-phase commit. The zero value means that no such commit took place.
 type OnePhaseOutcome struct {
 	Committed bool
@@ -23,29 +29,29 @@ func (o OnePhaseOutcome) MayHaveCommitted() bool { return o.Committed || o.Unkno
 func (b *Branch) CommitOnePhase(ctx context.Context, closing []string) error {
 	needed, err := b.needsPrepare(ctx)
 	if err != nil {
-		return b.explain(err, "commit")
+		return b.explain(err, stepCommit)
 	}
 	if !needed { // the branch only read
 		return b.endRead(ctx, closing)
 	}
 
-	if b.commitErr = b.protocol.commitOnePhase(ctx, closing); b.commitErr != nil {
-		return b.explain(b.commitErr, "commit")
+	if b.onePhase.err = b.protocol.commitOnePhase(ctx, closing); b.onePhase.err != nil {
+		return b.explain(b.onePhase.err, stepCommit)
 	}
-	b.state = done
-	b.committed = true
+	b.markCompleted()
+	b.onePhase.committed = true
 	b.Release()
 	return nil
 }
 
 // HasFailedToCommit reports whether CommitOnePhase sent the commit and received an error.
-func (b *Branch) HasFailedToCommit() bool { return b.commitErr != nil }
+func (b *Branch) HasFailedToCommit() bool { return b.onePhase.err != nil }
 
 // OnePhaseOutcome infers the outcome from the database's response. See "One-phase commit" in
 // docs/design/libraries/branch.md for the rules.
 func (b *Branch) OnePhaseOutcome() OnePhaseOutcome {
-	if b.commitErr == nil {
-		return OnePhaseOutcome{Committed: b.committed}
+	if b.onePhase.err == nil {
+		return OnePhaseOutcome{Committed: b.onePhase.committed}
 	}
 
 	// An error alone does not prove a rollback: a crashing server can send any SQLSTATE, and MariaDB can report an
@@ -54,9 +60,9 @@ func (b *Branch) OnePhaseOutcome() OnePhaseOutcome {
 	//   - The error is not of a kind that can follow a commit, and our ROLLBACK then succeeded on the same connection,
 	//     which shows that the server was not crashing.
 	//   - MariaDB or MySQL returned an error number that explicitly means "rolled back".
-	state, number := codes(b.commitErr)
+	state, number := codes(b.onePhase.err)
 	if confirmed := b.rolledBack && !canFollowCommit(state, number); confirmed || reportsRollback(number) {
 		return OnePhaseOutcome{}
 	}
-	return OnePhaseOutcome{Unknown: Final(b.commitErr)}
+	return OnePhaseOutcome{Unknown: Final(b.onePhase.err)}
 }

@@ -94,14 +94,14 @@ type postgresProtocol struct{ b *Branch }
 // begin starts the transaction, calls begin_branch and executes the given statements, all in one round trip.
 func (p postgresProtocol) begin(ctx context.Context, then []string) error {
 	b := p.b
-	b.TracksSettings = b.settingsList != NoSettings
+	b.Settings.IsTracking = b.Settings.list != NoSettings
 
 	statements := []string{"BEGIN"}
-	if b.isolation != "" {
-		statements[0] += " ISOLATION LEVEL " + b.isolation
+	if b.isolation.level != "" {
+		statements[0] += " ISOLATION LEVEL " + b.isolation.level
 	}
-	if b.TracksSettings { // the application's stored functions may change settings, so save them to restore later
-		statements = append(statements, fmt.Sprintf("CALL concordat.remember_settings(%t)", b.SharesReads()))
+	if b.Settings.IsTracking { // the application's stored functions may change settings, so save them to restore later
+		statements = append(statements, fmt.Sprintf("CALL concordat.remember_settings(%t)", b.Settings.SharesReads()))
 	}
 	statements = append(statements, fmt.Sprintf("CALL concordat.begin_branch(%s, %d, %d)", b.beginArguments(), revision, lockKey(b.scope.Run)))
 	return b.Exec(ctx, append(statements, then...)...)
@@ -123,7 +123,7 @@ func (p postgresProtocol) needsPrepare(ctx context.Context) (bool, error) {
 	// example after a failover.
 	//
 	// A receipt has the form PARTICIPANT=ID:RUN:OWNER:TIMEOUT:NONCE. Only PARTICIPANT and OWNER come from the server.
-	if last, ok := b.Pool.receipts.get(b.Conn.Physical()); ok && (b.RanDML || b.scope.Serializable) {
+	if last, ok := b.Pool.receipts.get(b.Conn.Physical()); ok && (b.Effects.ChangedRows || b.scope.Serializable) {
 		b.hasDerivedReceipt = true
 		owner, _, _ := strings.Cut(last.Qualifier, ":")
 		return true, b.setReceipt(fmt.Sprintf("%s=%s:%s:%s:%012x", last.Participant, b.scope.Run, owner, wire.Millis(b.scope.Remaining()), rand.Uint64()>>16))
@@ -134,7 +134,7 @@ func (p postgresProtocol) needsPrepare(ctx context.Context) (bool, error) {
 // askForReceipt calls name_branch, which returns NULL if the branch can end without a prepare.
 func (p postgresProtocol) askForReceipt(ctx context.Context, evenIfOnlyRead bool) (bool, error) {
 	b := p.b
-	mayLock := b.SentWrite || b.SentSessionLock
+	mayLock := b.Effects.SentWrite || b.SessionLocks.AreUsed
 	text, err := first(b.Conn.Query(ctx, fmt.Sprintf("SELECT concordat.name_branch(%t, %t)", evenIfOnlyRead, mayLock)))
 	if text == "" {
 		return false, err
@@ -152,7 +152,7 @@ func (p postgresProtocol) prepare(ctx context.Context, closing []string) error {
 	if !p.b.hasDerivedReceipt {
 		return p.markAndPrepare(ctx, closing)
 	}
-	if err := p.markAndPrepare(ctx, append(slices.Clip(closing), "SAVEPOINT concordat_mark")); !isOutdatedReceipt(err) {
+	if err := p.markAndPrepare(ctx, append(slices.Clip(closing), "SAVEPOINT concordat_mark")); classify(err, stepPrepare).kind != kindOutdatedReceipt {
 		return err
 	}
 
@@ -207,7 +207,7 @@ func (p postgresProtocol) rollback(ctx context.Context) error {
 	// serializable branches. Rolling it back without the agent is safe, because the cluster cannot commit a branch
 	// whose receipt was never sent. An error is ignored: either the branch was never prepared, or the agent will roll
 	// it back later.
-	if p.b.scope.Serializable && p.b.mayBePrepared {
+	if p.b.scope.Serializable && p.b.triedToPrepare {
 		_ = p.settle(ctx, false)
 	}
 	return nil
@@ -218,7 +218,7 @@ func (p postgresProtocol) rollback(ctx context.Context) error {
 // round trip to a different session. If the branch took no session locks, existing locks are left alone, since the
 // application may have taken them when the pool opened the connection.
 func (p postgresProtocol) endTransaction(ctx context.Context) error {
-	if p.b.SentSessionLock {
+	if p.b.SessionLocks.AreUsed {
 		return p.b.Exec(ctx, "ROLLBACK", "SELECT pg_catalog.pg_advisory_unlock_all()")
 	}
 	return p.b.Exec(ctx, "ROLLBACK")
@@ -266,17 +266,4 @@ func (p postgresProtocol) hasWritten(ctx context.Context, tx *Writes) (bool, err
 
 	answer, err := first(p.b.Conn.Query(ctx, fmt.Sprintf("SELECT concordat.savepoint_has_written(%d)::pg_catalog.text", depth)))
 	return answer != "false", err
-}
-
-// postgresFailure maps a PostgreSQL SQLSTATE to a failure of the run, or to nil for an ordinary error.
-func postgresFailure(state string, err error) *wire.Failure {
-	switch state {
-	case stateLockNotAvailable:
-		return wire.Conflict(wire.LockTimeout, err)
-	case stateDeadlock:
-		return wire.Conflict(wire.Deadlock, err)
-	case stateSerializationFailure:
-		return wire.Conflict(wire.Serialization, err)
-	}
-	return nil
 }

@@ -14,32 +14,32 @@ import (
 func (b *Branch) Prepare(ctx context.Context, closing []string) error {
 	needed, err := b.needsPrepare(ctx)
 	if err != nil {
-		return b.explain(err, "prepare")
+		return b.explain(err, stepPrepare)
 	}
 	if !needed {
 		return b.endRead(ctx, closing)
 	}
 
 	// If the service will poll this branch for the outcome, the database must keep the marker until the polling ends.
-	if b.Watched {
+	if b.Call.Watched {
 		b.watchedUntil = time.Now().Add(b.scope.Remaining() + markerLife).UnixMilli()
 	}
 
-	b.mayBePrepared = true
+	b.triedToPrepare = true
 	if err := b.protocol.prepare(ctx, closing); err != nil {
-		return b.explain(err, "prepare")
+		return b.explain(err, stepPrepare)
 	}
-	b.state = prepared
+	b.markPrepared()
 	return nil
 }
 
 // isPreparedEvenIfOnlyRead reports whether the branch must be prepared even if it wrote nothing. There are two such
 // cases. A service with callbacks learns the outcome by polling a prepared branch. In a serializable run, the database
 // must keep tracking the branch's reads until the decision.
-func (b *Branch) isPreparedEvenIfOnlyRead() bool { return b.Watched || b.scope.Serializable }
+func (b *Branch) isPreparedEvenIfOnlyRead() bool { return b.Call.Watched || b.scope.Serializable }
 
-// MayBePrepared reports whether a prepare was sent. It may have succeeded even if it returned an error.
-func (b *Branch) MayBePrepared() bool { return b.mayBePrepared }
+// HasTriedToPrepare reports whether a prepare was sent. It may have succeeded even if it returned an error.
+func (b *Branch) HasTriedToPrepare() bool { return b.triedToPrepare }
 
 // Receipt returns the receipt of a branch that is prepared and not yet settled.
 func (b *Branch) Receipt() (_ string, ok bool) { return b.receipt.String(), b.state == prepared }
@@ -47,16 +47,16 @@ func (b *Branch) Receipt() (_ string, ok bool) { return b.receipt.String(), b.st
 // endRead ends a branch that has nothing to commit.
 func (b *Branch) endRead(ctx context.Context, closing []string) error {
 	if err := b.protocol.endRead(ctx, closing); err != nil {
-		return b.explain(err, "prepare")
+		return b.explain(err, stepPrepare)
 	}
-	b.state = done
+	b.markCompleted()
 	defer b.Release()
 
 	// The database no longer protects this branch's reads against lost updates. Record them, so that a later call
 	// cannot write to the same database (see reads.go).
 	if err := b.reportReads(ctx); err != nil {
 		b.discard = true
-		return b.explain(err, "prepare")
+		return b.explain(err, stepPrepare)
 	}
 	return nil
 }

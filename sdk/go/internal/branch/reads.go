@@ -60,7 +60,7 @@ func (r *ProtectedReads) Failure() *wire.Failure {
 //   - The application accepted that risk by declaring the branch independent.
 //   - The run will not write again.
 func (b *Branch) mustReportReads() bool {
-	weakLevel := b.isolation == "READ COMMITTED" || b.isolation == "READ UNCOMMITTED"
+	weakLevel := b.isolation.level == "READ COMMITTED" || b.isolation.level == "READ UNCOMMITTED"
 	return !weakLevel && !b.independent && b.scope.Reads.WriteMayFollow()
 }
 
@@ -73,8 +73,8 @@ func (b *Branch) reportReads(ctx context.Context) error {
 	// Ask the database whether the level prevents lost updates, because that depends on its configuration. A NULL level
 	// means the session's default.
 	level := "NULL"
-	if b.isolation != "" {
-		level = "'" + strings.ToLower(b.isolation) + "'"
+	if b.isolation.level != "" {
+		level = "'" + strings.ToLower(b.isolation.level) + "'"
 	}
 
 	participants, err := b.protocol.protectedReads(ctx, level)
@@ -87,7 +87,7 @@ func (b *Branch) reportReads(ctx context.Context) error {
 // reportReadsAfterRelease calls reportReads on a newly acquired connection. It is used when a request fails after its
 // branch has released or lost the original connection.
 func (b *Branch) reportReadsAfterRelease(ctx context.Context) error {
-	if !b.Queried || !b.mustReportReads() { // a branch that ran only DML has no reads to report
+	if !b.Effects.Queried || !b.mustReportReads() { // a branch that ran only DML has no reads to report
 		return nil
 	}
 	if err := b.reconnect(ctx); err != nil {

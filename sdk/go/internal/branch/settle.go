@@ -14,13 +14,12 @@ import (
 
 // Rollback rolls back a running branch. If that fails, it closes the connection, which has the same effect.
 func (b *Branch) Rollback(ctx context.Context) {
-	if b.state != running {
+	if !b.IsRunning() {
 		return
 	}
-	b.state = done
 
 	failed := b.protocol != nil && b.protocol.rollback(ctx) != nil // protocol is nil if Begin failed early
-	if b.begun && !failed {
+	if b.state != notBegun && !failed {
 		b.rolledBack = true
 		b.learnParticipant(ctx)
 
@@ -29,7 +28,7 @@ func (b *Branch) Rollback(ctx context.Context) {
 		// could not prevent a lost update. Report which database was read, so that the caller's library can reject the
 		// write (see reads.go). A request that sent only INSERT, UPDATE or DELETE statements has no reads to report,
 		// and can safely be repeated.
-		if b.Queried {
+		if b.Effects.Queried {
 			if err := b.reportReads(ctx); err != nil { // a write based on these reads could lose an update
 				b.discard = true
 				b.scope.Reads.MarkUnknown()
@@ -69,7 +68,7 @@ func (b *Branch) Settle(ctx context.Context, commit bool) (err error) {
 	if b.state != prepared {
 		return nil
 	}
-	b.state = done
+	b.markCompleted()
 
 	if err := b.reconnect(ctx); err != nil {
 		return err

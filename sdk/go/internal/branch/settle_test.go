@@ -52,9 +52,9 @@ func (p *recordedEnd) settle(_ context.Context, commit bool) error {
 
 // Only the cluster's decision ends a prepared branch, and a branch that has ended may no longer have its connection.
 func TestRollbackEndsOnlyARunningBranch(t *testing.T) {
-	for state, want := range map[state][]string{running: {"rollback"}, prepared: {"settle(true)"}, done: nil} {
+	for state, want := range map[state][]string{begun: {"rollback"}, parked: {"rollback"}, prepared: {"settle(true)"}, completed: nil} {
 		database := &recordedEnd{}
-		b := &Branch{Conn: idleConn{}, protocol: database, state: state}
+		b := &Branch{Conn: idleConn{}, protocol: database, state: state, scope: &Scope{Failures: wire.NewFailures()}}
 		b.Rollback(context.Background())
 		if err := b.Settle(context.Background(), true); err != nil || !slices.Equal(database.ends, want) {
 			t.Errorf("state %d: got %v, %v, want %v", state, database.ends, err, want)
@@ -79,11 +79,10 @@ func TestReadsOfAnUnknownLevelAreNotHidden(t *testing.T) {
 		b := &Branch{
 			Conn:       idleConn{},
 			Pool:       &Pool{Connect: func(context.Context) (Conn, error) { return idleConn{}, nil }},
-			Queried:    true,
+			Effects:    Effects{Queried: true},
 			scope:      &Scope{Ctx: ctx, Failures: wire.NewFailures(), Reads: &ProtectedReads{WriteMayFollow: func() bool { return true }}},
 			protocol:   &unknownLevel{rollbackErr: rollbackErr},
 			state:      state,
-			begun:      true,
 			connectCtx: ctx,
 		}
 		b.receipt.Participant = "bank"
@@ -91,7 +90,7 @@ func TestReadsOfAnUnknownLevelAreNotHidden(t *testing.T) {
 	}
 
 	for _, rollbackErr := range []error{nil, errQuery} {
-		b := newBranch(running, rollbackErr)
+		b := newBranch(begun, rollbackErr)
 		b.Rollback(ctx)
 		if b.scope.Reads.Failure() == nil || b.scope.Failures.Failure() == nil {
 			t.Errorf("after a rollback with the error %v, the reads count as known or the run goes on", rollbackErr)

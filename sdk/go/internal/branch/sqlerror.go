@@ -16,46 +16,18 @@ import (
 // deadlocks, after which the caller retries the transaction. They also include unsupported operations. The stored
 // routines that Concordat installs in each database report unsupported operations with SQLSTATEs of class YC.
 
-// SQLSTATEs raised by Concordat's routines and by PostgreSQL.
+// The SQLSTATEs and error numbers that the library tests for itself, apart from the table in errortable.go.
 const (
-	stateProbe          = "YC000" // raised on purpose, to check that the driver exposes SQLSTATEs
-	stateSecondCall     = "YC001" // the run already has a branch in this database
-	stateNotReady       = "YC002" // the database cannot accept branches at the moment
-	stateBranchEnded    = "YC003" // the application has ended the branch's transaction itself
-	stateSessionState   = "YC004" // an unsupported session lock or temporary table
-	stateSettingChanged = "YC005" // a setting was changed in a way that a savepoint cannot emulate
-	stateListsSettings  = "YC006" // the branch began without saving the settings listed in concordat.setting
-	stateScopesSettings = "YC008" // the branch would share savepoints, although a setting has a declared scope
-
+	stateProbe                 = "YC000" // raised on purpose, to check that the driver exposes SQLSTATEs
 	stateNotSupported          = "0A000"
 	stateReadOnly              = "25006"
 	stateInFailedTransaction   = "25P02"
 	stateIdleTimeout           = "25P03"
-	stateUndefinedSchema       = "3F000"
-	stateSerializationFailure  = "40001"
-	stateDeadlock              = "40P01"
 	stateInsufficientPrivilege = "42501"
 	stateUndefinedObject       = "42704"
-	stateUndefinedFunction     = "42883"
-	stateOutOfMemory           = "53200" // also raised when max_prepared_transactions is reached
-	stateLockNotAvailable      = "55P03"
-)
 
-// MariaDB and MySQL error numbers.
-const (
-	numberRecordChanged    = 1020
-	numberLockWaitTimeout  = 1205
-	numberDeadlock         = 1213
-	numberReadOnlyServer   = 1290
-	numberUndefinedRoutine = 1305
-	numberRoutineDenied    = 1370
 	numberUnknownXID       = 1397
-	numberNotInXA          = 1399 // the statement would commit implicitly
-	numberXARollback       = 1402
-	numberXATimeout        = 1613
-	numberXADeadlock       = 1614
 	numberConnectionKilled = 1927
-	numberLockNowait       = 3572
 	numberIdleTimeout      = 4031
 )
 
@@ -85,11 +57,6 @@ func hasState(err error, want string) bool {
 	return state == want
 }
 
-// isOutdatedReceipt reports whether mark_branch has rejected a receipt for its owner. Real conflicts have the same SQLSTATE.
-func isOutdatedReceipt(err error) bool {
-	return hasState(err, stateSerializationFailure) && strings.Contains(err.Error(), "outdated information")
-}
-
 // SQLState returns the SQLSTATE of a database error, or "" for an error raised by the driver itself.
 func SQLState(err error) string {
 	state, _ := codes(err)
@@ -114,16 +81,22 @@ func IsInvalidSQL(err error) bool {
 // FailureOf maps a database error to a failure of the run, or to nil for an ordinary error. It infers the database type
 // from the error, so it also works with mocks and before the dialect is known.
 func (b *Branch) FailureOf(err error) *wire.Failure {
-	state, number := codes(err)
-	f := mysqlFailure(number, err)
-	if number == 0 {
-		f = postgresFailure(state, err)
-	}
+	return b.failure(classify(err, stepStatement), err)
+}
 
-	switch {
-	case f != nil:
-		return f
-	case state == stateSecondCall:
+// failure returns the failure of the run that an error of this class causes, or nil if it causes none.
+func (b *Branch) failure(c class, err error) *wire.Failure {
+	switch c.kind {
+	case kindConflict, kindOutdatedReceipt:
+		return wire.Conflict(c.conflict, err)
+	case kindExhausted:
+		return wire.Exhaustion(c.name, c.message, err)
+	case kindRollbackOnly:
+		if c.advice != "" { // only the server's message names the cause, so it precedes the advice
+			err = fmt.Errorf("%w. %s", err, c.advice)
+		}
+		return wire.RollbackOnly(c.name, c.message, err)
+	case kindSecondCall:
 		_, rest, _ := strings.Cut(err.Error(), "second call to participant ")
 		participant, _, _ := strings.Cut(rest, ":")
 		advice := b.scope.SecondCallAdvice
@@ -131,37 +104,39 @@ func (b *Branch) FailureOf(err error) *wire.Failure {
 			advice = wire.AdviceSameDatabase
 		}
 		return wire.SecondCall(participant, "already contains work from this transaction, which this call could not see", advice)
-	case state == stateBranchEnded:
-		return wire.RollbackOnly("transaction-control", "the application ended the branch's database transaction; use the pool's BeginTx", err)
-	case state == stateSessionState:
-		return wire.RollbackOnly("session-lock", "the database rejected a session lock or a temporary table", err)
-	case state == stateSettingChanged:
-		return wire.RollbackOnly("setting-changed", "the database rejected a change of a setting", err)
 	}
 	return nil
 }
 
-// explain converts an error from the "begin", "prepare" or "commit" step into an error for the application, and records
-// any resulting failure of the run.
-func (b *Branch) explain(err error, step string) error {
+// failsRunAtOnce reports whether an error of the library's own SQL is PostgreSQL's conflict, or a routine's refusal of
+// what the application has done to the session.
+func failsRunAtOnce(err error) bool {
+	c := classify(err, stepStatement)
+	return c.kind == kindConflict && c.number == 0 || c.kind == kindRollbackOnly && c.name != "transaction-control"
+}
+
+// explain converts an error from a step other than a statement into an error for the application, and records any
+// resulting failure of the run.
+func (b *Branch) explain(err error, step step) error {
 	var f *wire.Failure
 	if errors.As(err, &f) {
 		return b.scope.Failures.Fail(f)
 	}
 
 	state, number := codes(err)
+	c := classify(err, step)
 	err = Final(err)
-	f = b.FailureOf(err)
+	f = b.failure(c, err)
 
 	// A standby rejects SERIALIZABLE when the branch begins, and a read-only session cannot write the marker when the
 	// branch is prepared.
-	if isReadOnly := step == "begin" && state == stateNotSupported || step == "prepare" && state == stateReadOnly; isReadOnly && b.scope.Serializable {
+	if isReadOnly := step == stepBegin && state == stateNotSupported || step == stepPrepare && state == stateReadOnly; isReadOnly && b.scope.Serializable {
 		f = wire.RollbackOnly("not-serializable", "a serializable transaction prepares every branch, even one that only reads, which a read replica or a read-only session cannot do; use a "+
 			"read-write pool on the primary", nil) // omit PostgreSQL's hint, which recommends a weaker level
 	}
 
 	// Record that the database is unavailable, so that the console does not attribute the rollback to the application.
-	if cannotBegin := step == "begin" && f == nil && b.scope.Ctx.Err() == nil; cannotBegin || state == stateNotReady {
+	if cannotBegin := step == stepBegin && f == nil && b.scope.Ctx.Err() == nil; cannotBegin || c.kind == kindNotReady {
 		b.scope.Failures.MarkUnavailable()
 	}
 
@@ -170,21 +145,11 @@ func (b *Branch) explain(err error, step string) error {
 		return b.Fail(f)
 	case b.HasEarlierCalls && sessionHasEnded(state, number):
 		return b.Fail(LostConnection(err))
-	case step == "prepare" && state == stateOutOfMemory:
-		return b.Fail(wire.Exhaustion("too-many-prepared", "the database has no room for another prepared transaction", err))
-	case step == "prepare" && state == stateNotSupported && strings.Contains(err.Error(), "NOTIFY"):
-		return b.Fail(wire.RollbackOnly("cannot-prepare", "a trigger or function sent NOTIFY, which PostgreSQL cannot prepare; "+AdviceNotify, err))
-	case step == "prepare" && state == stateNotSupported:
-		// Only the server's message names the cause, so it precedes the advice.
-		return b.Fail(wire.RollbackOnly("cannot-prepare", "PostgreSQL cannot prepare the branch", fmt.Errorf("%w. Use ordinary tables and cursors instead of "+
-			"temporary tables, foreign tables and cursors WITH HOLD. REFRESH MATERIALIZED VIEW CONCURRENTLY uses a temporary table too. "+
-			"Release session locks before the request ends", err)))
-	case step != "begin" && (state == "" || state == stateInFailedTransaction):
-		return b.Fail(wire.RollbackOnly("connection-lost", "the branch was lost before its "+step, err))
-	case step == "begin" && (state == stateUndefinedSchema || state == stateUndefinedFunction),
-		step == "begin" && (number == numberUndefinedRoutine || number == numberRoutineDenied):
-		return wire.Errorf("not-set-up", "concordat: the database is not set up for this user, or not for this release of the library; run 'concordat database setup' with --app-user (for rotating users, see docs/operate/databases.md), or restart 'concordat dev' if you use that: %w", err)
-	case step == "begin":
+	case step != stepBegin && (state == "" || state == stateInFailedTransaction):
+		return b.Fail(wire.RollbackOnly("connection-lost", "the branch was lost before its "+string(step), err))
+	case c.kind == kindNotSetUp:
+		return wire.Errorf(c.name, "concordat: the database is not set up for this user, or not for this release of the library; run 'concordat database setup' with --app-user (for rotating users, see docs/operate/databases.md), or restart 'concordat dev' if you use that: %w", err)
+	case step == stepBegin:
 		return wire.Errorf("connection-lost", "concordat: cannot begin the branch: %w", err)
 	}
 	return wire.Errorf("cannot-prepare", "concordat: cannot %s the branch: %w", step, err)
@@ -216,6 +181,12 @@ func canFollowCommit(state string, number int) bool {
 	)
 
 	return sessionHasEnded(state, number) || slices.Contains([]string{insufficientResources, operatorIntervention, systemError, internalError}, state[:min(len(state), 2)])
+}
+
+// reportsRollback reports whether an error number confirms that the server rolled the transaction back.
+func reportsRollback(number int) bool {
+	const deadlock, readOnlyServer, xaRollback, xaTimeout, xaDeadlock = 1213, 1290, 1402, 1613, 1614
+	return slices.Contains([]int{deadlock, readOnlyServer, xaRollback, xaTimeout, xaDeadlock}, number)
 }
 
 // LostConnection returns the failure to report for a held branch that has lost its connection.

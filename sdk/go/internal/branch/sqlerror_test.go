@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"slices"
 	"testing"
 
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
@@ -20,24 +21,26 @@ type (
 func (bunError) Field(name byte) string { return map[byte]string{'C': "55P03"}[name] }
 func (oldPQError) Get(name byte) string { return map[byte]string{'C': "YC001"}[name] }
 
-// pgxError mimics an error of pgx with this SQLSTATE.
-type pgxError string
+// pgxError mimics an error of pgx.
+type pgxError struct{ state, message string }
 
-func (e pgxError) Error() string    { return "ERROR" }
-func (e pgxError) SQLState() string { return string(e) }
+func (e pgxError) Error() string    { return "ERROR: " + e.message + " (SQLSTATE " + e.state + ")" }
+func (e pgxError) SQLState() string { return e.state }
 
 // vector is an error in the test vectors that all libraries share.
 type vector struct {
-	Name, State, Conflict                     string
+	Name, State, Conflict, Message, Error     string
+	Step                                      step
+	Kind                                      kind
 	Number                                    int
 	Invalid, Disconnects, Ambiguous, Rollback bool
 }
 
 func (v vector) err() error {
 	if v.Number == 0 {
-		return pgxError(v.State)
+		return pgxError{v.State, cmp.Or(v.Message, v.Name)}
 	}
-	return fmt.Errorf("%s %d (%s): %s", "Error", v.Number, v.State, v.Name)
+	return fmt.Errorf("%s %d (%s): %s", "Error", v.Number, v.State, cmp.Or(v.Message, v.Name))
 }
 
 func readVectors(t *testing.T, file, field string) (vectors []vector) {
@@ -63,7 +66,7 @@ func TestInvalidSQL(t *testing.T) {
 func TestClassesOfErrors(t *testing.T) {
 	for _, v := range readVectors(t, "database-errors.json", "errors") {
 		var conflict string
-		if f := (&Branch{}).FailureOf(v.err()); f != nil && f.Kind == wire.ErrConflict {
+		if f := (&Branch{scope: &Scope{}}).FailureOf(v.err()); f != nil && f.Kind == wire.ErrConflict {
 			conflict = cmp.Or(f.Conflict, "other")
 		}
 		if conflict != v.Conflict {
@@ -74,11 +77,37 @@ func TestClassesOfErrors(t *testing.T) {
 		}
 
 		for rolledBack, certain := range map[bool]bool{true: !v.Ambiguous, false: v.Rollback} {
-			b := &Branch{commitErr: v.err(), rolledBack: rolledBack}
+			b := &Branch{onePhase: onePhase{err: v.err()}, rolledBack: rolledBack}
 			if b.OnePhaseOutcome().MayHaveCommitted() == certain {
 				t.Errorf("%s, with a successful rollback = %v: want a certain outcome = %v", v.Name, rolledBack, certain)
 			}
 		}
+	}
+}
+
+func TestErrorTable(t *testing.T) {
+	unused := slices.Clone(errorTable)
+	for _, v := range readVectors(t, "database-errors.json", "errors") {
+		for _, step := range []step{stepBegin, stepStatement, stepPrepare} {
+			if v.Step != "" && v.Step != step {
+				continue
+			}
+
+			c := classify(v.err(), step)
+			unused = slices.DeleteFunc(unused, func(row class) bool { return row == c })
+			if c.kind != v.Kind {
+				t.Errorf("%s in the step %s: got the kind %q, want %q", v.Name, step, c.kind, v.Kind)
+			}
+			if v.Error != "" && step != stepStatement {
+				b := &Branch{scope: &Scope{Ctx: t.Context(), Failures: wire.NewFailures()}}
+				if name := wire.NameOf(b.explain(v.err(), step)); name != v.Error {
+					t.Errorf("%s in the step %s: got the name %q, want %q", v.Name, step, name, v.Error)
+				}
+			}
+		}
+	}
+	if len(unused) > 0 {
+		t.Errorf("the shared table lacks %+v", unused)
 	}
 }
 

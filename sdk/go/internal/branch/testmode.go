@@ -37,7 +37,7 @@ type testProtocol struct {
 }
 
 func (p *testProtocol) begin(ctx context.Context, then []string) (err error) {
-	if p.end, err = p.b.Conn.Begin(context.WithoutCancel(ctx), p.b.isolation); err != nil {
+	if p.end, err = p.b.Conn.Begin(context.WithoutCancel(ctx), p.b.isolation.level); err != nil {
 		return err
 	}
 	return p.b.Exec(ctx, then...)

@@ -116,9 +116,11 @@ func (h *Hold) EndCall() error {
 			return err
 		}
 
+		b.MarkParked()
+
 		call := &b.calls[len(b.calls)-1]
 		call.ended = true
-		call.wrote = b.Writes.Wrote
+		call.wrote = b.Call.Writes.Wrote
 		call.lostLocks = lostLocks
 		b.setCalls(b.calls) // recompute the derived fields
 	}
@@ -160,6 +162,6 @@ func (b *heldBranch) rewind(ctx context.Context, n int) error {
 func (b *heldBranch) handOverForPrepare(scope *localtx.Scope) {
 	b.PassTo(scope)
 	for _, call := range b.calls {
-		b.Writes.Wrote = b.Writes.Wrote || call.wrote
+		b.Call.Writes.Wrote = b.Call.Writes.Wrote || call.wrote
 	}
 }

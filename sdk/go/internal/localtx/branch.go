@@ -64,15 +64,9 @@ type Branch struct {
 	savepoint savepointState // the state of the savepoint that marks the start of a local transaction
 	deferred  []string       // SQL that cleans up settings, to send once that savepoint is released
 	session   sessionState   // the application's changes to the session; see session.go
-	locks     advisoryLocks  // the advisory locks to keep until the commit; see advisory.go
 	shared    sharedReads    // the queries that share the open savepoint; see sharedreads.go
 	writers   int            // the number of local transactions that have sent a write
 	snapshot  snapshot       // who may have taken the branch's snapshot; see snapshot.go
-
-	// hasCommit means that a local transaction has committed, and so may have left deferred triggers. untrackedCommit
-	// means that one did so before the branch tracked settings. Neither is cleared, because rolling back a call can make
-	// the triggers pending again.
-	hasCommit, untrackedCommit bool
 
 	// LostLocks reports whether an earlier call in the hold locked rows and then rolled back its local transaction,
 	// which releases the locks in PostgreSQL. The caller believes that the rows are still locked, so a later write
@@ -123,8 +117,8 @@ func BeginBranch(ctx context.Context, scope *Scope, p *branch.Pool, options bran
 // MakeIdle frees the connection for the next statement. It returns an error if the branch cannot accept one.
 func (b *Branch) MakeIdle() error {
 	b.CompleteStatement()
-	if b.Lost != nil {
-		return b.Lost
+	if b.Call.Lost != nil {
+		return b.Call.Lost
 	}
 	return b.scope.Turns.interruption()
 }
@@ -141,29 +135,29 @@ func (b *Branch) EndWork() {
 	// the query succeeded. Setting Lost makes the branch unusable, which prevents the prepare.
 	for _, s := range b.unseen {
 		if s.unseen.Load() {
-			b.Lost = cmp.Or(b.Lost, s.unseenFailure())
+			b.Call.Lost = cmp.Or(b.Call.Lost, s.unseenFailure())
 		}
 	}
 
-	for len(b.open) > 0 && b.Lost == nil && b.scope.Failures.Failure() == nil {
+	for len(b.open) > 0 && b.Call.Lost == nil && b.scope.Failures.Failure() == nil {
 		tx := b.open[0]
 		if unsaved, _ := tx.hasWritten(); unsaved {
 			b.scope.Failures.ForbidSuccess(wire.RollbackOnly("transaction-left-open", "a local transaction was still open when the request ended, so its work would be lost; "+
 				"commit it or roll it back before the handler or the transaction function returns", nil))
 			return
 		}
-		_ = tx.rollback() // an error is recorded in b.Lost
+		_ = tx.rollback() // an error is recorded in b.Call.Lost
 	}
 }
 
 // MayHaveWritten reports whether the current request may have written. It returns false only after checking with the
 // database. If that check fails, the branch is marked as lost (unusable).
 func (b *Branch) MayHaveWritten() (_ bool, err error) {
-	b.Writes.Wrote = b.Writes.Wrote || b.statementFailed
-	if !b.Writes.Wrote {
-		b.Writes.Wrote, err = b.HasWritten(nil)
+	b.Call.Writes.Wrote = b.Call.Writes.Wrote || b.statementFailed
+	if !b.Call.Writes.Wrote {
+		b.Call.Writes.Wrote, err = b.HasWritten(nil)
 	}
-	return b.Writes.Wrote, err
+	return b.Call.Writes.Wrote, err
 }
 
 // Prepare prepares the branch, or simply ends it if it has nothing to commit. Call EndWork first.

@@ -39,7 +39,7 @@ func (b *Branch) CheckRestored() error {
 func (b *Branch) BeginCall() error {
 	statements := append(b.releaseTxSavepoint(), callSavepoint(b.Depth))
 	if b.Send(append(statements, b.presetTxSavepoint(b.Dialect)...)...) != nil {
-		return b.scope.Failures.Fail(b.Lost) // Send has stored its error in Lost
+		return b.scope.Failures.Fail(b.Call.Lost) // Send has stored its error in Lost
 	}
 	return b.InheritIsolation(b.scope.Isolation())
 }
@@ -49,11 +49,11 @@ func (b *Branch) BeginCall() error {
 func (b *Branch) EndCall() (lostLocks bool, _ error) {
 	// In PostgreSQL, the SQL that restores the settings is queued and sent with the next statement. In MariaDB and
 	// MySQL, user variables are restored immediately.
-	if b.TracksSettings {
+	if b.Settings.IsTracking {
 		b.deferred = append(b.deferred, b.Dialect.Settings.EndCall())
 	}
 	if b.Send(b.RestoreVariables()...) != nil {
-		return false, b.scope.Failures.Fail(b.Lost)
+		return false, b.scope.Failures.Fail(b.Call.Lost)
 	}
 	if !b.releasedLocks {
 		return false, nil
@@ -62,7 +62,7 @@ func (b *Branch) EndCall() (lostLocks bool, _ error) {
 	// Losing a lock matters only at READ COMMITTED and below. Stricter levels prevent a lost update without it.
 	level, err := b.Isolation()
 	if err != nil {
-		return false, b.scope.Failures.Fail(b.Lost)
+		return false, b.scope.Failures.Fail(b.Call.Lost)
 	}
 	return branch.Strictest(level, "READ COMMITTED") == "READ COMMITTED", nil
 }
@@ -131,7 +131,7 @@ func (b *Branch) CheckHiddenWrite() error {
 	wrote, err := b.HasWritten(nil)
 	switch {
 	case err != nil:
-		return b.scope.Failures.Fail(b.Lost)
+		return b.scope.Failures.Fail(b.Call.Lost)
 	case wrote:
 		return b.scope.Failures.Fail(writeWithoutLock())
 	}

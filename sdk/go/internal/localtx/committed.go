@@ -73,7 +73,7 @@ func (b *Branch) HasCommittedWrite() bool {
 	// PostgreSQL can clear a statement that only looked like a write. It can also reveal a function's write, provided
 	// that no other statement would explain its answer. The counters of MySQL include the temporary tables of a read.
 	onlyQueries := log.sent > 0 && log.sent == log.committed.queries
-	canAsk := !b.Dialect.CountsWrites && !log.failed && b.IsRunning() && b.Lost == nil && b.scope.Ctx.Err() == nil
+	canAsk := !b.Dialect.CountsWrites && !log.failed && b.IsRunning() && b.Call.Lost == nil && b.scope.Ctx.Err() == nil
 	if !canAsk || !seems && !onlyQueries {
 		return seems
 	}

@@ -34,7 +34,7 @@ func (s *Statement) checkLastValues(h *Handle) error {
 			"request generated, because they share one session; get the id from the INSERT itself, with "+
 			"RETURNING or the driver's generated keys", nil))
 	}
-	if s.traits.ReadsDiagnostics && (b.SentOwnSQL || !b.mayRead(h, diagnostics)) {
+	if s.traits.ReadsDiagnostics && (b.Call.SentOwnSQL || !b.mayRead(h, diagnostics)) {
 		return b.scope.Failures.Fail(wire.RollbackOnly("last-value-overwritten", "FOUND_ROWS(), ROW_COUNT() or SHOW WARNINGS would describe the wrong statement, because the "+
 			"library or another connection has used the session in between; send both statements in one "+
 			"local transaction, with no other statement of the request between them", nil))
@@ -43,7 +43,7 @@ func (s *Statement) checkLastValues(h *Handle) error {
 	h.usedUntil = checkouts.Load()
 	b.overwrite(h, diagnostics)
 	h.lost[diagnostics] = false
-	b.SentOwnSQL = false
+	b.Call.SentOwnSQL = false
 
 	// Any write can advance a sequence, through a trigger or a default. LAST_INSERT_ID() changes less often,
 	// because the server restores it when a trigger or function ends. A lost id stays lost: the connection's next

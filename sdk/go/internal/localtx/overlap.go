@@ -183,7 +183,7 @@ func (s *Statement) beginBeside(writer *Tx) ([]string, error) {
 
 	if b.readsBesideInSavepoint() {
 		statements := []string{"SAVEPOINT " + besideSavepoint}
-		if b.TracksSettings { // the reader must not inherit the writer's tenant or role
+		if b.Settings.IsTracking { // the reader must not inherit the writer's tenant or role
 			statements = append(statements, b.Dialect.Settings.Suspend())
 		}
 		return slices.Concat(statements, tx.resumeSettings(tx.ReadOnly), []string{b.Dialect.ForbidWrites}, tx.resumeSavepoints()), nil
@@ -225,7 +225,7 @@ func (s *Statement) endBeside() {
 	case tx.aborted: // the read failed, so the database accepts nothing but the rollback below
 	case !tx.implicit: // the reader's transaction stays open, so save its settings for its next statement
 		_ = tx.suspend()
-	case b.TracksSettings:
+	case b.Settings.IsTracking:
 		// A single statement has no settings to save, but it may have called a function that changed the session. The
 		// rollback below would silently undo that change, so first call Concordat's suspend_settings routine, which
 		// raises an error if it detects the change.

@@ -11,7 +11,7 @@ import (
 //
 // The application's own stored functions can also change settings, which the library cannot see in the SQL text. An
 // administrator lists such settings in the concordat.setting table, and Concordat's routines check them for changes. A
-// branch skips the routines if that table is empty and no statement changes a setting; see Branch.TracksSettings.
+// branch skips the routines if that table is empty and no statement changes a setting; see branch.TrackedSettings.
 //
 // If two local transactions are open at once, they alternate on the connection (see overlap.go). The inactive one is
 // suspended: its values are saved and reverted, and then reapplied when it resumes.
@@ -24,7 +24,7 @@ type localSettings struct {
 // settings of their own local transaction, so any that are still pending have to run before a setting changes.
 func (s *Statement) runEarlierTriggers() {
 	b := s.branch
-	if !s.changesSettings || !b.hasCommit {
+	if !s.changesSettings || !b.Settings.HasCommit {
 		return
 	}
 
@@ -41,8 +41,8 @@ func (s *Statement) saveSettings() (statements []string) {
 		return nil
 	}
 
-	b.TracksSettings = true
-	if b.untrackedCommit {
+	b.Settings.IsTracking = true
+	if b.Settings.HasUntrackedCommit {
 		statements = append(statements, b.Dialect.Settings.CheckEarlierTransactions(slices.Concat(s.changedSettings())))
 	}
 	return append(statements, b.Dialect.Settings.Save(s.changedSettings()))
@@ -98,7 +98,7 @@ func (tx *Tx) resumeSettings(readOnly bool) (statements []string) {
 // suspendSettings saves the transaction's settings and restores the previous values.
 func (tx *Tx) suspendSettings() error {
 	b := tx.branch
-	if !b.TracksSettings {
+	if !b.Settings.IsTracking {
 		return nil
 	}
 
@@ -116,11 +116,8 @@ func (tx *Tx) suspendSettings() error {
 // changed.
 func (tx *Tx) endSettings() {
 	b := tx.branch
-	b.hasCommit = true
-	switch {
-	case !b.TracksSettings:
-		b.untrackedCommit = true
-	case b.shared.count == 0:
+	b.Settings.NoteCommit()
+	if b.Settings.IsTracking && b.shared.count == 0 {
 		b.deferred = append(b.deferred, b.Dialect.Settings.Restore())
 	}
 }

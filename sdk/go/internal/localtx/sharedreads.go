@@ -42,7 +42,7 @@ func (s *Statement) enterSavepoint() ([]string, error) {
 	if !s.mayShare() {
 		return s.tx.becomeCurrent()
 	}
-	followsRead := b.shared.open && b.SharesReads()
+	followsRead := b.shared.open && b.Settings.SharesReads()
 	if followsRead && b.shared.checkable {
 		b.current = s.tx
 		b.shared.count++
@@ -96,7 +96,7 @@ func (b *Branch) closeSharedReads() []string {
 	b.shared = sharedReads{}
 
 	switch {
-	case count == 0, !b.TracksSettings:
+	case count == 0, !b.Settings.IsTracking:
 		return nil
 	case count == 1:
 		return []string{b.Dialect.Settings.Restore()}

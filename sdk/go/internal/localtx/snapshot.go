@@ -63,7 +63,7 @@ func (s *Statement) checkSnapshot() error {
 	declared := b.scope.Isolation()
 	for _, access := range s.traits.Accesses {
 		switch {
-		case b.RunsReadCommitted:
+		case b.RunsReadCommitted():
 			if declared == "REPEATABLE READ" || declared == "" && s.tx.needsRepeatableRead(access) {
 				return b.requireDeclaredLevel("this statement needs the locks or the snapshot of REPEATABLE READ, but an earlier autocommit statement began the branch at READ COMMITTED")
 			}

@@ -273,7 +273,7 @@ func (s *Statement) record() error {
 	}
 
 	b.session.readOnlyMayDiffer = b.session.readOnlyMayDiffer || mayChangeReadOnlyDefault(traits)
-	b.Queried = b.Queried || traits.NonDML
+	b.Effects.Queried = b.Effects.Queried || traits.NonDML
 	tx.read = tx.read || traits.Read
 
 	if traits.Write {
@@ -286,8 +286,8 @@ func (s *Statement) record() error {
 			}
 		}
 		tx.Wrote = true
-		b.Writes.Wrote = true
-		b.SentWrite = true
+		b.Call.Writes.Wrote = true
+		b.Effects.SentWrite = true
 		b.scope.WriteStatements.Add(1)
 		tx.countWriter()
 		return nil
@@ -362,7 +362,7 @@ func (b *Branch) CompleteStatement() {
 	tx := s.tx
 	switch {
 	case s.unseen.Load() && branch.SQLState(s.err) == "": // a driver error leaves the connection's state unknown
-		b.Lost = wire.RollbackOnly("ignored-error", "a statement failed while its result was being closed or buffered, so the application may not have seen it", branch.Final(s.err))
+		b.Call.Lost = wire.RollbackOnly("ignored-error", "a statement failed while its result was being closed or buffered, so the application may not have seen it", branch.Final(s.err))
 	case s.err != nil:
 		if s.unseen.Load() {
 			b.unseen = append(b.unseen, s)
@@ -374,20 +374,20 @@ func (b *Branch) CompleteStatement() {
 		b.statementFailed = true
 		s.assessError()
 	default:
-		b.RanDML = b.RanDML || s.traits.DML
+		b.Effects.ChangedRows = b.Effects.ChangedRows || s.traits.DML
 		tx.nested = s.nested
 
 		// In an aborted transaction, the only savepoint command that can succeed is ROLLBACK TO, which recovers it.
 		tx.aborted = tx.aborted && len(s.traits.Savepoints) == 0
 		if s.traits.DefaultWait {
 			b.ownWait = false
-			_ = b.LimitLockWaits() // an error is recorded in b.Lost
+			_ = b.LimitLockWaits() // an error is recorded in b.Call.Lost
 		}
 		tx.keepSettings(s.traits.SessionSettings)
 	}
 
 	switch {
-	case b.Lost != nil: // the branch is unusable, so there is nothing to clean up
+	case b.Call.Lost != nil: // the branch is unusable, so there is nothing to clean up
 	case s.beside:
 		s.endBeside()
 	case s.mayShare(): // a query that may share its savepoint with the next one; see sharedreads.go
@@ -416,7 +416,7 @@ func (s *Statement) assessError() {
 	case branch.IsAborted(err):
 		s.tx.aborted = true
 	case err != nil && interrupted:
-		b.Lost = wire.RollbackOnly("cancelled", "a statement's context ended, so the driver closed the branch's connection", s.err)
+		b.Call.Lost = wire.RollbackOnly("cancelled", "a statement's context ended, so the driver closed the branch's connection", s.err)
 	case err != nil:
 		_ = b.LoseAfter(s.err)
 	}

@@ -187,7 +187,7 @@ func (bs *Branches) RaiseIsolation(level string) error {
 func (bs *Branches) endWork() (lost *wire.Failure) {
 	for _, b := range bs.list {
 		b.EndWork()
-		lost = cmp.Or(lost, b.Lost)
+		lost = cmp.Or(lost, b.Call.Lost)
 	}
 	return lost
 }
@@ -256,7 +256,7 @@ func (bs *Branches) leaveHold() {
 // branchToPoll prefers a branch that has written data.
 func (bs *Branches) branchToPoll() *localtx.Branch {
 	for _, b := range bs.list {
-		if b.Writes.Wrote {
+		if b.Call.Writes.Wrote {
 			return b
 		}
 	}

@@ -117,7 +117,7 @@ func (es *Effects) addOwnBranch(b *branch.Branch) {
 	// A one-phase commit may fail because the database restarted or failed over. The database then refuses all branches
 	// until the leader has checked it for lost commits. Set Exposed after a failed commit, even though there is nothing
 	// to roll back. This makes the caller notify the cluster, which prompts the leader to run its check.
-	es.sum.Exposed = es.sum.Exposed || b.MayBePrepared() || b.HasFailedToCommit()
+	es.sum.Exposed = es.sum.Exposed || b.HasTriedToPrepare() || b.HasFailedToCommit()
 	es.sum.OnePhase = b.OnePhaseOutcome()
 	if receipt, ok := b.Receipt(); ok {
 		es.sum.Own = append(es.sum.Own, receipt)

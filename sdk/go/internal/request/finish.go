@@ -118,7 +118,7 @@ func (r *Request) prepare() error {
 	// To run its callbacks, a service polls one branch for the outcome. Watched ensures that this branch is prepared
 	// and writes a marker, even if it made no changes.
 	if r.config.inService() && r.Effects.hasCallbacks() {
-		r.Branches.branchToPoll().Watched = true
+		r.Branches.branchToPoll().Call.Watched = true
 	}
 	if err := r.Branches.prepare(); err != nil {
 		return err

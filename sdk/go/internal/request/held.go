@@ -144,7 +144,7 @@ func (in *Incoming) onlyRead() (bool, error) {
 	for _, b := range r.Branches.list {
 		mayHaveWritten, err := b.MayHaveWritten()
 		if err != nil {
-			return false, r.Failures.Fail(b.Lost)
+			return false, r.Failures.Fail(b.Call.Lost)
 		}
 		wrote = wrote || mayHaveWritten
 	}

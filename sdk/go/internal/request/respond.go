@@ -152,8 +152,8 @@ func (in *Incoming) failedBeforeWriting() bool {
 	}
 
 	return !slices.ContainsFunc(r.Branches.list, func(b *localtx.Branch) bool {
-		b.CloseRows()                        // free the connection for the query in MayHaveWritten
-		if !b.IsRunning() || b.Lost != nil { // the branch has ended or is unusable, so assume that it wrote
+		b.CloseRows()                             // free the connection for the query in MayHaveWritten
+		if !b.IsRunning() || b.Call.Lost != nil { // the branch has ended or is unusable, so assume that it wrote
 			return true
 		}
 		wrote, err := b.MayHaveWritten()

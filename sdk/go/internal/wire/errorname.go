@@ -14,7 +14,8 @@ import (
 var (
 	validErrorName = regexp.MustCompile(`^[a-z0-9-]{1,48}$`)
 
-	// namedMessage matches the error of a SQL routine or an adapter module, with what the drivers add around it.
+	// namedMessage matches the error of a SQL routine or an adapter module, with what the drivers add around it. Both are
+	// released separately, and have only their text to carry the name.
 	namedMessage = regexp.MustCompile(`(?s)^(?:ERROR: |pq: |Error \d+(?: \(\w+\))?: )?concordat: .* \[([a-z0-9-]{1,48})\](?: \([^()]*\))?$`)
 )
 

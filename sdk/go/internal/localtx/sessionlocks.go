@@ -5,12 +5,6 @@ package localtx
 // the advisory lock a second time, so that it survives the application's unlock. Just before the branch is prepared,
 // the lock is converted to a transaction-level lock, which lasts until the global commit.
 
-// advisoryLocks tracks a branch's session locks across all its calls.
-type advisoryLocks struct {
-	kept    string // the locks that keep_locks has acquired so far, in that routine's own encoding
-	changed bool   // whether a statement may have taken or released a lock since keep_locks last ran
-}
-
 // keepLocks makes advisory locks outlast the application's unlock, and runs before every statement. The from parameter
 // is the application's handle for the connection that sent the statement.
 //
@@ -18,7 +12,7 @@ type advisoryLocks struct {
 // lock. It calls the routine again before the following statement, to pick up a lock that has just been taken.
 func (s *Statement) keepLocks(from *Handle) error {
 	b := s.branch
-	locks := &s.branch.locks
+	locks := &b.SessionLocks
 	if s.traits.AdvisoryLock {
 		// Suppose that the application takes the same lock on two open connections, and expects the second to wait.
 		// Both share the branch's session, and session locks are reentrant, so both would get the lock at once.
@@ -29,25 +23,25 @@ func (s *Statement) keepLocks(from *Handle) error {
 	}
 
 	changes := s.traits.AdvisoryLock || s.traits.AdvisoryUnlock
-	b.SentSessionLock = b.SentSessionLock || changes
+	locks.AreUsed = locks.AreUsed || changes
 
 	// Skip the routine if no lock is affected, if the transaction accepts only a rollback after an error, or if this
 	// database has no such routine.
-	if !changes && !locks.changed || s.tx.aborted || b.Dialect.Locks == nil {
+	if !changes && !locks.HaveChanged || s.tx.aborted || b.Dialect.Locks == nil {
 		return nil
 	}
 
-	kept, err := b.Ask(b.Dialect.Locks.Keep(), locks.kept)
-	locks.kept = kept
-	locks.changed = changes
+	kept, err := b.Ask(b.Dialect.Locks.Keep(), locks.Kept)
+	locks.Kept = kept
+	locks.HaveChanged = changes
 	return b.LoseAfter(err) // an error makes the branch unusable
 }
 
 // transferLocks returns the SQL that moves the kept locks to the transaction, just before it is prepared.
 func (b *Branch) transferLocks() []string {
 	// Transfer even if nothing is kept yet, because the last statement may have taken a lock.
-	if !b.SentSessionLock || b.Dialect.Locks == nil {
+	if !b.SessionLocks.AreUsed || b.Dialect.Locks == nil {
 		return nil
 	}
-	return []string{b.Dialect.Locks.Transfer(b.locks.kept)}
+	return []string{b.Dialect.Locks.Transfer(b.SessionLocks.Kept)}
 }

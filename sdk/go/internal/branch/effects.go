@@ -1,0 +1,13 @@
+package branch
+
+import "sync/atomic"
+
+// Effects is what the application's statements have done in a branch, over all its calls. It decides how the branch ends.
+type Effects struct {
+	SentWrite   bool // a statement looked like a write
+	ChangedRows bool // an INSERT, UPDATE or DELETE has succeeded, so the branch is known to need a prepare
+	Queried     bool // a statement of any other kind was sent
+
+	namedLockingCode bool        // a read has named a function or view that locks rows; see lockingcode.go
+	hasSlowStatement atomic.Bool // see NoteDuration
+}
