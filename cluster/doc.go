@@ -5,7 +5,7 @@
 // applies it, and each caller receives its own result. Only Raft's goroutine writes the machine; others read it
 // through View. The first error of the log, a snapshot or the machine exits the process (P15).
 //
-// This package and its subpackages work around these defects of hashicorp/raft v1.7.3:
+// This package and its subpackages work around these defects of hashicorp/raft v1.8.0:
 //
 //   - Heartbeats handled outside the main loop can make replicas diverge (raft#695). The transport ignores
 //     SetHeartbeatHandler.
@@ -31,6 +31,4 @@
 //
 // One defect remains. When a member's address changes, Raft overwrites its record while updateLastAppended reads
 // the id without a lock. The id stays the same, but the race detector reports it.
-//
-// Version 1.8.0 fixes none of these, and needs a go-metrics with which raft-boltdb v2.3.1 does not compile.
 package cluster

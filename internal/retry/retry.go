@@ -6,7 +6,7 @@ import (
 	"iter"
 	"time"
 
-	"github.com/cenkalti/backoff/v5"
+	"github.com/cenkalti/backoff/v7"
 )
 
 // Sleep waits for d or until ctx ends. It returns nil, or the cause if ctx has ended.

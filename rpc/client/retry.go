@@ -6,7 +6,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/cenkalti/backoff/v5"
+	"github.com/cenkalti/backoff/v7"
 	"google.golang.org/grpc"
 
 	"github.com/concordat-tx/concordat/internal/retry"
