@@ -19,6 +19,7 @@ import (
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/fsm/fsmpb"
 	"github.com/concordat-tx/concordat/test/support/eventually"
+	"github.com/concordat-tx/concordat/test/support/testgroup"
 )
 
 // newNode adds a stopped node without Config.Peers to the test cluster.
@@ -172,6 +173,7 @@ func TestSuccessorDoesNotVoteForItsPredecessor(t *testing.T) {
 }
 
 func TestAddressesChange(t *testing.T) {
+	testgroup.NoRace(t)
 	withCluster(t, 3, func(t *testing.T, c *testCluster) {
 		logged := func() {
 			t.Helper()

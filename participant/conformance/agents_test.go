@@ -15,6 +15,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/eventually"
+	"github.com/concordat-tx/concordat/test/support/testgroup"
 )
 
 // A Harness only simulates crashes. These tests run the suite against real agent processes, and kill them with SIGKILL.
@@ -22,6 +23,7 @@ import (
 func TestMain(m *testing.M) { os.Exit(cluster.Main(m, cluster.Build())) }
 
 func TestConformanceOfTheKVAgent(t *testing.T) {
+	testgroup.Slow(t)
 	t.Parallel()
 	if report := checkAgent(t, "", "kv"); report.Passed != len(suite.Checks()) {
 		t.Errorf("only %d of %d checks passed", report.Passed, len(suite.Checks()))
@@ -30,6 +32,7 @@ func TestConformanceOfTheKVAgent(t *testing.T) {
 
 // The agent serves the example of the guide on try, confirm and cancel.
 func TestConformanceOfTheTCCAgent(t *testing.T) {
+	testgroup.Slow(t)
 	t.Parallel()
 	dir := t.TempDir()
 	secretFile := filepath.Join(dir, "secret")

@@ -11,6 +11,7 @@ import (
 	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/test/support/branchtest"
 	"github.com/concordat-tx/concordat/test/support/eventually"
+	"github.com/concordat-tx/concordat/test/support/testgroup"
 )
 
 // These tests are about P17.
@@ -194,6 +195,7 @@ func delayEndOfSession(t *testing.T, conn *sql.Conn) {
 // Each statement waits for a prepared branch, and must keep its row. These are the forms that
 // docs/operate/maintenance.md allows. The row is not in the first partition, which would hide a loss.
 func TestSchemaChangesKeepPreparedWrites(t *testing.T) {
+	testgroup.NewestMariaDB(t)
 	t.Parallel()
 	const partitioned = "PARTITION BY HASH (k) PARTITIONS 2"
 	rebuild := "ALTER TABLE t FORCE" + either(", LOCK=SHARED", "")

@@ -10,9 +10,8 @@ import (
 	"github.com/concordat-tx/concordat/participant/schema"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/branchtest"
+	"github.com/concordat-tx/concordat/test/support/testgroup"
 )
-
-// The gate repeats the tests of this file on the newest MariaDB: see VERSION_TESTS in the Makefile.
 
 func onlyMariaDB(t *testing.T) {
 	if mariaDB.IsMySQL() {
@@ -21,6 +20,7 @@ func onlyMariaDB(t *testing.T) {
 }
 
 func TestSessionSurvivesItsBranches(t *testing.T) {
+	testgroup.NewestMariaDB(t)
 	t.Parallel()
 	a := newApplication(t)
 	mustExec(t, mariaDB.Admin(), fmt.Sprintf("GRANT CREATE TEMPORARY TABLES ON %s.* TO %[1]sapp@'127.0.0.1'", a.options.Name))
@@ -43,6 +43,7 @@ func TestSessionSurvivesItsBranches(t *testing.T) {
 }
 
 func TestSessionCannotAssumeAnotherID(t *testing.T) {
+	testgroup.NewestMariaDB(t)
 	onlyMariaDB(t)
 	t.Parallel()
 	a := newApplication(t)
@@ -64,6 +65,7 @@ func TestSessionCannotAssumeAnotherID(t *testing.T) {
 // If such a table is dropped before the commit, MariaDB writes to freed memory (MDEV-35046). Whether it then crashes is a
 // matter of chance, so the test asserts the refusal.
 func TestTemporaryTablesCannotOutliveABranch(t *testing.T) {
+	testgroup.NewestMariaDB(t)
 	onlyMariaDB(t)
 	t.Parallel()
 	a := newApplication(t)
@@ -96,6 +98,7 @@ func TestTemporaryTablesCannotOutliveABranch(t *testing.T) {
 
 // The check for temporary tables sets a savepoint, which Aria does not support.
 func TestSessionMayReadOtherEngines(t *testing.T) {
+	testgroup.NewestMariaDB(t)
 	t.Parallel()
 	a := newApplication(t)
 	c := a.conn()
@@ -110,6 +113,7 @@ func TestSessionMayReadOtherEngines(t *testing.T) {
 }
 
 func TestUnsupportedMode(t *testing.T) {
+	testgroup.NewestMariaDB(t)
 	a := newApplication(t)
 	if !a.m.server.CopiesTablesOnline() {
 		t.Skip("this server locks a table while it copies it")
@@ -132,6 +136,7 @@ func TestUnsupportedMode(t *testing.T) {
 }
 
 func TestUnsupportedSeries(t *testing.T) {
+	testgroup.NewestMariaDB(t)
 	onlyMariaDB(t)
 	t.Parallel()
 	a := newApplication(t)

@@ -18,6 +18,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/branchtest"
 	"github.com/concordat-tx/concordat/test/support/seed"
+	"github.com/concordat-tx/concordat/test/support/testgroup"
 )
 
 func (b *fixture) harness() conformance.Harness {
@@ -72,12 +73,14 @@ func (b *fixture) oneTripHarness() conformance.Harness {
 }
 
 func TestConformanceInOneRoundTrip(t *testing.T) {
+	testgroup.Slow(t)
 	t.Parallel()
 	checkJournalConformance(t, newFixture(t, server).oneTripHarness())
 }
 
 // This Work function has no result, and thus no overlay.
 func TestConformanceOfAFunction(t *testing.T) {
+	testgroup.Slow(t)
 	t.Parallel()
 	b := newFixture(t, server)
 	h := b.harness()
@@ -99,6 +102,7 @@ func TestConformanceOfAFunction(t *testing.T) {
 }
 
 func TestConformanceWhenSerializable(t *testing.T) {
+	testgroup.Slow(t)
 	t.Parallel()
 	b := newFixture(t, server)
 	b.dsn += serializable
@@ -155,6 +159,7 @@ func (e endpointPair) Forget(ctx context.Context, floor rpc.Attempt, refs []reso
 
 // Two endpoints behave as one participant. Only the first prepares statements on first use.
 func TestConformanceOfTwoEndpoints(t *testing.T) {
+	testgroup.Slow(t)
 	t.Parallel()
 	b := newFixture(t, server)
 	h := b.oneTripHarness()
@@ -178,6 +183,7 @@ func TestConformanceOfTwoEndpoints(t *testing.T) {
 
 // Every crash kills the server as well as the Store, and the server recovers from its WAL.
 func TestConformanceWhenTheServerIsKilled(t *testing.T) {
+	testgroup.Slow(t)
 	t.Parallel()
 	p := exclusiveServer(t, fast)
 	b := newFixture(t, p)

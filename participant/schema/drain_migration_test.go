@@ -16,6 +16,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/branchtest"
 	"github.com/concordat-tx/concordat/test/support/eventually"
+	"github.com/concordat-tx/concordat/test/support/testgroup"
 )
 
 // These tests are about M6.
@@ -46,6 +47,7 @@ func (d *database) startBlocked(statement string) {
 }
 
 func TestMigrationDrainOutlastsTheDDL(t *testing.T) {
+	testgroup.NewestMariaDB(t)
 	const alter = "ALTER TABLE item ADD note int"
 	for name, c := range map[string]struct {
 		statement                 string
@@ -97,6 +99,7 @@ func TestMigrationDrainOutlastsTheDDL(t *testing.T) {
 }
 
 func TestMigrationDrainIgnoresAnEarlierReport(t *testing.T) {
+	testgroup.NewestMariaDB(t)
 	d := newMySQL(t)
 	d.setUpAndServe()
 	defer d.blockItem()()
@@ -119,6 +122,7 @@ func migrateUntilStopped(fault func()) schema.Drain {
 }
 
 func TestMigrationDrainStaysClosedWithoutItsSession(t *testing.T) {
+	testgroup.NewestMariaDB(t)
 	d := newMySQL(t)
 	d.setUpAndServe()
 	d.mentions(d.drain(d.Context(), migrateUntilStopped(d.endSessions)), "stays closed")
@@ -140,6 +144,7 @@ func TestMigrationDrainStaysClosedWithoutItsSession(t *testing.T) {
 }
 
 func TestMigrationDrainNoticesAFailover(t *testing.T) {
+	testgroup.NewestMariaDB(t)
 	onlyMariaDB(t)
 	d := newMySQL(t)
 	d.setUpAndServe()
@@ -164,6 +169,7 @@ func TestMigrationDrainNoticesAFailover(t *testing.T) {
 }
 
 func TestMigrationDrainDoesNotReopenAReplacedServer(t *testing.T) {
+	testgroup.NewestMariaDB(t)
 	d := newMySQL(t)
 	d.setUpAndServe()
 	must(d, d.drain(d.Context(), schema.Drain{KeepClosed: true}))
@@ -173,6 +179,7 @@ func TestMigrationDrainDoesNotReopenAReplacedServer(t *testing.T) {
 
 // ALL PRIVILEGES on every database does not include PROCESS, which is global.
 func TestMigrationDrainMustSeeAllSessions(t *testing.T) {
+	testgroup.NewestMariaDB(t)
 	d := newMySQL(t)
 	a := d.setUpAndServe()
 	d.adminUser = d.name + "_admin"

@@ -21,6 +21,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/branchtest"
 	"github.com/concordat-tx/concordat/test/support/eventually"
+	"github.com/concordat-tx/concordat/test/support/testgroup"
 )
 
 const drained = "being drained"
@@ -481,6 +482,7 @@ func (d *database) followAdviceOnHolder(a agent, holder string) {
 }
 
 func TestSessionWithTheDrainLockIsNamed(t *testing.T) {
+	testgroup.NewestMariaDB(t)
 	onBoth(t, func(d *database) {
 		a := d.setUpAndServe()
 		session := d.text(d.app, either(d, "SELECT pg_backend_pid()", "SELECT CONNECTION_ID()"))

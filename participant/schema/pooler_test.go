@@ -10,6 +10,7 @@ import (
 	"github.com/concordat-tx/concordat/participant/schema/pgschema"
 	"github.com/concordat-tx/concordat/test/support/dbserver"
 	"github.com/concordat-tx/concordat/test/support/eventually"
+	"github.com/concordat-tx/concordat/test/support/testgroup"
 )
 
 // newShadowed returns a database in which a statement fails if it looks up any name on the search path.
@@ -66,6 +67,7 @@ func TestTransactionPoolingIsRefused(t *testing.T) {
 }
 
 func TestSessionPoolingIsAllowed(t *testing.T) {
+	testgroup.NewestMariaDB(t)
 	d := newShadowed(t)
 	d.adminDSN = d.startPooler("pool_mode = session", "default_pool_size = 2").DSN()
 	d.administer(func() {})

@@ -5,6 +5,7 @@ import (
 	"testing"
 
 	"github.com/concordat-tx/concordat/test/support/branchtest"
+	"github.com/concordat-tx/concordat/test/support/testgroup"
 )
 
 func onlyMariaDB(t *testing.T) {
@@ -26,6 +27,7 @@ func useOwnServer(t *testing.T, options ...string) {
 }
 
 func TestUnsafeDDLNeedsConsent(t *testing.T) {
+	testgroup.NewestMariaDB(t)
 	onBoth(t, func(d *database) {
 		d.options.AllowExperimentalMariaDB = false
 		if d.isPostgres || myServer.IsMySQL() {
@@ -81,6 +83,7 @@ func TestUntestedSeriesNeedsConsent(t *testing.T) {
 
 // Only a server that resets the connection id needs a privileged definer.
 func TestDefinerRestoresTheConnectionID(t *testing.T) {
+	testgroup.NewestMariaDB(t)
 	onlyMariaDB(t)
 	d := newMySQL(t)
 	probe := d.connect("root")

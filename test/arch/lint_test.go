@@ -7,6 +7,8 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+
+	"github.com/concordat-tx/concordat/test/support/testgroup"
 )
 
 var linters = flag.Bool("linters", false, "also run .ci/lint, which needs Java, Python and Node.js")
@@ -27,6 +29,7 @@ func TestExemptFilesExist(t *testing.T) {
 
 // A file in a directory that no build knows must be checked, and a correct one must pass.
 func TestNewFilesAreLinted(t *testing.T) {
+	testgroup.Lint(t)
 	if !*linters {
 		return // 'make lint' passes the flag
 	}

@@ -4,10 +4,8 @@ import (
 	"fmt"
 	"os"
 	"os/exec"
-	"path"
 	"path/filepath"
 	"regexp"
-	"slices"
 	"strings"
 	"testing"
 )
@@ -50,64 +48,37 @@ func TestQuotedTargetsExist(t *testing.T) {
 	}
 }
 
-// go test ignores a name in -run or -skip that matches nothing, so a renamed test would silently leave its list.
-func TestListedTestsExist(t *testing.T) {
-	all := sources(t)
-	packages := map[string][]string{} // by the name of a test
-	for _, s := range all {
-		if s.test() {
-			for _, m := range testFunction.FindAllStringSubmatch(s.text, -1) {
-				packages[m[1]] = append(packages[m[1]], path.Dir(s.path))
-			}
-		}
+// A group selects exactly the tests that join it. Whatever would make it select others must make go test fail.
+func TestGroupsSelectTheirTests(t *testing.T) {
+	test := func(name string, lines ...string) string {
+		return "func " + name + "(t *testing.T) {\n\t" + strings.Join(lines, "\n\t") + "\n}\n"
 	}
+	const slow, race = "testgroup.Slow(t)", "testgroup.Race(t)"
+	plain := test("TestA", slow, race) + test("TestAB") + test("TestC", race)
 
-	for _, s := range all {
-		if s.path == "Makefile" || path.Dir(s.path) == ".ci" {
-			for _, name := range missingTests(s.text, packages) {
-				t.Errorf("%s: %s is not the full name of a test in a package that its paragraph names", s.path, name)
-			}
-		}
-	}
-
-	for script, want := range map[string]int{
-		"gotest . ./test/arch -run TestLinks":                        0,
-		"gotest . ./test/arch -run 'TestLinks|TestRenamed'":          1,
-		"gotest . ./test/arch -run TestLink":                         1,
-		"gotest . ./test/arch -run 'Test(Links|Indexes)'":            1,
-		"gotest . ./test/arch\n\ngotest . ./test/e2e -run TestLinks": 1,
+	for _, c := range []struct{ groups, source, want string }{
+		{"Slow", plain, "^(TestA)$"},
+		{"Slow,Race", plain, "^(TestA|TestC)$"},
+		{"Slow", plain + test("TestA", slow), "^(TestA)$"},
+		{"Slow,Misspelled", plain, "(no test calls testgroup.Misspelled"},
+		{"Slow", plain + test("TestA"), "(only some tests named TestA"},
+		{"Slow", plain + test("helper", slow), "(call testgroup.Slow directly"},
+		{"Slow", plain + test("TestD", "if testing.Short() {", "\t"+slow, "}"), "(call testgroup.Slow directly"},
 	} {
-		if got := missingTests(script, packages); len(got) != want {
-			t.Errorf("in %q the check finds %v, want %d names", script, got, want)
+		dir := t.TempDir()
+		if err := os.WriteFile(dir+"/a_test.go", []byte(c.source), 0o644); err != nil {
+			t.Fatal(err)
+		}
+
+		out, err := exec.Command(root+"/.ci/testgroup", c.groups, dir).Output()
+		_, malformed := regexp.Compile(string(out))
+		if !strings.HasPrefix(string(out), c.want) || (err != nil) != (malformed != nil) {
+			t.Errorf("%s in\n%s\ngives %q (%v), want %q", c.groups, c.source, out, err, c.want)
 		}
 	}
 }
 
-var (
-	testFunction = regexp.MustCompile(`(?m)^func (Test\w+)\(`)
-	listedTest   = regexp.MustCompile(`\bTest[A-Z(]\w*`)
-	// comment matches the comments of a script, which may mention any test.
-	comment = regexp.MustCompile(`(?m)^#.*$`)
-)
-
-// missingTests returns the names in a script that select no test. Some names occur in several packages, so the test must
-// be in a package that the same paragraph names. Only SLOW_TESTS applies to every package.
-func missingTests(script string, packages map[string][]string) (missing []string) {
-	for paragraph := range strings.SplitSeq(script, "\n\n") {
-		isNamed := func(dir string) bool {
-			namedWithinModule := strings.Contains(paragraph, path.Dir(dir)+" ") && strings.Contains(paragraph, " ./"+path.Base(dir))
-			return strings.Contains(paragraph, dir) || namedWithinModule || strings.Contains(paragraph, "SLOW_TESTS :=")
-		}
-		for _, name := range listedTest.FindAllString(comment.ReplaceAllString(paragraph, ""), -1) {
-			if !slices.ContainsFunc(packages[name], isNamed) {
-				missing = append(missing, name)
-			}
-		}
-	}
-	return missing
-}
-
-// Subtests have no declaration, so only their run can show that a pattern has stopped selecting them.
+// Some commands name the one test or subtest that their flags are for. They must fail if it is renamed.
 func TestEmptySelectionFails(t *testing.T) {
 	for pattern, wantPass := range map[string]bool{"TestA/kept": true, "TestA/renamed": false} {
 		dir := t.TempDir()
@@ -142,7 +113,7 @@ esac`
 	}
 
 	soak := exec.Command(root + "/.ci/soak")
-	soak.Env = []string{"PATH=" + os.Getenv("PATH"), "GO=" + dir + "/go", "LOGS=" + dir, "TEST_SEED=7", "SLOW=none", "PARTS=fuzz fuzz-http"}
+	soak.Env = []string{"PATH=" + os.Getenv("PATH"), "GO=" + dir + "/go", "LOGS=" + dir, "TEST_SEED=7", "PARTS=fuzz fuzz-http"}
 	out, err := soak.CombinedOutput()
 	if err == nil {
 		t.Error("the soak reports success")
@@ -164,7 +135,7 @@ func TestSevenShortSoaksRunEverySuite(t *testing.T) {
 	runs := map[string]int{}
 	for seed := 100; seed < 107; seed++ {
 		soak := exec.Command(root + "/.ci/soak")
-		soak.Env = []string{"PATH=" + os.Getenv("PATH"), fmt.Sprint("TEST_SEED=", seed), "SLOW=none", "SHORT=1", "LIST=1"}
+		soak.Env = []string{"PATH=" + os.Getenv("PATH"), fmt.Sprint("TEST_SEED=", seed), "SHORT=1", "LIST=1"}
 		out, err := soak.Output()
 		if err != nil {
 			t.Fatal(err)

@@ -13,10 +13,12 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/eventually"
+	"github.com/concordat-tx/concordat/test/support/testgroup"
 )
 
 // Every action is refused for a viewer, and done and recorded for an operator.
 func TestActions(t *testing.T) {
+	testgroup.Gate(t)
 	t.Parallel()
 	f := start(t, localcluster.Config{})
 	f.leaveInDoubt("stuck")

@@ -28,6 +28,7 @@ import (
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/dbserver"
 	"github.com/concordat-tx/concordat/test/support/eventually"
+	"github.com/concordat-tx/concordat/test/support/testgroup"
 )
 
 // story is one way in which a transaction can end, and what every view must say about it.
@@ -153,6 +154,7 @@ func inWords(cause string) string {
 
 // The console, the commands, the alerts and the log agree about every kind of ending.
 func TestEndings(t *testing.T) {
+	testgroup.Gate(t)
 	t.Parallel()
 	all := stories()
 	for _, name := range pb.Report_Failure_name {

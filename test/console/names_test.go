@@ -10,6 +10,7 @@ import (
 	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/eventually"
+	"github.com/concordat-tx/concordat/test/support/testgroup"
 )
 
 // failCheckouts runs a mixed load until the headline has noticed that 40 % of the checkouts fail.
@@ -42,6 +43,7 @@ func (f fixture) failCheckouts(p *page) {
 
 // A team finds out which transaction fails, and which service is to blame.
 func TestNames(t *testing.T) {
+	testgroup.Gate(t)
 	t.Parallel()
 	f := start(t, localcluster.Config{Nodes: 1, ServerArgs: []string{"--alert-after", "1s"}})
 	p := f.openNode(f.Nodes[0], "viewer/ann")

@@ -8,6 +8,7 @@ import (
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/dbserver"
 	"github.com/concordat-tx/concordat/test/support/skip"
+	"github.com/concordat-tx/concordat/test/support/testgroup"
 )
 
 // startQuickstart runs the script of 'make quickstart' until the test ends, and returns the link that it prints, and
@@ -26,6 +27,7 @@ func startQuickstart(t *testing.T) (link, rolledBack string) {
 
 // A new user follows the README to a rollback that the console explains.
 func TestQuickstart(t *testing.T) {
+	testgroup.Gate(t)
 	t.Parallel()
 	link, rolledBack := startQuickstart(t)
 

@@ -11,6 +11,8 @@ import (
 	"testing"
 
 	"github.com/chromedp/chromedp"
+
+	"github.com/concordat-tx/concordat/test/support/testgroup"
 )
 
 var site = flag.String("site", "", "test the documentation site in this directory, which make docs has built")
@@ -30,6 +32,7 @@ func openSite(t *testing.T) (p *page, url string) {
 
 // A search for a standard term, or for the text of an error, has the right page among its first three results.
 func TestSiteSearch(t *testing.T) {
+	testgroup.Site(t)
 	p, _ := openSite(t)
 	p.press(".md-search__button")
 	p.until(`%s.activeElement.matches('input')`, searchDialog)
@@ -59,6 +62,7 @@ func TestSiteSearch(t *testing.T) {
 
 // A whole error message, with its ids and its name, finds its entry in the error reference.
 func TestSiteSearchForPastedErrors(t *testing.T) {
+	testgroup.Site(t)
 	p, url := openSite(t)
 	p.do(chromedp.Navigate(url + "/docs/reference/errors/"))
 	p.until(`typeof errorQueries !== 'undefined'`)
@@ -91,6 +95,7 @@ func (p *page) search(query string) []string {
 
 // The diagrams are drawn without loading anything from another host, and their pages fit a phone.
 func TestSiteDiagrams(t *testing.T) {
+	testgroup.Site(t)
 	p, url := openSite(t)
 	for name, path := range map[string]string{"home": "/", "commit": "/docs/guides/interactive/", "failover": "/docs/start/failover/"} {
 		p.do(chromedp.EmulateViewport(1280, 860), chromedp.Navigate(url+path))

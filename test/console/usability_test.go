@@ -16,6 +16,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/eventually"
+	"github.com/concordat-tx/concordat/test/support/testgroup"
 )
 
 // submitAs runs a transaction with a report to its end.
@@ -41,6 +42,7 @@ func (p *page) act(button, reason string) {
 
 // An operator's actions meet a participant and a node that are down, and then a new leader.
 func TestSetbacks(t *testing.T) {
+	testgroup.Gate(t)
 	t.Parallel()
 	f := start(t, localcluster.Config{})
 	f.submitAs("named", &pb.Report{Name: "checkout"}, cluster.Branch("seats", `{"op":"add","key":"none","delta":-1,"min":0}`))
@@ -134,6 +136,7 @@ func TestSetbacks(t *testing.T) {
 
 // A developer reads names, finds transactions, and moves between the pages.
 func TestReading(t *testing.T) {
+	testgroup.Gate(t)
 	t.Parallel()
 	f := start(t, localcluster.Config{Nodes: 1, ServerArgs: []string{"--alert-after", "1s"}})
 	names := []string{

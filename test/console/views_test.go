@@ -19,9 +19,11 @@ import (
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/dbserver"
 	"github.com/concordat-tx/concordat/test/support/eventually"
+	"github.com/concordat-tx/concordat/test/support/testgroup"
 )
 
 func TestViews(t *testing.T) {
+	testgroup.Gate(t)
 	t.Parallel()
 	f := start(t, localcluster.Config{ServerArgs: []string{"--alert-after", "1s"}})
 	for i := range 30 {

@@ -10,6 +10,7 @@ import (
 	"github.com/concordat-tx/concordat/internal/receipt"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/testgroup"
 )
 
 // For warmFor after a transaction, the agent in use keeps the sessions for the next one.
@@ -20,6 +21,7 @@ var whileWarm = cost{requestsPerSecond: 7, connections: 6}
 // After a burst, the agents slow down and close most connections. The next transaction needs no login. Some minutes
 // later, they close the rest.
 func TestNodesReturnToIdle(t *testing.T) {
+	testgroup.Sparse(t)
 	h := startHosting(t)
 	for range 20 {
 		h.commitBothKinds()

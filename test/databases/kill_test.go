@@ -11,6 +11,7 @@ import (
 
 	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/test/support/eventually"
+	"github.com/concordat-tx/concordat/test/support/testgroup"
 	"github.com/concordat-tx/concordat/test/support/workload"
 )
 
@@ -66,6 +67,7 @@ func (w *fixture) victims() []*victim {
 // Servers, agents and the leader are killed during contended transfers and interactive transactions. Every reported
 // outcome holds, no update is lost, no uncommitted data is read, sums are always exact, and no branch stays prepared.
 func TestKilled(t *testing.T) {
+	testgroup.Settlement(t)
 	w := newFixture(t)
 	l := newLoad(w, kv, pg, maria)
 	defer l.logProgress()

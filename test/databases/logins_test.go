@@ -11,6 +11,7 @@ import (
 	"github.com/concordat-tx/concordat/internal/receipt"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/eventually"
+	"github.com/concordat-tx/concordat/test/support/testgroup"
 )
 
 // loginFaults break a link's new connections, and leave the open ones alone.
@@ -35,6 +36,7 @@ func (h *hosting) commitsOnce() bool {
 }
 
 func TestLeaderLeavesAnAgentThatCannotLogIn(t *testing.T) {
+	testgroup.NotAboutMySQL(t)
 	for name, fault := range loginFaults {
 		t.Run(name, func(t *testing.T) {
 			// The leader keeps using the agents that were there first.

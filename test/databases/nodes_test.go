@@ -28,6 +28,7 @@ import (
 	"github.com/concordat-tx/concordat/test/support/certs"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/eventually"
+	"github.com/concordat-tx/concordat/test/support/testgroup"
 	"github.com/concordat-tx/concordat/test/support/workload"
 )
 
@@ -225,6 +226,7 @@ func (h *hosting) status() *pb.StatusResponse {
 // Nodes start and create a cluster while no database answers. Later, any one node that reaches the databases is
 // enough, and none of this causes an election.
 func TestNodesWithBrokenLinks(t *testing.T) {
+	testgroup.NotAboutMySQL(t)
 	h := planHosting(t)
 	h.setLinks(linkBlackHole, h.Nodes[:2]...)
 	h.setLinks(linkReset, h.Nodes[2])
@@ -275,6 +277,7 @@ func TestNodeCutOffWithALock(t *testing.T) {
 
 // The other nodes settle what was prepared when the leader died, and the endpoints of a removed node go away.
 func TestNodesTakeOverFromAKilledOne(t *testing.T) {
+	testgroup.NotAboutMySQL(t)
 	h := startHosting(t)
 	prepared := h.prepare(receipt.MaxTimeout)
 	h.prepare(3 * time.Second) // never submitted
@@ -291,6 +294,8 @@ func TestNodesTakeOverFromAKilledOne(t *testing.T) {
 
 // By default, the libraries run a function once. The death of a leader must not need more.
 func TestKilledLeaderFailsNoTransaction(t *testing.T) {
+	testgroup.NotAboutMySQL(t)
+	testgroup.Settlement(t)
 	h := startHosting(t)
 	for _, kind := range databases { // each client gets an account of its own, so that none has a conflict
 		_, err := dbs[kind].Exec("INSERT INTO account VALUES (1, 0), (2, 0), (3, 0)")
@@ -347,6 +352,7 @@ func TestNewLeaderUsesOpenSessions(t *testing.T) {
 
 // A database is added and removed while the cluster runs, and doctor reports each difference between the lists.
 func TestNodesChangeTheirLists(t *testing.T) {
+	testgroup.NotAboutMySQL(t)
 	h := planHosting(t)
 	n1, n2, n3 := h.Nodes[0], h.Nodes[1], h.Nodes[2]
 	for _, n := range h.Nodes {
@@ -396,6 +402,7 @@ func TestNodesChangeTheirLists(t *testing.T) {
 
 // An agent inside a node is protected like a separate one, although it shares the node's port and certificate.
 func TestNodesGuardTheirAgents(t *testing.T) {
+	testgroup.NotAboutMySQL(t)
 	h := startHosting(t)
 	call := func(caller auth.Identity, node, agent, method string, req any) rpc.ErrorReason {
 		creds, err := auth.FindServer(string(h.Credentials), caller, nil, nil)
@@ -492,6 +499,7 @@ func listOfCopies(t *testing.T) string {
 
 // The DSNs of one node lead to copies, where nothing can commit. The leader must use the other nodes.
 func TestNodeThatListsACopyIsAvoided(t *testing.T) {
+	testgroup.NotAboutMySQL(t)
 	h := startHosting(t)
 	h.commitBothKinds()
 	copies := listOfCopies(t)
@@ -522,6 +530,7 @@ func TestNodeThatListsACopyIsAvoided(t *testing.T) {
 
 // A restored copy that lists the original's databases leaves them alone until an operator attaches them.
 func TestNodesOfARestoredCopy(t *testing.T) {
+	testgroup.NotAboutMySQL(t)
 	original := planHosting(t)
 	for _, n := range original.Nodes {
 		original.list(n, original.entry(n, pg))
@@ -558,6 +567,7 @@ func TestNodesOfARestoredCopy(t *testing.T) {
 
 // Nodes that list another cluster's databases by mistake write nothing there, before or after their bootstrap.
 func TestNodesRefuseDatabasesOfAnotherCluster(t *testing.T) {
+	testgroup.NotAboutMySQL(t)
 	owner := startHosting(t)
 	stranger := planNodes(t)
 	owner.commitBothKinds()
@@ -594,6 +604,7 @@ func TestNodesRefuseAWrongName(t *testing.T) {
 
 // All nodes return with older copies of their disks. No agent has survived, so only the databases can reveal that.
 func TestNodesWithOlderDisks(t *testing.T) {
+	testgroup.NotAboutMySQL(t)
 	h := startHosting(t)
 	copies := t.TempDir()
 	for _, n := range h.Nodes { // one at a time, so that the term stays: a later term would reveal the loss by itself

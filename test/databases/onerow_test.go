@@ -6,11 +6,14 @@ import (
 
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/testgroup"
 	"github.com/concordat-tx/concordat/test/support/workload"
 )
 
 // HTTP clients that update the same row all commit. test/http covers the KV store alone.
 func TestOneRow(t *testing.T) {
+	testgroup.NotAboutMySQL(t)
+	testgroup.Contention(t)
 	w := newFixture(t)
 	account := map[string]*pb.Branch{
 		kv: ops(operation{"op": "add", "key": workload.AccountKey(0), "delta": 1}),

@@ -10,6 +10,7 @@ import (
 
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/eventually"
+	"github.com/concordat-tx/concordat/test/support/testgroup"
 )
 
 // startSlowly is a test in which a link is slow from the start. Then another leader must store its term through it.
@@ -27,6 +28,7 @@ func startSlowly(connectTime, roundTrip time.Duration) func(*testing.T, string) 
 }
 
 func TestSlowServerRestarts(t *testing.T) {
+	testgroup.Slow(t)
 	sideBySide(t, map[string]func(*testing.T, string){
 		"connections take 4 s": slowDown(3, 4*time.Second, 0),
 		"200 ms of round trip": slowDown(3, 0, 200*time.Millisecond),
@@ -34,6 +36,7 @@ func TestSlowServerRestarts(t *testing.T) {
 }
 
 func TestSlowServerFromTheStart(t *testing.T) {
+	testgroup.Slow(t)
 	sideBySide(t, map[string]func(*testing.T, string){
 		"connections take 4 s": startSlowly(4*time.Second, 0),
 		"connections take 8 s": startSlowly(8*time.Second, 0), // longer than the first limit of an attempt
@@ -64,6 +67,7 @@ func (s *slowSystem) starve(d time.Duration) {
 }
 
 func TestSlowServerStandsStill(t *testing.T) {
+	testgroup.Slow(t)
 	sideBySide(t, map[string]func(*testing.T, string){
 		"under load": func(t *testing.T, kind string) {
 			s := planSlowSystem(t, kind, slowConfig{nodes: 3, databases: 1, direct: true})
@@ -102,6 +106,7 @@ func TestSlowServerStandsStill(t *testing.T) {
 // A server dies without closing a connection, and all limits grow for 40 s. Then its address leads to another instance,
 // and the old connections stay silent. The log has the times, which the grown limits must not raise.
 func TestSlowServerIsDead(t *testing.T) {
+	testgroup.Slow(t)
 	sideBySide(t, map[string]func(*testing.T, string){
 		"after 40 s": func(t *testing.T, kind string) {
 			s := planSlowSystem(t, kind, slowConfig{nodes: 3, databases: 1})

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/test/support/testgroup"
 )
 
 var (
@@ -45,6 +46,7 @@ func median(times []time.Duration) time.Duration {
 
 // One transaction every 15 s takes at most twice as long as one of twenty a second.
 func TestSparseTraffic(t *testing.T) {
+	testgroup.Sparse(t)
 	if *sparseRounds == 0 {
 		t.Skip("run make bench PARTS=sparse")
 	}

@@ -13,6 +13,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/eventually"
+	"github.com/concordat-tx/concordat/test/support/testgroup"
 )
 
 // window is a stage in the life of a branch during which a process is killed.
@@ -95,6 +96,7 @@ func (win window) reach(w *fixture, id string, branches []*pb.Branch) (s *submis
 // Both databases, both agents or the leader are killed in every window. The data matches the reported outcomes,
 // and everything is settled within settleLimit of the restart.
 func TestWindows(t *testing.T) {
+	testgroup.Settlement(t)
 	w := newFixture(t)
 	w.changeLeader()
 	dbs[pg].execute(t, gateSchema...)

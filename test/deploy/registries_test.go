@@ -8,11 +8,14 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"github.com/concordat-tx/concordat/test/support/testgroup"
 )
 
 // These tests check what the registries require of a release, without uploading anything.
 
 func TestReleaseForPyPI(t *testing.T) {
+	testgroup.Release(t)
 	releaseVersion(t)
 
 	shell(t, t.TempDir(), `
@@ -22,6 +25,7 @@ func TestReleaseForPyPI(t *testing.T) {
 }
 
 func TestReleaseForNpm(t *testing.T) {
+	testgroup.Release(t)
 	version := releaseVersion(t)
 
 	shell(t, t.TempDir(), `
@@ -49,6 +53,7 @@ type centralPOM struct {
 
 // See https://central.sonatype.org/publish/requirements/.
 func TestReleaseForMavenCentral(t *testing.T) {
+	testgroup.Release(t)
 	version := releaseVersion(t)
 	dir := t.TempDir()
 
@@ -87,6 +92,7 @@ func TestReleaseForMavenCentral(t *testing.T) {
 
 // The chart is valid, and uses the image of its own version by default.
 func TestReleaseChart(t *testing.T) {
+	testgroup.Release(t)
 	version := releaseVersion(t)
 
 	shell(t, *release, `
@@ -96,6 +102,7 @@ func TestReleaseChart(t *testing.T) {
 
 // For each architecture, the image runs the program of the release's archive, as a user who owns the data directory.
 func TestReleaseImage(t *testing.T) {
+	testgroup.Release(t)
 	version := releaseVersion(t)
 	dir := t.TempDir()
 	shell(t, dir, "tar -xf "+filepath.Join(*release, "concordat-image-"+version+".tar"))

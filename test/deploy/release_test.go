@@ -16,6 +16,7 @@ import (
 
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/skip"
+	"github.com/concordat-tx/concordat/test/support/testgroup"
 )
 
 var release = flag.String("release", "", "the absolute path of the directory that 'make release' has filled")
@@ -37,6 +38,7 @@ func releaseVersion(t *testing.T) string {
 
 // A release has these files and their checksums. Each package has its code and the one version.
 func TestReleaseFiles(t *testing.T) {
+	testgroup.Release(t)
 	version := releaseVersion(t)
 	expand := strings.NewReplacer("VERSION", version, "PEP440", strings.NewReplacer("-rc.", "rc").Replace(version),
 		"DEBIAN", strings.Replace(version, "-", "~", 1)).Replace
@@ -92,6 +94,7 @@ func TestReleaseFiles(t *testing.T) {
 
 // Each package has its licenses, and its page has no link to a file that is not in it.
 func TestReleaseDocuments(t *testing.T) {
+	testgroup.Release(t)
 	version := releaseVersion(t)
 
 	for _, c := range []struct{ files, unpack, licenses, page string }{
@@ -123,6 +126,7 @@ var markdownLink = regexp.MustCompile(`\]\(([^ )]+)\)`)
 // The commands of docs/operate/deploy.md install the package and commit a transaction. An upgrade leaves the processes
 // running, a purge stops them, and the data survives both.
 func TestReleaseInstalls(t *testing.T) {
+	testgroup.Release(t)
 	version := releaseVersion(t)
 	skip.IfMissing(t, skip.NeedsRoot("install the package"))
 

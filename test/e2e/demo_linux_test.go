@@ -19,6 +19,7 @@ import (
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/dbserver"
 	"github.com/concordat-tx/concordat/test/support/eventually"
+	"github.com/concordat-tx/concordat/test/support/testgroup"
 )
 
 // demoRun is a running 'concordat demo' or quickstart. Its temporary directory identifies all of its processes. The demo cannot
@@ -128,6 +129,7 @@ func TestDemo(t *testing.T) {
 
 // A balance changed outside of a booking fails the audit, and the demo keeps its data.
 func TestDemoCorruptedBalance(t *testing.T) {
+	testgroup.Slow(t)
 	r := startDemo(t)
 	r.awaitOutput("  n3 ") // the demo now waits in its list of processes
 	var nodes []string
@@ -144,6 +146,7 @@ func TestDemoCorruptedBalance(t *testing.T) {
 
 // The commands that --keep prints work verbatim, and Ctrl-C stops all processes.
 func TestDemoKeep(t *testing.T) {
+	testgroup.Slow(t)
 	r := startDemo(t, "--keep")
 	r.awaitOutput("it is restarted after")
 	_, commands, _ := strings.Cut(r.output, "Try in another terminal:")
@@ -160,6 +163,7 @@ func TestDemoKeep(t *testing.T) {
 
 // No child survives an interrupted demo. Except after SIGKILL, the demo also removes its data.
 func TestDemoInterrupted(t *testing.T) {
+	testgroup.Slow(t)
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		moment string
@@ -182,6 +186,7 @@ func TestDemoInterrupted(t *testing.T) {
 
 // The demo exits and cleans up when its output pipe is closed.
 func TestDemoReaderGone(t *testing.T) {
+	testgroup.Slow(t)
 	t.Parallel()
 	temp := t.TempDir()
 	cmd := exec.Command("bash", "-c", `set -o pipefail; TMPDIR=$1 $0 demo | head -1`, cluster.Program("concordat"), temp)

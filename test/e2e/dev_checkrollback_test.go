@@ -21,6 +21,7 @@ import (
 	"github.com/concordat-tx/concordat/test/support/document"
 	"github.com/concordat-tx/concordat/test/support/eventually"
 	"github.com/concordat-tx/concordat/test/support/skip"
+	"github.com/concordat-tx/concordat/test/support/testgroup"
 )
 
 var checkLimit = flag.Duration("check-rollback", 0, "how long a check of a million rows may take; 0 skips that measurement")
@@ -52,6 +53,7 @@ func (s shop) execute(t *testing.T, statements ...string) {
 }
 
 func TestCheckRollback(t *testing.T) {
+	testgroup.MySQL(t)
 	eachShop(t, func(t *testing.T, s shop) {
 		owner := openDatabase(t, s.driver, s.dsn)
 		execute(t, owner, "CREATE TABLE stock (item int, quantity int, note text, weight float4)")

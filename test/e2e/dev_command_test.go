@@ -18,6 +18,7 @@ import (
 	"github.com/concordat-tx/concordat/test/support/dbserver"
 	"github.com/concordat-tx/concordat/test/support/eventually"
 	"github.com/concordat-tx/concordat/test/support/skip"
+	"github.com/concordat-tx/concordat/test/support/testgroup"
 )
 
 var useMySQL = flag.Bool("mysql", false, "run the tests that use eachShop on MySQL only")
@@ -121,6 +122,7 @@ func awaitOutput(t *testing.T, p *localcluster.Process, text string) {
 const untilOrphaned = "echo started; while kill -0 $PPID; do sleep 0.1; done"
 
 func TestDevRunsACommand(t *testing.T) {
+	testgroup.MySQL(t)
 	home := t.TempDir()
 	eachShop(t, func(t *testing.T, s shop) {
 		dev := func(home string, command ...string) *localcluster.Process {

@@ -9,6 +9,7 @@ import (
 	"testing"
 
 	"github.com/concordat-tx/concordat/test/support/eventually"
+	"github.com/concordat-tx/concordat/test/support/testgroup"
 )
 
 // beginLongBranch begins a branch with the timeout of --debug, as an application would that then stops at a breakpoint.
@@ -26,6 +27,7 @@ func (s shop) beginLongBranch(t *testing.T) (*sql.Conn, error) {
 }
 
 func TestDevDebugFreesLocksWhenItStops(t *testing.T) {
+	testgroup.MySQL(t)
 	eachShop(t, func(t *testing.T, s shop) {
 		// The command commits one transaction, and leaves a branch of another prepared.
 		const script = `"$@" transaction "INSERT INTO orders VALUES (2)" && "$@" crash "INSERT INTO orders VALUES (10)"; echo "variable $CONCORDAT_DEBUG_TIMEOUTS"; `

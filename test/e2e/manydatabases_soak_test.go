@@ -19,6 +19,7 @@ import (
 	"github.com/concordat-tx/concordat/test/support/dbserver"
 	"github.com/concordat-tx/concordat/test/support/eventually"
 	"github.com/concordat-tx/concordat/test/support/skip"
+	"github.com/concordat-tx/concordat/test/support/testgroup"
 )
 
 const manyDatabases = 100
@@ -102,6 +103,7 @@ func (s *crowdedServer) doctor(nodes, credentials string) {
 }
 
 func TestManyDatabasesInDev(t *testing.T) {
+	testgroup.ManyDatabases(t)
 	s := startCrowdedServer(t)
 	var flags []string
 	for name, dsn := range s.dsns {
@@ -118,6 +120,7 @@ func TestManyDatabasesInDev(t *testing.T) {
 }
 
 func TestManyDatabasesInNodes(t *testing.T) {
+	testgroup.ManyDatabases(t)
 	s := startCrowdedServer(t)
 	c := cluster.Plan(t, localcluster.Config{AgentsInNodes: true})
 	var list strings.Builder

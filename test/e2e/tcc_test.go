@@ -11,12 +11,14 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/eventually"
+	"github.com/concordat-tx/concordat/test/support/testgroup"
 )
 
 const low = -1000000
 
 // A KV branch and a TCC branch always get the same outcome.
 func TestTCCTransactions(t *testing.T) {
+	testgroup.Slow(t)
 	t.Parallel()
 	f := newTCCFixture(t)
 	t.Run("outcomes", func(t *testing.T) { f.forTest(t).checkOutcomes() })
@@ -122,6 +124,8 @@ func (f *tccFixture) killAt(name, call string, at phase, victim *localcluster.Pr
 
 // HTTP clients that book the same flight from the same account all commit.
 func TestTCCOneRow(t *testing.T) {
+	testgroup.Slow(t)
+	testgroup.Contention(t)
 	t.Parallel()
 	f := newTCCFixture(t)
 	account := cluster.Branch("payments", `{"op":"add","key":"ann","delta":-10}`)

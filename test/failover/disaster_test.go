@@ -20,11 +20,13 @@ import (
 	"github.com/concordat-tx/concordat/test/support/eventually"
 	"github.com/concordat-tx/concordat/test/support/seed"
 	"github.com/concordat-tx/concordat/test/support/skip"
+	"github.com/concordat-tx/concordat/test/support/testgroup"
 )
 
 // TestDisaster follows docs/operate/new-cluster.md and restore-database.md, which an operator needs when there is no
 // proper backup. The numbers of the steps are those of the pages.
 func TestDisaster(t *testing.T) {
+	testgroup.Backups(t)
 	procedures := []struct {
 		name string
 		run  func(*system, *soleServer)

@@ -14,6 +14,7 @@ import (
 
 	"github.com/concordat-tx/concordat/test/support/dbserver"
 	"github.com/concordat-tx/concordat/test/support/eventually"
+	"github.com/concordat-tx/concordat/test/support/testgroup"
 )
 
 var (
@@ -52,6 +53,7 @@ func (s *system) wantRefusedBecause(text string) {
 // An administrator upgrades the server in place, without a drain and without reading about old_mode. All of Concordat
 // restarts too, and must settle the branches from before the upgrade on a server that takes no new ones.
 func TestMaintenanceUpgradeOfMariaDB(t *testing.T) {
+	testgroup.Maintenance(t)
 	if *oldMariaDBDir == "" || *newMariaDBDir == "" {
 		t.Skip("only with -old-mariadb and -new-mariadb (make soak PARTS=maintenance)")
 	}

@@ -17,6 +17,7 @@ import (
 	"github.com/concordat-tx/concordat/test/support/branchtest"
 	"github.com/concordat-tx/concordat/test/support/document"
 	"github.com/concordat-tx/concordat/test/support/eventually"
+	"github.com/concordat-tx/concordat/test/support/testgroup"
 )
 
 var djangoPython = flag.String("django", "", "the absolute `path` of a Python with Django and PyMySQL, for TestDjangoMigrations")
@@ -30,6 +31,7 @@ const (
 
 // TestDjangoMigrations runs ordinary migrations under load (M6). Its control needs a MariaDB that loses writes, as 11.8.10 does.
 func TestDjangoMigrations(t *testing.T) {
+	testgroup.Migrations(t)
 	if *djangoPython == "" {
 		t.Skip("only with -django (make soak PARTS=migrations)")
 	}

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/test/support/dbserver"
+	"github.com/concordat-tx/concordat/test/support/testgroup"
 )
 
 var (
@@ -20,6 +21,7 @@ var (
 
 // An administrator upgrades the server in place, as the page describes. Applications and agents keep running.
 func TestMaintenanceUpgradeOfMySQL(t *testing.T) {
+	testgroup.Maintenance(t)
 	if *oldMySQLDir == "" || *newMySQLDir == "" {
 		t.Skip("only with -old-mysql and -new-mysql (make soak PARTS=mysql-newest)")
 	}

@@ -16,6 +16,7 @@ import (
 	"github.com/concordat-tx/concordat/test/support/document"
 	"github.com/concordat-tx/concordat/test/support/eventually"
 	"github.com/concordat-tx/concordat/test/support/skip"
+	"github.com/concordat-tx/concordat/test/support/testgroup"
 )
 
 // oldTransfers makes the ledger so long that pt-online-schema-change copies it in chunks. A shorter one is copied by one
@@ -140,6 +141,7 @@ func schemaChangeAfterFailure(s *system) {
 
 // The page says that MariaDB needs a drain, and MySQL none, because of the metadata locks of a prepared branch.
 func TestMaintenanceAndMetadataLocks(t *testing.T) {
+	testgroup.Maintenance(t)
 	for _, server := range []struct {
 		name       string
 		start      func(t *testing.T, synchronous bool) group

@@ -21,12 +21,14 @@ import (
 	"github.com/concordat-tx/concordat/test/support/document"
 	"github.com/concordat-tx/concordat/test/support/eventually"
 	"github.com/concordat-tx/concordat/test/support/seed"
+	"github.com/concordat-tx/concordat/test/support/testgroup"
 )
 
 // TestMaintenance runs the procedures of docs/operate/maintenance.md under load, with the commands that the page shows.
 // A prepared branch meets the critical moment only by chance, so they keep some prepared on purpose. A control does the
 // same without the drain, and must lose those. With -v, each reports for how long transfers have failed.
 func TestMaintenance(t *testing.T) {
+	testgroup.Maintenance(t)
 	procedures := []struct {
 		name  string
 		start func(t *testing.T, synchronous bool) group

@@ -17,6 +17,7 @@ import (
 	"github.com/concordat-tx/concordat/test/support/dbserver"
 	"github.com/concordat-tx/concordat/test/support/document"
 	"github.com/concordat-tx/concordat/test/support/skip"
+	"github.com/concordat-tx/concordat/test/support/testgroup"
 )
 
 var newPostgres = flag.String("new-postgres", "", "directory of the PostgreSQL programs to which TestMaintenance upgrades those in $PATH")
@@ -175,6 +176,7 @@ func blueGreenAfterFailure(s *system) {
 // A subscriber that was set up has the same version and the same settings as its publisher. Their rows must not collide
 // with the copied ones, which would keep those tables from ever being replicated.
 func TestMaintenanceOfASubscriberThatWasSetUp(t *testing.T) {
+	testgroup.Maintenance(t)
 	publisher := startPrimary(t, map[string]string{"wal_level": "logical"})
 	subscriber := startPrimary(t, map[string]string{})
 	declare := func(g *postgresGroup, scope string) {

@@ -25,6 +25,7 @@ import (
 	"github.com/concordat-tx/concordat/test/support/dbserver"
 	"github.com/concordat-tx/concordat/test/support/eventually"
 	"github.com/concordat-tx/concordat/test/support/seed"
+	"github.com/concordat-tx/concordat/test/support/testgroup"
 )
 
 // This file tests reports, dumps and restore points (docs/design/pause.md) under transfers, while leaders are killed.
@@ -65,6 +66,7 @@ type moments struct {
 }
 
 func TestOneMoment(t *testing.T) {
+	testgroup.Backups(t)
 	for _, setup := range momentSetups() {
 		t.Run(setup.name, func(t *testing.T) {
 			t.Parallel()

@@ -22,12 +22,14 @@ import (
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/eventually"
 	"github.com/concordat-tx/concordat/test/support/seed"
+	"github.com/concordat-tx/concordat/test/support/testgroup"
 	"github.com/concordat-tx/concordat/test/support/workload"
 )
 
 // TestVendorTools runs the vendors' maintenance tools over whole databases, under load, and kills callers and leaders
 // meanwhile (P17). Each tool must finish, and commits must resume without a command.
 func TestVendorTools(t *testing.T) {
+	testgroup.VendorTools(t)
 	for i, server := range []setup{{name: "postgres", start: startPostgres}, {name: "mariadb", start: startMariaDB}, {name: "mysql", start: startMySQL}} {
 		t.Run(server.name, func(t *testing.T) {
 			agentsInNodes := (i+int(seed.Value%2))%2 == 1

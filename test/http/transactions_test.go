@@ -12,6 +12,7 @@ import (
 
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/eventually"
+	"github.com/concordat-tx/concordat/test/support/testgroup"
 )
 
 // Submit, Get and Abort work at the leader and, by forwarding, at a follower.
@@ -120,6 +121,7 @@ func TestEquivalentJSONIsTheSameContent(t *testing.T) {
 
 // A caller that continues right after each decision never conflicts with its own previous transaction.
 func TestOneRow(t *testing.T) {
+	testgroup.Contention(t)
 	env := shared(t)
 	cluster.Contend(t, env.Nodes, 200, 0, cluster.Branch("payments", `{"op":"add","key":"ben","delta":-1}`), cluster.Branch("seats", `{"op":"add","key":"LH2","delta":1}`))
 }

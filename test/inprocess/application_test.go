@@ -22,6 +22,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/appdb"
 	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/testgroup"
 )
 
 // applicationEnv is a cluster with the databases bank and shop, and the KV participant seats.
@@ -146,6 +147,7 @@ func (env *applicationEnv) wantNoAnswer(receipt string, timedOut bool) {
 
 // A2 and A5.
 func TestApplicationBranchesCommit(t *testing.T) {
+	testgroup.Race(t)
 	t.Parallel()
 	inVirtualTime(t, func(t *testing.T) {
 		env := newApplicationEnv(t, options{})

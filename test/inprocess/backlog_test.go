@@ -12,11 +12,13 @@ import (
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/node"
 	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/test/support/testgroup"
 )
 
 // A new leader delivers a backlog in batches. Each branch has its own result, errors and retries, and neither a stuck
 // branch nor a participant without batches holds up the others.
 func TestBacklog(t *testing.T) {
+	testgroup.Race(t)
 	t.Parallel()
 	inVirtualTime(t, func(t *testing.T) {
 		const n = 40

@@ -18,6 +18,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/appdb"
+	"github.com/concordat-tx/concordat/test/support/testgroup"
 )
 
 // The tests of docs/design/failover.md. Those with real replicas are in test/failover.
@@ -213,6 +214,7 @@ func TestDeposedLeaderRefusesNoReceiptOfALaterEpoch(t *testing.T) {
 }
 
 func TestLostCommitsAreNamed(t *testing.T) {
+	testgroup.Race(t)
 	t.Parallel()
 	inVirtualTime(t, func(t *testing.T) {
 		env := newApplicationEnv(t, options{nodes: 3, node: retainForAMinute})

@@ -15,10 +15,12 @@ import (
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/testgroup"
 )
 
 // A new leader resumes transactions in every state, and the failover aborts none.
 func TestNewLeaderResumes(t *testing.T) {
+	testgroup.Race(t)
 	t.Parallel()
 	inVirtualTime(t, func(t *testing.T) {
 		env := newEnv(t, options{nodes: 3}, "held", "other")
@@ -139,6 +141,7 @@ func TestLeaderLostUnderLoad(t *testing.T) {
 
 // A transfer to an unknown or unresponsive node is rejected.
 func TestTransferLeadership(t *testing.T) {
+	testgroup.Race(t)
 	t.Parallel()
 	inVirtualTime(t, func(t *testing.T) {
 		env := newEnv(t, options{nodes: 3}, "p")
@@ -210,6 +213,7 @@ func TestLeaderWithoutDiskSpace(t *testing.T) {
 // A Submit without an id survives a failover: the receiving node retries it, and it runs once. If it times out,
 // the error has the id and a status that clients do not retry automatically.
 func TestSubmitOutlivesItsLeader(t *testing.T) {
+	testgroup.Race(t)
 	t.Parallel()
 	inVirtualTime(t, func(t *testing.T) {
 		env := newEnv(t, options{nodes: 3}, "p")

@@ -21,6 +21,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/certs"
+	"github.com/concordat-tx/concordat/test/support/testgroup"
 )
 
 // forgery would add a line to a log and change the colour of a terminal.
@@ -117,6 +118,7 @@ func (env *testEnv) expel() {
 
 // A participant reports a high term of whatever generation is current. It is believed once.
 func TestSecondClaimQuarantines(t *testing.T) {
+	testgroup.Race(t)
 	t.Parallel()
 	inVirtualTime(t, func(t *testing.T) {
 		env := newEnv(t, options{}, "seats")

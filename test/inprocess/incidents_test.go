@@ -14,6 +14,7 @@ import (
 
 	"github.com/concordat-tx/concordat/node"
 	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/test/support/testgroup"
 )
 
 // ending is how a transaction ends, in the form in which the libraries report it.
@@ -115,8 +116,11 @@ var incidents = []struct {
 	{"the transactions need no nodes", rarely(serviceDown, ending{needsNoNodes: true}), nil},
 }
 
-func TestIncidents(t *testing.T)            { playIncidents(t, time.Second) }
-func TestIncidentsAtAHighRate(t *testing.T) { playIncidents(t, 100*time.Millisecond) }
+func TestIncidents(t *testing.T) { playIncidents(t, time.Second) }
+func TestIncidentsAtAHighRate(t *testing.T) {
+	testgroup.Slow(t)
+	playIncidents(t, 100*time.Millisecond)
+}
 
 // playIncidents plays each incident to a cluster, with one transaction in each interval, and watches what Alertmanager would
 // show. deploy/prometheus has the tests of the corresponding rules.

@@ -12,6 +12,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/seed"
+	"github.com/concordat-tx/concordat/test/support/testgroup"
 )
 
 const (
@@ -171,6 +172,7 @@ func (a *adder) check(id string, k int, values ...string) {
 // Many clients use the same few keys: sums are exact, no read sees a value that was never
 // committed, every client progresses, and no lock wait ends in a timeout.
 func TestManyClientsOnFewKeys(t *testing.T) {
+	testgroup.Race(t)
 	t.Parallel()
 	inVirtualTime(t, func(t *testing.T) {
 		l := load{env: newEnv(t, options{nodes: 3}, "p", "q")}

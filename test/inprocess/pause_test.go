@@ -14,6 +14,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/appdb"
 	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/testgroup"
 )
 
 // The tests of S1 to S5 in docs/design/pause.md. Those with real databases are in test/failover.
@@ -47,6 +48,7 @@ func (env *testEnv) connectAs(id auth.Identity) *rpc.Conn {
 }
 
 func TestPauseHoldsOnlyItsCommits(t *testing.T) {
+	testgroup.Race(t)
 	t.Parallel()
 	inVirtualTime(t, func(t *testing.T) {
 		env := newApplicationEnv(t, options{nodes: 3})

@@ -15,6 +15,7 @@ import (
 	"github.com/concordat-tx/concordat/participant/kv"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/test/support/testgroup"
 )
 
 func (env *testEnv) info(name string) *pb.ParticipantInfo {
@@ -50,6 +51,7 @@ func (env *testEnv) remove(name string, giveUp bool) *pb.ParticipantInfo {
 // A participant that is being removed accepts no new transactions, and is removed once its last branch is
 // settled. It can be registered again.
 func TestRemoveDrains(t *testing.T) {
+	testgroup.Race(t)
 	t.Parallel()
 	inVirtualTime(t, func(t *testing.T) {
 		env := newEnv(t, options{}, "leaving", "q")

@@ -14,6 +14,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/appdb"
+	"github.com/concordat-tx/concordat/test/support/testgroup"
 )
 
 func (env *testEnv) report(caller pb.CoordinatorClient, id string, report *pb.Report) error {
@@ -34,6 +35,7 @@ func (env *testEnv) wantInteractive(req *pb.ListReportsRequest, want ...string) 
 }
 
 func TestReports(t *testing.T) {
+	testgroup.Race(t)
 	t.Parallel()
 	inVirtualTime(t, func(t *testing.T) {
 		env := newApplicationEnv(t, options{nodes: 3})

@@ -17,10 +17,12 @@ import (
 	"github.com/concordat-tx/concordat/test/support/eventually"
 	"github.com/concordat-tx/concordat/test/support/overlay"
 	"github.com/concordat-tx/concordat/test/support/seed"
+	"github.com/concordat-tx/concordat/test/support/testgroup"
 )
 
 // Apart from the installation, only the directory and the ports differ from the pages.
 func TestRabbitMQPage(t *testing.T) {
+	testgroup.RabbitMQ(t)
 	dir := dbserver.OpenTemp(t)
 	must(t, os.Chmod(dir, 0o777|os.ModeSticky)) // it stands in for /tmp
 	t.Cleanup(func() { document.StopPostgres(filepath.Join(dir, "tutorial-postgres")) })
@@ -36,6 +38,7 @@ func TestRabbitMQPage(t *testing.T) {
 }
 
 func TestRabbitMQExactlyOnce(t *testing.T) {
+	testgroup.RabbitMQ(t)
 	s := openShop(t, startSystem(t), startBroker(t))
 
 	for _, scenario := range []func(*shop){missingQueue, lateCommit, unknownCommit, unknownRollback, overload, outage, unconfirmedEvent} {
@@ -54,6 +57,7 @@ func TestRabbitMQExactlyOnce(t *testing.T) {
 
 // Each bug breaks one rule of the guide, and check must notice the consequence.
 func TestRabbitMQSeededBugs(t *testing.T) {
+	testgroup.RabbitMQ(t)
 	sys, broker := startSystem(t), startBroker(t)
 
 	for _, bug := range []struct {

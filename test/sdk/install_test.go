@@ -13,6 +13,7 @@ import (
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/dbserver"
 	"github.com/concordat-tx/concordat/test/support/document"
+	"github.com/concordat-tx/concordat/test/support/testgroup"
 )
 
 var fromGit = flag.Bool("from-git", false, "install the committed tree from a git URL")
@@ -70,6 +71,7 @@ func fromREADME(t *testing.T, prefixes ...string) (commands string) {
 
 // Each tutorial works outside the checkout, with the program and the library that the README's commands install.
 func TestInstallFromGit(t *testing.T) {
+	testgroup.Install(t)
 	publish(t)
 	program := t.TempDir()
 	inShell(t, program, `export GOBIN="$PWD/bin"; `+fromREADME(t, "go install"))
@@ -90,6 +92,7 @@ func TestInstallFromGit(t *testing.T) {
 
 // The adapters install without the library being named, so they get the version that they require.
 func TestInstallAdaptersFromGit(t *testing.T) {
+	testgroup.Install(t)
 	publish(t)
 	commitThroughAdapters(t, `for adapter in $ADAPTERS; do go get `+repositoryPath+`/sdk/go/$adapter@main; done`)
 }
@@ -136,6 +139,7 @@ var packageVersions = map[string]string{
 
 // Each package names its commit, however the source was obtained.
 func TestPackagesNameTheirCommit(t *testing.T) {
+	testgroup.Install(t)
 	publish(t)
 	for source, fetch := range map[string]string{
 		"shallow clone": `git clone -q --depth 1 "file://$ORIGIN" clone`,
@@ -151,6 +155,7 @@ func TestPackagesNameTheirCommit(t *testing.T) {
 
 // Repeating an installation brings the packages of the next commit, without a change to any version number.
 func TestUpgradeFromGit(t *testing.T) {
+	testgroup.Install(t)
 	publish(t)
 	dir := t.TempDir()
 	installs := map[string]string{

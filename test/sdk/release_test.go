@@ -10,6 +10,7 @@ import (
 	"testing"
 
 	. "github.com/concordat-tx/concordat/test/sdk/harness"
+	"github.com/concordat-tx/concordat/test/support/testgroup"
 )
 
 var releaseDir = flag.String("release", "", "the absolute path of the directory that 'make release' has filled")
@@ -62,6 +63,7 @@ func installCommands(t *testing.T, language string) string {
 
 // Each tutorial works in an empty directory, with the program and the library from the files of a release.
 func TestReleaseTutorial(t *testing.T) {
+	testgroup.Release(t)
 	if *releaseDir == "" {
 		t.Skip("run 'make soak PARTS=release'")
 	}
@@ -80,6 +82,7 @@ func TestReleaseTutorial(t *testing.T) {
 
 // The adapters work from the archive of the Go modules, as the library's README describes.
 func TestReleaseAdapters(t *testing.T) {
+	testgroup.Release(t)
 	if *releaseDir == "" {
 		t.Skip("run 'make soak PARTS=release'")
 	}

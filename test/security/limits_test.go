@@ -30,10 +30,12 @@ import (
 	"github.com/concordat-tx/concordat/test/support/certs"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/eventually"
+	"github.com/concordat-tx/concordat/test/support/testgroup"
 )
 
 // Silent connections to all ports keep neither nodes nor clients from connecting.
 func TestSilentConnections(t *testing.T) {
+	testgroup.Slow(t)
 	onBothTargets(t, 3, func(t *testing.T, c target) {
 		var opened atomic.Int64
 		hold := func(conn net.Conn) {
@@ -99,6 +101,7 @@ func incompletePost(conn net.Conn) int {
 
 // A server drops the incomplete requests that exceed its limit, and serves complete ones.
 func TestIncompleteRequests(t *testing.T) {
+	testgroup.Slow(t)
 	t.Parallel()
 	c := newTarget(t, localcluster.Config{Nodes: 1})
 	node := c.Nodes[0]
@@ -146,6 +149,7 @@ func TestIncompleteRequests(t *testing.T) {
 }
 
 func TestOversizedInput(t *testing.T) {
+	testgroup.Slow(t)
 	t.Parallel()
 	c := newTarget(t, localcluster.Config{Nodes: 1})
 	slow := must(c.as(mallory).dial(t.Context(), c.Nodes[0].HTTP))

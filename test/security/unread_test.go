@@ -20,6 +20,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/eventually"
+	"github.com/concordat-tx/concordat/test/support/testgroup"
 )
 
 // After storeLargeValues, these requests have a response of 3 MB and 2 MB.
@@ -78,6 +79,7 @@ func unreadPages(conn net.Conn) {
 
 // A node disconnects a client that leaves too many responses unread. Responses that were read or cancelled do not count.
 func TestUnreadResponses(t *testing.T) {
+	testgroup.Slow(t)
 	t.Parallel()
 	c := newTarget(t, localcluster.Config{Nodes: 1})
 	c.storeLargeValues()

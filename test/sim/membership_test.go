@@ -12,6 +12,7 @@ import (
 	"github.com/concordat-tx/concordat/node"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/test/support/testgroup"
 )
 
 // changeTimeout bounds one membership change, including a concurrent fault.
@@ -19,6 +20,7 @@ const changeTimeout = 2 * time.Minute
 
 // TestSimMembership injects only membership changes. They must abort no transaction.
 func TestSimMembership(t *testing.T) {
+	testgroup.Swarm(t)
 	runSeeds(t, time.Minute/2, submitted, selectFaults(faults, func(f fault) bool { return strings.HasPrefix(f.name, "membership") }))
 }
 

@@ -10,15 +10,18 @@ import (
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/appdb"
+	"github.com/concordat-tx/concordat/test/support/testgroup"
 )
 
 // TestSimPauses takes snapshots and restore points of the databases during every kind of fault (S1 to S6).
 func TestSimPauses(t *testing.T) {
+	testgroup.Swarm(t)
 	runSeeds(t, time.Minute/12, func(p profile) profile { return p.interactive().withPauses() }, faults)
 }
 
 // TestSimPausesWithFailovers takes snapshots while the databases change their servers.
 func TestSimPausesWithFailovers(t *testing.T) {
+	testgroup.Swarm(t)
 	runSeeds(t, time.Minute/12, func(p profile) profile { return p.withFailovers().withPauses() }, databaseFaults)
 }
 

@@ -17,6 +17,7 @@ import (
 
 	"github.com/concordat-tx/concordat/test/support/bubble"
 	"github.com/concordat-tx/concordat/test/support/seed"
+	"github.com/concordat-tx/concordat/test/support/testgroup"
 )
 
 var (
@@ -41,13 +42,20 @@ func TestMain(m *testing.M) {
 }
 
 // TestSim injects every kind of fault.
-func TestSim(t *testing.T) { runSeeds(t, time.Minute, submitted, faults) }
+func TestSim(t *testing.T) {
+	testgroup.Swarm(t)
+	runSeeds(t, time.Minute, submitted, faults)
+}
 
 // TestSimInteractive injects every kind of fault into interactive transactions.
-func TestSimInteractive(t *testing.T) { runSeeds(t, time.Minute/6, profile.interactive, faults) }
+func TestSimInteractive(t *testing.T) {
+	testgroup.Swarm(t)
+	runSeeds(t, time.Minute/6, profile.interactive, faults)
+}
 
 // TestSimDatabases lets databases restart, fail over and lose the end of their logs (F1 to F6).
 func TestSimDatabases(t *testing.T) {
+	testgroup.Swarm(t)
 	runSeeds(t, time.Minute/4, profile.withFailovers, databaseFaults)
 }
 
@@ -56,11 +64,13 @@ func submitted(p profile) profile { return p }
 
 // TestSimCoordinators checks that faults of the coordinators abort no transaction (P9).
 func TestSimCoordinators(t *testing.T) {
+	testgroup.Swarm(t)
 	runSeeds(t, time.Minute, submitted, selectFaults(faults, func(f fault) bool { return f.nodesOnly }))
 }
 
 // TestSimCopies injects only the two faults that copy a data directory, which are rare in TestSim.
 func TestSimCopies(t *testing.T) {
+	testgroup.Swarm(t)
 	copies := func(f fault) bool { return f.name == "node gets an older copy of its data" || f.name == "node cloned" }
 	runSeeds(t, time.Minute/4, submitted, selectFaults(faults, copies))
 }

@@ -17,10 +17,12 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/eventually"
 	"github.com/concordat-tx/concordat/test/support/releases"
+	"github.com/concordat-tx/concordat/test/support/testgroup"
 )
 
 // These are the oldest release whose data must open, and the oldest whose libraries must keep working.
 func TestUpgradeFromOldestRelease(t *testing.T) {
+	testgroup.Gate(t)
 	for _, commit := range []string{releases.Listed(t, root)[0], releases.OldestLibraries} {
 		t.Run(commit, func(t *testing.T) { upgradeFrom(t, commit) })
 	}

@@ -19,6 +19,7 @@ import (
 	"github.com/concordat-tx/concordat/cluster/datadir"
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/test/support/ramdisk"
+	"github.com/concordat-tx/concordat/test/support/testgroup"
 )
 
 func TestMain(m *testing.M) {
@@ -304,6 +305,7 @@ func TestUnsupportedHandshakeVersion(t *testing.T) {
 
 // Connections that send nothing block neither other handshakes nor Close.
 func TestSilentConnections(t *testing.T) {
+	testgroup.Slow(t)
 	n1, n2 := newEndpoint(t, "n1"), newEndpoint(t, "n2")
 	for range 200 {
 		conn, err := dialTCP(t.Context(), n2.address())
