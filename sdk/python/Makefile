@@ -1,4 +1,4 @@
-# `make test-python` in the top directory runs `check`, and then the suite for libraries.
+# In the top directory, `make lint` runs `lint`, and `make test-python` runs `test` and then the suite for libraries.
 
 PYTHON ?= python3
 UV     := .venv/bin/uv
@@ -9,14 +9,15 @@ APP    := ../../test/sdk/apps/python
 # The bytecode of the tools and frameworks is worth keeping.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: check test fmt pins dist
+.PHONY: check lint test fmt pins dist
 
-check: .venv/installed
+check: lint test
+
+lint: .venv/installed
 	.venv/bin/ruff format --check --config pyproject.toml . $(APP)
 	.venv/bin/ruff check --config pyproject.toml . $(APP)
 	PYTHONPATH=src .venv/bin/lint-imports --no-cache --no-logo
 	.venv/bin/mypy
-	.venv/bin/pytest -q
 
 test: .venv/installed
 	.venv/bin/pytest -q

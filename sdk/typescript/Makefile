@@ -1,4 +1,4 @@
-# `make test-typescript` in the top directory runs `check`, and then the suite for libraries.
+# In the top directory, `make lint` runs `lint`, and `make test-typescript` runs `test` and then the suite for libraries.
 
 INSTALLED := node_modules/.package-lock.json
 # The tarball has the version of the commit. The sources have that of the latest named release.
@@ -6,7 +6,7 @@ VERSION   ?= $(shell ../../.ci/version)
 STAMP     := node_modules/.concordat-version
 STAGE     := node_modules/.concordat-package
 
-.PHONY: check test fmt always
+.PHONY: check lint test fmt always
 
 concordat.tgz: $(INSTALLED) $(STAMP) $(shell find src -name '*.ts') package.json tsconfig.json
 	rm -rf dist $(STAGE)
@@ -19,7 +19,10 @@ concordat.tgz: $(INSTALLED) $(STAMP) $(shell find src -name '*.ts') package.json
 $(STAMP): $(INSTALLED) always
 	@version='$(VERSION)' && test -n "$$version" && { grep -qsxF "$$version" $@ || echo "$$version" >$@; }
 
-check: test
+check: lint test
+
+# The tarball's build checks the library's types, and writes the declarations that the tests are checked against.
+lint: concordat.tgz
 	npm run --silent lint
 
 # The tarball's build has just compiled the library, so the script pretest need not.

@@ -190,7 +190,7 @@ func TestAffectedParts(t *testing.T) {
 		git add .; git commit -q --allow-empty -m change`
 
 	for files, want := range map[string]string{
-		"sdk/java/pom.xml test/sdk/apps/java/pom.xml CHANGELOG.md": "test test-databases test-java test-scanners",
+		"sdk/java/pom.xml test/sdk/apps/java/pom.xml CHANGELOG.md": "test lint test-databases test-java test-scanners",
 		"sdk/go/doc.go":                                "every part",
 		"sdk/java/pom.xml sdk/python/Makefile":         "every part",
 		"sdk/java/pom.xml test/sdk/java_cases_test.go": "every part",

@@ -1,4 +1,4 @@
-// The public API. `npm test` compiles this file, which fails if a name, an option or a signature disappears.
+// The public API. `make lint` checks this file, which fails if a name, an option or a signature disappears.
 // To make such a change, update this file, and add an upgrade step to the changelog.
 
 import type { IncomingMessage, ServerResponse } from "node:http";
