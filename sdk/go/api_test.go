@@ -8,7 +8,7 @@ import (
 
 // The gRPC, gin and Echo adapters prove that an adapter can be written with only the public API.
 func TestAdaptersImportNothingInternal(t *testing.T) {
-	for _, name := range []string{"concordatgrpc/grpc.go", "concordatgin/gin.go", "concordatecho/echo.go"} {
+	for _, name := range []string{"concordatgrpc/grpc.go", "concordatgin/gin.go", "concordatecho/echo.go", "concordatecho5/echo.go"} {
 		text, err := os.ReadFile(name)
 		must(t, err)
 		equal(t, name+" imports an internal package", strings.Contains(string(text), "/internal/"), false)

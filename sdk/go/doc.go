@@ -198,6 +198,7 @@
 //	net/http                      Service.Middleware, Transport
 //	gin                  1.13     Service.Middleware, the module concordatgin
 //	Echo                 4.16     Service.Middleware, the module concordatecho
+//	Echo                 5.5      Service.Middleware, the module concordatecho5
 //	connect-go           1.21     Service.Middleware, Transport; unary calls
 //	grpc-go              1.86     the module concordatgrpc; unary calls
 //	GORM                 1.31     WrapDB
@@ -209,8 +210,8 @@
 //
 // The adapter modules are in subdirectories of this module; add them to go.mod as shown in "Getting started". With gin
 // or Echo, you must install the adapter's ReportErrors middleware so that the library can see handler errors. Without
-// it, no transactional request can commit. With gin, pass c.Request.Context() rather than c to statements. Echo 5 and
-// Fiber are not supported.
+// it, no transactional request can commit. With gin, pass c.Request.Context() rather than c to statements. Fiber is not
+// supported.
 //
 // To support another framework, write an adapter with [github.com/concordat-tx/concordat/sdk/go/adapter].
 //

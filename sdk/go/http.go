@@ -24,7 +24,7 @@ const (
 // grpc-status is 0 or absent, it prepares the handler's work and adds the receipts. Otherwise it rolls back, as it also
 // does after a panic, cancellation or timeout. If the work cannot commit, a successful response is replaced with status
 // 409 or 500. A handler that reports failure in any other way must call [SetRollbackOnly]. gin and Echo also need the
-// concordatgin or concordatecho module.
+// concordatgin, concordatecho or concordatecho5 module.
 //
 // A transaction that uses [WithHold] ends by sending an OPTIONS request to the URL of its first call to the service.
 // The middleware answers that request, so install the middleware ahead of anything that answers or rejects OPTIONS,

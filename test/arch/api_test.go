@@ -20,7 +20,8 @@ var update = flag.Bool("update", false, "rewrite api.txt, and add new files to f
 
 // public are the packages that users import, apart from the protos in rpc/pb. Those for participants are unstable.
 var public = []string{
-	"sdk/go", "sdk/go/adapter", "sdk/go/concordatpgx", "sdk/go/concordatgrpc", "sdk/go/concordatotel", "sdk/go/concordatgin", "sdk/go/concordatecho",
+	"sdk/go", "sdk/go/adapter", "sdk/go/concordatpgx", "sdk/go/concordatgrpc", "sdk/go/concordatotel", "sdk/go/concordatgin",
+	"sdk/go/concordatecho", "sdk/go/concordatecho5",
 	"participant", "participant/postgres", "participant/mysql", "participant/kv", "participant/tcc",
 	"participant/resource", "participant/conformance",
 }
@@ -33,7 +34,7 @@ func mayBeMentioned(importPath string) bool {
 	host, _, _ := strings.Cut(importPath, "/")
 	return !strings.Contains(host, ".") || strings.HasPrefix(importPath, "github.com/jackc/pgx/") ||
 		importPath == "google.golang.org/grpc" || importPath == "go.opentelemetry.io/otel/trace" ||
-		importPath == "github.com/gin-gonic/gin" || importPath == "github.com/labstack/echo/v4"
+		importPath == "github.com/gin-gonic/gin" || strings.HasPrefix(importPath, "github.com/labstack/echo/")
 }
 
 // api collects the exported names of packages: declarations, methods and fields.
@@ -189,7 +190,7 @@ func (a *api) addType(s *source, spec *ast.TypeSpec, as string) {
 
 // A change of the public API shows in the review of api.txt.
 func TestPublicAPI(t *testing.T) {
-	const limit = 360
+	const limit = 361
 	a := &api{all: sources(t)}
 	for _, dir := range public {
 		a.addPackage(dir, dir, "")

@@ -117,13 +117,14 @@ func commitThroughAdapters(t *testing.T, install string) {
 		terminal.Run(b, nil)
 	}
 	terminal.Run(document.Commands(`(set -e
-		for name in gin echo grpc; do
+		for name in gin echo echo5 grpc; do
 			createdb $name
 			psql -c 'CREATE TABLE calls (n int PRIMARY KEY)' $name
 			export DSN_$name=postgres:///$name
 		done
-		concordat dev --data-dir data --port 0 --postgres gin=$DSN_gin --postgres echo=$DSN_echo --postgres grpc=$DSN_grpc -- ./adapters
-		for name in gin echo grpc; do test "$(psql -XAtc 'TABLE calls' $name)" = 1; done)`), nil)
+		concordat dev --data-dir data --port 0 --postgres gin=$DSN_gin --postgres echo=$DSN_echo --postgres echo5=$DSN_echo5 \
+			--postgres grpc=$DSN_grpc -- ./adapters
+		for name in gin echo echo5 grpc; do test "$(psql -XAtc 'TABLE calls' $name)" = 1; done)`), nil)
 }
 
 // packageVersions has, for each package, commands that build it from the tree in ./clone, install it in the working

@@ -87,8 +87,8 @@ func (in *IncomingRequest) Close() {
 }
 
 // WatchHandler lets an adapter report handler failures that [concordat.Service.Middleware] cannot see. In some
-// frameworks, a handler can write a success status and then fail without changing that status. The concordatgin and
-// concordatecho modules use this function.
+// frameworks, a handler can write a success status and then fail without changing that status. The adapters for gin
+// and Echo use this function.
 //
 // Call it with the request's context before the handler runs, and call the returned function after an error or panic.
 // The request then rolls back regardless of its status. Outside a transaction, the returned function does nothing. The

@@ -1,4 +1,5 @@
-// Package concordatecho lets Echo 4 handlers take part in Concordat transactions.
+// Package concordatecho lets Echo 4 handlers take part in Concordat transactions. For Echo 5, use the module
+// concordatecho5.
 //
 //	e.Use(echo.WrapMiddleware(service.Middleware))
 //	e.Use(middleware.Recover(), middleware.CORS())

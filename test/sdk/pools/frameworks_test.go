@@ -93,8 +93,39 @@ func testEcho(t *testing.T, d *harness.Database, run runner) {
 			return end(c)
 		})
 	}
-	url := serve(t, e)
+	checkEchoCalls(t, d, run, serve(t, e))
 
+	// Gzip writes the status of an empty response only after the handler has returned.
+	compressing := echo.New()
+	compressing.Use(echo.WrapMiddleware(newService(t).Middleware), middleware.Recover(), middleware.Gzip())
+	concordatecho.ReportErrors(compressing)
+	compressing.POST("/", func(c echo.Context) error {
+		_, err := db.ExecContext(c.Request().Context(), insertItem, "compressed")
+		return errors.Join(err, c.NoContent(http.StatusCreated))
+	})
+	must(t, run(t, func(ctx context.Context) { post(ctx, serve(t, compressing)) }))
+	same(t, "behind Gzip", names(t, d), "compressed")
+
+	// A recovery further in hides the panic from every middleware.
+	recovering := echo.New()
+	recovering.Logger.SetOutput(io.Discard)
+	recovering.Use(echo.WrapMiddleware(newService(t).Middleware))
+	concordatecho.ReportErrors(recovering)
+	recovering.POST("/", func(c echo.Context) error {
+		_, err := db.ExecContext(c.Request().Context(), insertItem, "recovered")
+		panic(errors.Join(err, c.NoContent(http.StatusOK), errors.New("on purpose")))
+	}, middleware.Recover())
+	mentions(t, run(t, func(ctx context.Context) { post(ctx, serve(t, recovering)) }), "the handler failed")
+	same(t, "after an inner recovery", names(t, d), "")
+
+	bare := echo.New()
+	bare.Use(echo.WrapMiddleware(newService(t).Middleware))
+	bare.POST("/", func(c echo.Context) error { return c.NoContent(http.StatusOK) })
+	mentions(t, run(t, func(ctx context.Context) { post(ctx, serve(t, bare)) }), "concordatecho.ReportErrors(e) with Echo 4")
+}
+
+// checkEchoCalls calls the routes that the tests of both versions of Echo serve.
+func checkEchoCalls(t *testing.T, d *harness.Database, run runner, url string) {
 	for _, c := range []struct {
 		calls, statuses, stored string
 		err                     error
@@ -124,34 +155,6 @@ func testEcho(t *testing.T, d *harness.Database, run runner) {
 		}
 	}, concordat.WithHold()))
 	same(t, "held", names(t, d), "created silent")
-
-	// Gzip writes the status of an empty response only after the handler has returned.
-	compressing := echo.New()
-	compressing.Use(echo.WrapMiddleware(newService(t).Middleware), middleware.Recover(), middleware.Gzip())
-	concordatecho.ReportErrors(compressing)
-	compressing.POST("/", func(c echo.Context) error {
-		_, err := db.ExecContext(c.Request().Context(), insertItem, "compressed")
-		return errors.Join(err, c.NoContent(http.StatusCreated))
-	})
-	must(t, run(t, func(ctx context.Context) { post(ctx, serve(t, compressing)) }))
-	same(t, "behind Gzip", names(t, d), "compressed")
-
-	// A recovery further in hides the panic from every middleware.
-	recovering := echo.New()
-	recovering.Logger.SetOutput(io.Discard)
-	recovering.Use(echo.WrapMiddleware(newService(t).Middleware))
-	concordatecho.ReportErrors(recovering)
-	recovering.POST("/", func(c echo.Context) error {
-		_, err := db.ExecContext(c.Request().Context(), insertItem, "recovered")
-		panic(errors.Join(err, c.NoContent(http.StatusOK), errors.New("on purpose")))
-	}, middleware.Recover())
-	mentions(t, run(t, func(ctx context.Context) { post(ctx, serve(t, recovering)) }), "the handler failed")
-	same(t, "after an inner recovery", names(t, d), "")
-
-	bare := echo.New()
-	bare.Use(echo.WrapMiddleware(newService(t).Middleware))
-	bare.POST("/", func(c echo.Context) error { return c.NoContent(http.StatusOK) })
-	mentions(t, run(t, func(ctx context.Context) { post(ctx, serve(t, bare)) }), "concordatecho.ReportErrors(e) with Echo 4")
 }
 
 func mentions(t *testing.T, err error, want string) {

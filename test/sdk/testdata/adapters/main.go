@@ -1,5 +1,5 @@
-// This program uses every adapter module of the Go library. It commits one transaction, in which a gin service, an Echo
-// service and a gRPC service each insert a row into the database of their name.
+// This program uses every adapter module of the Go library. It commits one transaction, in which a gin service, two Echo
+// services and a gRPC service each insert a row into the database of their name.
 package main
 
 import (
@@ -13,6 +13,7 @@ import (
 
 	concordat "github.com/concordat-tx/concordat/sdk/go"
 	"github.com/concordat-tx/concordat/sdk/go/concordatecho"
+	"github.com/concordat-tx/concordat/sdk/go/concordatecho5"
 	"github.com/concordat-tx/concordat/sdk/go/concordatgin"
 	"github.com/concordat-tx/concordat/sdk/go/concordatgrpc"
 	"github.com/concordat-tx/concordat/sdk/go/concordatotel"
@@ -20,6 +21,7 @@ import (
 	"github.com/gin-gonic/gin"
 	"github.com/jackc/pgx/v5/pgxpool"
 	"github.com/labstack/echo/v4"
+	echo5 "github.com/labstack/echo/v5"
 	"go.opentelemetry.io/otel"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
@@ -27,7 +29,7 @@ import (
 )
 
 func main() {
-	urls := []string{serveGin(), serveEcho()}
+	urls := []string{serveGin(), serveEcho(), serveEcho5()}
 	rpc := serveGRPC()
 	web := &http.Client{Transport: concordat.Transport(nil)}
 
@@ -79,6 +81,18 @@ func serveEcho() string {
 	e.Use(echo.WrapMiddleware(service.Middleware))
 	concordatecho.ReportErrors(e)
 	e.POST("/rows", func(c echo.Context) error {
+		rows.insert(c.Request().Context())
+		return c.NoContent(http.StatusOK)
+	})
+	return httptest.NewServer(e).URL
+}
+
+func serveEcho5() string {
+	service, rows := newService("echo5", "POST /rows")
+	e := echo5.New()
+	e.Use(echo5.WrapMiddleware(service.Middleware))
+	concordatecho5.ReportErrors(e)
+	e.POST("/rows", func(c *echo5.Context) error {
 		rows.insert(c.Request().Context())
 		return c.NoContent(http.StatusOK)
 	})

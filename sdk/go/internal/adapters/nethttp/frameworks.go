@@ -39,7 +39,7 @@ type handlerOutcome struct {
 type handlerOutcomeKey struct{}
 
 var errHiddenFailures = wire.Errorf("handler-failed", "concordat: rollback-only: gin and Echo hide the failure of a handler that has written its status, so partial work could commit; "+
-	"add router.Use(concordatgin.ReportErrors) after the recovery middleware and before the routes, or call concordatecho.ReportErrors(e) with Echo 4. Echo 5 is not supported")
+	"add router.Use(concordatgin.ReportErrors) after the recovery middleware and before the routes, or call concordatecho.ReportErrors(e) with Echo 4 or concordatecho5.ReportErrors(e) with Echo 5")
 
 // frameworkCode matches stack frames from gin and Echo. It is also applied to file names, because an inlined closure
 // takes the name of the function into which it was inlined.
