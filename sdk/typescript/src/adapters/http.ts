@@ -5,6 +5,7 @@
 // header. `serve` therefore runs the handler in the caller's transaction and buffers its response. If the caller asked
 // for a hold, the work stays open for further calls to the same replica, until an OPTIONS request ends it.
 
+import { named } from "../wire/errors.js";
 import { AsyncLocalStorage } from "node:async_hooks";
 import type { IncomingMessage, ServerResponse } from "node:http";
 import { finished } from "node:stream/promises";
@@ -61,7 +62,7 @@ export async function serve(
   if (begun?.joined && services.get(begun) !== service) {
     begun.run(setRollbackOnly);
     const body =
-      "the Concordat middleware is installed twice; keep one, and list all routes in its routes option [middleware-twice]\n";
+      `${named("middleware-twice", "the Concordat middleware is installed twice; keep one, and list all routes in its routes option")}\n`;
     return send({ status: 500, headers: { "content-type": "text/plain; charset=utf-8" }, body }, req, res);
   }
 

@@ -2,6 +2,7 @@
 // release them. During a Concordat transaction, all of a request's queries then share one connection. The adapter also
 // observes ordinary Knex transactions, so that `afterCommit` works in those too.
 
+import { namedText } from "../wire/errors.js";
 import type { Knex } from "knex";
 import { OrdinaryTransaction, trackCallbacks } from "../request/callback.js";
 import { current } from "../request/context.js";
@@ -26,7 +27,7 @@ export function wrap<K extends Pick<Knex, "client">>(knex: K, options: PoolOptio
   checkVersion("knex");
   const { client } = knex;
   if (!["pg", "mysql2"].includes(client.driverName)) {
-    throw new TypeError(`the Knex client must be pg or mysql2, got ${client.driverName} [cannot-wrap]`);
+    throw new TypeError(namedText("cannot-wrap", `the Knex client must be pg or mysql2, got ${client.driverName}`));
   }
   if (wrapped.has(client)) return knex;
   checkNotReplaced(client, "acquireConnection");

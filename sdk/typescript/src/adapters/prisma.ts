@@ -4,6 +4,7 @@
 // One request could therefore read or write in another request's transaction. No public extension point controls this,
 // so this file uses Prisma 7 internals to give each request its own batches. prisma8.ts has the adapter for Prisma 8.
 
+import { namedText } from "../wire/errors.js";
 import type { Pool } from "pg";
 import { followTransaction } from "../request/callback.js";
 import { context } from "../request/context.js";
@@ -56,7 +57,7 @@ function wrapPrisma7(prisma: { $transaction: unknown }, options: PoolOptions): v
   const pool = config?.adapter?.externalPool;
   if (!pool)
     throw new TypeError(
-      "wrap() needs Prisma's pool; create the adapter with new PrismaPg(new pg.Pool(config)) [cannot-wrap]",
+      namedText("cannot-wrap", "wrap() needs Prisma's pool; create the adapter with new PrismaPg(new pg.Pool(config))"),
     );
   wrapPool(pool, options);
   if (!markWrapped(handler)) return;

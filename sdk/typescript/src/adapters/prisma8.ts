@@ -1,6 +1,7 @@
 // The adapter for Prisma 8, which shares no code with earlier versions. It does not batch queries, so it needs little
 // more than a wrapped pool. See also drivers/prisma.ts.
 
+import { namedText } from "../wire/errors.js";
 import type { Pool } from "pg";
 import { followTransaction } from "../request/callback.js";
 import { current } from "../request/context.js";
@@ -52,7 +53,7 @@ function startRuntime(prisma: Prisma8, options: PoolOptions): ReturnType<Prisma8
 
   // Prisma would hold back an error of `connect` until the first query.
   let failure: unknown = new TypeError(
-    "the Prisma client has been used already; call wrap() right after you create it [cannot-wrap]",
+    namedText("cannot-wrap", "the Prisma client has been used already; call wrap() right after you create it"),
   );
 
   const create = (...args: unknown[]) => {
@@ -82,7 +83,7 @@ function startRuntime(prisma: Prisma8, options: PoolOptions): ReturnType<Prisma8
 
 function connectWrapped(pool: Pool | undefined, options: PoolOptions, connect: () => Promise<void>): Promise<void> {
   if (!pool)
-    throw new TypeError("wrap() needs a pool; give Prisma a url or a pg.Pool instead of a pg.Client [cannot-wrap]");
+    throw new TypeError(namedText("cannot-wrap", "wrap() needs a pool; give Prisma a url or a pg.Pool instead of a pg.Client"));
   wrapPool(pool, options);
 
   const others = pool.listeners("release");

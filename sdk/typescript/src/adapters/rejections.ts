@@ -1,5 +1,5 @@
 import { current } from "../request/context.js";
-import { because } from "../wire/errors.js";
+import { named } from "../wire/errors.js";
 import { markWrapped } from "./wrapped.js";
 
 /**
@@ -23,8 +23,8 @@ export function tolerateRefusedWork(): void {
     const request = event === "unhandledRejection" ? current() : undefined;
     if (!request?.hasRefusedWork) return emit.call(this, event, ...args);
 
-    const message = because(`work that was not awaited failed in transaction ${request.id} [request-ended]`, args[0]);
-    process.emitWarning(message, "ConcordatWarning");
+    const problem = named("request-ended", `work that was not awaited failed in transaction ${request.id}`);
+    process.emitWarning(String(problem.because(args[0])), "ConcordatWarning");
     return true;
   });
 }

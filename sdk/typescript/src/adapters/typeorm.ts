@@ -2,6 +2,7 @@
 // transaction. A TypeORM commit is then no longer final, so the adapter also postpones commit events until the global
 // commit, and keeps uncommitted rows out of the query cache.
 
+import { namedText } from "../wire/errors.js";
 import type { DataSource, EntityManager, QueryRunner } from "typeorm";
 import type { MysqlDriver } from "typeorm/driver/mysql/MysqlDriver.js";
 import type { PostgresDriver } from "typeorm/driver/postgres/PostgresDriver.js";
@@ -30,7 +31,7 @@ export function wrap(dataSource: DataSource, options: PoolOptions = {}): DataSou
   const { type, replication } = dataSource.options as { type: string; replication?: unknown };
   if (!["postgres", "mysql", "mariadb"].includes(type) || replication) {
     throw new TypeError(
-      `the DataSource must be postgres, mysql or mariadb, without replication; got ${type} [cannot-wrap]`,
+      namedText("cannot-wrap", `the DataSource must be postgres, mysql or mariadb, without replication; got ${type}`),
     );
   }
 

@@ -27,14 +27,15 @@
 
 import type { EventEmitter } from "node:events";
 import { race } from "../support/time.js";
-import { because, NamedError } from "../wire/errors.js";
+import { named, NamedError, messageOf, namedText } from "../wire/errors.js";
 import type { InvalidSql } from "../wire/failures.js";
 import { MAX_TIMEOUT, millis, qualifierOf } from "../wire/names.js";
 import type { BranchState, Dialect, Protocol } from "./dialect.js";
 import { type IsolationLevel, isolationIn, isStricter } from "./isolation.js";
 import type { Pool } from "./pool.js";
 import { type BranchScope, timeLeft } from "./scope.js";
-import { explain, isFromDatabase, isSecondCall, type Step } from "./sql-error.js";
+import { classify, type Step } from "./error-table.js";
+import { explain, isFromDatabase } from "./sql-error.js";
 
 /** How long the library's own statements may take before the connection is considered dead, in milliseconds. */
 export const STEP_TIMEOUT = 5000;
@@ -250,7 +251,7 @@ export class Branch implements BranchState {
 
   /** Closes the connection, which rolls back a running branch. */
   readonly disconnect = (cause: unknown): void => {
-    this.lost ??= new NamedError(because("the branch was lost with its connection [connection-lost]", cause), {
+    this.lost ??= new NamedError(named("connection-lost", "the branch was lost with its connection").because(cause), {
       cause,
     });
     this.#rejectQuery?.(cause);
@@ -377,14 +378,16 @@ export class Branch implements BranchState {
     try {
       return await this.sql(...statements);
     } catch (cause) {
-      this.lost ??= this.explain(cause, "use");
+      // The begin may have been among the queued statements. MariaDB and MySQL report an unknown savepoint like a
+      // missing procedure.
+      this.lost ??= this.explain(cause, messageOf(cause).includes("SAVEPOINT") ? "statement" : "begin");
       throw this.lost;
     }
   }
 
   /** Translates an error from one of the library's own statements into an error for the application. */
   explain(cause: unknown, step: Step): Error {
-    this.causedFailure = !isSecondCall(cause); // the error for a duplicate branch already names the database
+    this.causedFailure = classify(cause, step)?.kind !== "second-call"; // that error already names the database
     return explain(cause, step, this.scope, this.hasEarlierCalls);
   }
 
@@ -397,7 +400,7 @@ export class Branch implements BranchState {
 
   setReceipt(receipt: string): void {
     const qualifier = qualifierOf(receipt, this.scope.run);
-    if (!qualifier) throw new Error(`the database returned the malformed receipt "${receipt}" [internal-error]`);
+    if (!qualifier) throw new Error(namedText("internal-error", `the database returned the malformed receipt "${receipt}"`));
     this.receipt = receipt;
     this.qualifier = qualifier;
   }
@@ -437,8 +440,8 @@ export class Branch implements BranchState {
       : ["the request's first statement", "the route or the transaction function"];
     throw scope.failures.fail(
       "rollback-only",
-      `the isolation level was set too late: this work needs ${level}, but ${fixedBy} already set it to ` +
-        `${this.knownIsolation}; give ${owner} the option isolation: "${level}" [isolation-too-late]`,
+      named("isolation-too-late", `the isolation level was set too late: this work needs ${level}, but ${fixedBy} already set it to ` +
+        `${this.knownIsolation}; give ${owner} the option isolation: "${level}"`),
     );
   }
 

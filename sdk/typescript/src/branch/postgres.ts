@@ -15,7 +15,7 @@ import type { IsolationLevel } from "./isolation.js";
 import { PostgresSavepoints } from "./postgres-savepoints.js";
 import { timeLeft } from "./scope.js";
 import { SettingsList, settingsListOf } from "./settings-list.js";
-import { isOutdatedReceipt } from "./sql-error.js";
+import { classify } from "./error-table.js";
 
 /** The revision of the routines that this library needs. */
 const REVISION = 7;
@@ -245,7 +245,7 @@ class PostgresProtocol implements Protocol {
       branch.defer("SAVEPOINT concordat_mark");
       await this.#markAndPrepare();
     } catch (error) {
-      if (!isOutdatedReceipt(error)) throw error;
+      if (classify(error, "prepare")?.kind !== "outdated-receipt") throw error;
       branch.defer("ROLLBACK TO SAVEPOINT concordat_mark");
       this.#useReceipt(await this.#queryReceipt(true));
       await this.#markAndPrepare();

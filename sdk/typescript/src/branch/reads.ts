@@ -5,6 +5,7 @@
 // read-only branch has already ended, and the database cannot relate the write to it. The library therefore records the
 // database's participant name, and fails the run if another of its branches writes there (L3).
 
+import { named } from "../wire/errors.js";
 import { isParticipant } from "../wire/names.js";
 import type { Branch } from "./branch.js";
 import { isStricter } from "./isolation.js";
@@ -29,7 +30,7 @@ export async function noteProtectedReads(branch: Branch): Promise<void> {
     // Without an answer, a later write could lose an update unnoticed, so fail the run and close the connection.
     if (branch.lost) failures.failConflict("other", branch.lost);
     else
-      failures.fail("rollback-only", "the isolation level of the request's reads is unknown [connection-lost]", {
+      failures.fail("rollback-only", named("connection-lost", "the isolation level of the request's reads is unknown"), {
         cause,
       });
     branch.disconnect(cause);

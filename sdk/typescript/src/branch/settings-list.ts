@@ -1,7 +1,7 @@
 // What a pool has learned about the table concordat.setting, which lists the settings that stored code uses. A pool
 // assumes the cheapest case. If that is wrong, the routines refuse the branch, and it begins again.
 
-import { codes } from "./sql-error.js";
+import { classify } from "./error-table.js";
 
 /** The cases, in the order in which a pool learns of them. */
 export const SettingsList = {
@@ -16,7 +16,7 @@ export type SettingsList = (typeof SettingsList)[keyof typeof SettingsList];
 
 /** Returns the case that an error from the beginning of a branch reports, or `none`. */
 export function settingsListOf(error: unknown): SettingsList {
-  const { state } = codes(error);
-  if (state === "YC008") return SettingsList.scoped;
-  return state === "YC006" ? SettingsList.listed : SettingsList.none;
+  const kind = classify(error, "begin")?.kind;
+  if (kind === "scoped-settings") return SettingsList.scoped;
+  return kind === "listed-settings" ? SettingsList.listed : SettingsList.none;
 }

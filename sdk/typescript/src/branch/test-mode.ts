@@ -2,6 +2,7 @@
 // neither prepared transactions nor Concordat's stored routines: a "prepared" branch simply stays open until it commits
 // or rolls back.
 
+import { namedText } from "../wire/errors.js";
 import type { BranchState, Dialect, Protocol, SavepointRoutines } from "./dialect.js";
 import type { IsolationLevel } from "./isolation.js";
 
@@ -54,7 +55,7 @@ class TestProtocol implements Protocol {
   }
 
   async commitOnePhase(): Promise<void> {
-    throw new Error("test mode ignores one-phase commit [internal-error]");
+    throw new Error(namedText("internal-error", "test mode ignores one-phase commit"));
   }
 
   rollBack(): Promise<void> {

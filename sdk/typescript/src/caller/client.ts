@@ -2,6 +2,7 @@
 // execution is called a run. `submit` runs no application code, and instead sends the cluster a description of each
 // participant's work (a payload). Both use the retry loop in retry.ts.
 
+import { named, namedText } from "../wire/errors.js";
 import type { KeyObject } from "node:crypto";
 import { checkIsolation, isStricter } from "../branch/isolation.js";
 import { Cluster } from "../cluster/client.js";
@@ -104,15 +105,15 @@ export class Client {
     try {
       if ((options.id ?? id) !== id) {
         throw new TypeError(
-          "a nested transaction joins the run, so it cannot choose the id; remove it, or use outside() if this " +
-            "function may commit independently [wrong-context]",
+          namedText("wrong-context", "a nested transaction joins the run, so it cannot choose the id; remove it, or use outside() if this " +
+            "function may commit independently"),
         );
       }
       if (options.hold && request.failures.holdMode === "not asked" && request.role !== "test") {
         throw request.failures.fail(
           "rollback-only",
-          "a nested transaction has the hold option, but joins one without it; give the outermost transaction that " +
-            "option [wrong-context]",
+          named("wrong-context", "a nested transaction has the hold option, but joins one without it; give the outermost transaction that " +
+            "option"),
         );
       }
       if (isolation === "serializable" && !request.serializable) {
@@ -137,8 +138,8 @@ export class Client {
   async submit(branches: Payload[], options: SubmitOptions = {}): Promise<Result> {
     if (current())
       throw new Error(
-        "Submit inside a run would commit independently; use addBranch(), or outside() if it may commit " +
-          "independently [wrong-context]",
+        namedText("wrong-context", "Submit inside a run would commit independently; use addBranch(), or outside() if it may commit " +
+          "independently"),
       );
     if (branches.length === 0) throw new RangeError("Submit needs 1 to 64 branches, got none");
 

@@ -12,7 +12,7 @@ import { release, type Submission, submit } from "../cluster/submit.js";
 import { TryError } from "../cluster/try.js";
 import type { Request } from "../request/request.js";
 import { within } from "../support/time.js";
-import { ConcordatError, messageOf } from "../wire/errors.js";
+import { named, ConcordatError, messageOf } from "../wire/errors.js";
 import { MAX_RECEIPTS, participantOf, randomName } from "../wire/names.js";
 import type { Unreported } from "./counts.js";
 import type { Report } from "./report.js";
@@ -91,7 +91,7 @@ class ClusterDecision implements Decision {
       checkHeuristic(id, transaction);
       if (transaction.outcome === "ABORT") throw aborted(id, transaction);
       if (transaction.outcome === "COMMIT") {
-        throw new ConcordatError("already-committed", `another call has already committed ${id} [already-committed]`, {
+        throw new ConcordatError("already-committed", named("already-committed", `another call has already committed ${id}`), {
           id,
         });
       }
@@ -196,8 +196,9 @@ class ClusterDecision implements Decision {
     if (!tries.sent) {
       await this.rollBack(request);
       this.plan.signal?.throwIfAborted();
-      const { message, reason, participant } = failure.as("cluster", this.id);
-      const unsent = `the commit request reached no node, so this call committed nothing: ${message}`;
+      const error = failure.as("cluster", this.id);
+      const { reason, participant } = error;
+      const unsent = named("cluster-error", "the commit request reached no node, so this call committed nothing").because(error);
       throw new ConcordatError("cluster", unsent, { id: this.id, reason, participant });
     }
 
@@ -267,7 +268,7 @@ function onePhaseResult(id: string, { outcome, cause }: OnePhase): Result {
     `transaction ${id}: the one-phase commit returned an error, but the database did not confirm a rollback. The ` +
     "cluster cannot tell whether the transaction committed, because it keeps no record of one-phase commits; check " +
     "the data before you repeat the work";
-  throw new ConcordatError("unknown-outcome", `${message}: ${messageOf(cause)} [unknown-outcome-one-phase]`, {
+  throw new ConcordatError("unknown-outcome", named("unknown-outcome-one-phase", `${message}: ${messageOf(cause)}`), {
     id,
     reason: "ONE_PHASE",
     cause,
@@ -276,7 +277,7 @@ function onePhaseResult(id: string, { outcome, cause }: OnePhase): Result {
 
 function aborted(id: string, { reason }: Answer): ConcordatError {
   const message = `transaction ${id} was aborted: ${[reason?.code, reason?.participant, reason?.message].filter(Boolean).join(": ")}`;
-  return new ConcordatError("aborted", `${message} [aborted]`, {
+  return new ConcordatError("aborted", named("aborted", `${message}`), {
     id,
     reason: reason?.code,
     participant: reason?.participant,
@@ -286,6 +287,6 @@ function aborted(id: string, { reason }: Answer): ConcordatError {
 /** Throws if the outcome is heuristic, which means that a branch was lost or settled by hand. */
 function checkHeuristic(id: string, { heuristic, outcome }: Answer): void {
   if (!heuristic || heuristic === "HEURISTIC_NONE") return;
-  const message = `${heuristic}: the decision is ${outcome}, but a branch was lost or settled by hand. Do not repeat the work; an operator must check the data: see 'concordat tx explain ${id.replace(/^-/, "-- -")}' [unknown-outcome-heuristic]`;
+  const message = named("unknown-outcome-heuristic", `${heuristic}: the decision is ${outcome}, but a branch was lost or settled by hand. Do not repeat the work; an operator must check the data: see 'concordat tx explain ${id.replace(/^-/, "-- -")}'`);
   throw new ConcordatError("unknown-outcome", message, { id, reason: heuristic });
 }

@@ -6,7 +6,7 @@
 
 import { isEnclosed } from "../support/storage.js";
 import { race } from "../support/time.js";
-import { ConcordatError } from "../wire/errors.js";
+import { named, ConcordatError, namedText } from "../wire/errors.js";
 
 /** The name that all submitted transactions share. */
 export const SUBMITTED = "(submitted)";
@@ -89,8 +89,8 @@ export class Limiter {
 
       this.#rejected++;
       const message =
-        "the transaction was not started, because its concurrency limit was reached; try again later. " +
-        `The cause: ${limit.resource} [overloaded]`;
+        named("overloaded", "the transaction was not started, because its concurrency limit was reached; try again later. " +
+        `The cause: ${limit.resource}`);
       throw new ConcordatError("overloaded", message, { id });
     } finally {
       clearInterval(growthCheck);
@@ -102,9 +102,9 @@ export class Limiter {
 
     this.#quietUntil = now + WARNING_INTERVAL;
     process.emitWarning(
-      `limiting the concurrency of the transaction ${limit.name} to ${Math.floor(limit.value(now))} ` +
+      namedText("overloaded", `limiting the concurrency of the transaction ${limit.name} to ${Math.floor(limit.value(now))} ` +
         `(this client has rejected ${this.#rejected} runs so far). The cause: ${limit.resource}; see ` +
-        "docs/operate/runbook.md#overload [overloaded]",
+        "docs/operate/runbook.md#overload"),
       "ConcordatWarning",
     );
   }

@@ -4,7 +4,7 @@
 // common: the overall deadline, the backoff, the tracing span, and the diagnostic report after a rollback.
 
 import { duration, sleep, within } from "../support/time.js";
-import { ConcordatError, messageOf, withName } from "../wire/errors.js";
+import { ConcordatError, problemOf } from "../wire/errors.js";
 import { checkId, DEBUG_ALLOWANCE, DEFAULT_TIMEOUT, MAX_TIMEOUT } from "../wire/names.js";
 import { startSpan } from "../wire/trace.js";
 import { type Permit, SUBMITTED } from "./limiter.js";
@@ -149,7 +149,7 @@ export class Transaction<T> {
       const advice =
         `no retries are left; if the function can safely run again, raise the maxRetries option (${this.#maxRetries}). ` +
         "A retry repeats the side effects of the function and of the handlers that it calls";
-      throw new ConcordatError(cause.kind, withName(`${messageOf(cause)}; ${advice}`, cause.errorName), cause);
+      throw new ConcordatError(cause.kind, problemOf(cause).and(`; ${advice}`), cause);
     }
 
     this.#retries++;
@@ -201,8 +201,8 @@ export class Transaction<T> {
       }
 
       // The function has already run, so this is not a rejection.
-      const message = `${messageOf(lastError)}; it was not retried, because its concurrency limit was reached`;
-      throw new ConcordatError(lastError.kind, withName(message, lastError.errorName), lastError);
+      const problem = problemOf(lastError).and("; it was not retried, because its concurrency limit was reached");
+      throw new ConcordatError(lastError.kind, problem, lastError);
     }
   }
 

@@ -11,7 +11,7 @@ import { Request } from "../request/request.js";
 import { enter } from "../support/storage.js";
 import { race } from "../support/time.js";
 import type { LoggedCall } from "../wire/call-log.js";
-import { ConcordatError, withoutName } from "../wire/errors.js";
+import { named, ConcordatError, problemOf } from "../wire/errors.js";
 import { DEFAULT_TIMEOUT, participantOf, randomName, TEST_TIMEOUT } from "../wire/names.js";
 import type { Unreported } from "./counts.js";
 import type { Limiter, Permit } from "./limiter.js";
@@ -67,9 +67,9 @@ function isNextRedirect(error: unknown): boolean {
 /** The error has no `cause`, because `unstable_rethrow` in Next.js would find the redirect there and perform it. */
 function redirectAfterWrite(id: string): ConcordatError {
   const message =
-    "the transaction function called redirect() after a write, which rolled the transaction back; call redirect() " +
+    named("nextjs-redirect", "the transaction function called redirect() after a write, which rolled the transaction back; call redirect() " +
     "after the transaction has returned. To roll back on purpose, throw another error, catch it outside, and redirect " +
-    "there [nextjs-redirect]";
+    "there");
   return new ConcordatError("rollback-only", message, { id });
 }
 
@@ -185,7 +185,7 @@ export class Run<T> {
       await request.prepare();
 
       const forcesRetry = this.client.coordinator.forceRetry && this.attempt.isFirst && this.attempt.mayRetry;
-      if (forcesRetry) throw request.failures.fail("conflict", "test mode forced a retry [conflict]");
+      if (forcesRetry) throw request.failures.fail("conflict", named("conflict", "test mode forced a retry"));
       return value;
     } finally {
       options.signal?.removeEventListener("abort", cancel);
@@ -200,7 +200,7 @@ export class Run<T> {
 
     const warning = subtransactionsWarning(`the transaction ${label}`);
     process.emitWarning(
-      `${withoutName(warning)}. This is logged once for each name [many-subtransactions]`,
+      String(warning.and(". This is logged once for each name")),
       "ConcordatWarning",
     );
   }
@@ -213,8 +213,8 @@ export class Run<T> {
     const failure = failures.overriding(error);
     if (!failure) return error;
 
-    const { id, kind, message, participant } = failure;
-    const reported = error === failure ? failure : new ConcordatError(kind, message, { id, participant, cause: error });
+    const { id, kind, participant } = failure;
+    const reported = error === failure ? failure : new ConcordatError(kind, problemOf(failure), { id, participant, cause: error });
     if (kind === "conflict") return new Retry(reported);
 
     // A `second-call` failure means that the run already had a branch in that database. If no response has mentioned

@@ -5,7 +5,7 @@
 import type { Payload } from "../cluster/submit.js";
 import { application } from "../request/application.js";
 import { processWide } from "../support/globals.js";
-import { ConcordatError } from "../wire/errors.js";
+import { named, ConcordatError } from "../wire/errors.js";
 import { randomName } from "../wire/names.js";
 import type { Coordinator, Decision, Outcome, RunPlan } from "./transaction.js";
 
@@ -20,7 +20,7 @@ export class TestCluster implements Coordinator {
   async begin({ id = `test-${randomName(20)}`, onlyPayloads }: RunPlan): Promise<Decision> {
     const repeated = this.#committed.has(id);
     if (repeated && !onlyPayloads) {
-      throw new ConcordatError("already-committed", `another call has already committed ${id} [already-committed]`, {
+      throw new ConcordatError("already-committed", named("already-committed", `another call has already committed ${id}`), {
         id,
       });
     }
@@ -39,7 +39,7 @@ export class TestCluster implements Coordinator {
 
   async get(id: string): Promise<Outcome> {
     if (this.#committed.has(id)) return { id, outcome: "COMMIT", onePhase: false, pending: [], results: {} };
-    throw new ConcordatError("cluster", `transaction ${id} was not found [not-found]`, { id, reason: "NOT_FOUND" });
+    throw new ConcordatError("cluster", named("not-found", `transaction ${id} was not found`), { id, reason: "NOT_FOUND" });
   }
 }
 

@@ -1,6 +1,7 @@
 // Loads the TLS credentials with which a client connects to the cluster, and verifies that the server is a node of
 // that cluster.
 
+import { namedText } from "../wire/errors.js";
 import { X509Certificate } from "node:crypto";
 import { existsSync, readFileSync, statSync } from "node:fs";
 import { join } from "node:path";
@@ -31,7 +32,7 @@ export interface ClusterOptions {
 export function tlsOptions({ credentials, token, ca }: ClusterOptions): tls.ConnectionOptions {
   for (const [what, path] of Object.entries({ credentials, CAs: ca })) {
     if (path && !existsSync(path))
-      throw new Error(`cannot find the ${what}; the path is not shown, because it may be a secret [credentials]`);
+      throw new Error(namedText("credentials", `cannot find the ${what}; the path is not shown, because it may be a secret`));
   }
 
   const options: tls.ConnectionOptions = { rejectUnauthorized: true };
@@ -68,13 +69,13 @@ export function explainUnknownAuthority(error: NodeJS.ErrnoException): Error {
 function readPem(path: string): string {
   const content = readFileSync(path);
   if (["fffe", "feff"].includes(content.toString("hex", 0, 2)))
-    throw new Error(`${path} is encoded in UTF-16; save it as UTF-8 [credentials]`);
+    throw new Error(namedText("credentials", `${path} is encoded in UTF-16; save it as UTF-8`));
   return content.toString();
 }
 
 function readCertificates(path: string): X509Certificate[] {
   const blocks = readPem(path).match(/-----BEGIN CERTIFICATE-----[^-]+-----END CERTIFICATE-----/g);
-  if (!blocks) throw new Error(`${path} contains no certificate in PEM format [credentials]`);
+  if (!blocks) throw new Error(namedText("credentials", `${path} contains no certificate in PEM format`));
   return blocks.map((block) => new X509Certificate(block));
 }
 

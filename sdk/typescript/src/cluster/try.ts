@@ -10,7 +10,7 @@ import * as net from "node:net";
 import * as tls from "node:tls";
 import { withoutContext } from "../support/storage.js";
 import { race } from "../support/time.js";
-import { ConcordatError, type ErrorKind, messageOf } from "../wire/errors.js";
+import { named, ConcordatError, type ErrorKind, messageOf } from "../wire/errors.js";
 import { traceHeaders } from "../wire/trace.js";
 import { type ClusterOptions, explainUnknownAuthority, tlsOptions } from "./credentials.js";
 import { checkOptions } from "./options.js";
@@ -61,18 +61,18 @@ export class TryError extends Error {
         : "";
     const { reason, participant } = this.details;
     const message = prefix + this.message + (reason ? ` (${reason})` : "");
-    return new ConcordatError(kind, this.#named(kind, message), { id, reason, participant });
+    return new ConcordatError(kind, named(this.#name(kind), message), { id, reason, participant });
   }
 
-  #named(kind: ErrorKind, message: string): string {
+  #name(kind: ErrorKind): string {
     const { action, reason } = this.details;
-    if (kind === "unknown-outcome") return `${message} [unknown-outcome]`;
-    if (reason === "NOT_FOUND") return `${message} [not-found]`;
-    if (this.status === 0 && this.permanent) return `${message} [credentials]`;
+    if (kind === "unknown-outcome") return "unknown-outcome";
+    if (reason === "NOT_FOUND") return "not-found";
+    if (this.status === 0 && this.permanent) return "credentials";
 
     const noNodeAnswered = !action && this.action === "RESEND";
     const lacksLeader = noNodeAnswered || reason === "NO_LEADER" || reason === "NOT_READY";
-    return lacksLeader ? `${message} [no-leader]` : `${message} [cluster-error]`;
+    return lacksLeader ? "no-leader" : "cluster-error";
   }
 }
 

@@ -8,7 +8,7 @@
 import { setTimeout as delay } from "node:timers/promises";
 import { withoutContext } from "../support/storage.js";
 import { race, within } from "../support/time.js";
-import { NamedError, nameIn, withName, withoutName } from "../wire/errors.js";
+import { named, NamedError, type Problem } from "../wire/errors.js";
 import { isConflictKind } from "../wire/failures.js";
 import { isParticipant, MAX_RECEIPTS, qualifierOf } from "../wire/names.js";
 import { parseReceipts, printable, type Receipts } from "../wire/response.js";
@@ -95,7 +95,7 @@ export class Exchange<T> {
         if (sender.remaining < giveUpAt) {
           throw this.#giveUp(
             "exhausted",
-            "the service is busy: it is stopping, or has no free thread for this transaction [service-busy]",
+            named("service-busy", "the service is busy: it is stopping, or has no free thread for this transaction"),
           );
         }
         await delay(Math.min(2 * 2 ** busy++, 50) * (0.5 + Math.random()));
@@ -104,9 +104,9 @@ export class Exchange<T> {
         if (++misses === MAX_MISSES) {
           throw this.#giveUp(
             "lost-hold",
-            `${misses} attempts failed to reach the replica that holds this transaction's work. Either that replica ` +
+            named("holder-unreachable", `${misses} attempts failed to reach the replica that holds this transaction's work. Either that replica ` +
               "has stopped, the load balancer does not hash the Concordat-Run header, or two services have the same " +
-              "name [holder-unreachable]",
+              "name"),
           );
         }
         if (misses >= MISSES_WITHOUT_PAUSE) await delay(2 * Math.random());
@@ -123,8 +123,8 @@ export class Exchange<T> {
    * Fails the run with a conflict, and returns the error to throw. A request that only rolls back a hold ("drop") does
    * not fail the run here, because some rollbacks are best effort. RemoteHold.drop decides whether the run must fail.
    */
-  #giveUp(kind: "exhausted" | "lost-hold", reason: string): Error {
-    const cause = new NamedError(withName(`${withoutName(reason)} (${this.describe()})`, nameIn(reason)));
+  #giveUp(kind: "exhausted" | "lost-hold", reason: Problem): Error {
+    const cause = new NamedError(reason.and(` (${this.describe()})`));
     return this.hold.end === "drop" ? cause : this.sender.failures.failConflict(kind, cause, cause.errorName);
   }
 
@@ -158,8 +158,8 @@ export class Exchange<T> {
     if (!signingKey) {
       throw sender.failures.fail(
         "rollback-only",
-        "a call in a transaction needs a signing key; set CONCORDAT_SIGNING_KEYS to the same value as in the " +
-          `services (${this.describe()}) [no-signing-key]`,
+        named("no-signing-key", "a call in a transaction needs a signing key; set CONCORDAT_SIGNING_KEYS to the same value as in the " +
+          `services (${this.describe()})`),
       );
     }
 
@@ -235,9 +235,8 @@ export class Exchange<T> {
 
     const failure = kind === "missing-receipt" ? kind : "rollback-only";
     const verb = refused ? "refused the transaction" : `reported ${failure}`;
-    const problem = `the service ${verb} (${what})`;
-    const message = failure === "missing-receipt" ? `${problem} [missing-receipt]` : `${problem} [service-failed]`;
-    throw sender.failures.fail(failure, message, { cause }, errorName);
+    const problem = named(failure === "missing-receipt" ? failure : "service-failed", `the service ${verb} (${what})`);
+    throw sender.failures.fail(failure, problem, { cause }, errorName);
   }
 
   /** Returns a response's receipts, or undefined if the list is incomplete or does not belong to this run. */

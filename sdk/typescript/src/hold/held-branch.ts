@@ -2,6 +2,7 @@
 // the earlier ones. The calls must otherwise stay separate: a failed call undoes only its own writes, and no call
 // inherits another's session settings, such as a tenant or role.
 
+import { named } from "../wire/errors.js";
 import type { Branch } from "../branch/branch.js";
 import { isStricter } from "../branch/isolation.js";
 import type { BranchScope } from "../branch/scope.js";
@@ -53,10 +54,8 @@ export class HeldBranch {
     if (this.#statements.irreversibleChange) {
       throw scope.failures.fail(
         "rollback-only",
-        "an earlier call changed the database session in a way that cannot be undone, so this call would inherit its " +
-          "tenant or role; " +
-          branch.dialect.irreversibleChangeAdvice +
-          " [cannot-restore-setting]",
+        named("cannot-restore-setting", "an earlier call changed the database session in a way that cannot be undone, so this call would inherit its " +
+          `tenant or role; ${branch.dialect.irreversibleChangeAdvice}`),
       );
     }
 
@@ -83,9 +82,9 @@ export class HeldBranch {
   #failLostLocks(): Error {
     return this.branch.scope.failures.fail(
       "rollback-only",
-      "this write could lose an update: an earlier call did a locking read, such as FOR UPDATE, and then released " +
+      named("lock-released", "this write could lose an update: an earlier call did a locking read, such as FOR UPDATE, and then released " +
         "the lock by rolling back; commit in that handler, or give the whole service the option isolation: " +
-        '"repeatable read" [lock-released]',
+        '"repeatable read"'),
     );
   }
 

@@ -21,6 +21,7 @@
 // This file, held-branch.ts and holder.ts implement the service's side. exchange.ts and remote-hold.ts implement the
 // sender's side. See docs/design/libraries/hold.md.
 
+import { named } from "../wire/errors.js";
 import { Branch } from "../branch/branch.js";
 import type { Pool } from "../branch/pool.js";
 import type { BranchScope } from "../branch/scope.js";
@@ -141,8 +142,8 @@ export class Hold<Callback> {
     if (limit === 0) {
       throw scope.failures.fail(
         "rollback-only",
-        "this service cannot hold transactions open, because its pool has only one connection; raise the pool's size " +
-          "(max or connectionLimit) [holds-not-supported]",
+        named("holds-not-supported", "this service cannot hold transactions open, because its pool has only one connection; raise the pool's size " +
+          "(max or connectionLimit)"),
       );
     }
 
@@ -179,7 +180,7 @@ export class Hold<Callback> {
     if (this.#steps.length === MAX_STEPS) {
       throw work.turns.failures.fail(
         "rollback-only",
-        `a transaction can call one service at most ${MAX_STEPS} times; use fewer calls [transaction-too-large]`,
+        named("transaction-too-large", `a transaction can call one service at most ${MAX_STEPS} times; use fewer calls`),
       );
     }
 

@@ -28,6 +28,7 @@
 //
 // See docs/design/libraries/localtx.md.
 
+import { named } from "../wire/errors.js";
 import type { Branch } from "../branch/branch.js";
 import { LastValues } from "./last-values.js";
 import { Scheduler } from "./overlap.js";
@@ -77,7 +78,7 @@ export class LocalBranch implements SharedConnection {
 
     // If the branch contained earlier calls of a hold, report a conflict, so that a retry can redo those calls.
     if (this.branch.hasEarlierCalls) failures.failConflict("lost-hold", lost);
-    else failures.fail("rollback-only", "a branch cannot commit [connection-lost]", { cause: lost });
+    else failures.fail("rollback-only", named("connection-lost", "a branch cannot commit"), { cause: lost });
   }
 
   /** Rolls back every session's open transaction, continuing after errors. Returns the first error. */

@@ -2,6 +2,7 @@
 // last statement, such as ROW_COUNT(). The application expects each connection to have its own values, but in a branch
 // they can be overwritten by the request's other connections, and the diagnostics also by the library's own SQL.
 
+import { named } from "../wire/errors.js";
 import type { Branch } from "../branch/branch.js";
 import type { Statement } from "./sqltext/sqltext.js";
 
@@ -38,18 +39,18 @@ export class LastValues {
     if (lostId || lostSequence) {
       throw branch.scope.failures.fail(
         "rollback-only",
-        "LAST_INSERT_ID, currval or lastval could return an id that another connection of this " +
+        named("last-value-overwritten", "LAST_INSERT_ID, currval or lastval could return an id that another connection of this " +
           "request generated, because they share one session; get the id from the INSERT itself, with " +
-          "RETURNING or the driver's generated keys [last-value-overwritten]",
+          "RETURNING or the driver's generated keys"),
       );
     }
 
     if (traits.has("reads-diagnostics") && (branch.sentOwnSql || !this.#mayRead(connection, "diagnostics"))) {
       throw branch.scope.failures.fail(
         "rollback-only",
-        "FOUND_ROWS(), ROW_COUNT() or SHOW WARNINGS would describe the wrong statement, because the " +
+        named("last-value-overwritten", "FOUND_ROWS(), ROW_COUNT() or SHOW WARNINGS would describe the wrong statement, because the " +
           "library or another connection has used the session in between; send both statements in one " +
-          "local transaction, with no other statement of the request between them [last-value-overwritten]",
+          "local transaction, with no other statement of the request between them"),
       );
     }
 

@@ -9,6 +9,7 @@
 // Savepoint commands are usually queued with `branch.defer`, and sent before the next statement. `branch.step` sends
 // SQL immediately.
 
+import { named } from "../wire/errors.js";
 import type { Branch } from "../branch/branch.js";
 import { isStricter } from "../branch/isolation.js";
 import { isFromDatabase } from "../branch/sql-error.js";
@@ -159,8 +160,8 @@ export class Savepoints {
 
     throw this.turns.failures.fail(
       "rollback-only",
-      "a read had a side effect, such as a write through a view, which may have been undone when a later read " +
-        "failed; run the read with the side effect in its own local transaction [read-with-side-effects]",
+      named("read-with-side-effects", "a read had a side effect, such as a write through a view, which may have been undone when a later read " +
+        "failed; run the read with the side effect in its own local transaction"),
       { cause },
     );
   }
@@ -283,7 +284,7 @@ export class Savepoints {
 
     if (mustNotWrite) {
       const message =
-        "a read-only local transaction wrote data; make it and its session read-write [read-with-side-effects]";
+        named("read-with-side-effects", "a read-only local transaction wrote data; make it and its session read-write");
       throw this.turns.failures.fail("rollback-only", message);
     }
     if (transaction.stale && (await this.branch.preventsLostUpdates())) {

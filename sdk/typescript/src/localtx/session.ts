@@ -5,9 +5,11 @@
 // the connection would change the application's behavior, as when one checkout would inherit another's role, the run
 // fails instead.
 
+import { named } from "../wire/errors.js";
 import type { Branch } from "../branch/branch.js";
 import type { Dialect } from "../branch/dialect.js";
-import { abortedTransactionError, isFromDatabase, NOTIFY_ADVICE, unknownSavepointError } from "../branch/sql-error.js";
+import { abortedTransactionError, isFromDatabase, unknownSavepointError } from "../branch/sql-error.js";
+import { NOTIFY_ADVICE } from "../branch/error-table.js";
 import { Mutex } from "../support/mutex.js";
 import type { Failures } from "../wire/failures.js";
 import type { LastValue, LastValues } from "./last-values.js";
@@ -175,8 +177,8 @@ export class Session {
       if (values.changed) {
         throw this.#failures.fail(
           "rollback-only",
-          "an object passed as a statement parameter was changed before the statement was sent; await the statement " +
-            "first, or give it a copy [unsupported-driver-feature]",
+          named("unsupported-driver-feature", "an object passed as a statement parameter was changed before the statement was sent; await the statement " +
+            "first, or give it a copy"),
         );
       }
 
@@ -204,16 +206,16 @@ export class Session {
     if (traits.has("untracked-savepoint")) {
       throw this.#failures.fail(
         "rollback-only",
-        "a savepoint command has a parameter or is embedded in a longer SQL string, so it was not sent: send " +
+        named("transaction-control", "a savepoint command has a parameter or is embedded in a longer SQL string, so it was not sent: send " +
           "SAVEPOINT, RELEASE and ROLLBACK TO as separate statements, with the name in their " +
-          "text [transaction-control]",
+          "text"),
       );
     }
     if (traits.has("session-lock")) throw this.#failures.failSessionLock();
     if (traits.has("notify")) {
       throw this.#failures.fail(
         "rollback-only",
-        `PostgreSQL cannot prepare NOTIFY or LISTEN; ${NOTIFY_ADVICE} [cannot-prepare]`,
+        named("cannot-prepare", `PostgreSQL cannot prepare NOTIFY or LISTEN; ${NOTIFY_ADVICE}`),
       );
     }
   }
@@ -221,9 +223,9 @@ export class Session {
   #failControl(text: string): Error {
     return this.#failures.fail(
       "rollback-only",
-      `"${text.slice(0, 60)}" would begin, end or reset a transaction inside the branch, and was not sent; take a ` +
+      named("transaction-control", `"${text.slice(0, 60)}" would begin, end or reset a transaction inside the branch, and was not sent; take a ` +
         "connection, and send BEGIN and then COMMIT or ROLLBACK on it, each as a separate statement; reset settings " +
-        "and close cursors by name [transaction-control]",
+        "and close cursors by name"),
     );
   }
 
@@ -232,9 +234,9 @@ export class Session {
     if (this.hasForeignState) {
       throw this.#failures.fail(
         "rollback-only",
-        "connections in the same request overlap: they share a session, and another connection changed its state, " +
+        named("transactions-overlap", "connections in the same request overlap: they share a session, and another connection changed its state, " +
           "such as the schema or the role; use them one after the other, and reset the state before you release " +
-          "each, or use only one [transactions-overlap]",
+          "each, or use only one"),
       );
     }
     if (traits.has("advisory-lock")) this.#noteSessionLock();
@@ -310,7 +312,7 @@ export class Session {
       throw unknownSavepointError(savepoint);
     }
     if (!target) {
-      const message = `savepoint ${savepoint} does not exist; send SAVEPOINT first, as a separate statement [unsupported-driver-feature]`;
+      const message = named("unsupported-driver-feature", `savepoint ${savepoint} does not exist; send SAVEPOINT first, as a separate statement`);
       throw this.#failures.fail("rollback-only", message);
     }
 
@@ -318,9 +320,9 @@ export class Session {
     // without that transaction's writes.
     if (command === "COMMIT" && scope.failed && scope.transaction.keptWrites > 0) {
       this.#failures.forbidSuccess(
-        "a local transaction wrote data and ignored a later error, so it was rolled back instead of committed; let " +
+        named("ignored-error", "a local transaction wrote data and ignored a later error, so it was rolled back instead of committed; let " +
           "that error end the transaction, or put a savepoint (a nested transaction) around the statement that may " +
-          "fail and catch the error outside it [ignored-error]",
+          "fail and catch the error outside it"),
       );
     }
 
@@ -359,9 +361,9 @@ export class Session {
 
     if (transaction.written || (await savepoints.hasWritten(transaction))) {
       this.#failures.forbidSuccess(
-        "a local transaction was still open when the request ended, so its work would be lost; " +
+        named("transaction-left-open", "a local transaction was still open when the request ended, so its work would be lost; " +
           "commit it or roll it back before you release its connection, send the response or return from the " +
-          "transaction function [transaction-left-open]",
+          "transaction function"),
       );
     }
     await savepoints.rollBack(transaction.root);

@@ -6,6 +6,7 @@
 //   needs the snapshot or the gap locks of REPEATABLE READ is then refused.
 // - In a local transaction, it leaves the level as it is. Only that transaction may then read from the snapshot.
 
+import { named } from "../wire/errors.js";
 import type { Branch } from "../branch/branch.js";
 import { isStricter } from "../branch/isolation.js";
 import type { Access } from "./sqltext/access.js";
@@ -80,8 +81,8 @@ export class Snapshot {
     const owner = this.branch.held ? "the whole service" : "the route or the transaction function";
     return this.branch.scope.failures.fail(
       "rollback-only",
-      `${problem}; check the code as docs/guides/mysql.md describes, and then give ${owner} the option ` +
-        'isolation: "read committed" or "repeatable read" [isolation-not-declared]',
+      named("isolation-not-declared", `${problem}; check the code as docs/guides/mysql.md describes, and then give ${owner} the option ` +
+        'isolation: "read committed" or "repeatable read"'),
     );
   }
 }

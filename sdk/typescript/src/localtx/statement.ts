@@ -2,6 +2,7 @@
 // have done, such as writing rows or changing the session. The library later uses these facts to decide whether the
 // branch must be prepared, and whether its connection can safely return to the pool.
 
+import { named } from "../wire/errors.js";
 import type { Branch } from "../branch/branch.js";
 import { conflictOf, isInvalidSql, isRefusedCommit } from "../branch/sql-error.js";
 import { Snapshot } from "./snapshot.js";
@@ -81,8 +82,8 @@ export class Statements {
 
       if (isRefusedCommit(cause)) {
         const message =
-          "a statement tried to commit, as DDL does implicitly; run it before or after the " +
-          "transaction [transaction-control]";
+          named("transaction-control", "a statement tried to commit, as DDL does implicitly; run it before or after the " +
+          "transaction");
         branch.lost = branch.scope.failures.fail("rollback-only", message, { cause });
       }
       throw cause;

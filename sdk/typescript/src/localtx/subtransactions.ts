@@ -1,6 +1,7 @@
 // In PostgreSQL, each savepoint that writes is a subtransaction. The server caches only 64 of them per transaction, and
 // exceeding that slows down other sessions.
 
+import { named, type Problem } from "../wire/errors.js";
 import type { Statements } from "./statement.js";
 import type { LocalTransaction } from "./transaction.js";
 
@@ -14,10 +15,10 @@ export function countSubtransaction(statements: Statements, transaction: LocalTr
 }
 
 /** The warning for a route or a transaction function that writes in many local transactions. */
-export function subtransactionsWarning(subject: string): string {
+export function subtransactionsWarning(subject: string): Problem {
   return (
-    `${subject} created 64 or more subtransactions in PostgreSQL, because each write outside a local transaction ` +
+    named("many-subtransactions", `${subject} created 64 or more subtransactions in PostgreSQL, because each write outside a local transaction ` +
     "needs a savepoint. That slows down snapshots in other sessions, especially on standbys. Put one local " +
-    "transaction around the loop, or send a batch [many-subtransactions]"
+    "transaction around the loop, or send a batch")
   );
 }

@@ -2,6 +2,7 @@
 // transaction, they are emulated with savepoints on one shared connection. The database no longer isolates them from
 // each other, so the library records what each has done, in order to detect when they would interfere.
 
+import { named, type Problem } from "../wire/errors.js";
 import type { Mode } from "./sqltext/control.js";
 
 /** Counts the statements that may have written, and that have not been rolled back; see committed.ts. */
@@ -102,9 +103,9 @@ export class Scope {
   }
 }
 
-export function overlapMessage(problem: string): string {
+export function overlapMessage(problem: string): Problem {
   return (
-    `local transactions in the same request overlap: ${problem}. They share one connection, so run them one after ` +
-    "the other, or do all the work in one of them [transactions-overlap]"
+    named("transactions-overlap", `local transactions in the same request overlap: ${problem}. They share one connection, so run them one after ` +
+    "the other, or do all the work in one of them")
   );
 }

@@ -4,6 +4,7 @@
 // holds, which are branches that it keeps open for further calls. If the call succeeds, both are added to the current
 // request ("kept"). If it fails, the receipts are discarded, so that the call's writes never commit.
 
+import { named } from "../wire/errors.js";
 import type { CallResponse, OutgoingCall } from "../hold/call.js";
 import { type Answer, Exchange, type Target } from "../hold/exchange.js";
 import { RemoteHold } from "../hold/remote-hold.js";
@@ -147,9 +148,9 @@ class Call<T> {
     throw this.request.failures.fail(
       "rollback-only",
       baseUrl
-        ? `a call leaves its client's base URL for ${url.origin}, so it was not sent. ${advice} [outside-base-url]`
-        : `the host '${url.host}' is not in the client's destinations, so the call was not sent. ` +
-            `${advice} [destination-not-listed]`,
+        ? named("outside-base-url", `a call leaves its client's base URL for ${url.origin}, so it was not sent. ${advice}`)
+        : named("destination-not-listed", `the host '${url.host}' is not in the client's destinations, so the call was not sent. ` +
+            `${advice}`),
     );
   }
 
@@ -201,9 +202,9 @@ class Call<T> {
       if (target.url.origin !== first.url.origin) {
         throw request.failures.fail(
           "rollback-only",
-          `a redirect leads to another origin, ${target.url.origin}, which must not receive the transaction's signed ` +
+          named("redirect", `a redirect leads to another origin, ${target.url.origin}, which must not receive the transaction's signed ` +
             "header; call that URL directly, or turn off redirects for this call " +
-            `(${exchange.describe(response)}) [redirect]`,
+            `(${exchange.describe(response)})`),
         );
       }
     }
@@ -266,10 +267,10 @@ class Call<T> {
       logged.lacksReceipt = true;
       throw this.request.failures.fail(
         "missing-receipt",
-        "the response has no valid Concordat-Receipts header, so the service's work may have committed outside the " +
+        named("missing-receipt", "the response has no valid Concordat-Receipts header, so the service's work may have committed outside the " +
           "transaction; add the middleware to the service, bypass any cache for requests with the " +
           "Concordat-Transaction header, or make the call in outside() if its work may commit independently " +
-          `(${exchange.describe(response)}) [missing-receipt]`,
+          `(${exchange.describe(response)})`),
       );
     }
 

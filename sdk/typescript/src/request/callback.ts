@@ -9,7 +9,7 @@ import { AsyncLocalStorage } from "node:async_hooks";
 import type { LocalTransaction, Scope } from "../localtx/transaction.js";
 import { processWide } from "../support/globals.js";
 import { storage } from "../support/storage.js";
-import { messageOf } from "../wire/errors.js";
+import { named, messageOf, namedText } from "../wire/errors.js";
 import type { Failures } from "../wire/failures.js";
 
 export type Ending = "commit" | "rollback";
@@ -53,9 +53,9 @@ export function withoutUndone(callbacks: ScopedCallback[], failures: Failures): 
     const certainlyUndone = undone.some((transaction) => inside.includes(transaction) && !transaction.overlapped);
     if (!certainlyUndone) {
       failures.forbidSuccess(
-        "a local transaction was rolled back, and an afterCommit() or afterRollback() callback may belong to it or " +
+        named("transactions-overlap", "a local transaction was rolled back, and an afterCommit() or afterRollback() callback may belong to it or " +
           "to work that overlapped it; add the callback after the local commit, when no local transaction is " +
-          "open [transactions-overlap]",
+          "open"),
       );
     }
     callback.undone = true;
@@ -71,7 +71,7 @@ export async function runCallbacks(callbacks: Callback[], ending: Ending, owner:
     try {
       await run();
     } catch (error) {
-      process.emitWarning(`a callback of ${owner} failed: ${messageOf(error)} [callback-failed]`, "ConcordatWarning");
+      process.emitWarning(namedText("callback-failed", `a callback of ${owner} failed: ${messageOf(error)}`), "ConcordatWarning");
     }
   }
 }

@@ -6,7 +6,7 @@ import { AsyncResource } from "node:async_hooks";
 import type { Payload } from "../cluster/submit.js";
 import type { Session } from "../localtx/session.js";
 import { isOutside, storage } from "../support/storage.js";
-import { ConcordatError } from "../wire/errors.js";
+import { named, ConcordatError, namedText, problemOf } from "../wire/errors.js";
 import { type Ending, OrdinaryTransaction, pendingCallbacks } from "./callback.js";
 import type { Request } from "./request.js";
 import { REFUSALS } from "./serializable.js";
@@ -50,13 +50,13 @@ export function setRollbackOnly(): void {
   if (!request || request.ended) {
     throw new ConcordatError(
       "no-transaction",
-      "there is no transaction to roll back; check inTransaction() before you call setRollbackOnly() [wrong-context]",
+      named("wrong-context", "there is no transaction to roll back; check inTransaction() before you call setRollbackOnly()"),
     );
   }
 
   // Keep an earlier failure. An error handler may call this in response to a conflict, which must remain retryable.
   if (!request.failure)
-    request.failures.fail("rollback-only", "the application called setRollbackOnly() [set-rollback-only]");
+    request.failures.fail("rollback-only", named("set-rollback-only", "the application called setRollbackOnly()"));
 }
 
 /**
@@ -140,7 +140,7 @@ export function independent(): void {
   if (!request || request.independent) return;
   if (request.usedPool)
     throw new Error(
-      "the request has already used a database; call independent() before the first statement [wrong-context]",
+      namedText("wrong-context", "the request has already used a database; call independent() before the first statement"),
     );
   request.independent = true;
 }
@@ -156,10 +156,10 @@ export function addBranch({ participant, payload }: Payload): void {
   if (!request || request.isHandler) {
     const error = new ConcordatError(
       "no-transaction",
-      "a payload needs a transaction function; call addBranch() in the function passed to transaction(), or use " +
-        "submit() [wrong-context]",
+      named("wrong-context", "a payload needs a transaction function; call addBranch() in the function passed to transaction(), or use " +
+        "submit()"),
     );
-    request?.failures.survey?.note("refusal", error.message);
+    request?.failures.survey?.note("refusal", problemOf(error));
     throw error;
   }
   request.turns.check();
@@ -177,8 +177,8 @@ export function checkSender(request: Request, session: Session): void {
   const sender = current();
   if (sender && sender !== request) {
     const message =
-      "a statement used a connection that belongs to another request; take the connection inside this " +
-      "request [connection-shared]";
+      named("connection-shared", "a statement used a connection that belongs to another request; take the connection inside this " +
+      "request");
     throw sender.failures.fail("rollback-only", message);
   }
 
@@ -187,8 +187,8 @@ export function checkSender(request: Request, session: Session): void {
   // immediately.
   if (isOutside() && !session.scope && !request.ended) {
     const message =
-      "outside work used a connection that belongs to the transaction, so it cannot commit independently; use the " +
-      "pool in outside() [connection-shared]";
+      named("connection-shared", "outside work used a connection that belongs to the transaction, so it cannot commit independently; use the " +
+      "pool in outside()");
     throw request.failures.fail("rollback-only", message);
   }
 }

@@ -3,6 +3,7 @@
 // discarded. The services in between pass that on, and only the caller fails, because only the caller knows whether the
 // run is meant to commit.
 
+import { named } from "../wire/errors.js";
 import type { Answer } from "../hold/exchange.js";
 import type { Request } from "./request.js";
 
@@ -41,10 +42,10 @@ function omit(request: Request, call: string): void {
   request.sender.omitted ??= call;
   if (request.role === "service") return;
   request.failures.forbidSuccess(
-    "a service committed a write and then declined the call, so the transaction would commit without that write " +
+    named("write-before-decline", "a service committed a write and then declined the call, so the transaction would commit without that write " +
       `(${call}); throw an error after that response, or make the handler roll back before it declines. If the write ` +
       "may be lost, give its route the option to discard declined writes (in TypeScript: " +
       "discardDeclinedWrites). If the handler wrote and then redirected, do not follow the " +
-      "redirect [write-before-decline]",
+      "redirect"),
   );
 }

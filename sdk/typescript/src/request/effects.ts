@@ -3,6 +3,7 @@
 // The rollback undoes only the handler's SQL, and the service's write would still commit. This file detects such cases
 // when the request ends.
 
+import { named, namedText } from "../wire/errors.js";
 import { AsyncResource } from "node:async_hooks";
 import type { Branch } from "../branch/branch.js";
 import { awaitOutcome } from "../branch/settle.js";
@@ -64,14 +65,14 @@ export class Effects {
 
     if (this.#remoteWrites.some(({ response }) => response?.bodyFailed?.())) {
       failures.forbidSuccess(
-        "a response body was cut off, so the call appeared to fail, but its writes would commit; let the request " +
-          "fail, and run the whole transaction again instead of retrying that call [failed-call-wrote]",
+        named("failed-call-wrote", "a response body was cut off, so the call appeared to fail, but its writes would commit; let the request " +
+          "fail, and run the whole transaction again instead of retrying that call"),
       );
     }
     if (this.#remoteWrites.some(({ scopes }) => scopes.some((scope) => scope.undone))) {
       failures.forbidSuccess(
-        "a local transaction or savepoint was rolled back, but a call or payload made while it was open would still " +
-          "commit; let the request fail, or make the call when no such transaction is open [rollback-around-call]",
+        named("rollback-around-call", "a local transaction or savepoint was rolled back, but a call or payload made while it was open would still " +
+          "commit; let the request fail, or make the call when no such transaction is open"),
       );
     }
   }
@@ -81,9 +82,9 @@ export class Effects {
     if (this.inService && freezesAfterResponse()) {
       throw this.turns.failures.fail(
         "rollback-only",
-        "a service's callback runs after the response, when AWS Lambda has frozen the process, so it could be lost; " +
+        named("lambda-callback", "a service's callback runs after the response, when AWS Lambda has frozen the process, so it could be lost; " +
           "enqueue a job in the database (see docs/guides/job-queues.md), or register the callback in the " +
-          "caller [lambda-callback]",
+          "caller"),
       );
     }
 
@@ -105,7 +106,7 @@ export class Effects {
       if (ending) await runCallbacks(callbacks, ending, owner);
       else
         process.emitWarning(
-          `${owner}: the outcome is still unknown, so its callbacks are dropped [callback-failed]`,
+          namedText("callback-failed", `${owner}: the outcome is still unknown, so its callbacks are dropped`),
           "ConcordatWarning",
         );
     };

@@ -1,5 +1,6 @@
 // A call that has lost its transaction gets status 400 from a route that requires one, and callers rarely show that
 // response's body. The service therefore logs the rejection (L4). Anyone can send such requests, so the log is bounded.
+import { namedText } from "../wire/errors.js";
 
 const MAX_PER_MINUTE = 10;
 
@@ -20,10 +21,10 @@ export class RejectionLog {
 
     this.#logged.add(route);
     process.emitWarning(
-      `${route} was rejected, because it requires a transaction and has no Concordat-Transaction header. Usually the ` +
+      namedText("transaction-required", `${route} was rejected, because it requires a transaction and has no Concordat-Transaction header. Usually the ` +
         "caller is outside a transaction function, uses a client that is not wrapped for this host, or has lost its " +
         "context on another thread; or a proxy drops the header. This is logged at most once a " +
-        "minute [transaction-required]",
+        "minute"),
       "ConcordatWarning",
     );
   }

@@ -27,7 +27,7 @@ import { Statements } from "../localtx/statement.js";
 import { Turns } from "../localtx/turns.js";
 import { Mutex } from "../support/mutex.js";
 import { within } from "../support/time.js";
-import { ConcordatError, type FailureKind } from "../wire/errors.js";
+import { named, ConcordatError, type FailureKind } from "../wire/errors.js";
 import { Failures } from "../wire/failures.js";
 import { MAX_RECEIPTS, millis } from "../wire/names.js";
 import type { HoldMode } from "../wire/second-call.js";
@@ -225,7 +225,7 @@ export class Request {
     const message = `the run took longer than its timeout of ${millis(this.#timeout)} ms and was rolled back; raise ${advice}`;
     return new ConcordatError(
       "timeout",
-      `${message}${this.sender.log.adviceAfterTimeout(this.#timeout)} [transaction-timeout]`,
+      named("transaction-timeout", `${message}${this.sender.log.adviceAfterTimeout(this.#timeout)}`),
       { id: this.id },
     );
   }
@@ -243,9 +243,9 @@ export class Request {
     } else if (!this.isolation || isStricter(level, this.isolation)) {
       throw this.failures.fail(
         "rollback-only",
-        `the isolation level was set too late: the option isolation: "${level}" follows the request's first ` +
+        named("isolation-too-late", `the isolation level was set too late: the option isolation: "${level}" follows the request's first ` +
           "statement; set it on the outermost transaction function, or on the route before any middleware that uses " +
-          "the database [isolation-too-late]",
+          "the database"),
       );
     }
   }
@@ -292,7 +292,7 @@ export class Request {
     if (this.turns.calls > 0) {
       throw this.failures.fail(
         "rollback-only",
-        "a call is still in progress; await all calls before you return [call-in-progress]",
+        named("call-in-progress", "a call is still in progress; await all calls before you return"),
       );
     }
 
@@ -304,8 +304,8 @@ export class Request {
     const hasNoBranch = (this.hold ?? this).branches.size === 0;
     if (this.isHandler && this.effects.callbacks.length > 0 && hasNoBranch) {
       this.failures.forbidSuccess(
-        "a service learns the outcome from its database, but this request did not use a database; afterCommit() and " +
-          "afterRollback() need a statement on a wrapped pool [wrong-context]",
+        named("wrong-context", "a service learns the outcome from its database, but this request did not use a database; afterCommit() and " +
+          "afterRollback() need a statement on a wrapped pool"),
       );
     }
 
@@ -400,7 +400,7 @@ export class Request {
     if (this.role === "service" && this.sender.receipts.size + this.branches.size > MAX_RECEIPTS) {
       throw this.failures.fail(
         "rollback-only",
-        `the request has more than ${MAX_RECEIPTS} branches; merge its calls [transaction-too-large]`,
+        named("transaction-too-large", `the request has more than ${MAX_RECEIPTS} branches; merge its calls`),
       );
     }
 
@@ -495,7 +495,7 @@ export class Request {
     if (!wasWorking) return;
 
     this.#controller.abort(
-      new ConcordatError("no-transaction", "the request has ended [request-ended]", { id: this.id }),
+      new ConcordatError("no-transaction", named("request-ended", "the request has ended"), { id: this.id }),
     );
     for (const branch of this.#databaseBranches) branch.interrupt();
   }

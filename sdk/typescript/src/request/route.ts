@@ -2,7 +2,7 @@
 // must also apply to SQL statements issued by the application's middleware.
 
 import { checkIsolation } from "../branch/isolation.js";
-import { nameIn, withName, withoutName } from "../wire/errors.js";
+import { type Problem } from "../wire/errors.js";
 import type { RouteOptions, ServiceOptions } from "./options.js";
 
 /** The validated options of one configured route. */
@@ -38,14 +38,14 @@ export class Route {
   }
 
   /** Warns once for each topic, method and matched route. */
-  warnOnce(topic: string, method: string, message: string, matched: object = this): void {
+  warnOnce(topic: string, method: string, warning: Problem, matched: object = this): void {
     const key = `${topic} ${method}`;
     const warned = this.#warned.get(matched) ?? new Set();
     if (warned.has(key)) return;
     this.#warned.set(matched, warned.add(key));
 
     process.emitWarning(
-      withName(`${withoutName(message)}. This is logged once for each route`, nameIn(message)),
+      String(warning.and(". This is logged once for each route")),
       "ConcordatWarning",
     );
   }

@@ -17,6 +17,7 @@
 //
 // See rule L17 in docs/design/serializable.md.
 
+import { named, type Problem } from "../wire/errors.js";
 import type { Answer } from "../hold/exchange.js";
 import type { Sender } from "../hold/sender.js";
 import type { Route } from "./route.js";
@@ -82,7 +83,7 @@ function adviceAfter({ failures }: Sender, hasValidHeader: boolean): string {
 export function forbidSuccessAfter(sender: Sender, answer: string): void {
   sender.hasUnvalidatedReads = true;
   sender.failures.forbidSuccess(
-    `a serializable transaction cannot continue after this call: ${answer} [not-serializable]`,
+    named("not-serializable", `a serializable transaction cannot continue after this call: ${answer}`),
   );
 }
 
@@ -94,29 +95,29 @@ export function forbidSuccessAfter(sender: Sender, answer: string): void {
  * before it got the lock. At SERIALIZABLE, PostgreSQL would give it an older snapshot, and would not detect the
  * conflict with writers that still use the weaker level.
  */
-export function whyNotSerializable(route: Route, target: string): string | undefined {
+export function whyNotSerializable(route: Route, target: string): Problem | undefined {
   if (route.independent) return REFUSALS.independent;
   if (route.isolation === "serializable") return undefined;
 
   return (
-    `the transaction is serializable, but ${target} does not declare that level. ` +
+    named("not-serializable", `the transaction is serializable, but ${target} does not declare that level. ` +
     "In PostgreSQL, first move every writer of the route's tables to SERIALIZABLE, with retries, including ordinary requests and jobs; " +
     'otherwise the route can miss their writes. Only then give the route isolation: "serializable". See ' +
-    "docs/guides/isolation.md [not-serializable]"
+    "docs/guides/isolation.md")
   );
 }
 
 /** Error messages for features that cannot be combined with serializable transactions. */
 export const REFUSALS = {
   payload:
-    "a serializable transaction cannot have a payload, because nothing would validate its reads. " +
-    "Run SQL on a wrapped pool instead, or ask for a weaker level [not-serializable]",
+    named("not-serializable", "a serializable transaction cannot have a payload, because nothing would validate its reads. " +
+    "Run SQL on a wrapped pool instead, or ask for a weaker level"),
   independent:
-    "a serializable transaction cannot have independent work, because two branches in one database cannot be " +
+    named("not-serializable", "a serializable transaction cannot have independent work, because two branches in one database cannot be " +
     "ordered. Remove the declaration (the route's independent option, or independent()), and let one service do all " +
-    "the work in that database, using the hold option if that requires several calls [not-serializable]",
+    "the work in that database, using the hold option if that requires several calls"),
   nested:
-    "a nested transaction asks for SERIALIZABLE, but joins one that is not serializable; give the outermost " +
+    named("wrong-context", "a nested transaction asks for SERIALIZABLE, but joins one that is not serializable; give the outermost " +
     "transaction that level. To use that level in only one database, ask for it in a local transaction, or in the " +
-    "options of the route [wrong-context]",
+    "options of the route"),
 };

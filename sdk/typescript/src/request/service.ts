@@ -5,6 +5,7 @@
 // then carry a "ticket", which identifies that hold and the process that owns it (the "holder"). A final OPTIONS
 // request either prepares the hold or "drops" it, which rolls it back.
 
+import { named, namedText, type Problem } from "../wire/errors.js";
 import type { KeyObject } from "node:crypto";
 import { isStricter } from "../branch/isolation.js";
 import { Hold } from "../hold/hold.js";
@@ -49,7 +50,7 @@ export interface RequestHead {
 }
 
 const INSTALLED_TWICE =
-  "the Concordat middleware is installed twice; keep the outer one, and list all routes there [middleware-twice]";
+  named("middleware-twice", "the Concordat middleware is installed twice; keep the outer one, and list all routes there");
 
 /** A request with a valid transaction header. */
 interface Verified {
@@ -86,8 +87,8 @@ export class Service {
     }
     if (maxHolds && !serviceName) {
       throw new TypeError(
-        "this service cannot hold transactions open, because it has no name; set serviceName, or remove " +
-          "maxHolds [holds-not-supported]",
+        namedText("holds-not-supported", "this service cannot hold transactions open, because it has no name; set serviceName, or remove " +
+          "maxHolds"),
       );
     }
 
@@ -95,9 +96,9 @@ export class Service {
     this.#keys = loadSigningKeys(options.signingKeys);
     if (this.#routes.anyTakesPart && this.#keys.length === 0 && !application.isInTestMode) {
       throw new TypeError(
-        "this service has no signing key, but a route takes part in transactions; set CONCORDAT_SIGNING_KEYS or the " +
+        namedText("no-signing-key", "this service has no signing key, but a route takes part in transactions; set CONCORDAT_SIGNING_KEYS or the " +
           "signingKeys option to the value that its callers use. In a test, or a script that serves nothing, first " +
-          "call enableTestMode() from concordat/testing [no-signing-key]",
+          "call enableTestMode() from concordat/testing"),
       );
     }
 
@@ -152,14 +153,14 @@ export class Service {
   }
 
   /** Verifies the transaction header. Returns undefined if there is none, or if the route ignores it. */
-  #verify(head: RequestHead, route: Route): Verified | { refusal: string } | undefined {
+  #verify(head: RequestHead, route: Route): Verified | { refusal: Problem } | undefined {
     const header = head.header(TRANSACTION_HEADER);
     if (header === undefined || header === null) return undefined;
 
     if (hasDotSegment(head.path)) {
       const advice = 'send it without the segments "." and ".."';
       return {
-        refusal: `routers disagree about the path ${head.path}, so its route is unknown; ${advice} [route-not-enabled]`,
+        refusal: named("route-not-enabled", `routers disagree about the path ${head.path}, so its route is unknown; ${advice}`),
       };
     }
     if (route.incoming === "ignore") return undefined;
@@ -168,7 +169,7 @@ export class Service {
     if ("refusal" in verified) return verified;
 
     const { end, tickets } = verified.parameters;
-    if (end && head.method !== "OPTIONS") return { refusal: "only an OPTIONS request can end a hold [invalid-header]" };
+    if (end && head.method !== "OPTIONS") return { refusal: named("invalid-header", "only an OPTIONS request can end a hold") };
     return { ...verified, head, route, ticket: this.#holder && tickets?.get(this.#holder.name) };
   }
 
@@ -196,7 +197,7 @@ export class Service {
       return Promise.resolve({
         ...reply(
           421,
-          "another replica holds the work of this transaction; send the request again [holder-unreachable]",
+          named("holder-unreachable", "another replica holds the work of this transaction; send the request again"),
           headers,
         ),
         holder,
@@ -215,7 +216,7 @@ export class Service {
     // the affected databases, and the run must not write to them. If the list is unavailable, the run must fail.
     const reads = await hold?.drop({ needsReads: true });
     if (!reads) {
-      const reason = "the hold has ended, but its reads are unknown [hold-lost]";
+      const reason = named("hold-lost", "the hold has ended, but its reads are unknown");
       return reply(409, reason, signed(verified.call, formatReason("failed conflict lost-hold", reason)));
     }
 
@@ -229,7 +230,7 @@ export class Service {
     const { call, ticket } = verified;
     if (holder?.stopping && !ticket) {
       return answered(
-        reply(429, "this replica is stopping; send the request again [service-busy]", signed(call, "busy")),
+        reply(429, named("service-busy", "this replica is stopping; send the request again"), signed(call, "busy")),
       );
     }
 
@@ -240,8 +241,8 @@ export class Service {
       if (!holder) {
         throw request.failures.fail(
           "rollback-only",
-          "this service cannot hold transactions open, because it has no name; give the middleware the serviceName " +
-            "option, or maxHolds: 0 if no transaction calls it twice [holds-not-supported]",
+          named("holds-not-supported", "this service cannot hold transactions open, because it has no name; give the middleware the serviceName " +
+            "option, or maxHolds: 0 if no transaction calls it twice"),
         );
       }
 
@@ -285,7 +286,7 @@ export class Service {
 function takesNoPart({ method, effectiveMethod = method, path }: RequestHead): IncomingRequest {
   const advice =
     'list it in the routes option with incoming: "require", or call it as outside work if it may commit independently';
-  return answered(refusal(`${effectiveMethod} ${path} does not accept transactions; ${advice} [route-not-enabled]`));
+  return answered(refusal(named("route-not-enabled", `${effectiveMethod} ${path} does not accept transactions; ${advice}`)));
 }
 
 /** In test mode, lets a test client's request run directly in the test's transaction, if the route allows it. */
@@ -322,7 +323,7 @@ function withoutTransaction(head: RequestHead, route: Route, rejections: Rejecti
   return answered(
     reply(
       400,
-      "this route requires a transaction; call it with the Concordat-Transaction header [transaction-required]",
+      named("transaction-required", "this route requires a transaction; call it with the Concordat-Transaction header"),
     ),
   );
 }

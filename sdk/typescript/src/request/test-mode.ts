@@ -2,6 +2,7 @@
 // handler then shares the test's database transaction instead of getting its own. Its writes cannot be rolled back
 // separately, so if it fails after writing, the whole transaction must fail.
 
+import { named } from "../wire/errors.js";
 import { enter } from "../support/storage.js";
 import type { IncomingRequest } from "./incoming.js";
 import type { Request } from "./request.js";
@@ -29,8 +30,8 @@ export class RequestFromTest implements IncomingRequest {
     if (this.#countChanges() <= this.#changesBefore) return;
 
     this.request.failures.forbidSuccess(
-      "a request failed after a write or a callback, and test mode cannot roll back a single request; let the " +
-        "transaction function fail too, or run this test against 'concordat dev' [test-request-failed]",
+      named("test-request-failed", "a request failed after a write or a callback, and test mode cannot roll back a single request; let the " +
+        "transaction function fail too, or run this test against 'concordat dev'"),
     );
   }
 

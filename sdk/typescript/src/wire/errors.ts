@@ -77,10 +77,10 @@ export class ConcordatError<Kind extends ErrorKind = ErrorKind> extends Error {
     return value instanceof Error && value.name === "ConcordatError";
   }
 
-  constructor(kind: Kind, message: string, details: Details = {}) {
-    super(message, details.cause === undefined ? undefined : { cause: details.cause });
+  constructor(kind: Kind, problem: Problem | string, details: Details = {}) {
+    super(String(problem), details.cause === undefined ? undefined : { cause: details.cause });
     this.kind = kind;
-    this.errorName = nameIn(message);
+    this.errorName = typeof problem === "string" ? undefined : problem.name;
     this.id = details.id;
     this.reason = details.reason;
     this.participant = details.participant;
@@ -88,43 +88,69 @@ export class ConcordatError<Kind extends ErrorKind = ErrorKind> extends Error {
   }
 }
 
-const FINAL_NAME = / \[([a-z0-9-]{1,48})\]$/;
+/** What went wrong, and its stable name, which is a heading in docs/reference/errors.md. */
+export class Problem {
+  constructor(
+    readonly name: string | undefined,
+    readonly message: string,
+  ) {}
+
+  /** Appends a cause. By default, the result has the name of the cause, or else keeps its own. */
+  because(cause: unknown, name = nameOf(cause)): Problem {
+    return named(name ?? this.name, cause ? `${this.message}: ${messageOf(cause)}` : this.message);
+  }
+
+  /** Appends text to the message. */
+  and(text: string): Problem {
+    return named(this.name, this.message + text);
+  }
+
+  /** Returns the text for users, which ends with the name. */
+  toString(): string {
+    return this.name ? `${this.message} [${this.name}]` : this.message;
+  }
+}
+
+export const named = (name: string | undefined, message: string): Problem => new Problem(name, message);
+
+/** Returns the text of a warning, or of an error whose name no program reads. */
+export const namedText = (name: string, message: string): string => String(named(name, message));
+
+/** Reads a text that comes from another program: a SQL routine or a service. */
+export function readProblem(text: string): Problem {
+  const match = / \[([a-z0-9-]{1,48})\]$/.exec(text);
+  return named(match?.[1], text.slice(0, match?.index));
+}
 
 export const isErrorName = (word: string): boolean => /^[a-z0-9-]{1,48}$/.test(word);
 
-/** Returns the name with which one of this library's messages ends. */
-export const nameIn = (message: string): string | undefined => FINAL_NAME.exec(message)?.[1];
-
-export const withoutName = (message: string): string => message.replace(FINAL_NAME, "");
-
-/** Replaces the name with which a message ends, unless `name` is undefined. */
-export const withName = (message: string, name?: string): string =>
-  name ? `${withoutName(message)} [${name}]` : message;
-
-/** Returns the name of an error from this library or from a SQL routine. */
-export function nameOf(error: unknown): string | undefined {
-  if (!(error instanceof Error)) return undefined;
-  const isOurs =
-    error instanceof ConcordatError || error instanceof NamedError || error.message.startsWith("concordat:");
-  return isOurs ? nameIn(error.message) : undefined;
-}
-
 /** An error that has a name but no kind, because it does not fail the run by itself. */
 export class NamedError extends Error {
-  readonly errorName = nameIn(this.message);
+  readonly errorName?: string;
+
+  constructor(problem: Problem, options?: ErrorOptions) {
+    super(String(problem), options);
+    this.errorName = problem.name;
+  }
 }
+
+/** Returns an error's message, and its name if it comes from this library or from a SQL routine. */
+export function problemOf(error: unknown): Problem {
+  if (!(error instanceof Error)) return named(undefined, String(error));
+
+  const { message } = error;
+  if (error instanceof ConcordatError || error instanceof NamedError) {
+    const suffix = String(named(error.errorName, ""));
+    return named(error.errorName, message.endsWith(suffix) ? message.slice(0, message.length - suffix.length) : message);
+  }
+  if (message.startsWith("concordat:")) return readProblem(message);
+  return named(undefined, message || String((error as NodeJS.ErrnoException).code));
+}
+
+export const nameOf = (error: unknown): string | undefined => problemOf(error).name;
 
 /** Returns an error's message without its name, for use in another message. */
-export function messageOf(error: unknown): string {
-  if (!(error instanceof Error)) return String(error);
-  return nameOf(error) ? withoutName(error.message) : error.message || String((error as NodeJS.ErrnoException).code);
-}
-
-/** Appends a cause to a message. By default, the result has the name of the cause, or else that of the message. */
-export function because(message: string, cause: unknown, name = nameOf(cause)): string {
-  if (!cause) return withName(message, name);
-  return `${withoutName(message)}: ${messageOf(cause)} [${name ?? nameIn(message)}]`;
-}
+export const messageOf = (error: unknown): string => problemOf(error).message;
 
 /** Appended to every error message that a background job can receive. */
 export const JOB_ADVICE =

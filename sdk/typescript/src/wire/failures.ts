@@ -2,29 +2,27 @@
 // catch the error and carry on. Each failure is therefore also recorded here, and checked before further work and
 // before the prepare. Permanent failures take precedence over conflicts, so that a hopeless transaction is not retried.
 
-import {
-  because,
+import { named,
+  type Problem,
   ConcordatError,
   type Details,
   FAILURES,
   type FailureKind,
   messageOf,
-  nameIn,
-  withName,
 } from "./errors.js";
 import { type HoldMode, SECOND_CALL_ADVICE } from "./second-call.js";
 import type { Survey } from "./survey.js";
 
 /** Messages for the retryable failures, keyed by their name in the Concordat-Receipts header. `other` is never sent. */
 export const CONFLICTS = {
-  "lock-timeout": "a branch waited longer than its lock timeout [lock-timeout]",
-  deadlock: "a branch was involved in a deadlock [deadlock]",
-  serialization: "a branch had a serialization failure [serialization-failure]",
+  "lock-timeout": named("lock-timeout", "a branch waited longer than its lock timeout"),
+  deadlock: named("deadlock", "a branch was involved in a deadlock"),
+  serialization: named("serialization-failure", "a branch had a serialization failure"),
   "lost-hold":
-    "a service lost its hold on the transaction's earlier calls, for example because it restarted or reached its " +
-    "maxTimeout [hold-lost]",
-  exhausted: "a resource was exhausted [pool-exhausted]",
-  other: "the transaction had a conflict [conflict]",
+    named("hold-lost", "a service lost its hold on the transaction's earlier calls, for example because it restarted or reached its " +
+    "maxTimeout"),
+  exhausted: named("pool-exhausted", "a resource was exhausted"),
+  other: named("conflict", "the transaction had a conflict"),
 };
 export type ConflictKind = keyof typeof CONFLICTS;
 
@@ -56,7 +54,7 @@ export class Failures {
   /** Whether the request waited long for a connection, whether or not it got one. */
   slowPool = false;
   /** The first reason passed to `forbidSuccess`. */
-  veto?: string;
+  veto?: Problem;
   /** Set if this is a test request in a survey. */
   survey?: Survey;
   /** The failure that `failNestedFunction` recorded, if any. */
@@ -78,13 +76,13 @@ export class Failures {
   }
 
   /**
-   * Creates and returns a failure. It is recorded unless one of equal or higher precedence already exists. `message`
-   * ends with the error's name, which `name` or the name of the cause replaces.
+   * Creates and returns a failure. It is recorded unless one of equal or higher precedence already exists. `name`,
+   * or else the name of the cause, replaces that of the problem.
    */
-  fail(kind: FailureKind, message: string, details: Details = {}, name?: string): ConcordatError {
-    const text = because(message, details.cause, name);
-    const failure = new ConcordatError(kind, text, { ...details, id: this.id });
-    if (kind !== "conflict") this.survey?.note("refusal", text);
+  fail(kind: FailureKind, problem: Problem, details: Details = {}, name?: string): ConcordatError {
+    const full = problem.because(details.cause, name);
+    const failure = new ConcordatError(kind, full, { ...details, id: this.id });
+    if (kind !== "conflict") this.survey?.note("refusal", full);
     if (!this.failure || FAILURES.indexOf(kind) > FAILURES.indexOf(this.failure.kind)) this.failure = failure;
     return failure;
   }
@@ -93,8 +91,8 @@ export class Failures {
     if (!this.conflict || kind === "lock-timeout") this.conflict = kind;
 
     // A lost hold keeps its name whatever ended it, because the remedy is the same.
-    const message = CONFLICTS[kind];
-    return this.fail("conflict", message, { cause }, name ?? (kind === "lost-hold" ? nameIn(message) : undefined));
+    const problem = CONFLICTS[kind];
+    return this.fail("conflict", problem, { cause }, name ?? (kind === "lost-hold" ? problem.name : undefined));
   }
 
   /** Records that the run tried to open a second branch in the same database. */
@@ -103,7 +101,7 @@ export class Failures {
       `second call to participant ${participant}: this transaction has already used that database, in a separate ` +
       `database transaction; ${advice}`;
     const source = detail ? ` (${detail.trim()})` : "";
-    return this.fail("second-call", `${message}${source} [second-call]`, { participant });
+    return this.fail("second-call", named("second-call", `${message}${source}`), { participant });
   }
 
   /** Marks the run as rollback-only, because the outer function might catch the error and return normally. */
@@ -111,7 +109,7 @@ export class Failures {
     if (this.failure) return;
     this.#nestedFunctionFailure = this.fail(
       "rollback-only",
-      "a nested transaction function failed [rolled-back-by-code]",
+      named("rolled-back-by-code", "a nested transaction function failed"),
       { cause },
     );
   }
@@ -138,15 +136,15 @@ export class Failures {
     const message =
       "this run already failed because of an earlier conflict; let this error propagate, so that the caller can " +
       "retry the whole transaction";
-    throw new ConcordatError("conflict", withName(message, failure.errorName), { id });
+    throw new ConcordatError("conflict", named(failure.errorName, message), { id });
   }
 
   failSessionLock(): ConcordatError {
     return this.fail(
       "rollback-only",
-      "this session lock would be released before the global commit, and so would protect nothing; use a row lock " +
+      named("session-lock", "this session lock would be released before the global commit, and so would protect nothing; use a row lock " +
         "(SELECT … FOR UPDATE). In PostgreSQL, you can also send the lock and the unlock as separate " +
-        "statements [session-lock]",
+        "statements"),
     );
   }
 
@@ -154,7 +152,7 @@ export class Failures {
    * Makes the request fail with `rollback-only` if it would otherwise succeed. If the application fails anyway, its own
    * error is reported instead, because that is more useful.
    */
-  forbidSuccess(reason: string): void {
+  forbidSuccess(reason: Problem): void {
     this.veto ??= reason;
     this.survey?.note("objection", reason);
   }

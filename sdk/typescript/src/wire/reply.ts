@@ -1,6 +1,7 @@
 // Builds the plain-text responses that the middleware sends on its own, for example when a transaction header is
 // invalid or a handler's work could not be prepared.
 
+import { named, type Problem } from "./errors.js";
 import { formatReason } from "./response.js";
 import { RECEIPTS_HEADER } from "./signing.js";
 
@@ -21,7 +22,7 @@ export function transactionHeaders(receipts: string): Reply["headers"] {
   return { [RECEIPTS_HEADER]: receipts, "cache-control": "no-store" };
 }
 
-export function reply(status: number, text: string, headers: Reply["headers"] = {}): Reply {
+export function reply(status: number, text: string | Problem, headers: Reply["headers"] = {}): Reply {
   const body = `${text}\n`;
   const plainText = {
     "content-type": "text/plain; charset=utf-8",
@@ -32,7 +33,7 @@ export function reply(status: number, text: string, headers: Reply["headers"] = 
 }
 
 /** Returns the reply that refuses a transaction. It is unsigned, because the sender may not share our key. */
-export function refusal(reason: string): Reply {
-  const text = `the transaction is refused: ${reason}`;
+export function refusal(reason: Problem): Reply {
+  const text = named(reason.name, `the transaction is refused: ${reason.message}`);
   return reply(403, text, transactionHeaders(formatReason("refused", text)));
 }

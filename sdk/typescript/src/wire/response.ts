@@ -2,7 +2,7 @@
 // call's work. The main value lists the receipts of the prepared branches, or is "none", or reports a failure. Optional
 // parameters follow, separated by semicolons, as in `failed conflict deadlock;participant=orders`.
 
-import { isErrorName, nameIn, withoutName } from "./errors.js";
+import { isErrorName, type Problem } from "./errors.js";
 import { isParticipant } from "./names.js";
 import { formatTickets, isServiceName, parseTickets, type Tickets } from "./ticket.js";
 
@@ -52,9 +52,8 @@ export function printable(text: string): string {
 const encodeText = (text: string) => printable(text).replace(/[%,;]/g, encodeURIComponent);
 const decodeText = (text: string) => printable(text.replace(/%(25|2C|3B)/g, decodeURIComponent)) || undefined;
 
-/** Formats a header that consists only of a value, such as "refused", and the reason and name in a message. */
-export function formatReason(value: string, message: string): string {
-  const [reason, errorName] = [withoutName(message), nameIn(message)];
+/** Formats a header that consists only of a value, such as "refused", and a problem. */
+export function formatReason(value: string, { message: reason, name: errorName }: Problem): string {
   return formatReceipts({ words: [value], tickets: new Map(), readOnly: false, reads: [], reason, errorName });
 }
 

@@ -5,6 +5,7 @@
 // Signatures are HMAC-SHA256, with a key that callers and services share. A response's signature also covers the
 // request's signature, so a response cannot be replayed for another call.
 
+import { named, type Problem } from "./errors.js";
 import { createHmac, createSecretKey, type KeyObject, timingSafeEqual } from "node:crypto";
 import { DEBUG_ALLOWANCE, isId, MAX_TIMEOUT, millis, randomName } from "./names.js";
 import { formatTickets, parseTickets, type Tickets } from "./ticket.js";
@@ -105,12 +106,12 @@ export function verifyRequest(
   method: string,
   header: string,
   now = Date.now(),
-): { parameters: RunParameters; call: CallSignature } | { refusal: string } {
+): { parameters: RunParameters; call: CallSignature } | { refusal: Problem } {
   if (keys.length === 0) {
     return {
       refusal:
-        "this service has no signing key; set CONCORDAT_SIGNING_KEYS to the value that its callers " +
-        "use [no-signing-key]",
+        named("no-signing-key", "this service has no signing key; set CONCORDAT_SIGNING_KEYS to the value that its callers " +
+        "use"),
     };
   }
 
@@ -119,10 +120,10 @@ export function verifyRequest(
   if (!key) {
     return {
       refusal:
-        "the Concordat-Transaction header has no valid signature, or is repeated; send it once, make sure that no " +
+        named("invalid-header", "the Concordat-Transaction header has no valid signature, or is repeated; send it once, make sure that no " +
         "gateway or redirect changes the method, and give caller and service the same CONCORDAT_SIGNING_KEYS. If a " +
         'gateway copied it to a subrequest, give this route incoming: "ignore"; its writes then commit ' +
-        "independently [invalid-header]",
+        "independently"),
     };
   }
 
@@ -130,8 +131,8 @@ export function verifyRequest(
   if (!parameters) {
     return {
       refusal:
-        "the Concordat-Transaction header is malformed; send it with one of Concordat's libraries. " +
-        "If the caller has CONCORDAT_DEBUG_TIMEOUTS, the service needs it too [invalid-header]",
+        named("invalid-header", "the Concordat-Transaction header is malformed; send it with one of Concordat's libraries. " +
+        "If the caller has CONCORDAT_DEBUG_TIMEOUTS, the service needs it too"),
     };
   }
 
@@ -140,8 +141,8 @@ export function verifyRequest(
   if (validFor <= 0 || validFor > MAX_TIMEOUT + DEBUG_ALLOWANCE + 2 * CLOCK_SKEW) {
     return {
       refusal:
-        "the Concordat-Transaction header has expired or is not valid yet; check that the clocks of the caller and " +
-        "the service differ by less than 30 s [invalid-header]",
+        named("invalid-header", "the Concordat-Transaction header has expired or is not valid yet; check that the clocks of the caller and " +
+        "the service differ by less than 30 s"),
     };
   }
   return { parameters: { ...parameters, timeout: Math.min(parameters.timeout, validFor) }, call: { key, signature } };
@@ -152,11 +153,11 @@ function parseRequest(value: string): RunParameters | undefined {
   const [name = "", ...pairs] = value.split(";");
   const [, id = "", run = ""] = /^(.*):([A-Za-z0-9]{8,15})$/.exec(name) ?? [];
 
-  const named = (key: string) => pairs.filter((pair) => pair.split("=")[0] === key);
+  const parameter = (key: string) => pairs.filter((pair) => pair.split("=")[0] === key);
 
   // Returns a parameter's value if it appears exactly once and has the given form.
   const single = (key: string, form: RegExp) => {
-    const [pair, repeated] = named(key);
+    const [pair, repeated] = parameter(key);
     return !pair || repeated ? undefined : form.exec(pair.slice(key.length + 1))?.[0];
   };
   const timeout = Number(single("timeout", /^\d+$/));
@@ -164,7 +165,7 @@ function parseRequest(value: string): RunParameters | undefined {
   const expires = Number(single("expires", /^\d+$/));
 
   // `millis` clamps to the allowed range, so a timeout is valid if it comes back unchanged.
-  const validNames = isId(id) && single("call", /^[A-Za-z0-9]{16}$/) && named("sig").length === 0;
+  const validNames = isId(id) && single("call", /^[A-Za-z0-9]{16}$/) && parameter("sig").length === 0;
   const validTimes = millis(timeout) === timeout && millis(lockTimeout) === lockTimeout && expires >= 0;
   if (!validNames || !validTimes) return undefined;
 
@@ -172,9 +173,9 @@ function parseRequest(value: string): RunParameters | undefined {
   const list = single("hold", /^.*$/);
   const tickets = list === undefined ? undefined : parseTickets(list);
   const end = single("end", /^(prepare|drop)$/) as End | undefined;
-  const validHold = (tickets || named("hold").length === 0) && ((end && tickets) || named("end").length === 0);
-  const noRedirect = named("no-redirect").length > 0;
-  const serializable = named("serializable").length > 0;
+  const validHold = (tickets || parameter("hold").length === 0) && ((end && tickets) || parameter("end").length === 0);
+  const noRedirect = parameter("no-redirect").length > 0;
+  const serializable = parameter("serializable").length > 0;
   return validHold ? { id, run, timeout, lockTimeout, expires, serializable, tickets, end, noRedirect } : undefined;
 }
 

@@ -3,7 +3,7 @@
 import { appendFileSync } from "node:fs";
 import { dirname, sep } from "node:path";
 import { fileURLToPath } from "node:url";
-import { withoutName } from "./errors.js";
+import { type Problem } from "./errors.js";
 
 const LIBRARY = dirname(__dirname) + sep;
 const MIDDLEWARE = `${LIBRARY}request${sep}survey.`;
@@ -24,8 +24,8 @@ export class Survey {
   }
 
   /** An `objection` is a problem that fails the request only if it reports success. */
-  note(event: "refusal" | "objection", message: string): void {
-    this.record(event, { message: withoutName(message), site: site() || this.#latestSite });
+  note(event: "refusal" | "objection", { message }: Problem): void {
+    this.record(event, { message, site: site() || this.#latestSite });
   }
 
   record(event: string, fields: object): void {

@@ -2,6 +2,7 @@
 // `mysql2` pool to wrap, so the ORM's adapter describes its pool with the interface below, and lets the library
 // intercept each checkout.
 
+import { namedText } from "../../wire/errors.js";
 import type { EventEmitter } from "node:events";
 import { instrumentMysql2, mysql2Driver } from "./mysql2.js";
 import { instrumentPg, pgDriver } from "./pg.js";
@@ -47,5 +48,5 @@ function driverOf(module: object): Driver<EventEmitter> {
     instrumentMysql2(module);
     return mysql2Driver;
   }
-  throw new TypeError("the pool's driver must be the pg or mysql2 module [cannot-wrap]");
+  throw new TypeError(namedText("cannot-wrap", "the pool's driver must be the pg or mysql2 module"));
 }

@@ -4,6 +4,7 @@
 //
 // Import only types from pg, so that applications without that driver can still load and bundle this file.
 
+import { namedText } from "../../wire/errors.js";
 import type { Client, Pool, PoolClient, QueryConfig, QueryResult } from "pg";
 import { POSTGRES } from "../../branch/postgres.js";
 import { checkVersion } from "../versions.js";
@@ -54,8 +55,8 @@ export const pgDriver: Driver<Client> = {
         const [config] = args;
         if (isCursor(config)) {
           throw new Error(
-            "a cursor or stream would block the branch's connection; read in pages, or in outside(), where " +
-              "statements commit independently and cannot see the transaction's writes [unsupported-driver-feature]",
+            namedText("unsupported-driver-feature", "a cursor or stream would block the branch's connection; read in pages, or in outside(), where " +
+              "statements commit independently and cannot see the transaction's writes"),
           );
         }
 
@@ -105,11 +106,11 @@ export function instrumentPg(pg: { Client: typeof Client; Pool: typeof Pool }): 
 /** Makes a pool hand out proxies during a transaction. */
 export function wrapPgPool(pool: Pool, options: PoolOptions): void {
   if ("connectionParameters" in pool)
-    throw new TypeError("wrap() needs a pool; replace new Client() with new Pool() [cannot-wrap]");
+    throw new TypeError(namedText("cannot-wrap", "wrap() needs a pool; replace new Client() with new Pool()"));
   if (!("idleCount" in pool)) {
     throw new TypeError(
-      "wrap() needs a Pool from the pg package, and another driver, such as postgres.js, cannot take part; connect " +
-        "with pg instead (with Drizzle, import drizzle from drizzle-orm/node-postgres) [cannot-wrap]",
+      namedText("cannot-wrap", "wrap() needs a Pool from the pg package, and another driver, such as postgres.js, cannot take part; connect " +
+        "with pg instead (with Drizzle, import drizzle from drizzle-orm/node-postgres)"),
     );
   }
   if (wrapped.has(pool)) return;

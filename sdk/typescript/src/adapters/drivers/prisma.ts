@@ -6,6 +6,7 @@
 // is a connection of unknown age, which it may evict, and which still lacks the setting DateStyle. Changing a setting
 // would cost a round trip for each statement, and keep the request's other checkouts from sharing the session.
 
+import { named } from "../../wire/errors.js";
 import type { Client, Pool, QueryConfig, QueryResult } from "pg";
 import { current } from "../../request/context.js";
 import { processWide } from "../../support/globals.js";
@@ -41,8 +42,8 @@ export function refuseUnwrappedClient(pool: Pool): Promise<never> | undefined {
 
   const failure = request.failures.fail(
     "rollback-only",
-    "a Prisma client that is not wrapped uses this pool, and could send one request's queries in another's " +
-      "transaction; pass every PrismaClient on the pool to wrap() from concordat/prisma [not-wrapped]",
+    named("not-wrapped", "a Prisma client that is not wrapped uses this pool, and could send one request's queries in another's " +
+      "transaction; pass every PrismaClient on the pool to wrap() from concordat/prisma"),
   );
   return Promise.reject(failure);
 }

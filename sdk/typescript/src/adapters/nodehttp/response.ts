@@ -6,7 +6,7 @@
 
 import type { OutgoingHttpHeaders, ServerResponse } from "node:http";
 import { type IncomingRequest, outside } from "../../adapter.js";
-import { NamedError } from "../../wire/errors.js";
+import { named, NamedError } from "../../wire/errors.js";
 
 /** The maximum number of body bytes to buffer. */
 const MAX_BUFFERED = 1 << 20;
@@ -132,7 +132,7 @@ export function bufferResponse(request: IncomingRequest, res: ServerResponse): v
   // If the caller disconnects, it will never get the receipts, so roll back and release the locks.
   const gone = () =>
     (state === "buffering" || state === "preparing") &&
-    request.cancel(new NamedError("the caller closed the connection [cancelled]"));
+    request.cancel(new NamedError(named("cancelled", "the caller closed the connection")));
   res.once("close", gone);
   if (res.destroyed) gone();
   // On timeout, flush a response that has started but not ended, so that it does not hang.

@@ -5,6 +5,7 @@
 // receives another worker's call therefore forwards it over a Unix socket. If that is not possible, it responds with
 // status 421, and the sender tries again.
 
+import { namedText } from "../../wire/errors.js";
 import cluster from "node:cluster";
 import { createHash } from "node:crypto";
 import { once } from "node:events";
@@ -51,8 +52,8 @@ function warn(cause: unknown): void {
   warned = true;
 
   const message =
-    "workers cannot forward calls to each other, so calls to a hold need more attempts; set TMPDIR to a short, " +
-    `writable path: ${cause} [workers-cannot-forward]`;
+    namedText("workers-cannot-forward", "workers cannot forward calls to each other, so calls to a hold need more attempts; set TMPDIR to a short, " +
+    `writable path: ${cause}`);
   process.emitWarning(message, "ConcordatWarning");
 }
 

@@ -5,6 +5,7 @@
 // A worker's callback calls `process` too, and must get its own context back. That takes a patch on each queue. A queue
 // that the library could not reach switches contexts only if none of the application's code is on the stack.
 
+import { named } from "../../wire/errors.js";
 import { dirname, sep } from "node:path";
 import { getCallSites } from "node:util";
 import { current } from "../../request/context.js";
@@ -135,7 +136,7 @@ function refuse(request?: Request): void {
 
   request.failures.fail(
     "rollback-only",
-    "a queue of the async package cannot keep the jobs of two requests apart, because it was set up before concordat " +
-      'was loaded; put import "concordat" first in the entry file [context-lost]',
+    named("context-lost", "a queue of the async package cannot keep the jobs of two requests apart, because it was set up before concordat " +
+      'was loaded; put import "concordat" first in the entry file'),
   );
 }

@@ -4,6 +4,7 @@
 // The public `after` does not help: it applies evictions only once for a request, so it loses those of a callback that
 // follows the application's own `after`, or another callback. This file uses the function behind it.
 
+import { namedText } from "../../wire/errors.js";
 import { application } from "../../request/application.js";
 import type { LoadedModule } from "./watch.js";
 
@@ -31,8 +32,8 @@ let hasWarned = false;
 function runAndWarn(_work: unknown, callback: () => unknown): unknown {
   if (!hasWarned) {
     process.emitWarning(
-      "with this version of Next.js, revalidateTag() and revalidatePath() have no effect in a service's afterCommit() " +
-        "or afterRollback() callback; use Next.js 16 [unsupported-framework]",
+      namedText("unsupported-framework", "with this version of Next.js, revalidateTag() and revalidatePath() have no effect in a service's afterCommit() " +
+        "or afterRollback() callback; use Next.js 16"),
       "ConcordatWarning",
     );
   }
