@@ -18,6 +18,7 @@ var (
 	// nameInCode matches a name in brackets at the end of a string, and the ways in which Go passes a name by itself.
 	nameInCode = []*regexp.Regexp{
 		regexp.MustCompile(` \[` + errorName + `\]["'\\` + "`]"),
+		regexp.MustCompile(`\b(?:named|namedText|refuse)\(\s*"` + errorName + `"`), // TypeScript
 		regexp.MustCompile(`(?:\b(?:Errorf|(?:Set)?RollbackOnly|HoldLost|Exhaustion)\(|Error\{(?:Error)?Name: |Failure\{Name: |err\.Name = )"` + errorName + `"`),
 	}
 	nameInHeading = regexp.MustCompile(`(?m)^### ` + errorName + `$`)

@@ -97,15 +97,15 @@ test("only consecutive plain reads share a savepoint, which needs a baseline unl
     [[READ], 1, 0, 0, 0],
     [[READ, READ], 1, 0, 0, 1],
     [["UPDATE t", READ, "UPDATE t", READ], 4, 0, 0, 0],
-    [["UPDATE t", READ, READ, READ, READ], 3, 1, 0, 1],
+    [["UPDATE t", READ, READ, READ, READ], 4, 1, 0, 1],
     [[READ, "SELECT f()", READ], 3, 0, 0, 0],
-    [["SELECT f()", READ, READ, READ], 3, 1, 0, 1],
-    [[READ, "BEGIN", READ, READ, "COMMIT", READ, READ], 4, 1, 0, 0],
-    [["BEGIN", READ, "COMMIT", READ, FAILING_READ], 3, 1, 0, 0],
-    [["UPDATE t", READ, READ, FAILING_READ], 3, 1, 1, 0],
+    [["SELECT f()", READ, READ, READ], 4, 1, 0, 0],
+    [[READ, "BEGIN", READ, READ, "COMMIT", READ, READ], 4, 0, 0, 0],
+    [["BEGIN", READ, "COMMIT", READ, FAILING_READ], 3, 0, 0, 0],
+    [["UPDATE t", READ, READ, READ, FAILING_READ], 4, 1, 1, 0],
     [[FAILING_READ], 1, 0, 0, 0],
     [[SLOW_READ, READ], 2, 0, 0, 0],
-    [[READ, FAILING_READ, READ, READ, READ], 3, 1, 1, 1],
+    [[READ, FAILING_READ, READ, READ, READ, READ], 4, 1, 1, 1],
   ];
 
   for (const [statements, ...expected] of cases) {

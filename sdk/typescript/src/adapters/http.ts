@@ -5,7 +5,6 @@
 // header. `serve` therefore runs the handler in the caller's transaction and buffers its response. If the caller asked
 // for a hold, the work stays open for further calls to the same replica, until an OPTIONS request ends it.
 
-import { named } from "../wire/errors.js";
 import { AsyncLocalStorage } from "node:async_hooks";
 import type { IncomingMessage, ServerResponse } from "node:http";
 import { finished } from "node:stream/promises";
@@ -18,6 +17,7 @@ import {
   setRollbackOnly,
   TRANSACTION_HEADER,
 } from "../adapter.js";
+import { named } from "../wire/errors.js";
 import { bufferResponse } from "./nodehttp/response.js";
 import { listenForWorkers, passToWorker } from "./nodehttp/workers.js";
 
@@ -61,8 +61,7 @@ export async function serve(
   // options and signing keys.
   if (begun?.joined && services.get(begun) !== service) {
     begun.run(setRollbackOnly);
-    const body =
-      `${named("middleware-twice", "the Concordat middleware is installed twice; keep one, and list all routes in its routes option")}\n`;
+    const body = `${named("middleware-twice", "the Concordat middleware is installed twice; keep one, and list all routes in its routes option")}\n`;
     return send({ status: 500, headers: { "content-type": "text/plain; charset=utf-8" }, body }, req, res);
   }
 

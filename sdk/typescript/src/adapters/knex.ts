@@ -2,11 +2,11 @@
 // release them. During a Concordat transaction, all of a request's queries then share one connection. The adapter also
 // observes ordinary Knex transactions, so that `afterCommit` works in those too.
 
-import { namedText } from "../wire/errors.js";
 import type { Knex } from "knex";
 import { OrdinaryTransaction, trackCallbacks } from "../request/callback.js";
 import { current } from "../request/context.js";
 import { withoutContext } from "../support/storage.js";
+import { namedText } from "../wire/errors.js";
 import { joinPool } from "./drivers/custom.js";
 import { checkNotReplaced, drainBefore, type PoolOptions } from "./drivers/pool.js";
 import { checkVersion } from "./versions.js";

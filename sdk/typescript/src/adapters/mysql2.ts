@@ -1,6 +1,6 @@
-import { namedText } from "../wire/errors.js";
 import mysql from "mysql2";
 import type { Pool as PromisePool } from "mysql2/promise";
+import { namedText } from "../wire/errors.js";
 import { instrumentMysql2, wrapMysql2Pool } from "./drivers/mysql2.js";
 import type { PoolOptions } from "./drivers/pool.js";
 
@@ -17,9 +17,12 @@ export function wrap<P extends mysql.Pool | PromisePool>(pool: P, options: PoolO
   const isFromImportedCopy = core instanceof Reflect.get(mysql, "Pool");
   if ("releaseConnection" in core && !isFromImportedCopy) {
     throw new TypeError(
-      namedText("cannot-wrap", "the pool comes from another copy of mysql2 than the one that concordat imports, so its statements " +
-        "could escape a transaction; install only one version, and bundle both packages or neither. " +
-        "In Next.js, list both in serverExternalPackages"),
+      namedText(
+        "cannot-wrap",
+        "the pool comes from another copy of mysql2 than the one that concordat imports, so its statements " +
+          "could escape a transaction; install only one version, and bundle both packages or neither. " +
+          "In Next.js, list both in serverExternalPackages",
+      ),
     );
   }
   wrapMysql2Pool(core, options);

@@ -4,11 +4,11 @@
 // One request could therefore read or write in another request's transaction. No public extension point controls this,
 // so this file uses Prisma 7 internals to give each request its own batches. prisma8.ts has the adapter for Prisma 8.
 
-import { namedText } from "../wire/errors.js";
 import type { Pool } from "pg";
 import { followTransaction } from "../request/callback.js";
 import { context } from "../request/context.js";
 import type { Request } from "../request/request.js";
+import { namedText } from "../wire/errors.js";
 import type { PoolOptions } from "./drivers/pool.js";
 import { noteWrappedClient } from "./drivers/prisma.js";
 import { wrap as wrapPool } from "./pg.js";

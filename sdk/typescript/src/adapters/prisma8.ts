@@ -1,11 +1,11 @@
 // The adapter for Prisma 8, which shares no code with earlier versions. It does not batch queries, so it needs little
 // more than a wrapped pool. See also drivers/prisma.ts.
 
-import { namedText } from "../wire/errors.js";
 import type { Pool } from "pg";
 import { followTransaction } from "../request/callback.js";
 import { current } from "../request/context.js";
 import { outside } from "../support/storage.js";
+import { namedText } from "../wire/errors.js";
 import type { PoolOptions } from "./drivers/pool.js";
 import { usageListeners } from "./drivers/prisma.js";
 import { wrap as wrapPool } from "./pg.js";
@@ -83,7 +83,9 @@ function startRuntime(prisma: Prisma8, options: PoolOptions): ReturnType<Prisma8
 
 function connectWrapped(pool: Pool | undefined, options: PoolOptions, connect: () => Promise<void>): Promise<void> {
   if (!pool)
-    throw new TypeError(namedText("cannot-wrap", "wrap() needs a pool; give Prisma a url or a pg.Pool instead of a pg.Client"));
+    throw new TypeError(
+      namedText("cannot-wrap", "wrap() needs a pool; give Prisma a url or a pg.Pool instead of a pg.Client"),
+    );
   wrapPool(pool, options);
 
   const others = pool.listeners("release");

@@ -2,12 +2,12 @@
 // transaction. A TypeORM commit is then no longer final, so the adapter also postpones commit events until the global
 // commit, and keeps uncommitted rows out of the query cache.
 
-import { namedText } from "../wire/errors.js";
 import type { DataSource, EntityManager, QueryRunner } from "typeorm";
 import type { MysqlDriver } from "typeorm/driver/mysql/MysqlDriver.js";
 import type { PostgresDriver } from "typeorm/driver/postgres/PostgresDriver.js";
 import { followTransaction } from "../request/callback.js";
 import { current, waitForCallbacks } from "../request/context.js";
+import { namedText } from "../wire/errors.js";
 import { instrumentMysql2, wrapMysql2Pool } from "./drivers/mysql2.js";
 import { instrumentPg, wrapPgPool } from "./drivers/pg.js";
 import { drainBefore, type PoolOptions } from "./drivers/pool.js";

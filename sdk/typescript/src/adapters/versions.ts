@@ -1,9 +1,9 @@
 // The package versions that the adapters support. They are checked at run time rather than in package.json, because npm
 // would otherwise refuse to install the library alongside an old package that the application never wraps.
 
-import { namedText } from "../wire/errors.js";
 import { readFileSync } from "node:fs";
 import { join } from "node:path";
+import { namedText } from "../wire/errors.js";
 
 /** The supported range of each package: the minimum version (inclusive) and the maximum (exclusive). */
 const SUPPORTED = {
@@ -37,8 +37,11 @@ export function checkVersion(name: Package, version = installedVersion(name)): v
 export function unsupportedVersion(name: Package, version = installedVersion(name)): TypeError {
   const [first, tooNew] = SUPPORTED[name];
   return new TypeError(
-    namedText("unsupported-framework", `concordat cannot work with ${version ? `version ${version}` : "this version"} of ${name}; ` +
-      `it supports >=${first} <${tooNew}, and its README names a tested version`),
+    namedText(
+      "unsupported-framework",
+      `concordat cannot work with ${version ? `version ${version}` : "this version"} of ${name}; ` +
+        `it supports >=${first} <${tooNew}, and its README names a tested version`,
+    ),
   );
 }
 

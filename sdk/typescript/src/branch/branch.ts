@@ -8,7 +8,7 @@
 // For example, a handler debits an account in PostgreSQL:
 //
 // 1. On first use, the branch takes a connection, sends BEGIN, and calls Concordat's stored routine begin_branch with
-//    the run's id and timeouts. The branch's state changes from "new" to "running".
+//    the run's id and timeouts. The branch's state changes from "not-begun" to "begun".
 // 2. The handler's UPDATE runs on that connection.
 // 3. The handler responds. The branch writes a marker row, which later proves whether it committed, and sends PREPARE
 //    TRANSACTION. It is now "prepared", and its name goes to the caller as a "receipt".
@@ -19,23 +19,28 @@
 // A "held" branch postpones step 3: it stays open for further calls to the same service, and each call runs in its own
 // savepoint.
 //
-// If the handler fails, the branch is rolled back at step 3, and its state becomes "ended". A branch that only read
-// normally ends there too, without a receipt.
+// If the handler fails, the branch is rolled back at step 3. A branch that only read normally ends there too, without a
+// receipt.
 //
 // prepare.ts, one-phase.ts and settle.ts finish a branch, and postgres.ts and mysql.ts supply the SQL. See
-// docs/design/libraries/branch.md.
+// docs/design/libraries/branch.md, and structure.md beside it.
 
 import type { EventEmitter } from "node:events";
 import { race } from "../support/time.js";
-import { named, NamedError, messageOf, namedText } from "../wire/errors.js";
+import { messageOf, NamedError, named, namedText } from "../wire/errors.js";
 import type { InvalidSql } from "../wire/failures.js";
 import { MAX_TIMEOUT, millis, qualifierOf } from "../wire/names.js";
+import { Call } from "./call.js";
 import type { BranchState, Dialect, Protocol } from "./dialect.js";
-import { type IsolationLevel, isolationIn, isStricter } from "./isolation.js";
+import { Effects } from "./effects.js";
+import { classify, type Step } from "./error-table.js";
+import { type IsolationLevel, isolationIn, isStricter, KnownIsolation } from "./isolation.js";
 import type { Pool } from "./pool.js";
 import { type BranchScope, timeLeft } from "./scope.js";
-import { classify, type Step } from "./error-table.js";
+import { SessionLocks } from "./session-locks.js";
 import { explain, isFromDatabase } from "./sql-error.js";
+import { StateMachine } from "./state.js";
+import { TrackedSettings } from "./tracked-settings.js";
 
 /** How long the library's own statements may take before the connection is considered dead, in milliseconds. */
 export const STEP_TIMEOUT = 5000;
@@ -52,11 +57,18 @@ export interface OnePhase {
  * One database transaction on a pooled connection. A branch sees its request only through a {@link BranchScope}.
  * Methods that send SQL must not run concurrently.
  */
-export class Branch implements BranchState {
+export class Branch extends StateMachine implements BranchState {
   /** The database-specific SQL for beginning, preparing and ending this branch. */
   readonly protocol: Protocol;
   connection?: EventEmitter;
-  state: "new" | "running" | "prepared" | "ended" = "new";
+
+  // The code in ../localtx maintains these as it runs the application's statements.
+  readonly effects = new Effects();
+  readonly settings = new TrackedSettings();
+  readonly sessionLocks = new SessionLocks();
+  call = new Call();
+
+  readonly knownIsolation = new KnownIsolation();
   receipt = "";
   /** The last part of the receipt, which distinguishes this branch from the run's other branches. */
   qualifier = "";
@@ -66,11 +78,9 @@ export class Branch implements BranchState {
    */
   watchedUntil = 0;
   /** Whether the prepare has been sent, even if it then failed. */
-  mayBePrepared = false;
+  triedToPrepare = false;
   /** Set if a one-phase commit was attempted. */
   onePhase?: OnePhase;
-  /** The database has confirmed the rollback of the running branch. */
-  rolledBack = false;
   /** The error that made the branch unusable. */
   lost?: Error;
   /** Whether the request's failure occurred in this database. */
@@ -79,13 +89,6 @@ export class Branch implements BranchState {
   invalidSql?: InvalidSql;
   /** Whether the application declared that this work shares no rows with the run's other branches in the database. */
   independent = false;
-  /** The branch's isolation level. Undefined if it uses the session's default and that has not been queried yet. */
-  knownIsolation?: IsolationLevel;
-  /**
-   * Whether the session's level is REPEATABLE READ, which `isolation` also reports, but the branch runs at READ
-   * COMMITTED to give autocommit statements a snapshot each.
-   */
-  runsReadCommitted = false;
   /** The number of calls on a held branch, each of which has an open savepoint. 0 if the branch is not held. */
   depth: number;
   /**
@@ -95,34 +98,9 @@ export class Branch implements BranchState {
   hasEarlierCalls = false;
   /** Called once, when the branch releases its connection. */
   onRelease?: () => void;
-
-  // What the application's statements have done. The code in ../localtx updates these fields.
-
-  /** An INSERT, UPDATE or DELETE has succeeded. */
-  modifiedRows = false;
-  /** A statement other than INSERT, UPDATE, DELETE or REPLACE was sent. */
-  mayHaveRead = false;
-  /** The number of statements that looked like writes, across all calls. */
-  writeStatements = 0;
-  /** A statement in the current request failed, wrote, or looked like a write. */
-  seemsWritten = false;
-  /**
-   * Whether the current request set its own lock timeout. If so, the application handles lock timeout errors itself,
-   * and they do not fail the run.
-   */
-  ownLockTimeout = false;
-  /** See `noteDuration`. */
-  hasSlowStatement = false;
   /** The session may have leftover state, such as a role, that the connection's next user must not inherit. */
   dirtySession = false;
-  /** The library has sent SQL since the application's last statement, which overwrites values such as ROW_COUNT(). */
-  sentOwnSql = false;
 
-  /**
-   * Whether an earlier local transaction or call chose the isolation level. If so, the level may be weaker than the
-   * session's default.
-   */
-  #isolationIsLocal = false;
   /** The library's statements that are queued to be sent before the next query. */
   #deferred: string[] = [];
   /**
@@ -140,6 +118,7 @@ export class Branch implements BranchState {
     readonly dialect: Dialect,
     readonly held = false,
   ) {
+    super();
     this.depth = held ? 1 : 0;
     this.protocol = dialect.protocol(this);
   }
@@ -147,9 +126,9 @@ export class Branch implements BranchState {
   /** Hands a held branch over to the request that serves the next call. */
   passTo(scope: BranchScope): void {
     this.scope = scope;
-    this.seemsWritten = false;
-    this.ownLockTimeout = false;
-    this.#isolationIsLocal = this.knownIsolation !== undefined && !scope.isolation;
+    this.call = new Call();
+    this.markResumed();
+    this.knownIsolation.maybeLowered = this.knownIsolation.level !== undefined && !scope.isolation;
     this.hasEarlierCalls = true;
   }
 
@@ -157,7 +136,7 @@ export class Branch implements BranchState {
   noteDuration(milliseconds: number): void {
     const { lockTimeout } = this.scope;
     const limit = this.dialect.syntax === "postgres" ? lockTimeout : lockTimeout - (lockTimeout % 1000);
-    this.hasSlowStatement ||= milliseconds >= Math.max(limit, 1000);
+    this.effects.hasSlowStatement ||= milliseconds >= Math.max(limit, 1000);
   }
 
   get callSavepoint(): string {
@@ -170,11 +149,11 @@ export class Branch implements BranchState {
   }
 
   /**
-   * Asks the database whether the current call has written, and updates `seemsWritten`. The SQL text alone does not
+   * Asks the database whether the current call has written, and updates `call.wrote`. The SQL text alone does not
    * reveal writes made by stored functions.
    */
   async noteHiddenWrites(): Promise<void> {
-    if (this.state === "running") this.seemsWritten ||= (await this.protocol.callHasWritten?.()) ?? true;
+    if (this.isRunning) this.call.wrote ||= (await this.protocol.callHasWritten?.()) ?? true;
   }
 
   /**
@@ -352,7 +331,7 @@ export class Branch implements BranchState {
       try {
         return await this.#sendAll(batch);
       } catch (error) {
-        // A pool learns from such an error how its database wants a branch to begin: see settings-list.ts.
+        // A pool learns from such an error how its database wants a branch to begin: see tracked-settings.ts.
         const corrected = this.protocol.beginAgain?.(error, batch);
         if (!corrected) throw error;
         batch = corrected;
@@ -363,7 +342,7 @@ export class Branch implements BranchState {
   async #sendAll(statements: string[]): Promise<string> {
     const texts = this.dialect.batchesStatements && statements.length > 1 ? [statements.join("; ")] : statements;
 
-    this.sentOwnSql ||= texts.length > 0;
+    this.call.sentOwnSql ||= texts.length > 0;
     let rows: string[] = [];
     for (const text of texts) rows = await this.send((connection) => this.pool.query(connection, text));
     return rows.join(" ");
@@ -400,7 +379,8 @@ export class Branch implements BranchState {
 
   setReceipt(receipt: string): void {
     const qualifier = qualifierOf(receipt, this.scope.run);
-    if (!qualifier) throw new Error(namedText("internal-error", `the database returned the malformed receipt "${receipt}"`));
+    if (!qualifier)
+      throw new Error(namedText("internal-error", `the database returned the malformed receipt "${receipt}"`));
     this.receipt = receipt;
     this.qualifier = qualifier;
   }
@@ -415,8 +395,8 @@ export class Branch implements BranchState {
     const { scope } = this;
     let level = wanted === "default" ? undefined : wanted;
 
-    if (this.state === "new") {
-      this.state = "running";
+    if (this.state === "not-begun") {
+      this.markBegun();
       this.independent = scope.independent;
       return this.protocol.begin(this.#chooseIsolation(level), suitsReadCommitted).catch((error: Error) => {
         scope.failures.unavailable ||= !scope.failures.failure && !scope.signal.aborted;
@@ -426,8 +406,8 @@ export class Branch implements BranchState {
     }
 
     // This local transaction expects the session's default level, but an earlier one may have chosen a weaker level.
-    if (wanted === "default" && this.#isolationIsLocal) {
-      this.#isolationIsLocal = false;
+    if (wanted === "default" && this.knownIsolation.maybeLowered) {
+      this.knownIsolation.maybeLowered = false;
       level = await this.#defaultIsolation();
     }
 
@@ -440,23 +420,26 @@ export class Branch implements BranchState {
       : ["the request's first statement", "the route or the transaction function"];
     throw scope.failures.fail(
       "rollback-only",
-      named("isolation-too-late", `the isolation level was set too late: this work needs ${level}, but ${fixedBy} already set it to ` +
-        `${this.knownIsolation}; give ${owner} the option isolation: "${level}"`),
+      named(
+        "isolation-too-late",
+        `the isolation level was set too late: this work needs ${level}, but ${fixedBy} already set it to ` +
+          `${this.knownIsolation.level}; give ${owner} the option isolation: "${level}"`,
+      ),
     );
   }
 
   /** Chooses the branch's isolation level: the stricter of the route's and the first local transaction's. */
   #chooseIsolation(wanted?: IsolationLevel): IsolationLevel | undefined {
     const route = this.scope.isolation;
-    this.knownIsolation = !wanted || (route && isStricter(route, wanted)) ? route : wanted;
-    this.#isolationIsLocal = wanted !== undefined && !route;
-    return this.knownIsolation;
+    this.knownIsolation.level = !wanted || (route && isStricter(route, wanted)) ? route : wanted;
+    this.knownIsolation.maybeLowered = wanted !== undefined && !route;
+    return this.knownIsolation.level;
   }
 
   /** Returns the level of the running branch. */
   async isolation(): Promise<IsolationLevel> {
-    this.knownIsolation ??= await this.#defaultIsolation();
-    return this.knownIsolation;
+    this.knownIsolation.level ??= await this.#defaultIsolation();
+    return this.knownIsolation.level;
   }
 
   /** Reports whether the branch's isolation level guarantees that no update is lost. */

@@ -5,8 +5,12 @@
 // which is the database transaction that contains a request's work. The application's own "local" transactions run as
 // savepoints inside that branch, and SavepointRoutines keeps one transaction's settings from leaking into another.
 
-import type { IsolationLevel } from "./isolation.js";
+import type { Call } from "./call.js";
+import type { Effects } from "./effects.js";
+import type { IsolationLevel, KnownIsolation } from "./isolation.js";
 import type { BranchScope } from "./scope.js";
+import type { SessionLocks } from "./session-locks.js";
+import type { TrackedSettings } from "./tracked-settings.js";
 
 /** Selects the grammar for the SQL scanner. MariaDB uses "mysql". */
 export type Syntax = "postgres" | "mysql";
@@ -82,11 +86,12 @@ export interface BranchState {
   readonly qualifier: string;
   /** The Unix time in milliseconds until which the service will poll for the outcome, or 0. */
   readonly watchedUntil: number;
-  readonly modifiedRows: boolean;
-  readonly writeStatements: number;
-  readonly seemsWritten: boolean;
-  mayBePrepared: boolean;
-  runsReadCommitted: boolean;
+  readonly effects: Effects;
+  readonly settings: TrackedSettings;
+  readonly sessionLocks: SessionLocks;
+  readonly call: Call;
+  readonly knownIsolation: KnownIsolation;
+  triedToPrepare: boolean;
 
   isolation(): Promise<IsolationLevel>;
   preventsLostUpdates(): Promise<boolean>;

@@ -60,7 +60,13 @@ export const ERROR_TABLE: readonly Row[] = [
   { code: "YC007", ...refuse("transactions-overlap", "the database rejected a write") },
   { code: "YC008", step: "begin", words: "settings to compare", kind: "scoped-settings" },
 
-  { code: "40001", step: "prepare", words: "outdated information", kind: "outdated-receipt", conflict: "serialization" },
+  {
+    code: "40001",
+    step: "prepare",
+    words: "outdated information",
+    kind: "outdated-receipt",
+    conflict: "serialization",
+  },
   { code: "40001", kind: "conflict", conflict: "serialization" },
   { code: "40P01", kind: "conflict", conflict: "deadlock" },
   { code: "55P03", kind: "conflict", conflict: "lock-timeout" },
@@ -68,11 +74,15 @@ export const ERROR_TABLE: readonly Row[] = [
   { code: "42883", step: "begin", kind: "not-set-up" },
   { code: "53200", step: "prepare", kind: "exhausted", name: "too-many-prepared" },
   {
-    code: "0A000", step: "prepare", words: "NOTIFY",
+    code: "0A000",
+    step: "prepare",
+    words: "NOTIFY",
     ...refuse("cannot-prepare", `a trigger or function sent NOTIFY, which PostgreSQL cannot prepare; ${NOTIFY_ADVICE}`),
   },
   {
-    code: "0A000", step: "prepare", ...refuse("cannot-prepare", "PostgreSQL cannot prepare the branch"),
+    code: "0A000",
+    step: "prepare",
+    ...refuse("cannot-prepare", "PostgreSQL cannot prepare the branch"),
     advice:
       "Use ordinary tables and cursors instead of temporary tables, foreign tables and cursors WITH HOLD. REFRESH " +
       "MATERIALIZED VIEW CONCURRENTLY uses a temporary table too. Release session locks before the request ends",

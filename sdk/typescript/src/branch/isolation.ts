@@ -18,3 +18,16 @@ export function isolationIn(text: string): IsolationLevel | undefined {
   const words = text.toLowerCase().replace(/[\s-]+/g, " ");
   return ISOLATION_LEVELS.findLast((level) => words.includes(level));
 }
+
+/** What a branch knows about its level. */
+export class KnownIsolation {
+  /** Undefined if the branch uses the session's default, and that has not been queried yet. */
+  level?: IsolationLevel;
+  /** An earlier local transaction or call chose the level, so it may be weaker than the session's default. */
+  maybeLowered = false;
+  /**
+   * The session's level is REPEATABLE READ, which `level` also reports, but the branch runs at READ COMMITTED to give
+   * autocommit statements a snapshot each.
+   */
+  runsReadCommitted = false;
+}

@@ -8,7 +8,6 @@
 import { participantOf } from "../wire/names.js";
 import type { BranchState, Dialect, Protocol } from "./dialect.js";
 import type { IsolationLevel } from "./isolation.js";
-import type { BranchScope } from "./scope.js";
 
 /** The name of each pool's database. */
 const databases = new WeakMap<object, string>();
@@ -65,12 +64,8 @@ export const MYSQL: Dialect = {
 class MysqlProtocol implements Protocol {
   /** The write counters before the branch's first statement. A later change means that the branch has written. */
   #counters?: string;
-  /** The write counters before the first statement of each call on a held branch. */
-  readonly #callCounters = new WeakMap<BranchScope, string>();
   /** Matches the names of the functions and views that lock rows. The server does not tell a session what it holds. */
   #lockingCode?: RegExp;
-  /** Whether a statement has matched it. Such locks last until the global commit only after a prepare. */
-  #mayHoldLocks = false;
 
   constructor(private readonly branch: BranchState) {}
 
@@ -105,8 +100,8 @@ class MysqlProtocol implements Protocol {
     }
     participants.set(branch.pool, participantOf(branch.receipt));
 
-    branch.runsReadCommitted = !isolation && suitsReadCommitted && (await this.#mayLowerLevel());
-    const level = branch.runsReadCommitted ? "read committed" : isolation;
+    branch.knownIsolation.runsReadCommitted = !isolation && suitsReadCommitted && (await this.#mayLowerLevel());
+    const level = branch.knownIsolation.runsReadCommitted ? "read committed" : isolation;
     if (level) await branch.step(`SET TRANSACTION ISOLATION LEVEL ${level}`);
     await branch.step(`XA START ${this.#xid}`);
 
@@ -133,12 +128,11 @@ class MysqlProtocol implements Protocol {
    */
   async beforeRead(text: string): Promise<void> {
     const { branch } = this;
-    this.#mayHoldLocks ||= this.#lockingCode?.test(text) ?? false;
-    if (branch.seemsWritten || this.#callCounters.has(branch.scope)) return;
+    branch.effects.namedLockingCode ||= this.#lockingCode?.test(text) ?? false;
+    if (branch.call.wrote || branch.call.counters !== undefined) return;
 
-    const counters = await branch.writeCounters();
-    this.#callCounters.set(branch.scope, counters);
-    this.#counters ??= counters;
+    branch.call.counters = await branch.writeCounters();
+    this.#counters ??= branch.call.counters;
   }
 
   /**
@@ -163,13 +157,13 @@ class MysqlProtocol implements Protocol {
   }
 
   async callHasWritten(): Promise<boolean> {
-    const before = this.#callCounters.get(this.branch.scope);
+    const before = this.branch.call.counters;
     return before !== undefined && (await this.branch.hasWrittenSince(before));
   }
 
   async endIfOnlyRead(mustPrepare: boolean): Promise<boolean> {
     const { branch } = this;
-    if (mustPrepare || branch.writeStatements > 0 || this.#mayHoldLocks) return false;
+    if (mustPrepare || branch.effects.sentWrite || branch.effects.namedLockingCode) return false;
     if (await branch.hasWrittenSince(this.#counters)) return false;
 
     await this.rollBack();
@@ -178,7 +172,7 @@ class MysqlProtocol implements Protocol {
 
   async prepare(): Promise<void> {
     const { branch } = this;
-    branch.mayBePrepared = true;
+    branch.triedToPrepare = true;
     await this.#end(
       this.#call(`mark_branch_2(${branch.watchedUntil})`),
       `XA END ${this.#xid}`,

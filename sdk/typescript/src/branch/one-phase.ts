@@ -27,7 +27,7 @@ export async function commitOnePhase(branch: Branch, hasChangedState: boolean): 
     return endFailedCommit(branch, cause);
   }
 
-  branch.state = "ended";
+  branch.markCompleted();
   branch.onePhase = { outcome: "committed" };
   branch.noteEndOfWork(hasChangedState);
   await releaseCommitted(branch);
@@ -42,7 +42,7 @@ async function endFailedCommit(branch: Branch, cause: unknown): Promise<void> {
   // Most errors do not prove a rollback, because a crashing server can send any error code. The rollback is certain if
   // MariaDB or MySQL explicitly reported it. It is also certain if this kind of error never follows a successful
   // commit, and our own ROLLBACK succeeded.
-  const isConfirmed = branch.rolledBack && !canFollowCommit(cause);
+  const isConfirmed = branch.rollback === "confirmed" && !canFollowCommit(cause);
   if (!isConfirmed && !reportsRollback(cause)) return;
 
   branch.onePhase = { outcome: "rolled-back" };

@@ -5,7 +5,6 @@
 // at the commit. See "Settings" in docs/design/libraries/localtx.md.
 
 import type { BranchState, SavepointRoutines, SharedSavepoints } from "./dialect.js";
-import { SettingsList } from "./settings-list.js";
 
 const RESTORE_SETTINGS = "SELECT concordat.restore_settings()";
 const SUSPEND_SETTINGS = "SELECT concordat.suspend_settings()";
@@ -14,27 +13,6 @@ const SUSPEND_SETTINGS = "SELECT concordat.suspend_settings()";
 export class PostgresSavepoints implements SavepointRoutines, SharedSavepoints {
   /** This class also implements the optional operations that let consecutive SELECTs share a savepoint. */
   readonly shared = this;
-
-  /**
-   * Whether the library must call the routines that check and restore settings. Most branches change no settings, so
-   * they skip these calls. The flag normally becomes true at the first `saveSettings`.
-   *
-   * A stored function can also change a setting, which the SQL text does not reveal. An administrator lists such
-   * settings in the concordat.setting table. If that table has any entries, the flag is true from the start.
-   */
-  tracksSettings = false;
-
-  /** What the branch assumed about that table when it began. */
-  settingsList: SettingsList = SettingsList.none;
-
-  /**
-   * Whether a local transaction has committed, and so may have left deferred triggers. It is never cleared, because
-   * rolling back a call can make them pending again.
-   */
-  #hasCommit = false;
-
-  /** Whether one did so before the branch tracked settings. */
-  #hasUntrackedCommit = false;
 
   constructor(private readonly branch: BranchState) {}
 
@@ -50,7 +28,7 @@ export class PostgresSavepoints implements SavepointRoutines, SharedSavepoints {
   }
 
   get sharesReads(): boolean {
-    return this.settingsList !== SettingsList.scoped;
+    return this.branch.settings.sharesReads;
   }
 
   beginReads(): void {
@@ -70,12 +48,13 @@ export class PostgresSavepoints implements SavepointRoutines, SharedSavepoints {
   // Saving and restoring settings.
 
   runEarlierTriggers(names: string[]): void {
-    if (this.#hasCommit) this.branch.defer(`CALL concordat.end_earlier_transactions('${names.join(" ")}')`);
+    if (this.branch.settings.hasCommit)
+      this.branch.defer(`CALL concordat.end_earlier_transactions('${names.join(" ")}')`);
   }
 
   async saveSettings(local: string[], session: string[]): Promise<void> {
-    this.tracksSettings = true;
-    if (this.#hasUntrackedCommit) {
+    this.branch.settings.isTracking = true;
+    if (this.branch.settings.hasUntrackedCommit) {
       this.branch.defer(`CALL concordat.check_earlier_transactions('${[...local, ...session].join(" ")}')`);
     }
     this.branch.defer(`CALL concordat.save_settings('${local.join(" ")}', '${session.join(" ")}')`);
@@ -86,15 +65,13 @@ export class PostgresSavepoints implements SavepointRoutines, SharedSavepoints {
   }
 
   restoreSettings(): void {
-    this.#hasCommit = true;
-    this.#hasUntrackedCommit ||= !this.tracksSettings;
-    if (this.tracksSettings) this.branch.defer(RESTORE_SETTINGS);
+    this.branch.settings.noteCommit();
+    if (this.branch.settings.isTracking) this.branch.defer(RESTORE_SETTINGS);
   }
 
   endOfReads(isShared: boolean): string[] {
-    this.#hasCommit = true;
-    this.#hasUntrackedCommit ||= !this.tracksSettings;
-    if (!this.tracksSettings) return [];
+    this.branch.settings.noteCommit();
+    if (!this.branch.settings.isTracking) return [];
 
     // A SELECT can change a setting through a view. After a single read, the setting is simply restored. If several
     // reads shared the savepoint, the later ones may already have seen the change, so end_shared_reads raises an error
@@ -104,7 +81,7 @@ export class PostgresSavepoints implements SavepointRoutines, SharedSavepoints {
 
   /** Sets aside the current local transaction's settings while another one runs. Returns them for `resumeSettings`. */
   async suspendSettings(): Promise<string> {
-    return this.tracksSettings ? this.branch.step(SUSPEND_SETTINGS) : "";
+    return this.branch.settings.isTracking ? this.branch.step(SUSPEND_SETTINGS) : "";
   }
 
   /**
@@ -112,7 +89,7 @@ export class PostgresSavepoints implements SavepointRoutines, SharedSavepoints {
    * that savepoint brings the settings back.
    */
   hideSettings(): void {
-    if (this.tracksSettings) this.branch.defer(SUSPEND_SETTINGS);
+    if (this.branch.settings.isTracking) this.branch.defer(SUSPEND_SETTINGS);
   }
 
   resumeSettings(state: string): void {

@@ -11,11 +11,11 @@
 import { createHash } from "node:crypto";
 import { millis, randomName } from "../wire/names.js";
 import type { BranchState, Dialect, Protocol } from "./dialect.js";
+import { classify } from "./error-table.js";
 import type { IsolationLevel } from "./isolation.js";
 import { PostgresSavepoints } from "./postgres-savepoints.js";
 import { timeLeft } from "./scope.js";
-import { SettingsList, settingsListOf } from "./settings-list.js";
-import { classify } from "./error-table.js";
+import { SettingsList, settingsListOf } from "./tracked-settings.js";
 
 /** The revision of the routines that this library needs. */
 const REVISION = 7;
@@ -76,30 +76,10 @@ function lockKey(run: string): string {
   return createHash("sha256").update(run).digest().readBigInt64BE().toString();
 }
 
-/**
- * The state of the application's session-level advisory locks in a branch.
- *
- * Such a lock must be held until the global commit, even if the application unlocks it earlier. Advisory locks are
- * reentrant, so Concordat's stored routine keep_locks acquires each one a second time, and the application's unlock
- * then leaves it held. Another routine, transfer_locks, hands the locks to the prepared transaction.
- *
- * - `unused`: no statement has acquired or released a lock, so these slow routines are skipped. A branch starts in this
- *   state, and never returns to it.
- * - `changed`: the latest statement may have acquired or released a lock. keep_locks must run before the next one.
- * - `kept`: keep_locks has run since the last such statement.
- */
-type SessionLocks = "unused" | "changed" | "kept";
-
 class PostgresProtocol implements Protocol {
   readonly savepoints: PostgresSavepoints;
   readonly #cache: PoolCache;
 
-  #sessionLocks: SessionLocks = "unused";
-  /**
-   * The last result of keep_locks, to pass to the next keep_locks or transfer_locks call. Empty while `#sessionLocks`
-   * is "unused".
-   */
-  #keptLocks = "";
   #hasDerivedReceipt = false;
 
   readonly writeGuard = { before: "CALL concordat.forbid_writes()", after: "CALL concordat.check_no_writes()" };
@@ -112,10 +92,6 @@ class PostgresProtocol implements Protocol {
   /** The prepared transaction's name, as a SQL literal. It is valid once the branch has a receipt. */
   get #name(): string {
     return `'${this.branch.scope.run}:${this.branch.qualifier}'`;
-  }
-
-  get #usesSessionLocks(): boolean {
-    return this.#sessionLocks !== "unused";
   }
 
   // Beginning the branch.
@@ -131,10 +107,10 @@ class PostgresProtocol implements Protocol {
 
   /** Makes the branch follow a list of settings, and returns the statements that must precede begin_branch. */
   #assume(list: SettingsList): string[] {
-    const { savepoints } = this;
-    savepoints.settingsList = list;
-    savepoints.tracksSettings ||= list !== SettingsList.none;
-    return list === SettingsList.none ? [] : [`${REMEMBER_SETTINGS}(${savepoints.sharesReads})`];
+    const { settings } = this.branch;
+    settings.list = list;
+    settings.isTracking ||= list !== SettingsList.none;
+    return list === SettingsList.none ? [] : [`${REMEMBER_SETTINGS}(${settings.sharesReads})`];
   }
 
   /**
@@ -145,7 +121,7 @@ class PostgresProtocol implements Protocol {
     const statements = sent.filter((statement) => statement !== "ROLLBACK" && !statement.startsWith(REMEMBER_SETTINGS));
     const beginIndex = statements.findIndex((statement) => statement.startsWith(BEGIN_BRANCH));
     const reported = settingsListOf(error);
-    if (beginIndex < 0 || reported <= this.savepoints.settingsList) return undefined;
+    if (beginIndex < 0 || reported <= this.branch.settings.list) return undefined;
 
     this.#cache.settingsList = reported;
     return ["ROLLBACK", ...statements.toSpliced(beginIndex, 0, ...this.#assume(reported))];
@@ -158,11 +134,12 @@ class PostgresProtocol implements Protocol {
    * follows it.
    */
   async keepLocks(nextChangesLocks: boolean): Promise<void> {
-    const previousChangedLocks = this.#sessionLocks === "changed";
-    if (!nextChangesLocks && !previousChangedLocks) return;
+    const locks = this.branch.sessionLocks;
+    if (!nextChangesLocks && !locks.haveChanged) return;
 
-    this.#keptLocks = await this.branch.step(`SELECT concordat.keep_locks('${this.#keptLocks}')`);
-    this.#sessionLocks = nextChangesLocks ? "changed" : "kept";
+    locks.kept = await this.branch.step(`SELECT concordat.keep_locks('${locks.kept}')`);
+    locks.areUsed = true;
+    locks.haveChanged = nextChangesLocks;
   }
 
   limitLockWaits(): void {
@@ -180,7 +157,7 @@ class PostgresProtocol implements Protocol {
 
   /** Restores the session's settings after a call in a hold, so that the next call does not inherit them. */
   async endCall(): Promise<void> {
-    if (this.savepoints.tracksSettings) this.branch.defer("CALL concordat.end_call()");
+    if (this.branch.settings.isTracking) this.branch.defer("CALL concordat.end_call()");
   }
 
   // Obtaining a receipt.
@@ -190,7 +167,7 @@ class PostgresProtocol implements Protocol {
     const derived = this.#deriveReceipt();
     this.#hasDerivedReceipt = derived !== undefined;
     const receipt = derived ?? (await this.#queryReceipt(mustPrepare));
-    if (this.#usesSessionLocks) branch.defer(`CALL concordat.transfer_locks('${this.#keptLocks}')`);
+    if (branch.sessionLocks.areUsed) branch.defer(`CALL concordat.transfer_locks('${branch.sessionLocks.kept}')`);
 
     if (receipt) {
       this.#useReceipt(receipt);
@@ -213,8 +190,8 @@ class PostgresProtocol implements Protocol {
    * be asked instead. Deriving a receipt is safe, because mark_branch rejects it if it is out of date.
    */
   #deriveReceipt(): string | undefined {
-    const { scope, connection, modifiedRows } = this.branch;
-    const definitelyNeedsReceipt = modifiedRows || scope.serializable;
+    const { scope, connection, effects } = this.branch;
+    const definitelyNeedsReceipt = effects.changedRows || scope.serializable;
     const previous = connection && this.#cache.lastReceipts.get(connection);
     if (!definitelyNeedsReceipt || !previous) return undefined;
 
@@ -229,7 +206,7 @@ class PostgresProtocol implements Protocol {
   #queryReceipt(mustPrepare: boolean): Promise<string> {
     // name_branch can search pg_locks for advisory locks. The search is slow, so request it only if a statement may
     // have acquired such a lock.
-    const mayLock = this.branch.writeStatements > 0 || this.#usesSessionLocks;
+    const mayLock = this.branch.effects.sentWrite || this.branch.sessionLocks.areUsed;
     return this.branch.sql(`SELECT concordat.name_branch(${mustPrepare}, ${mayLock})`);
   }
 
@@ -238,7 +215,7 @@ class PostgresProtocol implements Protocol {
   /** If mark_branch rejects a derived receipt, this returns to a savepoint and asks for a current one. */
   async prepare(): Promise<void> {
     const { branch } = this;
-    branch.mayBePrepared = true;
+    branch.triedToPrepare = true;
     if (!this.#hasDerivedReceipt) return this.#markAndPrepare();
 
     try {
@@ -299,14 +276,14 @@ class PostgresProtocol implements Protocol {
     // Session locks survive a rollback, and must not return to the pool with the connection. Release them in the same
     // round trip as the ROLLBACK, because a pooler may route a second round trip to another session. If the branch used
     // no session locks, leave any existing ones alone: they may come from a connect hook, for example.
-    const unlock = this.#usesSessionLocks ? ["SELECT pg_catalog.pg_advisory_unlock_all()"] : [];
+    const unlock = branch.sessionLocks.areUsed ? ["SELECT pg_catalog.pg_advisory_unlock_all()"] : [];
     await branch.sql("ROLLBACK", ...unlock);
 
     // A serializable branch checks its reads after PREPARE TRANSACTION (see `#validationStatements`). If that check
     // failed, the branch is still prepared, and blocks other serializable branches. It cannot commit, because its
     // receipt was never sent, so roll it back without waiting for the agent. Ignore errors, because there is nothing to
     // roll back if the prepare itself failed.
-    const mayHaveFailedValidation = branch.scope.serializable && branch.mayBePrepared;
+    const mayHaveFailedValidation = branch.scope.serializable && branch.triedToPrepare;
     if (mayHaveFailedValidation) await this.settle("ROLLBACK").catch(() => {});
   }
 

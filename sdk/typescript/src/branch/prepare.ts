@@ -34,7 +34,7 @@ export async function prepare(branch: Branch, watched: boolean, hasChangedState:
 
   // Do not release the connection yet. A caller commits its own branches, and might be unable to get another connection
   // for that, because all the others in the pool could be waiting for this branch's locks.
-  branch.state = "prepared";
+  branch.markPrepared();
   branch.noteEndOfWork(hasChangedState);
 }
 
@@ -43,19 +43,19 @@ export async function prepare(branch: Branch, watched: boolean, hasChangedState:
  * if it is not running.
  */
 export async function endIfOnlyRead(branch: Branch, mustPrepare: boolean, hasChangedState: boolean): Promise<boolean> {
-  if (branch.state !== "running") {
+  if (!branch.isRunning) {
     await close(branch);
     return true;
   }
 
   try {
-    if (branch.hasSlowStatement) await branch.protocol.checkSlowStatement?.();
+    if (branch.effects.hasSlowStatement) await branch.protocol.checkSlowStatement?.();
     if (!(await branch.protocol.endIfOnlyRead(mustPrepare))) return false;
   } catch (error) {
     throw branch.explain(error, "prepare");
   }
 
-  branch.state = "ended";
+  branch.markCompleted();
   branch.noteEndOfWork(hasChangedState);
   await cleanUp(branch);
 

@@ -13,7 +13,7 @@ import { isStricter } from "./isolation.js";
 /** Adds the database to `scope.protectedReads` if the branch that just ended made protected reads. */
 export async function noteProtectedReads(branch: Branch): Promise<void> {
   const { failures, protectedReads } = branch.scope;
-  const level = branch.knownIsolation;
+  const { level } = branch.knownIsolation;
   const mayBeProtected = !level || isStricter(level, "read committed");
   const writeMayFollow = protectedReads !== undefined && !failures.failure;
   if (!mayBeProtected || !writeMayFollow || branch.independent) return;
@@ -30,9 +30,13 @@ export async function noteProtectedReads(branch: Branch): Promise<void> {
     // Without an answer, a later write could lose an update unnoticed, so fail the run and close the connection.
     if (branch.lost) failures.failConflict("other", branch.lost);
     else
-      failures.fail("rollback-only", named("connection-lost", "the isolation level of the request's reads is unknown"), {
-        cause,
-      });
+      failures.fail(
+        "rollback-only",
+        named("connection-lost", "the isolation level of the request's reads is unknown"),
+        {
+          cause,
+        },
+      );
     branch.disconnect(cause);
   }
 }

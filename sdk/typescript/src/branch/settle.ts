@@ -13,12 +13,12 @@ import { isRefusedLock, isSettledByAgent } from "./sql-error.js";
 
 /** Rolls the branch back unless it is prepared, and releases its connection. */
 export async function close(branch: Branch): Promise<void> {
-  if (branch.state === "running") {
-    branch.state = "ended";
+  if (branch.isRunning) {
+    branch.rollback = "started";
     branch.dropDeferred();
     try {
       await branch.protocol.rollBack();
-      branch.rolledBack = true;
+      branch.rollback = "confirmed";
       await cleanUp(branch);
     } catch (cause) {
       branch.disconnect(cause);
@@ -27,7 +27,7 @@ export async function close(branch: Branch): Promise<void> {
     // Even a failed request can reveal data: after a 404, for example, the caller may create the missing row. That
     // write would run in a new database transaction and could overwrite a concurrent update, so record the read to let
     // the library detect this case (see reads.ts).
-    if (branch.mayHaveRead) await noteProtectedReads(branch);
+    if (branch.effects.queried) await noteProtectedReads(branch);
 
     // Let the caller name this database when it reports the rollback.
     const { failures, inCaller } = branch.scope;
@@ -68,6 +68,7 @@ export async function settle(branch: Branch, verb: "COMMIT" | "ROLLBACK"): Promi
     // If the branch no longer exists, the agent may have committed it first, which counts as success.
     if (!isSettledByAgent(error) || (await branch.protocol.outcome?.()) !== "committed") throw error;
   } finally {
+    branch.markCompleted();
     branch.release();
   }
 }

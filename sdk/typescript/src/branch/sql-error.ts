@@ -4,7 +4,7 @@
 // errors that a retry would not fix. SQLSTATEs that start with YC are raised by the stored routines that Concordat
 // installs in each database.
 
-import { named, messageOf, NamedError } from "../wire/errors.js";
+import { messageOf, NamedError, named } from "../wire/errors.js";
 import type { ConflictKind } from "../wire/failures.js";
 import { SAME_DATABASE } from "../wire/second-call.js";
 import { classify, codes, type DriverError, type Step } from "./error-table.js";
@@ -123,7 +123,9 @@ export function explain(cause: unknown, step: Step, scope: BranchScope, hasEarli
       return failures.failConflict("exhausted", cause, reaction.name);
     case "rollback-only": {
       const { problem, advice } = reaction;
-      return failures.fail("rollback-only", advice ? problem.and(`: ${messageOf(cause)}. ${advice}`) : problem, { cause });
+      return failures.fail("rollback-only", advice ? problem.and(`: ${messageOf(cause)}. ${advice}`) : problem, {
+        cause,
+      });
     }
     case "second-call": {
       const participant = /participant ([a-z0-9-]+):/.exec(messageOf(cause))?.[1] ?? "";
@@ -142,14 +144,19 @@ export function explain(cause: unknown, step: Step, scope: BranchScope, hasEarli
   if (scope.serializable && isReadOnly) {
     return failures.fail(
       "rollback-only",
-      named("not-serializable", "a serializable transaction prepares every branch, even one that only reads, which a read replica or a " +
-        "read-only session cannot do; use a read-write pool on the primary"),
+      named(
+        "not-serializable",
+        "a serializable transaction prepares every branch, even one that only reads, which a read replica or a " +
+          "read-only session cannot do; use a read-write pool on the primary",
+      ),
     );
   }
 
   // An error aborted the transaction (25P02), or the connection failed.
   if (isEnding && ["25P02", ""].includes(state)) {
-    return failures.fail("rollback-only", named("connection-lost", `the branch was lost before its ${step}`), { cause });
+    return failures.fail("rollback-only", named("connection-lost", `the branch was lost before its ${step}`), {
+      cause,
+    });
   }
   if (isEnding) return new NamedError(named("cannot-prepare", `cannot ${step} the branch`).because(cause), { cause });
 

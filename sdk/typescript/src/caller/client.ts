@@ -2,7 +2,6 @@
 // execution is called a run. `submit` runs no application code, and instead sends the cluster a description of each
 // participant's work (a payload). Both use the retry loop in retry.ts.
 
-import { named, namedText } from "../wire/errors.js";
 import type { KeyObject } from "node:crypto";
 import { checkIsolation, isStricter } from "../branch/isolation.js";
 import { Cluster } from "../cluster/client.js";
@@ -13,6 +12,7 @@ import { Transport } from "../cluster/try.js";
 import { addBranch, current } from "../request/context.js";
 import { REFUSALS } from "../request/serializable.js";
 import { duration, within } from "../support/time.js";
+import { named, namedText } from "../wire/errors.js";
 import { checkId } from "../wire/names.js";
 import { loadSigningKeys } from "../wire/signing.js";
 import { ClusterCoordinator } from "./commit.js";
@@ -105,15 +105,21 @@ export class Client {
     try {
       if ((options.id ?? id) !== id) {
         throw new TypeError(
-          namedText("wrong-context", "a nested transaction joins the run, so it cannot choose the id; remove it, or use outside() if this " +
-            "function may commit independently"),
+          namedText(
+            "wrong-context",
+            "a nested transaction joins the run, so it cannot choose the id; remove it, or use outside() if this " +
+              "function may commit independently",
+          ),
         );
       }
       if (options.hold && request.failures.holdMode === "not asked" && request.role !== "test") {
         throw request.failures.fail(
           "rollback-only",
-          named("wrong-context", "a nested transaction has the hold option, but joins one without it; give the outermost transaction that " +
-            "option"),
+          named(
+            "wrong-context",
+            "a nested transaction has the hold option, but joins one without it; give the outermost transaction that " +
+              "option",
+          ),
         );
       }
       if (isolation === "serializable" && !request.serializable) {
@@ -138,8 +144,11 @@ export class Client {
   async submit(branches: Payload[], options: SubmitOptions = {}): Promise<Result> {
     if (current())
       throw new Error(
-        namedText("wrong-context", "Submit inside a run would commit independently; use addBranch(), or outside() if it may commit " +
-          "independently"),
+        namedText(
+          "wrong-context",
+          "Submit inside a run would commit independently; use addBranch(), or outside() if it may commit " +
+            "independently",
+        ),
       );
     if (branches.length === 0) throw new RangeError("Submit needs 1 to 64 branches, got none");
 

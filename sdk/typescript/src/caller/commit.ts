@@ -12,7 +12,7 @@ import { release, type Submission, submit } from "../cluster/submit.js";
 import { TryError } from "../cluster/try.js";
 import type { Request } from "../request/request.js";
 import { within } from "../support/time.js";
-import { named, ConcordatError, messageOf } from "../wire/errors.js";
+import { ConcordatError, messageOf, named } from "../wire/errors.js";
 import { MAX_RECEIPTS, participantOf, randomName } from "../wire/names.js";
 import type { Unreported } from "./counts.js";
 import type { Report } from "./report.js";
@@ -91,9 +91,13 @@ class ClusterDecision implements Decision {
       checkHeuristic(id, transaction);
       if (transaction.outcome === "ABORT") throw aborted(id, transaction);
       if (transaction.outcome === "COMMIT") {
-        throw new ConcordatError("already-committed", named("already-committed", `another call has already committed ${id}`), {
-          id,
-        });
+        throw new ConcordatError(
+          "already-committed",
+          named("already-committed", `another call has already committed ${id}`),
+          {
+            id,
+          },
+        );
       }
       if (!(await pause(n, signal))) throw new TryError("the transaction is still undecided").as("unknown-outcome", id);
     }
@@ -198,7 +202,10 @@ class ClusterDecision implements Decision {
       this.plan.signal?.throwIfAborted();
       const error = failure.as("cluster", this.id);
       const { reason, participant } = error;
-      const unsent = named("cluster-error", "the commit request reached no node, so this call committed nothing").because(error);
+      const unsent = named(
+        "cluster-error",
+        "the commit request reached no node, so this call committed nothing",
+      ).because(error);
       throw new ConcordatError("cluster", unsent, { id: this.id, reason, participant });
     }
 
@@ -287,6 +294,9 @@ function aborted(id: string, { reason }: Answer): ConcordatError {
 /** Throws if the outcome is heuristic, which means that a branch was lost or settled by hand. */
 function checkHeuristic(id: string, { heuristic, outcome }: Answer): void {
   if (!heuristic || heuristic === "HEURISTIC_NONE") return;
-  const message = named("unknown-outcome-heuristic", `${heuristic}: the decision is ${outcome}, but a branch was lost or settled by hand. Do not repeat the work; an operator must check the data: see 'concordat tx explain ${id.replace(/^-/, "-- -")}'`);
+  const message = named(
+    "unknown-outcome-heuristic",
+    `${heuristic}: the decision is ${outcome}, but a branch was lost or settled by hand. Do not repeat the work; an operator must check the data: see 'concordat tx explain ${id.replace(/^-/, "-- -")}'`,
+  );
   throw new ConcordatError("unknown-outcome", message, { id, reason: heuristic });
 }

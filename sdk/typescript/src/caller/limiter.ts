@@ -6,7 +6,7 @@
 
 import { isEnclosed } from "../support/storage.js";
 import { race } from "../support/time.js";
-import { named, ConcordatError, namedText } from "../wire/errors.js";
+import { ConcordatError, named, namedText } from "../wire/errors.js";
 
 /** The name that all submitted transactions share. */
 export const SUBMITTED = "(submitted)";
@@ -88,9 +88,11 @@ export class Limiter {
       signal?.throwIfAborted();
 
       this.#rejected++;
-      const message =
-        named("overloaded", "the transaction was not started, because its concurrency limit was reached; try again later. " +
-        `The cause: ${limit.resource}`);
+      const message = named(
+        "overloaded",
+        "the transaction was not started, because its concurrency limit was reached; try again later. " +
+          `The cause: ${limit.resource}`,
+      );
       throw new ConcordatError("overloaded", message, { id });
     } finally {
       clearInterval(growthCheck);
@@ -102,9 +104,12 @@ export class Limiter {
 
     this.#quietUntil = now + WARNING_INTERVAL;
     process.emitWarning(
-      namedText("overloaded", `limiting the concurrency of the transaction ${limit.name} to ${Math.floor(limit.value(now))} ` +
-        `(this client has rejected ${this.#rejected} runs so far). The cause: ${limit.resource}; see ` +
-        "docs/operate/runbook.md#overload"),
+      namedText(
+        "overloaded",
+        `limiting the concurrency of the transaction ${limit.name} to ${Math.floor(limit.value(now))} ` +
+          `(this client has rejected ${this.#rejected} runs so far). The cause: ${limit.resource}; see ` +
+          "docs/operate/runbook.md#overload",
+      ),
       "ConcordatWarning",
     );
   }

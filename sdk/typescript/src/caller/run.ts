@@ -11,7 +11,7 @@ import { Request } from "../request/request.js";
 import { enter } from "../support/storage.js";
 import { race } from "../support/time.js";
 import type { LoggedCall } from "../wire/call-log.js";
-import { named, ConcordatError, problemOf } from "../wire/errors.js";
+import { ConcordatError, named, problemOf } from "../wire/errors.js";
 import { DEFAULT_TIMEOUT, participantOf, randomName, TEST_TIMEOUT } from "../wire/names.js";
 import type { Unreported } from "./counts.js";
 import type { Limiter, Permit } from "./limiter.js";
@@ -66,10 +66,12 @@ function isNextRedirect(error: unknown): boolean {
 
 /** The error has no `cause`, because `unstable_rethrow` in Next.js would find the redirect there and perform it. */
 function redirectAfterWrite(id: string): ConcordatError {
-  const message =
-    named("nextjs-redirect", "the transaction function called redirect() after a write, which rolled the transaction back; call redirect() " +
-    "after the transaction has returned. To roll back on purpose, throw another error, catch it outside, and redirect " +
-    "there");
+  const message = named(
+    "nextjs-redirect",
+    "the transaction function called redirect() after a write, which rolled the transaction back; call redirect() " +
+      "after the transaction has returned. To roll back on purpose, throw another error, catch it outside, and redirect " +
+      "there",
+  );
   return new ConcordatError("rollback-only", message, { id });
 }
 
@@ -199,10 +201,7 @@ export class Run<T> {
     this.client.warned.add(label);
 
     const warning = subtransactionsWarning(`the transaction ${label}`);
-    process.emitWarning(
-      String(warning.and(". This is logged once for each name")),
-      "ConcordatWarning",
-    );
+    process.emitWarning(String(warning.and(". This is logged once for each name")), "ConcordatWarning");
   }
 
   /**
@@ -214,7 +213,8 @@ export class Run<T> {
     if (!failure) return error;
 
     const { id, kind, participant } = failure;
-    const reported = error === failure ? failure : new ConcordatError(kind, problemOf(failure), { id, participant, cause: error });
+    const reported =
+      error === failure ? failure : new ConcordatError(kind, problemOf(failure), { id, participant, cause: error });
     if (kind === "conflict") return new Retry(reported);
 
     // A `second-call` failure means that the run already had a branch in that database. If no response has mentioned

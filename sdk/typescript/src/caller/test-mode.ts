@@ -5,7 +5,7 @@
 import type { Payload } from "../cluster/submit.js";
 import { application } from "../request/application.js";
 import { processWide } from "../support/globals.js";
-import { named, ConcordatError } from "../wire/errors.js";
+import { ConcordatError, named } from "../wire/errors.js";
 import { randomName } from "../wire/names.js";
 import type { Coordinator, Decision, Outcome, RunPlan } from "./transaction.js";
 
@@ -20,9 +20,13 @@ export class TestCluster implements Coordinator {
   async begin({ id = `test-${randomName(20)}`, onlyPayloads }: RunPlan): Promise<Decision> {
     const repeated = this.#committed.has(id);
     if (repeated && !onlyPayloads) {
-      throw new ConcordatError("already-committed", named("already-committed", `another call has already committed ${id}`), {
-        id,
-      });
+      throw new ConcordatError(
+        "already-committed",
+        named("already-committed", `another call has already committed ${id}`),
+        {
+          id,
+        },
+      );
     }
 
     return {
@@ -39,7 +43,10 @@ export class TestCluster implements Coordinator {
 
   async get(id: string): Promise<Outcome> {
     if (this.#committed.has(id)) return { id, outcome: "COMMIT", onePhase: false, pending: [], results: {} };
-    throw new ConcordatError("cluster", named("not-found", `transaction ${id} was not found`), { id, reason: "NOT_FOUND" });
+    throw new ConcordatError("cluster", named("not-found", `transaction ${id} was not found`), {
+      id,
+      reason: "NOT_FOUND",
+    });
   }
 }
 

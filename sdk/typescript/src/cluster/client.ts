@@ -7,7 +7,7 @@
 // that node fails.
 
 import { race, sleep, within } from "../support/time.js";
-import { named, ConcordatError } from "../wire/errors.js";
+import { ConcordatError, named } from "../wire/errors.js";
 import { FailureDetector } from "./detector.js";
 import { type Status, statusAt } from "./nodes.js";
 import { OutageWatch } from "./outage.js";
@@ -124,7 +124,10 @@ export class Cluster {
         await race(Promise.all(this.unanswered), signal, 500).catch(() => {
           if (!signal.aborted) return;
 
-          const message = named("no-leader", "no run was started, because the cluster has not answered an earlier Submit");
+          const message = named(
+            "no-leader",
+            "no run was started, because the cluster has not answered an earlier Submit",
+          );
           throw new ConcordatError("cluster", message, { id, reason: "NO_LEADER" });
         });
         continue;

@@ -1,11 +1,11 @@
 // Loads the TLS credentials with which a client connects to the cluster, and verifies that the server is a node of
 // that cluster.
 
-import { namedText } from "../wire/errors.js";
 import { X509Certificate } from "node:crypto";
 import { existsSync, readFileSync, statSync } from "node:fs";
 import { join } from "node:path";
 import * as tls from "node:tls";
+import { namedText } from "../wire/errors.js";
 
 /** The options for connecting to the cluster. The corresponding environment variables are shown in parentheses. */
 export interface ClusterOptions {
@@ -32,7 +32,9 @@ export interface ClusterOptions {
 export function tlsOptions({ credentials, token, ca }: ClusterOptions): tls.ConnectionOptions {
   for (const [what, path] of Object.entries({ credentials, CAs: ca })) {
     if (path && !existsSync(path))
-      throw new Error(namedText("credentials", `cannot find the ${what}; the path is not shown, because it may be a secret`));
+      throw new Error(
+        namedText("credentials", `cannot find the ${what}; the path is not shown, because it may be a secret`),
+      );
   }
 
   const options: tls.ConnectionOptions = { rejectUnauthorized: true };

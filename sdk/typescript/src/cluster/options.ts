@@ -17,8 +17,11 @@ export function checkOptions(options: ClusterOptions): ClusterOptions {
   const urls = options.nodes.join().match(/[^,\s]+/g);
   if (!urls) {
     throw new TypeError(
-      namedText("client-not-configured", "the client has no nodes; set CONCORDAT_HTTP_NODES, which 'concordat dev' prints, or pass the nodes option; " +
-        "in a test, first call enableTestMode() from concordat/testing"),
+      namedText(
+        "client-not-configured",
+        "the client has no nodes; set CONCORDAT_HTTP_NODES, which 'concordat dev' prints, or pass the nodes option; " +
+          "in a test, first call enableTestMode() from concordat/testing",
+      ),
     );
   }
   const token = options.token?.trim();
@@ -34,10 +37,15 @@ export function checkOptions(options: ClusterOptions): ClusterOptions {
 
     const node = url.replace(/^\w+/, (scheme) => scheme.toLowerCase()).replace(/\/+$/, "");
     if (!/^https?:\/\//.test(node) || !URL.canParse(node))
-      throw new TypeError(namedText("client-not-configured", `the node "${url}" is not a URL such as https://HOST:7201`));
+      throw new TypeError(
+        namedText("client-not-configured", `the node "${url}" is not a URL such as https://HOST:7201`),
+      );
     if (token && node.startsWith("http:"))
       throw new TypeError(
-        namedText("client-not-configured", `${url} would receive the token without encryption; use https://, or remove the token`),
+        namedText(
+          "client-not-configured",
+          `${url} would receive the token without encryption; use https://, or remove the token`,
+        ),
       );
     return node;
   });

@@ -10,7 +10,7 @@ import * as net from "node:net";
 import * as tls from "node:tls";
 import { withoutContext } from "../support/storage.js";
 import { race } from "../support/time.js";
-import { named, ConcordatError, type ErrorKind, messageOf } from "../wire/errors.js";
+import { ConcordatError, type ErrorKind, messageOf, named } from "../wire/errors.js";
 import { traceHeaders } from "../wire/trace.js";
 import { type ClusterOptions, explainUnknownAuthority, tlsOptions } from "./credentials.js";
 import { checkOptions } from "./options.js";

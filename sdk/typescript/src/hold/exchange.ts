@@ -8,7 +8,7 @@
 import { setTimeout as delay } from "node:timers/promises";
 import { withoutContext } from "../support/storage.js";
 import { race, within } from "../support/time.js";
-import { named, NamedError, type Problem } from "../wire/errors.js";
+import { NamedError, named, type Problem } from "../wire/errors.js";
 import { isConflictKind } from "../wire/failures.js";
 import { isParticipant, MAX_RECEIPTS, qualifierOf } from "../wire/names.js";
 import { parseReceipts, printable, type Receipts } from "../wire/response.js";
@@ -104,9 +104,12 @@ export class Exchange<T> {
         if (++misses === MAX_MISSES) {
           throw this.#giveUp(
             "lost-hold",
-            named("holder-unreachable", `${misses} attempts failed to reach the replica that holds this transaction's work. Either that replica ` +
-              "has stopped, the load balancer does not hash the Concordat-Run header, or two services have the same " +
-              "name"),
+            named(
+              "holder-unreachable",
+              `${misses} attempts failed to reach the replica that holds this transaction's work. Either that replica ` +
+                "has stopped, the load balancer does not hash the Concordat-Run header, or two services have the same " +
+                "name",
+            ),
           );
         }
         if (misses >= MISSES_WITHOUT_PAUSE) await delay(2 * Math.random());
@@ -158,8 +161,11 @@ export class Exchange<T> {
     if (!signingKey) {
       throw sender.failures.fail(
         "rollback-only",
-        named("no-signing-key", "a call in a transaction needs a signing key; set CONCORDAT_SIGNING_KEYS to the same value as in the " +
-          `services (${this.describe()})`),
+        named(
+          "no-signing-key",
+          "a call in a transaction needs a signing key; set CONCORDAT_SIGNING_KEYS to the same value as in the " +
+            `services (${this.describe()})`,
+        ),
       );
     }
 

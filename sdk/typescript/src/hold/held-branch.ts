@@ -2,13 +2,13 @@
 // the earlier ones. The calls must otherwise stay separate: a failed call undoes only its own writes, and no call
 // inherits another's session settings, such as a tenant or role.
 
-import { named } from "../wire/errors.js";
 import type { Branch } from "../branch/branch.js";
 import { isStricter } from "../branch/isolation.js";
 import type { BranchScope } from "../branch/scope.js";
 import { LocalBranch } from "../localtx/branch.js";
 import { Statements } from "../localtx/statement.js";
 import type { Turns } from "../localtx/turns.js";
+import { named } from "../wire/errors.js";
 
 /** A branch that stays open between the calls of a run. Each call runs in its own savepoint, so it can be undone. */
 export class HeldBranch {
@@ -54,8 +54,11 @@ export class HeldBranch {
     if (this.#statements.irreversibleChange) {
       throw scope.failures.fail(
         "rollback-only",
-        named("cannot-restore-setting", "an earlier call changed the database session in a way that cannot be undone, so this call would inherit its " +
-          `tenant or role; ${branch.dialect.irreversibleChangeAdvice}`),
+        named(
+          "cannot-restore-setting",
+          "an earlier call changed the database session in a way that cannot be undone, so this call would inherit its " +
+            `tenant or role; ${branch.dialect.irreversibleChangeAdvice}`,
+        ),
       );
     }
 
@@ -77,14 +80,18 @@ export class HeldBranch {
     // Released locks matter only at READ COMMITTED or below. At stricter levels, PostgreSQL prevents the lost update.
     const lostLocks = this.local.savepoints.releasedLocks && !isStricter(await branch.isolation(), "read committed");
     if (lostLocks) this.#lostLocksAt ??= branch.depth;
+    branch.markParked();
   }
 
   #failLostLocks(): Error {
     return this.branch.scope.failures.fail(
       "rollback-only",
-      named("lock-released", "this write could lose an update: an earlier call did a locking read, such as FOR UPDATE, and then released " +
-        "the lock by rolling back; commit in that handler, or give the whole service the option isolation: " +
-        '"repeatable read"'),
+      named(
+        "lock-released",
+        "this write could lose an update: an earlier call did a locking read, such as FOR UPDATE, and then released " +
+          "the lock by rolling back; commit in that handler, or give the whole service the option isolation: " +
+          '"repeatable read"',
+      ),
     );
   }
 
@@ -97,7 +104,7 @@ export class HeldBranch {
     if (this.#lostLocksAt === branch.depth) this.#lostLocksAt = undefined;
 
     try {
-      if (branch.state === "new") await branch.ensureRunning();
+      if (branch.state === "not-begun") await branch.ensureRunning();
       await branch.step(`ROLLBACK TO ${branch.callSavepoint}`);
       await branch.protocol.endCall?.();
     } catch (cause) {

@@ -21,7 +21,6 @@
 // This file, held-branch.ts and holder.ts implement the service's side. exchange.ts and remote-hold.ts implement the
 // sender's side. See docs/design/libraries/hold.md.
 
-import { named } from "../wire/errors.js";
 import { Branch } from "../branch/branch.js";
 import type { Pool } from "../branch/pool.js";
 import type { BranchScope } from "../branch/scope.js";
@@ -31,6 +30,7 @@ import type { Turns } from "../localtx/turns.js";
 import { Mutex } from "../support/mutex.js";
 import { withoutContext } from "../support/storage.js";
 import { within } from "../support/time.js";
+import { named } from "../wire/errors.js";
 import { randomName } from "../wire/names.js";
 import { HeldBranch } from "./held-branch.js";
 import type { LimitedPool } from "./limits.js";
@@ -142,8 +142,11 @@ export class Hold<Callback> {
     if (limit === 0) {
       throw scope.failures.fail(
         "rollback-only",
-        named("holds-not-supported", "this service cannot hold transactions open, because its pool has only one connection; raise the pool's size " +
-          "(max or connectionLimit)"),
+        named(
+          "holds-not-supported",
+          "this service cannot hold transactions open, because its pool has only one connection; raise the pool's size " +
+            "(max or connectionLimit)",
+        ),
       );
     }
 
@@ -180,7 +183,10 @@ export class Hold<Callback> {
     if (this.#steps.length === MAX_STEPS) {
       throw work.turns.failures.fail(
         "rollback-only",
-        named("transaction-too-large", `a transaction can call one service at most ${MAX_STEPS} times; use fewer calls`),
+        named(
+          "transaction-too-large",
+          `a transaction can call one service at most ${MAX_STEPS} times; use fewer calls`,
+        ),
       );
     }
 

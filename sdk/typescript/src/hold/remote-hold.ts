@@ -6,7 +6,7 @@
 // a failure, a similar request "drops" the hold, which rolls it back.
 
 import { within } from "../support/time.js";
-import { named, messageOf } from "../wire/errors.js";
+import { messageOf, named } from "../wire/errors.js";
 import { DONE } from "../wire/ticket.js";
 import type { OutgoingCall } from "./call.js";
 import { Exchange, readAndDiscard, type Target } from "./exchange.js";
@@ -60,17 +60,23 @@ export class RemoteHold {
     if (!receipts || !listed || response.status >= 400) {
       throw sender.failures.fail(
         "rollback-only",
-        named("hold-not-prepared", `the prepare request did not reach the library in the service ${this.firstTicket[0]}; a gateway, a router, ` +
-          "or a CORS or authentication handler around the middleware responded instead. Configure it to forward " +
-          `OPTIONS requests with the Concordat-Transaction header (${what})`),
+        named(
+          "hold-not-prepared",
+          `the prepare request did not reach the library in the service ${this.firstTicket[0]}; a gateway, a router, ` +
+            "or a CORS or authentication handler around the middleware responded instead. Configure it to forward " +
+            `OPTIONS requests with the Concordat-Transaction header (${what})`,
+        ),
         { cause: body },
       );
     }
     if (sender.parameters.serializable && !receipts.serializable) {
       throw sender.failures.fail(
         "rollback-only",
-        named("not-serializable", `the service ${this.firstTicket[0]} prepared its work without confirming that it is serializable; upgrade ` +
-          `its library (${what})`),
+        named(
+          "not-serializable",
+          `the service ${this.firstTicket[0]} prepared its work without confirming that it is serializable; upgrade ` +
+            `its library (${what})`,
+        ),
       );
     }
 
@@ -125,8 +131,11 @@ export class RemoteHolds {
     if (open) {
       throw sender.failures.fail(
         "rollback-only",
-        named("hold-not-prepared", `the service ${open} did not prepare the work that it holds; check that gateways send OPTIONS requests to ` +
-          "the same service as other requests"),
+        named(
+          "hold-not-prepared",
+          `the service ${open} did not prepare the work that it holds; check that gateways send OPTIONS requests to ` +
+            "the same service as other requests",
+        ),
       );
     }
   }

@@ -8,10 +8,10 @@
 // database would no longer notice a concurrent update. The first response therefore reports a protected read in that
 // database, and the run fails if another branch writes to it.
 
-import { named } from "../wire/errors.js";
 import type { KeyObject } from "node:crypto";
 import type { Turns } from "../localtx/turns.js";
 import { CallLog } from "../wire/call-log.js";
+import { named } from "../wire/errors.js";
 import type { Failures } from "../wire/failures.js";
 import { participantOf } from "../wire/names.js";
 import type { RunParameters } from "../wire/signing.js";
@@ -91,7 +91,10 @@ export class Sender {
     if ((this.tickets?.size ?? 0) <= MAX_TICKETS) return;
     throw this.failures.fail(
       "rollback-only",
-      named("transaction-too-large", `more than ${MAX_TICKETS} services would hold work for this transaction; split it`),
+      named(
+        "transaction-too-large",
+        `more than ${MAX_TICKETS} services would hold work for this transaction; split it`,
+      ),
     );
   }
 }

@@ -28,8 +28,8 @@
 //
 // See docs/design/libraries/localtx.md.
 
-import { named } from "../wire/errors.js";
 import type { Branch } from "../branch/branch.js";
+import { named } from "../wire/errors.js";
 import { LastValues } from "./last-values.js";
 import { Scheduler } from "./overlap.js";
 import { Savepoints } from "./savepoint.js";

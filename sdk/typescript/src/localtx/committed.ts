@@ -59,7 +59,7 @@ export class CommitLog {
     // PostgreSQL can clear a statement that only looked like a write. It can also reveal a function's write, provided
     // that no other statement would explain its answer. The counters of MySQL include the temporary tables of a read.
     const onlyQueries = this.#sent > 0 && this.#sent === this.#committed.queries;
-    const canAsk = !branch.dialect.selectWriteCounters && !this.failed && branch.state === "running" && !branch.lost;
+    const canAsk = !branch.dialect.selectWriteCounters && !this.failed && branch.isRunning && !branch.lost;
     if (!canAsk || !(seemsToHaveWrite || onlyQueries)) return seemsToHaveWrite;
 
     return (await branch.protocol.callHasWritten?.().catch(() => true)) ?? seemsToHaveWrite;

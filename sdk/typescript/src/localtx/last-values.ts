@@ -2,8 +2,8 @@
 // last statement, such as ROW_COUNT(). The application expects each connection to have its own values, but in a branch
 // they can be overwritten by the request's other connections, and the diagnostics also by the library's own SQL.
 
-import { named } from "../wire/errors.js";
 import type { Branch } from "../branch/branch.js";
+import { named } from "../wire/errors.js";
 import type { Statement } from "./sqltext/sqltext.js";
 
 /** Something that a session remembers of earlier statements. */
@@ -39,25 +39,31 @@ export class LastValues {
     if (lostId || lostSequence) {
       throw branch.scope.failures.fail(
         "rollback-only",
-        named("last-value-overwritten", "LAST_INSERT_ID, currval or lastval could return an id that another connection of this " +
-          "request generated, because they share one session; get the id from the INSERT itself, with " +
-          "RETURNING or the driver's generated keys"),
+        named(
+          "last-value-overwritten",
+          "LAST_INSERT_ID, currval or lastval could return an id that another connection of this " +
+            "request generated, because they share one session; get the id from the INSERT itself, with " +
+            "RETURNING or the driver's generated keys",
+        ),
       );
     }
 
-    if (traits.has("reads-diagnostics") && (branch.sentOwnSql || !this.#mayRead(connection, "diagnostics"))) {
+    if (traits.has("reads-diagnostics") && (branch.call.sentOwnSql || !this.#mayRead(connection, "diagnostics"))) {
       throw branch.scope.failures.fail(
         "rollback-only",
-        named("last-value-overwritten", "FOUND_ROWS(), ROW_COUNT() or SHOW WARNINGS would describe the wrong statement, because the " +
-          "library or another connection has used the session in between; send both statements in one " +
-          "local transaction, with no other statement of the request between them"),
+        named(
+          "last-value-overwritten",
+          "FOUND_ROWS(), ROW_COUNT() or SHOW WARNINGS would describe the wrong statement, because the " +
+            "library or another connection has used the session in between; send both statements in one " +
+            "local transaction, with no other statement of the request between them",
+        ),
       );
     }
 
     connection.lastStatement = ++this.statements;
     this.#overwrite(connection, "diagnostics");
     connection.lost.delete("diagnostics");
-    branch.sentOwnSql = false;
+    branch.call.sentOwnSql = false;
 
     // Any write can advance a sequence, through a trigger or a default. LAST_INSERT_ID() changes less often,
     // because the server restores it when a trigger or function ends. A lost id stays lost: the connection's next

@@ -9,10 +9,10 @@
 // Savepoint commands are usually queued with `branch.defer`, and sent before the next statement. `branch.step` sends
 // SQL immediately.
 
-import { named } from "../wire/errors.js";
 import type { Branch } from "../branch/branch.js";
 import { isStricter } from "../branch/isolation.js";
 import { isFromDatabase } from "../branch/sql-error.js";
+import { named } from "../wire/errors.js";
 import { CommitLog } from "./committed.js";
 import { Settings } from "./settings.js";
 import { SharedReads } from "./shared-reads.js";
@@ -160,8 +160,11 @@ export class Savepoints {
 
     throw this.turns.failures.fail(
       "rollback-only",
-      named("read-with-side-effects", "a read had a side effect, such as a write through a view, which may have been undone when a later read " +
-        "failed; run the read with the side effect in its own local transaction"),
+      named(
+        "read-with-side-effects",
+        "a read had a side effect, such as a write through a view, which may have been undone when a later read " +
+          "failed; run the read with the side effect in its own local transaction",
+      ),
       { cause },
     );
   }
@@ -237,7 +240,7 @@ export class Savepoints {
 
   /** Whether the whole branch will be rolled back, in which case its connection may no longer accept statements. */
   get #doomed(): boolean {
-    return Boolean(this.branch.lost || this.turns.failures.failure) || this.branch.state !== "running";
+    return Boolean(this.branch.lost || this.turns.failures.failure) || !this.branch.isRunning;
   }
 
   /** Ends a scope and keeps its work. */
@@ -283,8 +286,10 @@ export class Savepoints {
     if (!matters || !(await this.hasWritten(transaction))) return;
 
     if (mustNotWrite) {
-      const message =
-        named("read-with-side-effects", "a read-only local transaction wrote data; make it and its session read-write");
+      const message = named(
+        "read-with-side-effects",
+        "a read-only local transaction wrote data; make it and its session read-write",
+      );
       throw this.turns.failures.fail("rollback-only", message);
     }
     if (transaction.stale && (await this.branch.preventsLostUpdates())) {

@@ -5,12 +5,12 @@
 // the connection would change the application's behavior, as when one checkout would inherit another's role, the run
 // fails instead.
 
-import { named } from "../wire/errors.js";
 import type { Branch } from "../branch/branch.js";
 import type { Dialect } from "../branch/dialect.js";
-import { abortedTransactionError, isFromDatabase, unknownSavepointError } from "../branch/sql-error.js";
 import { NOTIFY_ADVICE } from "../branch/error-table.js";
+import { abortedTransactionError, isFromDatabase, unknownSavepointError } from "../branch/sql-error.js";
 import { Mutex } from "../support/mutex.js";
+import { named } from "../wire/errors.js";
 import type { Failures } from "../wire/failures.js";
 import type { LastValue, LastValues } from "./last-values.js";
 import type { Job, Scheduler } from "./overlap.js";
@@ -169,7 +169,7 @@ export class Session {
 
     // Knex sends this query before its first transaction. Do not begin the branch yet, because that would set the
     // isolation level before the transaction could choose one.
-    if (statement.text === "select version();" && branch.state === "new") {
+    if (statement.text === "select version();" && branch.state === "not-begun") {
       return turns.inTurn(() => branch.interruptible(() => branch.send(send)));
     }
 
@@ -177,8 +177,11 @@ export class Session {
       if (values.changed) {
         throw this.#failures.fail(
           "rollback-only",
-          named("unsupported-driver-feature", "an object passed as a statement parameter was changed before the statement was sent; await the statement " +
-            "first, or give it a copy"),
+          named(
+            "unsupported-driver-feature",
+            "an object passed as a statement parameter was changed before the statement was sent; await the statement " +
+              "first, or give it a copy",
+          ),
         );
       }
 
@@ -206,9 +209,12 @@ export class Session {
     if (traits.has("untracked-savepoint")) {
       throw this.#failures.fail(
         "rollback-only",
-        named("transaction-control", "a savepoint command has a parameter or is embedded in a longer SQL string, so it was not sent: send " +
-          "SAVEPOINT, RELEASE and ROLLBACK TO as separate statements, with the name in their " +
-          "text"),
+        named(
+          "transaction-control",
+          "a savepoint command has a parameter or is embedded in a longer SQL string, so it was not sent: send " +
+            "SAVEPOINT, RELEASE and ROLLBACK TO as separate statements, with the name in their " +
+            "text",
+        ),
       );
     }
     if (traits.has("session-lock")) throw this.#failures.failSessionLock();
@@ -223,9 +229,12 @@ export class Session {
   #failControl(text: string): Error {
     return this.#failures.fail(
       "rollback-only",
-      named("transaction-control", `"${text.slice(0, 60)}" would begin, end or reset a transaction inside the branch, and was not sent; take a ` +
-        "connection, and send BEGIN and then COMMIT or ROLLBACK on it, each as a separate statement; reset settings " +
-        "and close cursors by name"),
+      named(
+        "transaction-control",
+        `"${text.slice(0, 60)}" would begin, end or reset a transaction inside the branch, and was not sent; take a ` +
+          "connection, and send BEGIN and then COMMIT or ROLLBACK on it, each as a separate statement; reset settings " +
+          "and close cursors by name",
+      ),
     );
   }
 
@@ -234,9 +243,12 @@ export class Session {
     if (this.hasForeignState) {
       throw this.#failures.fail(
         "rollback-only",
-        named("transactions-overlap", "connections in the same request overlap: they share a session, and another connection changed its state, " +
-          "such as the schema or the role; use them one after the other, and reset the state before you release " +
-          "each, or use only one"),
+        named(
+          "transactions-overlap",
+          "connections in the same request overlap: they share a session, and another connection changed its state, " +
+            "such as the schema or the role; use them one after the other, and reset the state before you release " +
+            "each, or use only one",
+        ),
       );
     }
     if (traits.has("advisory-lock")) this.#noteSessionLock();
@@ -312,7 +324,10 @@ export class Session {
       throw unknownSavepointError(savepoint);
     }
     if (!target) {
-      const message = named("unsupported-driver-feature", `savepoint ${savepoint} does not exist; send SAVEPOINT first, as a separate statement`);
+      const message = named(
+        "unsupported-driver-feature",
+        `savepoint ${savepoint} does not exist; send SAVEPOINT first, as a separate statement`,
+      );
       throw this.#failures.fail("rollback-only", message);
     }
 
@@ -320,9 +335,12 @@ export class Session {
     // without that transaction's writes.
     if (command === "COMMIT" && scope.failed && scope.transaction.keptWrites > 0) {
       this.#failures.forbidSuccess(
-        named("ignored-error", "a local transaction wrote data and ignored a later error, so it was rolled back instead of committed; let " +
-          "that error end the transaction, or put a savepoint (a nested transaction) around the statement that may " +
-          "fail and catch the error outside it"),
+        named(
+          "ignored-error",
+          "a local transaction wrote data and ignored a later error, so it was rolled back instead of committed; let " +
+            "that error end the transaction, or put a savepoint (a nested transaction) around the statement that may " +
+            "fail and catch the error outside it",
+        ),
       );
     }
 
@@ -341,7 +359,7 @@ export class Session {
     const { branch, turns, releasedInTransaction } = this.shared;
     const query = this.#dialect.selectAutocommit;
     if (releasedInTransaction) return false;
-    if (!query || branch.state === "new") return true;
+    if (!query || branch.state === "not-begun") return true;
 
     return (await turns.inTurn(() => branch.interruptible(() => branch.step(query)))) === "1";
   }
@@ -361,9 +379,12 @@ export class Session {
 
     if (transaction.written || (await savepoints.hasWritten(transaction))) {
       this.#failures.forbidSuccess(
-        named("transaction-left-open", "a local transaction was still open when the request ended, so its work would be lost; " +
-          "commit it or roll it back before you release its connection, send the response or return from the " +
-          "transaction function"),
+        named(
+          "transaction-left-open",
+          "a local transaction was still open when the request ended, so its work would be lost; " +
+            "commit it or roll it back before you release its connection, send the response or return from the " +
+            "transaction function",
+        ),
       );
     }
     await savepoints.rollBack(transaction.root);

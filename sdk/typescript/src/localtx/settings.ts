@@ -3,8 +3,8 @@
 // library therefore saves each setting before it changes, and restores it at the local commit. If the setting's name
 // cannot be determined from the SQL, no other local transaction may follow.
 
-import { named } from "../wire/errors.js";
 import type { Branch } from "../branch/branch.js";
+import { named } from "../wire/errors.js";
 import { type Statement, UNKNOWN_SETTING } from "./sqltext/sqltext.js";
 import type { LocalTransaction } from "./transaction.js";
 
@@ -25,9 +25,12 @@ export class Settings {
     if (this.#withUnknownSetting && this.#withUnknownSetting !== transaction) {
       throw this.branch.scope.failures.fail(
         "rollback-only",
-        named("cannot-restore-setting", "another local transaction changed a setting that cannot be restored, so this statement would inherit it; " +
-          "give set_config a literal or a parameter as its name and scope, and use one scope for a setting in each " +
-          "statement"),
+        named(
+          "cannot-restore-setting",
+          "another local transaction changed a setting that cannot be restored, so this statement would inherit it; " +
+            "give set_config a literal or a parameter as its name and scope, and use one scope for a setting in each " +
+            "statement",
+        ),
       );
     }
   }

@@ -6,9 +6,9 @@
 //   needs the snapshot or the gap locks of REPEATABLE READ is then refused.
 // - In a local transaction, it leaves the level as it is. Only that transaction may then read from the snapshot.
 
-import { named } from "../wire/errors.js";
 import type { Branch } from "../branch/branch.js";
 import { isStricter } from "../branch/isolation.js";
+import { named } from "../wire/errors.js";
 import type { Access } from "./sqltext/access.js";
 import type { Statement } from "./sqltext/sqltext.js";
 import type { LocalTransaction } from "./transaction.js";
@@ -33,7 +33,7 @@ export class Snapshot {
 
     const declared = branch.scope.isolation;
     for (const access of statement.accesses) {
-      if (branch.runsReadCommitted) {
+      if (branch.knownIsolation.runsReadCommitted) {
         if (declared === "repeatable read" || (!declared && this.#needsRepeatableRead(transaction, access))) {
           throw this.#requireDeclaredLevel(
             "this statement needs the locks or the snapshot of REPEATABLE READ, but an earlier autocommit statement " +
@@ -81,8 +81,11 @@ export class Snapshot {
     const owner = this.branch.held ? "the whole service" : "the route or the transaction function";
     return this.branch.scope.failures.fail(
       "rollback-only",
-      named("isolation-not-declared", `${problem}; check the code as docs/guides/mysql.md describes, and then give ${owner} the option ` +
-        'isolation: "read committed" or "repeatable read"'),
+      named(
+        "isolation-not-declared",
+        `${problem}; check the code as docs/guides/mysql.md describes, and then give ${owner} the option ` +
+          'isolation: "read committed" or "repeatable read"',
+      ),
     );
   }
 }

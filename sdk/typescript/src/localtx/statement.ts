@@ -2,9 +2,9 @@
 // have done, such as writing rows or changing the session. The library later uses these facts to decide whether the
 // branch must be prepared, and whether its connection can safely return to the pool.
 
-import { named } from "../wire/errors.js";
 import type { Branch } from "../branch/branch.js";
 import { conflictOf, isInvalidSql, isRefusedCommit } from "../branch/sql-error.js";
+import { named } from "../wire/errors.js";
 import { Snapshot } from "./snapshot.js";
 import { type Statement, UNKNOWN_SETTING } from "./sqltext/sqltext.js";
 
@@ -49,24 +49,24 @@ export class Statements {
       traits.has("session") && (rollbackUndoesSettings ? namesReadOnly : /only/i.test(statement.text));
 
     // Record reads and writes before sending, because even a statement that fails may have had an effect.
-    branch.mayHaveRead ||= !statement.onlyModifiesRows;
-    if (traits.has("write")) branch.writeStatements++;
-    branch.seemsWritten ||= traits.has("write");
+    branch.effects.queried ||= !statement.onlyModifiesRows;
+    if (traits.has("write")) branch.effects.writeStatements++;
+    branch.call.wrote ||= traits.has("write");
     branch.dirtySession ||= traits.has("session");
-    branch.ownLockTimeout ||= traits.has("own-wait") && (traits.has("session") || localSettings.length > 0);
+    branch.call.ownLockTimeout ||= traits.has("own-wait") && (traits.has("session") || localSettings.length > 0);
 
     const sent = performance.now();
     try {
       const result = await branch.send(query);
-      branch.modifiedRows ||= statement.modifiesRows;
+      branch.effects.changedRows ||= statement.modifiesRows;
       if (traits.has("default-wait")) {
-        branch.ownLockTimeout = false;
+        branch.call.ownLockTimeout = false;
         branch.protocol.limitLockWaits?.();
       }
       branch.scope.failures.invalidSql = undefined;
       return result;
     } catch (cause) {
-      branch.seemsWritten = true;
+      branch.call.wrote = true;
 
       branch.invalidSql = isInvalidSql(cause) ? {} : undefined;
       branch.scope.failures.invalidSql = branch.invalidSql;
@@ -74,16 +74,17 @@ export class Statements {
       // A conflict fails the whole run. The exception is a lock timeout that the application asked for, as with NOWAIT
       // (the `own-wait` trait), because the application expects to handle that error.
       const conflict = conflictOf(cause);
-      const expected = conflict === "lock-timeout" && (traits.has("own-wait") || branch.ownLockTimeout);
+      const expected = conflict === "lock-timeout" && (traits.has("own-wait") || branch.call.ownLockTimeout);
       if (conflict && !expected) {
         branch.causedFailure = true;
         branch.scope.failures.failConflict(conflict, cause);
       }
 
       if (isRefusedCommit(cause)) {
-        const message =
-          named("transaction-control", "a statement tried to commit, as DDL does implicitly; run it before or after the " +
-          "transaction");
+        const message = named(
+          "transaction-control",
+          "a statement tried to commit, as DDL does implicitly; run it before or after the " + "transaction",
+        );
         branch.lost = branch.scope.failures.fail("rollback-only", message, { cause });
       }
       throw cause;

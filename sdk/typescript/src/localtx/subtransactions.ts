@@ -16,9 +16,10 @@ export function countSubtransaction(statements: Statements, transaction: LocalTr
 
 /** The warning for a route or a transaction function that writes in many local transactions. */
 export function subtransactionsWarning(subject: string): Problem {
-  return (
-    named("many-subtransactions", `${subject} created 64 or more subtransactions in PostgreSQL, because each write outside a local transaction ` +
-    "needs a savepoint. That slows down snapshots in other sessions, especially on standbys. Put one local " +
-    "transaction around the loop, or send a batch")
+  return named(
+    "many-subtransactions",
+    `${subject} created 64 or more subtransactions in PostgreSQL, because each write outside a local transaction ` +
+      "needs a savepoint. That slows down snapshots in other sessions, especially on standbys. Put one local " +
+      "transaction around the loop, or send a batch",
   );
 }

@@ -104,8 +104,9 @@ export class Scope {
 }
 
 export function overlapMessage(problem: string): Problem {
-  return (
-    named("transactions-overlap", `local transactions in the same request overlap: ${problem}. They share one connection, so run them one after ` +
-    "the other, or do all the work in one of them")
+  return named(
+    "transactions-overlap",
+    `local transactions in the same request overlap: ${problem}. They share one connection, so run them one after ` +
+      "the other, or do all the work in one of them",
   );
 }

@@ -6,7 +6,7 @@ import { setImmediate as nextLoopTurn } from "node:timers/promises";
 import { Mutex } from "../support/mutex.js";
 import { withoutContext } from "../support/storage.js";
 import { race } from "../support/time.js";
-import { named, ConcordatError, JOB_ADVICE } from "../wire/errors.js";
+import { ConcordatError, JOB_ADVICE, named } from "../wire/errors.js";
 import type { Failures } from "../wire/failures.js";
 import { Ownership } from "./ownership.js";
 import type { Scope } from "./transaction.js";
@@ -74,9 +74,11 @@ export class Turns {
   /** Returns the error for a statement or call that is attempted after the request has ended. */
   tooLate(): ConcordatError {
     this.wasUsedTooLate = true;
-    const message =
-      named("request-ended", `the request in transaction ${this.id} has ended; await its work before the response starts or the function ` +
-      `returns. ${JOB_ADVICE}`);
+    const message = named(
+      "request-ended",
+      `the request in transaction ${this.id} has ended; await its work before the response starts or the function ` +
+        `returns. ${JOB_ADVICE}`,
+    );
     this.failures.survey?.note("refusal", message);
     return new ConcordatError("no-transaction", message, { id: this.id, cause: this.signal.reason });
   }

@@ -4,12 +4,12 @@
 // holds, which are branches that it keeps open for further calls. If the call succeeds, both are added to the current
 // request ("kept"). If it fails, the receipts are discarded, so that the call's writes never commit.
 
-import { named } from "../wire/errors.js";
 import type { CallResponse, OutgoingCall } from "../hold/call.js";
 import { type Answer, Exchange, type Target } from "../hold/exchange.js";
 import { RemoteHold } from "../hold/remote-hold.js";
 import type { LoggedCall } from "../wire/call-log.js";
 import { Destinations } from "../wire/destinations.js";
+import { named } from "../wire/errors.js";
 import { BUSY, holderOf, type Tickets } from "../wire/ticket.js";
 import { application } from "./application.js";
 import { current } from "./context.js";
@@ -148,9 +148,14 @@ class Call<T> {
     throw this.request.failures.fail(
       "rollback-only",
       baseUrl
-        ? named("outside-base-url", `a call leaves its client's base URL for ${url.origin}, so it was not sent. ${advice}`)
-        : named("destination-not-listed", `the host '${url.host}' is not in the client's destinations, so the call was not sent. ` +
-            `${advice}`),
+        ? named(
+            "outside-base-url",
+            `a call leaves its client's base URL for ${url.origin}, so it was not sent. ${advice}`,
+          )
+        : named(
+            "destination-not-listed",
+            `the host '${url.host}' is not in the client's destinations, so the call was not sent. ` + `${advice}`,
+          ),
     );
   }
 
@@ -202,9 +207,12 @@ class Call<T> {
       if (target.url.origin !== first.url.origin) {
         throw request.failures.fail(
           "rollback-only",
-          named("redirect", `a redirect leads to another origin, ${target.url.origin}, which must not receive the transaction's signed ` +
-            "header; call that URL directly, or turn off redirects for this call " +
-            `(${exchange.describe(response)})`),
+          named(
+            "redirect",
+            `a redirect leads to another origin, ${target.url.origin}, which must not receive the transaction's signed ` +
+              "header; call that URL directly, or turn off redirects for this call " +
+              `(${exchange.describe(response)})`,
+          ),
         );
       }
     }
@@ -267,10 +275,13 @@ class Call<T> {
       logged.lacksReceipt = true;
       throw this.request.failures.fail(
         "missing-receipt",
-        named("missing-receipt", "the response has no valid Concordat-Receipts header, so the service's work may have committed outside the " +
-          "transaction; add the middleware to the service, bypass any cache for requests with the " +
-          "Concordat-Transaction header, or make the call in outside() if its work may commit independently " +
-          `(${exchange.describe(response)})`),
+        named(
+          "missing-receipt",
+          "the response has no valid Concordat-Receipts header, so the service's work may have committed outside the " +
+            "transaction; add the middleware to the service, bypass any cache for requests with the " +
+            "Concordat-Transaction header, or make the call in outside() if its work may commit independently " +
+            `(${exchange.describe(response)})`,
+        ),
       );
     }
 

@@ -9,7 +9,7 @@ import { AsyncLocalStorage } from "node:async_hooks";
 import type { LocalTransaction, Scope } from "../localtx/transaction.js";
 import { processWide } from "../support/globals.js";
 import { storage } from "../support/storage.js";
-import { named, messageOf, namedText } from "../wire/errors.js";
+import { messageOf, named, namedText } from "../wire/errors.js";
 import type { Failures } from "../wire/failures.js";
 
 export type Ending = "commit" | "rollback";
@@ -53,9 +53,12 @@ export function withoutUndone(callbacks: ScopedCallback[], failures: Failures): 
     const certainlyUndone = undone.some((transaction) => inside.includes(transaction) && !transaction.overlapped);
     if (!certainlyUndone) {
       failures.forbidSuccess(
-        named("transactions-overlap", "a local transaction was rolled back, and an afterCommit() or afterRollback() callback may belong to it or " +
-          "to work that overlapped it; add the callback after the local commit, when no local transaction is " +
-          "open"),
+        named(
+          "transactions-overlap",
+          "a local transaction was rolled back, and an afterCommit() or afterRollback() callback may belong to it or " +
+            "to work that overlapped it; add the callback after the local commit, when no local transaction is " +
+            "open",
+        ),
       );
     }
     callback.undone = true;
@@ -71,7 +74,10 @@ export async function runCallbacks(callbacks: Callback[], ending: Ending, owner:
     try {
       await run();
     } catch (error) {
-      process.emitWarning(namedText("callback-failed", `a callback of ${owner} failed: ${messageOf(error)}`), "ConcordatWarning");
+      process.emitWarning(
+        namedText("callback-failed", `a callback of ${owner} failed: ${messageOf(error)}`),
+        "ConcordatWarning",
+      );
     }
   }
 }

@@ -6,7 +6,7 @@ import { AsyncResource } from "node:async_hooks";
 import type { Payload } from "../cluster/submit.js";
 import type { Session } from "../localtx/session.js";
 import { isOutside, storage } from "../support/storage.js";
-import { named, ConcordatError, namedText, problemOf } from "../wire/errors.js";
+import { ConcordatError, named, namedText, problemOf } from "../wire/errors.js";
 import { type Ending, OrdinaryTransaction, pendingCallbacks } from "./callback.js";
 import type { Request } from "./request.js";
 import { REFUSALS } from "./serializable.js";
@@ -50,7 +50,10 @@ export function setRollbackOnly(): void {
   if (!request || request.ended) {
     throw new ConcordatError(
       "no-transaction",
-      named("wrong-context", "there is no transaction to roll back; check inTransaction() before you call setRollbackOnly()"),
+      named(
+        "wrong-context",
+        "there is no transaction to roll back; check inTransaction() before you call setRollbackOnly()",
+      ),
     );
   }
 
@@ -140,7 +143,10 @@ export function independent(): void {
   if (!request || request.independent) return;
   if (request.usedPool)
     throw new Error(
-      namedText("wrong-context", "the request has already used a database; call independent() before the first statement"),
+      namedText(
+        "wrong-context",
+        "the request has already used a database; call independent() before the first statement",
+      ),
     );
   request.independent = true;
 }
@@ -156,8 +162,11 @@ export function addBranch({ participant, payload }: Payload): void {
   if (!request || request.isHandler) {
     const error = new ConcordatError(
       "no-transaction",
-      named("wrong-context", "a payload needs a transaction function; call addBranch() in the function passed to transaction(), or use " +
-        "submit()"),
+      named(
+        "wrong-context",
+        "a payload needs a transaction function; call addBranch() in the function passed to transaction(), or use " +
+          "submit()",
+      ),
     );
     request?.failures.survey?.note("refusal", problemOf(error));
     throw error;
@@ -176,9 +185,10 @@ export function addBranch({ participant, payload }: Payload): void {
 export function checkSender(request: Request, session: Session): void {
   const sender = current();
   if (sender && sender !== request) {
-    const message =
-      named("connection-shared", "a statement used a connection that belongs to another request; take the connection inside this " +
-      "request");
+    const message = named(
+      "connection-shared",
+      "a statement used a connection that belongs to another request; take the connection inside this " + "request",
+    );
     throw sender.failures.fail("rollback-only", message);
   }
 
@@ -186,9 +196,11 @@ export function checkSender(request: Request, session: Session): void {
   // connection. A statement in a local transaction (`session.scope`) is allowed, because it is not expected to commit
   // immediately.
   if (isOutside() && !session.scope && !request.ended) {
-    const message =
-      named("connection-shared", "outside work used a connection that belongs to the transaction, so it cannot commit independently; use the " +
-      "pool in outside()");
+    const message = named(
+      "connection-shared",
+      "outside work used a connection that belongs to the transaction, so it cannot commit independently; use the " +
+        "pool in outside()",
+    );
     throw request.failures.fail("rollback-only", message);
   }
 }

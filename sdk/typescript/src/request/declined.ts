@@ -3,8 +3,8 @@
 // discarded. The services in between pass that on, and only the caller fails, because only the caller knows whether the
 // run is meant to commit.
 
-import { named } from "../wire/errors.js";
 import type { Answer } from "../hold/exchange.js";
+import { named } from "../wire/errors.js";
 import type { Request } from "./request.js";
 
 /** Reports whether the request has committed a write, or made a call that wrote. Call this before the rollback. */
@@ -42,10 +42,13 @@ function omit(request: Request, call: string): void {
   request.sender.omitted ??= call;
   if (request.role === "service") return;
   request.failures.forbidSuccess(
-    named("write-before-decline", "a service committed a write and then declined the call, so the transaction would commit without that write " +
-      `(${call}); throw an error after that response, or make the handler roll back before it declines. If the write ` +
-      "may be lost, give its route the option to discard declined writes (in TypeScript: " +
-      "discardDeclinedWrites). If the handler wrote and then redirected, do not follow the " +
-      "redirect"),
+    named(
+      "write-before-decline",
+      "a service committed a write and then declined the call, so the transaction would commit without that write " +
+        `(${call}); throw an error after that response, or make the handler roll back before it declines. If the write ` +
+        "may be lost, give its route the option to discard declined writes (in TypeScript: " +
+        "discardDeclinedWrites). If the handler wrote and then redirected, do not follow the " +
+        "redirect",
+    ),
   );
 }

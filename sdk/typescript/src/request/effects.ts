@@ -3,7 +3,6 @@
 // The rollback undoes only the handler's SQL, and the service's write would still commit. This file detects such cases
 // when the request ends.
 
-import { named, namedText } from "../wire/errors.js";
 import { AsyncResource } from "node:async_hooks";
 import type { Branch } from "../branch/branch.js";
 import { awaitOutcome } from "../branch/settle.js";
@@ -12,6 +11,7 @@ import type { CallResponse } from "../hold/call.js";
 import type { Scope } from "../localtx/transaction.js";
 import type { Turns } from "../localtx/turns.js";
 import { outside, withoutContext } from "../support/storage.js";
+import { named, namedText } from "../wire/errors.js";
 import { application } from "./application.js";
 import { type Ending, runCallbacks, type ScopedCallback, trackCallbacks, withoutUndone } from "./callback.js";
 
@@ -65,14 +65,20 @@ export class Effects {
 
     if (this.#remoteWrites.some(({ response }) => response?.bodyFailed?.())) {
       failures.forbidSuccess(
-        named("failed-call-wrote", "a response body was cut off, so the call appeared to fail, but its writes would commit; let the request " +
-          "fail, and run the whole transaction again instead of retrying that call"),
+        named(
+          "failed-call-wrote",
+          "a response body was cut off, so the call appeared to fail, but its writes would commit; let the request " +
+            "fail, and run the whole transaction again instead of retrying that call",
+        ),
       );
     }
     if (this.#remoteWrites.some(({ scopes }) => scopes.some((scope) => scope.undone))) {
       failures.forbidSuccess(
-        named("rollback-around-call", "a local transaction or savepoint was rolled back, but a call or payload made while it was open would still " +
-          "commit; let the request fail, or make the call when no such transaction is open"),
+        named(
+          "rollback-around-call",
+          "a local transaction or savepoint was rolled back, but a call or payload made while it was open would still " +
+            "commit; let the request fail, or make the call when no such transaction is open",
+        ),
       );
     }
   }
@@ -82,9 +88,12 @@ export class Effects {
     if (this.inService && freezesAfterResponse()) {
       throw this.turns.failures.fail(
         "rollback-only",
-        named("lambda-callback", "a service's callback runs after the response, when AWS Lambda has frozen the process, so it could be lost; " +
-          "enqueue a job in the database (see docs/guides/job-queues.md), or register the callback in the " +
-          "caller"),
+        named(
+          "lambda-callback",
+          "a service's callback runs after the response, when AWS Lambda has frozen the process, so it could be lost; " +
+            "enqueue a job in the database (see docs/guides/job-queues.md), or register the callback in the " +
+            "caller",
+        ),
       );
     }
 

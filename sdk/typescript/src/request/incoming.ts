@@ -8,7 +8,7 @@ import type { Hold } from "../hold/hold.js";
 import type { Holder } from "../hold/holder.js";
 import { subtransactionsWarning } from "../localtx/subtransactions.js";
 import { enter } from "../support/storage.js";
-import { named, ConcordatError, messageOf, problemOf } from "../wire/errors.js";
+import { ConcordatError, messageOf, named, problemOf } from "../wire/errors.js";
 import { type Reply, reply, transactionHeaders } from "../wire/reply.js";
 import { formatReceipts } from "../wire/response.js";
 import { type CallSignature, signResponse } from "../wire/signing.js";
@@ -147,9 +147,12 @@ export class JoinedRequest implements IncomingRequest {
     this.#checkDidWork(status);
     if (request.noRedirect && [301, 302, 303, 307, 308].includes(status)) {
       request.failures.forbidSuccess(
-        named("redirect", "the handler responded with a redirect, which the caller's HTTP client could follow without seeing its " +
-          "receipts. Call the final URL, or turn off redirects in that client and add the adapter described in " +
-          "docs/guides/java.md#redirects"),
+        named(
+          "redirect",
+          "the handler responded with a redirect, which the caller's HTTP client could follow without seeing its " +
+            "receipts. Call the final URL, or turn off redirects in that client and add the adapter described in " +
+            "docs/guides/java.md#redirects",
+        ),
       );
     }
     await request.endWork();
@@ -226,7 +229,9 @@ export class JoinedRequest implements IncomingRequest {
         // The application saw its calls succeed, so the run must not commit without their work.
         if (request.signal.aborted) request.failures.failConflict("lost-hold", cause);
         if (!request.failure)
-          request.failures.fail("rollback-only", named("hold-not-prepared", "the hold could not be prepared"), { cause });
+          request.failures.fail("rollback-only", named("hold-not-prepared", "the hold could not be prepared"), {
+            cause,
+          });
         return this.reject(cause);
       }
     });
@@ -273,16 +278,21 @@ export class JoinedRequest implements IncomingRequest {
 
     if (application.hasWrapped) {
       // Only warn, because this may be legitimate, for example after a cache hit.
-      const message =
-        named("not-wrapped", `${head.method} ${head.path} succeeded in transaction ${request.id} without using a wrapped pool or calling ` +
-        "a service. Anything that it wrote was committed outside the transaction: wrap the pool, and keep the " +
-        "context with AsyncResource.bind");
+      const message = named(
+        "not-wrapped",
+        `${head.method} ${head.path} succeeded in transaction ${request.id} without using a wrapped pool or calling ` +
+          "a service. Anything that it wrote was committed outside the transaction: wrap the pool, and keep the " +
+          "context with AsyncResource.bind",
+      );
       route.warnOnce("no work", head.method, message, this.matched);
     } else {
       request.failures.forbidSuccess(
-        named("not-wrapped", "this service has not wrapped any pool or HTTP client, so the handler's work may have committed outside the " +
-          "transaction; wrap its pool. If it has none and only makes calls with fetch, call registerClient() from " +
-          "concordat/adapter at startup"),
+        named(
+          "not-wrapped",
+          "this service has not wrapped any pool or HTTP client, so the handler's work may have committed outside the " +
+            "transaction; wrap its pool. If it has none and only makes calls with fetch, call registerClient() from " +
+            "concordat/adapter at startup",
+        ),
       );
     }
   }
@@ -343,7 +353,10 @@ export async function refuseHiddenFailure(request: Request): Promise<void> {
   // The message omits the handler's exception, because the application chose to hide it from the caller.
   throw request.failures.fail(
     "rollback-only",
-    named("handler-failed", "the handler failed after a write or a callback, but its response reports success, so the caller would not " +
-      "know that its work was rolled back; respond to errors with a status of 400 or more"),
+    named(
+      "handler-failed",
+      "the handler failed after a write or a callback, but its response reports success, so the caller would not " +
+        "know that its work was rolled back; respond to errors with a status of 400 or more",
+    ),
   );
 }

@@ -21,10 +21,13 @@ export class RejectionLog {
 
     this.#logged.add(route);
     process.emitWarning(
-      namedText("transaction-required", `${route} was rejected, because it requires a transaction and has no Concordat-Transaction header. Usually the ` +
-        "caller is outside a transaction function, uses a client that is not wrapped for this host, or has lost its " +
-        "context on another thread; or a proxy drops the header. This is logged at most once a " +
-        "minute"),
+      namedText(
+        "transaction-required",
+        `${route} was rejected, because it requires a transaction and has no Concordat-Transaction header. Usually the ` +
+          "caller is outside a transaction function, uses a client that is not wrapped for this host, or has lost its " +
+          "context on another thread; or a proxy drops the header. This is logged at most once a " +
+          "minute",
+      ),
       "ConcordatWarning",
     );
   }

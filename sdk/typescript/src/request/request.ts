@@ -27,7 +27,7 @@ import { Statements } from "../localtx/statement.js";
 import { Turns } from "../localtx/turns.js";
 import { Mutex } from "../support/mutex.js";
 import { within } from "../support/time.js";
-import { named, ConcordatError, type FailureKind } from "../wire/errors.js";
+import { ConcordatError, type FailureKind, named } from "../wire/errors.js";
 import { Failures } from "../wire/failures.js";
 import { MAX_RECEIPTS, millis } from "../wire/names.js";
 import type { HoldMode } from "../wire/second-call.js";
@@ -164,7 +164,7 @@ export class Request {
    * exist.
    */
   get exposed(): boolean {
-    return this.sender.madeCall || this.#databaseBranches.some((branch) => branch.mayBePrepared);
+    return this.sender.madeCall || this.#databaseBranches.some((branch) => branch.triedToPrepare);
   }
 
   /** The outcome of the one-phase commit, if one was attempted. */
@@ -243,9 +243,12 @@ export class Request {
     } else if (!this.isolation || isStricter(level, this.isolation)) {
       throw this.failures.fail(
         "rollback-only",
-        named("isolation-too-late", `the isolation level was set too late: the option isolation: "${level}" follows the request's first ` +
-          "statement; set it on the outermost transaction function, or on the route before any middleware that uses " +
-          "the database"),
+        named(
+          "isolation-too-late",
+          `the isolation level was set too late: the option isolation: "${level}" follows the request's first ` +
+            "statement; set it on the outermost transaction function, or on the route before any middleware that uses " +
+            "the database",
+        ),
       );
     }
   }
@@ -304,8 +307,11 @@ export class Request {
     const hasNoBranch = (this.hold ?? this).branches.size === 0;
     if (this.isHandler && this.effects.callbacks.length > 0 && hasNoBranch) {
       this.failures.forbidSuccess(
-        named("wrong-context", "a service learns the outcome from its database, but this request did not use a database; afterCommit() and " +
-          "afterRollback() need a statement on a wrapped pool"),
+        named(
+          "wrong-context",
+          "a service learns the outcome from its database, but this request did not use a database; afterCommit() and " +
+            "afterRollback() need a statement on a wrapped pool",
+        ),
       );
     }
 
@@ -359,7 +365,7 @@ export class Request {
   #onlyRead(): boolean {
     this.checkAlive();
 
-    const hasWritten = this.#databaseBranches.some((branch) => branch.seemsWritten);
+    const hasWritten = this.#databaseBranches.some((branch) => branch.call.wrote);
     return !hasWritten && this.effects.callbacks.length === 0 && !this.effects.hasRemoteWrites;
   }
 
@@ -435,7 +441,7 @@ export class Request {
     if (this.role !== "service" || this.effects.callbacks.length === 0) return undefined;
 
     const branches = this.#databaseBranches;
-    return branches.find((branch) => branch.writeStatements > 0) ?? branches[0];
+    return branches.find((branch) => branch.effects.sentWrite) ?? branches[0];
   }
 
   /**

@@ -2,7 +2,7 @@
 // must also apply to SQL statements issued by the application's middleware.
 
 import { checkIsolation } from "../branch/isolation.js";
-import { type Problem } from "../wire/errors.js";
+import type { Problem } from "../wire/errors.js";
 import type { RouteOptions, ServiceOptions } from "./options.js";
 
 /** The validated options of one configured route. */
@@ -44,10 +44,7 @@ export class Route {
     if (warned.has(key)) return;
     this.#warned.set(matched, warned.add(key));
 
-    process.emitWarning(
-      String(warning.and(". This is logged once for each route")),
-      "ConcordatWarning",
-    );
+    process.emitWarning(String(warning.and(". This is logged once for each route")), "ConcordatWarning");
   }
 }
 

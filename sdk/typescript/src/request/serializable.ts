@@ -17,9 +17,9 @@
 //
 // See rule L17 in docs/design/serializable.md.
 
-import { named, type Problem } from "../wire/errors.js";
 import type { Answer } from "../hold/exchange.js";
 import type { Sender } from "../hold/sender.js";
+import { named, type Problem } from "../wire/errors.js";
 import type { Route } from "./route.js";
 
 /**
@@ -99,25 +99,32 @@ export function whyNotSerializable(route: Route, target: string): Problem | unde
   if (route.independent) return REFUSALS.independent;
   if (route.isolation === "serializable") return undefined;
 
-  return (
-    named("not-serializable", `the transaction is serializable, but ${target} does not declare that level. ` +
-    "In PostgreSQL, first move every writer of the route's tables to SERIALIZABLE, with retries, including ordinary requests and jobs; " +
-    'otherwise the route can miss their writes. Only then give the route isolation: "serializable". See ' +
-    "docs/guides/isolation.md")
+  return named(
+    "not-serializable",
+    `the transaction is serializable, but ${target} does not declare that level. ` +
+      "In PostgreSQL, first move every writer of the route's tables to SERIALIZABLE, with retries, including ordinary requests and jobs; " +
+      'otherwise the route can miss their writes. Only then give the route isolation: "serializable". See ' +
+      "docs/guides/isolation.md",
   );
 }
 
 /** Error messages for features that cannot be combined with serializable transactions. */
 export const REFUSALS = {
-  payload:
-    named("not-serializable", "a serializable transaction cannot have a payload, because nothing would validate its reads. " +
-    "Run SQL on a wrapped pool instead, or ask for a weaker level"),
-  independent:
-    named("not-serializable", "a serializable transaction cannot have independent work, because two branches in one database cannot be " +
-    "ordered. Remove the declaration (the route's independent option, or independent()), and let one service do all " +
-    "the work in that database, using the hold option if that requires several calls"),
-  nested:
-    named("wrong-context", "a nested transaction asks for SERIALIZABLE, but joins one that is not serializable; give the outermost " +
-    "transaction that level. To use that level in only one database, ask for it in a local transaction, or in the " +
-    "options of the route"),
+  payload: named(
+    "not-serializable",
+    "a serializable transaction cannot have a payload, because nothing would validate its reads. " +
+      "Run SQL on a wrapped pool instead, or ask for a weaker level",
+  ),
+  independent: named(
+    "not-serializable",
+    "a serializable transaction cannot have independent work, because two branches in one database cannot be " +
+      "ordered. Remove the declaration (the route's independent option, or independent()), and let one service do all " +
+      "the work in that database, using the hold option if that requires several calls",
+  ),
+  nested: named(
+    "wrong-context",
+    "a nested transaction asks for SERIALIZABLE, but joins one that is not serializable; give the outermost " +
+      "transaction that level. To use that level in only one database, ask for it in a local transaction, or in the " +
+      "options of the route",
+  ),
 };

@@ -5,12 +5,12 @@
 // then carry a "ticket", which identifies that hold and the process that owns it (the "holder"). A final OPTIONS
 // request either prepares the hold or "drops" it, which rolls it back.
 
-import { named, namedText, type Problem } from "../wire/errors.js";
 import type { KeyObject } from "node:crypto";
 import { isStricter } from "../branch/isolation.js";
 import { Hold } from "../hold/hold.js";
 import { Holder } from "../hold/holder.js";
 import { duration } from "../support/time.js";
+import { named, namedText, type Problem } from "../wire/errors.js";
 import { DEBUG_ALLOWANCE, MAX_TIMEOUT } from "../wire/names.js";
 import { type Reply, refusal, reply, transactionHeaders } from "../wire/reply.js";
 import { formatReason, formatReceipts } from "../wire/response.js";
@@ -49,8 +49,10 @@ export interface RequestHead {
   header(name: string): string | null | undefined;
 }
 
-const INSTALLED_TWICE =
-  named("middleware-twice", "the Concordat middleware is installed twice; keep the outer one, and list all routes there");
+const INSTALLED_TWICE = named(
+  "middleware-twice",
+  "the Concordat middleware is installed twice; keep the outer one, and list all routes there",
+);
 
 /** A request with a valid transaction header. */
 interface Verified {
@@ -87,8 +89,11 @@ export class Service {
     }
     if (maxHolds && !serviceName) {
       throw new TypeError(
-        namedText("holds-not-supported", "this service cannot hold transactions open, because it has no name; set serviceName, or remove " +
-          "maxHolds"),
+        namedText(
+          "holds-not-supported",
+          "this service cannot hold transactions open, because it has no name; set serviceName, or remove " +
+            "maxHolds",
+        ),
       );
     }
 
@@ -96,9 +101,12 @@ export class Service {
     this.#keys = loadSigningKeys(options.signingKeys);
     if (this.#routes.anyTakesPart && this.#keys.length === 0 && !application.isInTestMode) {
       throw new TypeError(
-        namedText("no-signing-key", "this service has no signing key, but a route takes part in transactions; set CONCORDAT_SIGNING_KEYS or the " +
-          "signingKeys option to the value that its callers use. In a test, or a script that serves nothing, first " +
-          "call enableTestMode() from concordat/testing"),
+        namedText(
+          "no-signing-key",
+          "this service has no signing key, but a route takes part in transactions; set CONCORDAT_SIGNING_KEYS or the " +
+            "signingKeys option to the value that its callers use. In a test, or a script that serves nothing, first " +
+            "call enableTestMode() from concordat/testing",
+        ),
       );
     }
 
@@ -160,7 +168,10 @@ export class Service {
     if (hasDotSegment(head.path)) {
       const advice = 'send it without the segments "." and ".."';
       return {
-        refusal: named("route-not-enabled", `routers disagree about the path ${head.path}, so its route is unknown; ${advice}`),
+        refusal: named(
+          "route-not-enabled",
+          `routers disagree about the path ${head.path}, so its route is unknown; ${advice}`,
+        ),
       };
     }
     if (route.incoming === "ignore") return undefined;
@@ -169,7 +180,8 @@ export class Service {
     if ("refusal" in verified) return verified;
 
     const { end, tickets } = verified.parameters;
-    if (end && head.method !== "OPTIONS") return { refusal: named("invalid-header", "only an OPTIONS request can end a hold") };
+    if (end && head.method !== "OPTIONS")
+      return { refusal: named("invalid-header", "only an OPTIONS request can end a hold") };
     return { ...verified, head, route, ticket: this.#holder && tickets?.get(this.#holder.name) };
   }
 
@@ -241,8 +253,11 @@ export class Service {
       if (!holder) {
         throw request.failures.fail(
           "rollback-only",
-          named("holds-not-supported", "this service cannot hold transactions open, because it has no name; give the middleware the serviceName " +
-            "option, or maxHolds: 0 if no transaction calls it twice"),
+          named(
+            "holds-not-supported",
+            "this service cannot hold transactions open, because it has no name; give the middleware the serviceName " +
+              "option, or maxHolds: 0 if no transaction calls it twice",
+          ),
         );
       }
 
@@ -286,7 +301,9 @@ export class Service {
 function takesNoPart({ method, effectiveMethod = method, path }: RequestHead): IncomingRequest {
   const advice =
     'list it in the routes option with incoming: "require", or call it as outside work if it may commit independently';
-  return answered(refusal(named("route-not-enabled", `${effectiveMethod} ${path} does not accept transactions; ${advice}`)));
+  return answered(
+    refusal(named("route-not-enabled", `${effectiveMethod} ${path} does not accept transactions; ${advice}`)),
+  );
 }
 
 /** In test mode, lets a test client's request run directly in the test's transaction, if the route allows it. */

@@ -2,8 +2,8 @@
 // handler then shares the test's database transaction instead of getting its own. Its writes cannot be rolled back
 // separately, so if it fails after writing, the whole transaction must fail.
 
-import { named } from "../wire/errors.js";
 import { enter } from "../support/storage.js";
+import { named } from "../wire/errors.js";
 import type { IncomingRequest } from "./incoming.js";
 import type { Request } from "./request.js";
 
@@ -18,7 +18,7 @@ export class RequestFromTest implements IncomingRequest {
 
   #countChanges(): number {
     const { branches, effects } = this.request;
-    const writes = [...branches.values()].reduce((sum, { branch }) => sum + branch.writeStatements, 0);
+    const writes = [...branches.values()].reduce((sum, { branch }) => sum + branch.effects.writeStatements, 0);
     return writes + effects.callbacks.length;
   }
 
@@ -30,8 +30,11 @@ export class RequestFromTest implements IncomingRequest {
     if (this.#countChanges() <= this.#changesBefore) return;
 
     this.request.failures.forbidSuccess(
-      named("test-request-failed", "a request failed after a write or a callback, and test mode cannot roll back a single request; let the " +
-        "transaction function fail too, or run this test against 'concordat dev'"),
+      named(
+        "test-request-failed",
+        "a request failed after a write or a callback, and test mode cannot roll back a single request; let the " +
+          "transaction function fail too, or run this test against 'concordat dev'",
+      ),
     );
   }
 

@@ -141,7 +141,10 @@ export function problemOf(error: unknown): Problem {
   const { message } = error;
   if (error instanceof ConcordatError || error instanceof NamedError) {
     const suffix = String(named(error.errorName, ""));
-    return named(error.errorName, message.endsWith(suffix) ? message.slice(0, message.length - suffix.length) : message);
+    return named(
+      error.errorName,
+      message.endsWith(suffix) ? message.slice(0, message.length - suffix.length) : message,
+    );
   }
   if (message.startsWith("concordat:")) return readProblem(message);
   return named(undefined, message || String((error as NodeJS.ErrnoException).code));

@@ -2,14 +2,7 @@
 // catch the error and carry on. Each failure is therefore also recorded here, and checked before further work and
 // before the prepare. Permanent failures take precedence over conflicts, so that a hopeless transaction is not retried.
 
-import { named,
-  type Problem,
-  ConcordatError,
-  type Details,
-  FAILURES,
-  type FailureKind,
-  messageOf,
-} from "./errors.js";
+import { ConcordatError, type Details, FAILURES, type FailureKind, messageOf, named, type Problem } from "./errors.js";
 import { type HoldMode, SECOND_CALL_ADVICE } from "./second-call.js";
 import type { Survey } from "./survey.js";
 
@@ -18,9 +11,11 @@ export const CONFLICTS = {
   "lock-timeout": named("lock-timeout", "a branch waited longer than its lock timeout"),
   deadlock: named("deadlock", "a branch was involved in a deadlock"),
   serialization: named("serialization-failure", "a branch had a serialization failure"),
-  "lost-hold":
-    named("hold-lost", "a service lost its hold on the transaction's earlier calls, for example because it restarted or reached its " +
-    "maxTimeout"),
+  "lost-hold": named(
+    "hold-lost",
+    "a service lost its hold on the transaction's earlier calls, for example because it restarted or reached its " +
+      "maxTimeout",
+  ),
   exhausted: named("pool-exhausted", "a resource was exhausted"),
   other: named("conflict", "the transaction had a conflict"),
 };
@@ -142,9 +137,12 @@ export class Failures {
   failSessionLock(): ConcordatError {
     return this.fail(
       "rollback-only",
-      named("session-lock", "this session lock would be released before the global commit, and so would protect nothing; use a row lock " +
-        "(SELECT … FOR UPDATE). In PostgreSQL, you can also send the lock and the unlock as separate " +
-        "statements"),
+      named(
+        "session-lock",
+        "this session lock would be released before the global commit, and so would protect nothing; use a row lock " +
+          "(SELECT … FOR UPDATE). In PostgreSQL, you can also send the lock and the unlock as separate " +
+          "statements",
+      ),
     );
   }
 

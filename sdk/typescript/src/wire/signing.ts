@@ -5,8 +5,8 @@
 // Signatures are HMAC-SHA256, with a key that callers and services share. A response's signature also covers the
 // request's signature, so a response cannot be replayed for another call.
 
-import { named, type Problem } from "./errors.js";
 import { createHmac, createSecretKey, type KeyObject, timingSafeEqual } from "node:crypto";
+import { named, type Problem } from "./errors.js";
 import { DEBUG_ALLOWANCE, isId, MAX_TIMEOUT, millis, randomName } from "./names.js";
 import { formatTickets, parseTickets, type Tickets } from "./ticket.js";
 
@@ -109,9 +109,10 @@ export function verifyRequest(
 ): { parameters: RunParameters; call: CallSignature } | { refusal: Problem } {
   if (keys.length === 0) {
     return {
-      refusal:
-        named("no-signing-key", "this service has no signing key; set CONCORDAT_SIGNING_KEYS to the value that its callers " +
-        "use"),
+      refusal: named(
+        "no-signing-key",
+        "this service has no signing key; set CONCORDAT_SIGNING_KEYS to the value that its callers " + "use",
+      ),
     };
   }
 
@@ -119,20 +120,24 @@ export function verifyRequest(
   const key = keys.find((key) => matches(signature, hmac(key, "concordat-request", method, value)));
   if (!key) {
     return {
-      refusal:
-        named("invalid-header", "the Concordat-Transaction header has no valid signature, or is repeated; send it once, make sure that no " +
-        "gateway or redirect changes the method, and give caller and service the same CONCORDAT_SIGNING_KEYS. If a " +
-        'gateway copied it to a subrequest, give this route incoming: "ignore"; its writes then commit ' +
-        "independently"),
+      refusal: named(
+        "invalid-header",
+        "the Concordat-Transaction header has no valid signature, or is repeated; send it once, make sure that no " +
+          "gateway or redirect changes the method, and give caller and service the same CONCORDAT_SIGNING_KEYS. If a " +
+          'gateway copied it to a subrequest, give this route incoming: "ignore"; its writes then commit ' +
+          "independently",
+      ),
     };
   }
 
   const parameters = parseRequest(value);
   if (!parameters) {
     return {
-      refusal:
-        named("invalid-header", "the Concordat-Transaction header is malformed; send it with one of Concordat's libraries. " +
-        "If the caller has CONCORDAT_DEBUG_TIMEOUTS, the service needs it too"),
+      refusal: named(
+        "invalid-header",
+        "the Concordat-Transaction header is malformed; send it with one of Concordat's libraries. " +
+          "If the caller has CONCORDAT_DEBUG_TIMEOUTS, the service needs it too",
+      ),
     };
   }
 
@@ -140,9 +145,11 @@ export function verifyRequest(
   const validFor = parameters.expires + CLOCK_SKEW - now;
   if (validFor <= 0 || validFor > MAX_TIMEOUT + DEBUG_ALLOWANCE + 2 * CLOCK_SKEW) {
     return {
-      refusal:
-        named("invalid-header", "the Concordat-Transaction header has expired or is not valid yet; check that the clocks of the caller and " +
-        "the service differ by less than 30 s"),
+      refusal: named(
+        "invalid-header",
+        "the Concordat-Transaction header has expired or is not valid yet; check that the clocks of the caller and " +
+          "the service differ by less than 30 s",
+      ),
     };
   }
   return { parameters: { ...parameters, timeout: Math.min(parameters.timeout, validFor) }, call: { key, signature } };

@@ -3,7 +3,7 @@
 import { appendFileSync } from "node:fs";
 import { dirname, sep } from "node:path";
 import { fileURLToPath } from "node:url";
-import { type Problem } from "./errors.js";
+import type { Problem } from "./errors.js";
 
 const LIBRARY = dirname(__dirname) + sep;
 const MIDDLEWARE = `${LIBRARY}request${sep}survey.`;

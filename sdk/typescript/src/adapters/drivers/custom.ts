@@ -2,8 +2,8 @@
 // `mysql2` pool to wrap, so the ORM's adapter describes its pool with the interface below, and lets the library
 // intercept each checkout.
 
-import { namedText } from "../../wire/errors.js";
 import type { EventEmitter } from "node:events";
+import { namedText } from "../../wire/errors.js";
 import { instrumentMysql2, mysql2Driver } from "./mysql2.js";
 import { instrumentPg, pgDriver } from "./pg.js";
 import { type Driver, type JoinedPool, join, type PoolOptions } from "./pool.js";

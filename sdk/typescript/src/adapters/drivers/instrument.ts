@@ -5,12 +5,12 @@
 // Statements made in such a callback would join another request's transaction. The drivers offer no hook to prevent
 // this, so wrapping a pool patches the driver's classes, as tracing libraries do.
 
-import { named } from "../../wire/errors.js";
 import type { Syntax } from "../../branch/dialect.js";
 import { Reader } from "../../localtx/sqltext/quoting.js";
 import { Statement } from "../../localtx/sqltext/sqltext.js";
 import { current } from "../../request/context.js";
 import { bind, withoutContext } from "../../support/storage.js";
+import { named } from "../../wire/errors.js";
 import { pooledConnections } from "../wrapped.js";
 import type { Callback } from "./pool.js";
 
@@ -52,11 +52,13 @@ export function refuseEscapes(
     const escapes = inRun && (pooled || mayWrite(textOf(args[0]), syntax));
     if (!escapes) return original.apply(this, args);
 
-    const message =
-      named("not-wrapped", "a statement would commit outside the transaction, because its pool is not wrapped or its connection was taken " +
-      "outside the run; wrap the pool or the ORM (for Sequelize and others, see joinPool from concordat/adapter) and " +
-      "take the connection inside the run. For a job queue's client, see docs/guides/job-queues.md. If the statement " +
-      "may commit independently, use outside()");
+    const message = named(
+      "not-wrapped",
+      "a statement would commit outside the transaction, because its pool is not wrapped or its connection was taken " +
+        "outside the run; wrap the pool or the ORM (for Sequelize and others, see joinPool from concordat/adapter) and " +
+        "take the connection inside the run. For a job queue's client, see docs/guides/job-queues.md. If the statement " +
+        "may commit independently, use outside()",
+    );
     return refuse(request.failures.fail("rollback-only", message), args);
   });
 }

@@ -4,12 +4,12 @@
 //
 // Import only types from mysql2, so that applications without that driver can still load and bundle this file.
 
-import { namedText } from "../../wire/errors.js";
 import type { EventEmitter } from "node:events";
 import { promisify } from "node:util";
 import type * as mysql from "mysql2";
 import { MYSQL } from "../../branch/mysql.js";
 import { bind } from "../../support/storage.js";
+import { namedText } from "../../wire/errors.js";
 import { checkVersion, unsupportedVersion } from "../versions.js";
 import { markWrapped, overridden, wrapped } from "../wrapped.js";
 import { keepContext, refuseEscapes } from "./instrument.js";
@@ -55,8 +55,11 @@ function noteBuffered(rows: number, fields: unknown[] = []): void {
 
   const columns = (fields as mysql.FieldPacket[]).map((field) => field.name).join(", ");
   process.emitWarning(
-    namedText("buffered-result", `a stream of ${rows} rows with the columns ${columns} was read into memory, because it would block the branch's ` +
-      "connection; read such a result in pages, or before the transaction. This is logged once"),
+    namedText(
+      "buffered-result",
+      `a stream of ${rows} rows with the columns ${columns} was read into memory, because it would block the branch's ` +
+        "connection; read such a result in pages, or before the transaction. This is logged once",
+    ),
     "ConcordatWarning",
   );
 }
@@ -138,8 +141,11 @@ export const mysql2Driver: Driver<mysql.Connection> = {
       // All of mysql2's remaining operations go through this method, and would bypass the Session.
       addCommand() {
         throw new Error(
-          namedText("unsupported-driver-feature", "prepare(), changeUser() and reset() cannot run in a branch; use execute(), or outside() if the work may " +
-            "commit independently"),
+          namedText(
+            "unsupported-driver-feature",
+            "prepare(), changeUser() and reset() cannot run in a branch; use execute(), or outside() if the work may " +
+              "commit independently",
+          ),
         );
       },
       // The rows are already in memory, and pausing the shared socket would block the request's other statements.
@@ -185,8 +191,11 @@ export function instrumentMysql2(module: object): void {
 export function wrapMysql2Pool(pool: mysql.Pool, options: PoolOptions): void {
   if (!pool.releaseConnection) {
     throw new TypeError(
-      namedText("cannot-wrap", "wrap() needs a pool from the mysql2 package, created with createPool(); a single connection or another driver " +
-        "cannot take part"),
+      namedText(
+        "cannot-wrap",
+        "wrap() needs a pool from the mysql2 package, created with createPool(); a single connection or another driver " +
+          "cannot take part",
+      ),
     );
   }
   if (wrapped.has(pool)) return;

@@ -4,9 +4,9 @@
 //
 // Import only types from pg, so that applications without that driver can still load and bundle this file.
 
-import { namedText } from "../../wire/errors.js";
 import type { Client, Pool, PoolClient, QueryConfig, QueryResult } from "pg";
 import { POSTGRES } from "../../branch/postgres.js";
+import { namedText } from "../../wire/errors.js";
 import { checkVersion } from "../versions.js";
 import { markWrapped, overridden, wrapped } from "../wrapped.js";
 import { keepContext, refuseEscapes, textOf } from "./instrument.js";
@@ -55,8 +55,11 @@ export const pgDriver: Driver<Client> = {
         const [config] = args;
         if (isCursor(config)) {
           throw new Error(
-            namedText("unsupported-driver-feature", "a cursor or stream would block the branch's connection; read in pages, or in outside(), where " +
-              "statements commit independently and cannot see the transaction's writes"),
+            namedText(
+              "unsupported-driver-feature",
+              "a cursor or stream would block the branch's connection; read in pages, or in outside(), where " +
+                "statements commit independently and cannot see the transaction's writes",
+            ),
           );
         }
 
@@ -109,8 +112,11 @@ export function wrapPgPool(pool: Pool, options: PoolOptions): void {
     throw new TypeError(namedText("cannot-wrap", "wrap() needs a pool; replace new Client() with new Pool()"));
   if (!("idleCount" in pool)) {
     throw new TypeError(
-      namedText("cannot-wrap", "wrap() needs a Pool from the pg package, and another driver, such as postgres.js, cannot take part; connect " +
-        "with pg instead (with Drizzle, import drizzle from drizzle-orm/node-postgres)"),
+      namedText(
+        "cannot-wrap",
+        "wrap() needs a Pool from the pg package, and another driver, such as postgres.js, cannot take part; connect " +
+          "with pg instead (with Drizzle, import drizzle from drizzle-orm/node-postgres)",
+      ),
     );
   }
   if (wrapped.has(pool)) return;

@@ -15,7 +15,7 @@ import { pendingCallbacks } from "../../request/callback.js";
 import { checkSender, context, waitForCallbacks } from "../../request/context.js";
 import type { Request } from "../../request/request.js";
 import { withoutContext } from "../../support/storage.js";
-import { named, ConcordatError, JOB_ADVICE, namedText } from "../../wire/errors.js";
+import { ConcordatError, JOB_ADVICE, named, namedText } from "../../wire/errors.js";
 import { isParticipant } from "../../wire/names.js";
 import { overridden, ownerOf, pooledConnections } from "../wrapped.js";
 import "../packages/index.js";
@@ -92,9 +92,12 @@ export function join<Connection extends EventEmitter>(
     if (listeners?.sendStatements && checkedOut.has(branch)) {
       throw request.failures.fail(
         "rollback-only",
-        named("tenant-changed", "a listener for the pool's acquire or release event sends statements, but a transaction acquires one session " +
-          "for all of its work; send them yourself after you take a connection, or once when the pool opens " +
-          "it"),
+        named(
+          "tenant-changed",
+          "a listener for the pool's acquire or release event sends statements, but a transaction acquires one session " +
+            "for all of its work; send them yourself after you take a connection, or once when the pool opens " +
+            "it",
+        ),
       );
     }
     checkedOut.add(branch);
@@ -118,7 +121,10 @@ export function join<Connection extends EventEmitter>(
       }
       if (store === "outside" || !strict) return undefined;
 
-      const message = named("context-lost", `the pool is strict, and this work belongs to no transaction or request; keep its context with AsyncResource.bind, and await it. ${JOB_ADVICE}`);
+      const message = named(
+        "context-lost",
+        `the pool is strict, and this work belongs to no transaction or request; keep its context with AsyncResource.bind, and await it. ${JOB_ADVICE}`,
+      );
       return Promise.reject(new ConcordatError("no-transaction", message));
     },
 
@@ -160,8 +166,11 @@ function watchCheckouts(pool: EventEmitter): { sendStatements: boolean } {
 export function checkNotReplaced(pool: object, method: string): void {
   if (!Object.hasOwn(pool, method)) return;
   throw new TypeError(
-    namedText("tenant-changed", `the pool's ${method}() has been replaced, and a transaction would call the replacement only once; call wrap() ` +
-      "before you replace it"),
+    namedText(
+      "tenant-changed",
+      `the pool's ${method}() has been replaced, and a transaction would call the replacement only once; call wrap() ` +
+        "before you replace it",
+    ),
   );
 }
 

@@ -6,10 +6,10 @@
 // is a connection of unknown age, which it may evict, and which still lacks the setting DateStyle. Changing a setting
 // would cost a round trip for each statement, and keep the request's other checkouts from sharing the session.
 
-import { named } from "../../wire/errors.js";
 import type { Client, Pool, QueryConfig, QueryResult } from "pg";
 import { current } from "../../request/context.js";
 import { processWide } from "../../support/globals.js";
+import { named } from "../../wire/errors.js";
 
 /** The number of wrapped Prisma 7 clients on each pool. */
 const wrappedClients = processWide("prismaClients", new WeakMap<Pool, number>());
@@ -42,8 +42,11 @@ export function refuseUnwrappedClient(pool: Pool): Promise<never> | undefined {
 
   const failure = request.failures.fail(
     "rollback-only",
-    named("not-wrapped", "a Prisma client that is not wrapped uses this pool, and could send one request's queries in another's " +
-      "transaction; pass every PrismaClient on the pool to wrap() from concordat/prisma"),
+    named(
+      "not-wrapped",
+      "a Prisma client that is not wrapped uses this pool, and could send one request's queries in another's " +
+        "transaction; pass every PrismaClient on the pool to wrap() from concordat/prisma",
+    ),
   );
   return Promise.reject(failure);
 }

@@ -6,7 +6,7 @@
 
 import type { OutgoingHttpHeaders, ServerResponse } from "node:http";
 import { type IncomingRequest, outside } from "../../adapter.js";
-import { named, NamedError } from "../../wire/errors.js";
+import { NamedError, named } from "../../wire/errors.js";
 
 /** The maximum number of body bytes to buffer. */
 const MAX_BUFFERED = 1 << 20;

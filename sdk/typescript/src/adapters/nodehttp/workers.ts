@@ -5,7 +5,6 @@
 // receives another worker's call therefore forwards it over a Unix socket. If that is not possible, it responds with
 // status 421, and the sender tries again.
 
-import { namedText } from "../../wire/errors.js";
 import cluster from "node:cluster";
 import { createHash } from "node:crypto";
 import { once } from "node:events";
@@ -17,6 +16,7 @@ import { join } from "node:path";
 import { pipeline } from "node:stream/promises";
 import type { TLSSocket } from "node:tls";
 import { outside } from "../../adapter.js";
+import { namedText } from "../../wire/errors.js";
 
 /**
  * The header that carries the properties of the client's original connection, listed in PEER, to the other worker. IP
@@ -51,9 +51,11 @@ function warn(cause: unknown): void {
   if (warned) return;
   warned = true;
 
-  const message =
-    namedText("workers-cannot-forward", "workers cannot forward calls to each other, so calls to a hold need more attempts; set TMPDIR to a short, " +
-    `writable path: ${cause}`);
+  const message = namedText(
+    "workers-cannot-forward",
+    "workers cannot forward calls to each other, so calls to a hold need more attempts; set TMPDIR to a short, " +
+      `writable path: ${cause}`,
+  );
   process.emitWarning(message, "ConcordatWarning");
 }
 

@@ -5,11 +5,11 @@
 // A worker's callback calls `process` too, and must get its own context back. That takes a patch on each queue. A queue
 // that the library could not reach switches contexts only if none of the application's code is on the stack.
 
-import { named } from "../../wire/errors.js";
 import { dirname, sep } from "node:path";
 import { getCallSites } from "node:util";
 import { current } from "../../request/context.js";
 import type { Request } from "../../request/request.js";
+import { named } from "../../wire/errors.js";
 import { markWrapped } from "../wrapped.js";
 import { decorateMethod, JobContext, type Method } from "./job.js";
 import type { LoadedModule } from "./watch.js";
@@ -136,7 +136,10 @@ function refuse(request?: Request): void {
 
   request.failures.fail(
     "rollback-only",
-    named("context-lost", "a queue of the async package cannot keep the jobs of two requests apart, because it was set up before concordat " +
-      'was loaded; put import "concordat" first in the entry file'),
+    named(
+      "context-lost",
+      "a queue of the async package cannot keep the jobs of two requests apart, because it was set up before concordat " +
+        'was loaded; put import "concordat" first in the entry file',
+    ),
   );
 }

@@ -4,8 +4,8 @@
 // The public `after` does not help: it applies evictions only once for a request, so it loses those of a callback that
 // follows the application's own `after`, or another callback. This file uses the function behind it.
 
-import { namedText } from "../../wire/errors.js";
 import { application } from "../../request/application.js";
+import { namedText } from "../../wire/errors.js";
 import type { LoadedModule } from "./watch.js";
 
 export function patchNext(module: LoadedModule): void {
@@ -32,8 +32,11 @@ let hasWarned = false;
 function runAndWarn(_work: unknown, callback: () => unknown): unknown {
   if (!hasWarned) {
     process.emitWarning(
-      namedText("unsupported-framework", "with this version of Next.js, revalidateTag() and revalidatePath() have no effect in a service's afterCommit() " +
-        "or afterRollback() callback; use Next.js 16"),
+      namedText(
+        "unsupported-framework",
+        "with this version of Next.js, revalidateTag() and revalidatePath() have no effect in a service's afterCommit() " +
+          "or afterRollback() callback; use Next.js 16",
+      ),
       "ConcordatWarning",
     );
   }
