@@ -19,6 +19,7 @@ var (
 	nameInCode = []*regexp.Regexp{
 		regexp.MustCompile(` \[` + errorName + `\]["'\\` + "`]"),
 		regexp.MustCompile(`\b(?:named|namedText|refuse)\(\s*"` + errorName + `"`), // TypeScript
+		regexp.MustCompile(`\bProblem\(\s*"` + errorName + `"`),                    // Python
 		regexp.MustCompile(`(?:\b(?:Errorf|(?:Set)?RollbackOnly|HoldLost|Exhaustion)\(|Error\{(?:Error)?Name: |Failure\{Name: |err\.Name = )"` + errorName + `"`),
 	}
 	nameInHeading = regexp.MustCompile(`(?m)^### ` + errorName + `$`)

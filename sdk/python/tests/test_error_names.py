@@ -1,5 +1,6 @@
 """Tests of how an error gets its name. conftest.py checks that every error in the other tests has exactly one."""
 
+import pickle
 from contextlib import suppress
 
 import httpx
@@ -9,6 +10,7 @@ from support import answer, application, handle, signed, wsgi_client
 import concordat
 import concordat.httpx
 from concordat._internal.wire.failure import Failure
+from concordat._internal.wire.problem import Problem
 from concordat._internal.wire.response import ReceiptsHeader
 
 
@@ -86,7 +88,7 @@ def test_the_text_of_the_application_is_not_a_name() -> None:
     ("raised", "name"),
     [
         (ValueError("concordat: sold out [deadlock]"), "rolled-back-by-code"),
-        (concordat.NoTransactionError("too late [request-ended]"), "request-ended"),
+        (concordat.NoTransactionError(Problem("request-ended", "too late")), "request-ended"),
     ],
 )
 def test_a_nested_function_passes_on_only_the_names_of_the_library(raised: Exception, name: str) -> None:
@@ -117,6 +119,11 @@ class PostgresError(Exception):
     ],
 )
 def test_a_database_error_has_a_name_only_if_a_routine_raised_it(cause: Exception, name: str) -> None:
-    error = Failure(concordat.RollbackOnlyError, f"it failed: {cause} [cannot-prepare]", cause).error("id")
+    error = Failure(concordat.RollbackOnlyError, Problem("cannot-prepare", f"it failed: {cause}"), cause).error("id")
     assert error.error_name == name
     assert str(error).count(f"[{name}]") == 1
+
+
+def test_an_error_keeps_its_name_in_another_process() -> None:
+    error = pickle.loads(pickle.dumps(concordat.ConflictError(Problem("deadlock", "try again"), "id")))
+    assert (str(error), error.error_name, error.id) == ("try again [deadlock]", "deadlock", "id")

@@ -15,6 +15,7 @@ from concordat._internal.adapters.dbapi import Connection
 from concordat._internal.branch.driver import Lease
 from concordat._internal.branch.pool import Database
 from concordat._internal.branch.postgres import POSTGRES
+from concordat._internal.wire.problem import Problem
 from concordat.adapters import Arrival, IncomingRequest, Service
 
 READ, FAILING_READ, WRITING_READ, WRITE = "SELECT 1", "SELECT 1 / 0", "TABLE writing_view", "UPDATE t SET n = 1"
@@ -25,7 +26,8 @@ REMEMBER = "CALL concordat.remember_settings(true)"
 
 
 class ServerError(Exception):
-    def __init__(self, sqlstate: str) -> None:
+    def __init__(self, sqlstate: str, message: str = "") -> None:
+        super().__init__(message)
         self.sqlstate = sqlstate
 
 
@@ -35,7 +37,7 @@ class Server(Database):
     autocommit = description = True
 
     def __init__(self, has_list: bool = False) -> None:
-        super().__init__(POSTGRES, participant="shop", refusal="")
+        super().__init__(POSTGRES, participant="shop", refusal=Problem("", ""))
         self.has_list = has_list  # the table concordat.setting has a row
         self.sent: list[str] = []
         self.connection = self
@@ -54,7 +56,7 @@ class Server(Database):
         if sql == FAILING_READ:
             raise ServerError("22012")
         if "begin_branch" in sql and self.has_list and self.sent[-2] != REMEMBER:
-            raise ServerError("YC006")
+            raise ServerError("YC006", "this database has settings to compare")
 
     def fetchall(self) -> list[tuple[object]]:
         if "_written(" in self.sent[-1]:

@@ -11,6 +11,7 @@ from concordat._internal.adapters.dbapi import Connection
 from concordat._internal.branch.driver import Lease
 from concordat._internal.branch.pool import Database
 from concordat._internal.branch.postgres import POSTGRES
+from concordat._internal.wire.problem import Problem
 from concordat.adapters import Arrival, IncomingRequest, Reply, Service
 
 LOST_HOLD = "failed conflict lost-hold;"
@@ -22,7 +23,7 @@ class Shop(Database):
     autocommit = description = True
 
     def __init__(self) -> None:
-        super().__init__(POSTGRES, participant="shop", refusal="")
+        super().__init__(POSTGRES, participant="shop", refusal=Problem("", ""))
         self.sent: list[str] = []
         self.broken = self.in_use = False
 

@@ -17,6 +17,7 @@ from concordat._internal.branch.pool import Database
 from concordat._internal.branch.postgres import POSTGRES
 from concordat._internal.request.request import Request
 from concordat._internal.runtime import Threads, drive
+from concordat._internal.wire.problem import Problem
 from concordat._internal.wire.signing import TransactionHeader
 
 
@@ -52,7 +53,7 @@ class Driver:
 
 class Pool(Database):
     def __init__(self, driver: Driver) -> None:
-        super().__init__(POSTGRES, participant=None, refusal="")
+        super().__init__(POSTGRES, participant=None, refusal=Problem("", ""))
         self.driver = driver
 
     def lease(self, wait: float) -> Lease:
@@ -115,9 +116,9 @@ def interleave(seed: int, count: int) -> str:
         left_open = any(writes for own in levels for writes in own)
         if not drive(request.vote(succeeded=True)):
             assert request.state.failure
-            if "overlap" in request.state.failure.message:
+            if "overlap" in request.state.failure.problem:
                 return "overlap"
-            assert "still open" in request.state.failure.message
+            assert "still open" in request.state.failure.problem
             assert unfinished
             return "left open"
         assert not left_open

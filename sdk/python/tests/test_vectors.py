@@ -10,13 +10,15 @@ import pymysql  # type: ignore[import-untyped]
 import pytest
 
 import concordat
-from concordat._internal.branch import sqlerror
+from concordat._internal.branch import sql_error
+from concordat._internal.branch.error_table import ERROR_TABLE, Kind, Step, classify
 from concordat._internal.branch.mysql import MYSQL
 from concordat._internal.branch.postgres import POSTGRES
 from concordat._internal.caller.counts import Unreported
 from concordat._internal.cluster.credentials import verify_node
 from concordat._internal.localtx.sqltext.sqltext import HANDED_OVER_WORDS, PLAIN_WORDS, analyze, only_reads
 from concordat._internal.localtx.sqltext.token import tokenize
+from concordat._internal.wire.problem import routine_error_name
 from concordat._internal.wire.signing import load_keys, verify_request
 
 TESTDATA = Path(__file__).parents[2] / "testdata"
@@ -85,24 +87,47 @@ def test_counts_are_bounded_and_taken_once(case: dict[str, Any]) -> None:
 @pytest.mark.parametrize("case", REPORTS["sql"], ids=lambda case: case["name"])
 def test_invalid_sql(case: dict[str, Any]) -> None:
     if "number" not in case:
-        assert sqlerror.is_invalid_sql(psycopg.errors.lookup(case["state"])()) == case["invalid"]
+        assert sql_error.is_invalid_sql(psycopg.errors.lookup(case["state"])()) == case["invalid"]
         return
 
     error = pymysql.OperationalError(case["number"], case["name"])
-    assert sqlerror.is_invalid_sql(error) == case["invalid"]  # as from a driver that hides the SQLSTATE
+    assert sql_error.is_invalid_sql(error) == case["invalid"]  # as from a driver that hides the SQLSTATE
     vars(error)["sqlstate"] = case["state"]
-    assert sqlerror.is_invalid_sql(error) == case["invalid"]
+    assert sql_error.is_invalid_sql(error) == case["invalid"]
+
+
+def error_of(case: dict[str, Any]) -> Exception:
+    """Return the error of a row. One of MySQL has no SQLSTATE, because some drivers hide that."""
+    message = case.get("message", case["name"])
+    if "number" in case:
+        error: Exception = pymysql.OperationalError(case["number"], message)
+    else:
+        error = type("Error", (psycopg.Error,), {"sqlstate": case["state"]})(message)
+    return error
+
+
+def test_error_table() -> None:
+    steps: list[Step] = ["begin", "statement", "prepare"]
+    unused = set(ERROR_TABLE)
+    for case in ERRORS:
+        for step in [case["step"]] if "step" in case else steps:
+            row = classify(error_of(case), step)
+            unused.discard(row)
+            assert row.kind == case.get("kind", ""), case
+            if "error" in case:
+                assert (routine_error_name(error_of(case)) or row.name) == case["error"]
+    assert not unused
 
 
 @pytest.mark.parametrize("case", ERRORS, ids=lambda case: case["name"])
 def test_class_of_error(case: dict[str, Any]) -> None:
-    error = pymysql.OperationalError(case["number"]) if "number" in case else psycopg.errors.lookup(case["state"])()
-    code = sqlerror.error_code(error)
-    conflict = sqlerror.CONFLICTS.get(code)
-    assert ("other" if conflict == "" else conflict) == case.get("conflict")
-    assert sqlerror.is_disconnection(error) == ("disconnects" in case)
-    assert sqlerror.can_follow_commit(error) == ("ambiguous" in case)
-    assert (code in sqlerror.REPORTS_ROLLBACK) == ("rollback" in case)
+    error = error_of(case)
+    code = sql_error.error_code(error)
+    row = classify(error, "statement")
+    assert (row.conflict or "other" if row.kind is Kind.CONFLICT else None) == case.get("conflict")
+    assert sql_error.is_disconnection(error) == ("disconnects" in case)
+    assert sql_error.can_follow_commit(error) == ("ambiguous" in case)
+    assert (code in sql_error.REPORTS_ROLLBACK) == ("rollback" in case)
 
 
 @pytest.mark.parametrize("uri", IDENTITIES["nodes"] + IDENTITIES["others"] + IDENTITIES["unrelated"])

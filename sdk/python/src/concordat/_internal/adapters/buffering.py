@@ -8,15 +8,17 @@ import sys
 from typing import Any, Final
 
 from ..request.warnings import Warnings
+from ..wire.problem import Problem
 from .call_site import call_site
 
 _UNBUFFERED: Final = ("SSCursor", "SSDictCursor")  # the unbuffered cursor classes of PyMySQL and mysqlclient
 _SERVER_SIDE_OPTIONS: Final = ("name", "scrollable", "server_side", "withhold")  # those of psycopg and SQLAlchemy
 _FEW_ROWS: Final = 1000  # an ORM fetches about this many at a time anyway
 
-_BUFFERED: Final = (
+_BUFFERED: Final = Problem(
+    "buffered-result",
     "%s asked to stream a large result in transaction %s, but all of its rows were read into memory: read it in "
-    "pages, or before the transaction. This is logged once for each place [buffered-result]"
+    "pages, or before the transaction. This is logged once for each place",
 )
 _warnings: Final = Warnings()
 

@@ -15,7 +15,7 @@ from typing import Any
 
 from ..branch.dialect import UNSUPPORTED
 from ..branch.isolation import Isolation, parse_level
-from ..branch.sqlerror import error_code
+from ..branch.sql_error import error_code
 from ..branch.statement import Statement, Trait
 from ..context import context
 from ..localtx.overlap import Scheduler
@@ -25,6 +25,7 @@ from ..localtx.sqltext.sqltext import analyze
 from ..localtx.transaction import Checkout, LocalTransaction
 from ..request.request import Request
 from ..wire.errors import Error
+from ..wire.problem import Problem
 from .buffering import asks_to_stream, buffered_cursor, note_buffered
 
 CursorCall = tuple[str, tuple[Any, ...], dict[str, Any]]  # the name of a method, and its arguments
@@ -44,29 +45,42 @@ _SET_TRANSACTION = re.compile(
 )
 _UNSEEN = Statement({"write"})  # stands for driver operations whose SQL the library cannot inspect
 
-_LOST_BATCH = (
+_LOST_BATCH = Problem(
+    "ignored-error",
     "executemany failed in autocommit mode, and the rows before the error were rolled back, although psycopg2 "
-    "would have kept them: put a local transaction around it, or execute each row separately [ignored-error]"
+    "would have kept them: put a local transaction around it, or execute each row separately",
 )
 
 # The kinds of statement that cannot run in a branch, with the error message for each.
-_REFUSALS: dict[Trait, str] = {
+_REFUSALS: dict[Trait, Problem] = {
     "control": (
-        "a statement such as BEGIN, COMMIT, ROLLBACK or RESET ALL would split the transaction, so the SQL was not "
-        "sent: begin and end local transactions through the ORM, and reset settings by name [transaction-control]"
+        Problem(
+            "transaction-control",
+            "a statement such as BEGIN, COMMIT, ROLLBACK or RESET ALL would split the transaction, so the SQL was not "
+            "sent: begin and end local transactions through the ORM, and reset settings by name",
+        )
     ),
     "untracked-savepoint": (
-        "a savepoint command has a parameter or is embedded in a longer SQL string, so it was not sent: send "
-        "SAVEPOINT, RELEASE and ROLLBACK TO as separate statements, with the name in their text [transaction-control]"
+        Problem(
+            "transaction-control",
+            "a savepoint command has a parameter or is embedded in a longer SQL string, so it was not sent: send "
+            "SAVEPOINT, RELEASE and ROLLBACK TO as separate statements, with the name in their text",
+        )
     ),
     "notify": (
-        "PostgreSQL cannot prepare NOTIFY or LISTEN: have the receiver poll a table instead, as described in "
-        "docs/guides/job-queues.md for job queues [cannot-prepare]"
+        Problem(
+            "cannot-prepare",
+            "PostgreSQL cannot prepare NOTIFY or LISTEN: have the receiver poll a table instead, as described in "
+            "docs/guides/job-queues.md for job queues",
+        )
     ),
     "session-lock": (
-        "this session lock would be released before the global commit, and so would protect nothing: use a row lock "
-        "(SELECT ... FOR UPDATE). In PostgreSQL, you can also send the lock and the unlock as separate "
-        "statements [session-lock]"
+        Problem(
+            "session-lock",
+            "this session lock would be released before the global commit, and so would protect nothing: use a row "
+            "lock (SELECT ... FOR UPDATE). In PostgreSQL, you can also send the lock and the unlock as separate "
+            "statements",
+        )
     ),
 }
 
@@ -120,8 +134,10 @@ class Connection:
         attribute = getattr(self._driver, name)
         if name in _REFUSED_METHODS:
             raise Error(
-                f"the driver's {name} cannot be part of a run: use an ordinary ORM "
-                "transaction [unsupported-driver-feature]"
+                Problem(
+                    "unsupported-driver-feature",
+                    f"the driver's {name} cannot be part of a run: use an ordinary ORM transaction",
+                )
             )
 
         if name in _RAW_METHODS:
@@ -293,7 +309,9 @@ class Connection:
         # Reject use from another request or from inside ``outside()``: the statement would wrongly join this run.
         if context.get() not in (request, None):
             raise Error(
-                "this session or connection takes part in a run: open another for other work [connection-shared]",
+                Problem(
+                    "connection-shared", "this session or connection takes part in a run: open another for other work"
+                ),
                 request.id,
             )
         for trait, refusal in _REFUSALS.items():
@@ -452,9 +470,9 @@ class Cursor:
             try:
                 self._cursor.close()
             except Exception as error:
-                branch.notice(error)
-                raise branch.state.forbid(
-                    f"a statement failed after its first result: {error} [ignored-error]", error
+                branch.notice(error, "statement")
+                raise branch.scope.forbid(
+                    Problem("ignored-error", f"a statement failed after its first result: {error}"), error
                 ) from error
 
     def _analyze(self, query: Any, parameters: object = None) -> Statement:

@@ -13,6 +13,7 @@ from ..localtx.sqltext.sqltext import certainly_writes, only_reads
 from ..request.context import current
 from ..request.handover import check_handover, responsible_request
 from ..request.request import Request
+from ..wire.problem import Problem
 from .call_site import call_site
 from .dbapi import sql_text
 from .imports import Guards
@@ -49,9 +50,12 @@ def _check(request: Request, connection: object, sql: Callable[[], str], postgre
         check_handover()
         return
     raise request.state.forbid(
-        f"the write at {call_site()} uses a driver's own connection, and would commit outside the run: send it through "
-        "a wrapped SQLAlchemy engine or Django; or do the work in concordat.outside() if it may commit "
-        "independently [not-wrapped]"
+        Problem(
+            "not-wrapped",
+            f"the write at {call_site()} uses a driver's own connection, and would commit outside the run: send it "
+            "through a wrapped SQLAlchemy engine or Django; or do the work in concordat.outside() if it may commit "
+            "independently",
+        )
     )
 
 

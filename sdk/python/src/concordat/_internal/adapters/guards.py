@@ -9,6 +9,7 @@ import sys
 from contextlib import suppress
 
 from ..wire.errors import Error
+from ..wire.problem import Problem
 from . import drivers, psycopg2, queues, threads
 from .imports import PendingGuards
 
@@ -37,4 +38,6 @@ def check_django() -> None:
     """
     settings = getattr(sys.modules.get("django.conf"), "settings", None)
     if settings is not None and settings.configured and "concordat.django" not in sys.modules:
-        raise Error('Django\'s ORM would commit immediately: add "concordat.django" to INSTALLED_APPS [not-wrapped]')
+        raise Error(
+            Problem("not-wrapped", 'Django\'s ORM would commit immediately: add "concordat.django" to INSTALLED_APPS')
+        )

@@ -113,7 +113,8 @@ def _current_call() -> OutgoingCall:
     if call := OutgoingCall.current():
         return call
     raise Error(
-        "this call bypassed the send method of the wrapped client: wrap the client before it is passed on [not-wrapped]"
+        "this call bypassed the send method of the wrapped client: wrap the client before it is passed on",
+        name="not-wrapped",
     )
 
 

@@ -14,6 +14,7 @@ from typing import Any
 from ..request.context import current
 from ..request.handover import check_handover
 from ..wire.errors import JOB_ADVICE
+from ..wire.problem import Problem
 from .call_site import call_site
 from .imports import Guards
 
@@ -33,9 +34,12 @@ def _guard(
             return send(self, *args, **options)
         if request := current():
             raise request.state.forbid(
-                f"the {queue} task at {call_site()} would start before the global commit, and also after a rollback; "
-                f"in Django, {deferred_form} waits for the global commit, as an after-commit callback does. "
-                f"{JOB_ADVICE} [early-side-effect]"
+                Problem(
+                    "early-side-effect",
+                    f"the {queue} task at {call_site()} would start before the global commit, and also after a "
+                    f"rollback; in Django, {deferred_form} waits for the global commit, as an after-commit callback "
+                    f"does. {JOB_ADVICE}",
+                )
             )
         check_handover()
         return send(self, *args, **options)

@@ -7,6 +7,8 @@ the user what to do. A newer version is rejected only if it lacks an internal AP
 import importlib
 import re
 
+from ..wire.problem import Problem
+
 # For each module: the oldest version that the adapter can import, and the versions to recommend in error messages.
 _SUPPORTED = {
     "django": ((5, 2), "Django 5.2 to 6.1"),
@@ -24,7 +26,7 @@ def check(module: str) -> None:
     """Raise ImportError if a framework is too old."""
     numbers = tuple(int(number) for number in re.findall(r"\d+", _version(module)))
     if numbers < _SUPPORTED[module][0]:
-        raise ImportError(f"{needs(module)} [unsupported-framework]", name=module)
+        raise ImportError(Problem("unsupported-framework", f"{needs(module)}"), name=module)
 
 
 def _version(module: str) -> str:

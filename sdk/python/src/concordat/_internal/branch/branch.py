@@ -16,7 +16,6 @@ procedures and functions that Concordat installs in the database.
 """
 
 import copy
-import enum
 import functools
 import re
 import time
@@ -27,20 +26,21 @@ from typing import Any
 
 from ..context import OUTSIDE, Bound
 from ..log import logger
-from ..wire.error_names import unnamed
 from ..wire.errors import ConflictError, Error, SecondCallError
 from ..wire.failure import EXHAUSTED, LOCK_TIMEOUT, SAME_DATABASE, TWO_ENGINES, Failure, conflict, lost_hold
 from ..wire.names import PARTICIPANT, milliseconds
+from ..wire.problem import Problem
+from .call import Call
 from .driver import Lease, PoolTimeoutError
-from .isolation import Isolation, parse_level, strictest
+from .effects import Effects
+from .error_table import Kind, Step, classify
+from .isolation import Isolation, KnownIsolation, parse_level, strictest
+from .one_phase import OnePhaseOutcome
 from .pool import Database
-from .sqlerror import (
-    COMMITTED_BY_APPLICATION,
-    CONFLICTS,
-    IMPLICIT_COMMIT,
+from .scope import InvalidSql, RunState
+from .session_locks import SessionLocks
+from .sql_error import (
     IN_FAILED_TRANSACTION,
-    NO_ROUTINE,
-    REFUSED,
     REPORTS_ROLLBACK,
     SETTLED_BY_AGENT,
     can_follow_commit,
@@ -48,21 +48,14 @@ from .sqlerror import (
     is_disconnection,
     is_invalid_sql,
 )
-from .state import InvalidSql, RunState
+from .state import State, StateMachine
 from .statement import Statement
+from .tracked_settings import TrackedSettings
 
 MARKER_LIFE = 60  # a watched branch's commit marker is kept for this many seconds after the run's timeout
 
 
-class OnePhaseOutcome(enum.Enum):
-    """The outcome of a one-phase commit (rule L16 in docs/design/libraries/caller.md)."""
-
-    COMMITTED = enum.auto()
-    ROLLED_BACK = enum.auto()
-    UNKNOWN = enum.auto()  # the database confirmed neither a commit nor a rollback
-
-
-class Branch(ABC):
+class Branch(StateMachine, ABC):
     """A database transaction that is connected, begun, prepared or rolled back, and finally closed.
 
     ``lock`` guards the connection. It must be held when calling the methods under "Methods for local transactions".
@@ -89,16 +82,21 @@ class Branch(ABC):
     forbid_writes: str | None = None
     check_no_writes: str | None = None
 
-    def __init__(self, state: RunState, database: Database, step: int | None) -> None:
+    def __init__(self, scope: RunState, database: Database, step: int | None) -> None:
         """``step`` is the index of the current call within its hold, or None if the branch will not be held."""
-        self.state = state
+        self.scope = scope
         self.database = database
         self.dialect = database.dialect
-        self.lock = database.new_lock(state)
+        self.lock = database.new_lock(scope)
 
+        # These record what the application's statements do.
+        self.effects = Effects()
+        self.settings = TrackedSettings()
+        self.session_locks = SessionLocks()
+        self.call = Call()
+
+        self.isolation = KnownIsolation()
         self.connected = False
-        # True once the database transaction has begun. Unlike ``is_open``, it stays True after the transaction ends.
-        self.begun = False
         self.watched = False  # the service will poll for this branch's outcome, in order to run callbacks
         self.watched_until = 0  # when that polling ends, in Unix milliseconds; set just before the prepare
         # The name of the prepared transaction, in the form ID:RUN:QUALIFIER.
@@ -113,67 +111,39 @@ class Branch(ABC):
         self._interrupt: Callable[[], object] | None = None
         # The library's statements that are queued to be sent before the next query.
         self._deferred: list[str] = []
-        self._isolation: Isolation | None = None  # None means the session's default level
-        self._default_level: Isolation | None = None  # the session's default level, if the begin has asked for it
-        self._suits_read_committed = False  # the branch begins for an autocommit statement that can run at that level
-        # True if the session's level is REPEATABLE READ, which ``level`` also reports, but the branch runs at READ
-        # COMMITTED to give autocommit statements a snapshot each.
-        self.runs_read_committed = False
-        # True if the application has set its own lock timeout, and therefore expects lock timeout errors.
-        self._limits_own_waits = False
-        self._has_slow_statement = False  # see ``_note_duration``
-        self._looked_like_write = False  # a statement in this request looked like a write
-        self._changed_rows = False  # an INSERT, UPDATE or DELETE has succeeded
-        self._made_query = False  # some call sent a statement other than INSERT, UPDATE, DELETE or REPLACE
         # True if the application declared that this branch shares no rows with the run's other branches.
         self._independent = False
         self.twin: Database | None = None  # another pool for the same database, used by the same request or hold
         self._failure: Failure | None = None  # the run's failure, if this database caused it
         self._invalid_sql: InvalidSql | None = None  # the last statement that this database rejected as invalid
-        self.is_writer = False  # a statement in this or an earlier call looked like a write
-        # True if a statement has changed the session's state, for example with SET.
-        self.changed_session = False
-        # True if the branch must save and restore settings around local transactions. This is necessary if a statement
-        # has changed a setting, or if an administrator has declared that the application's stored functions change
-        # settings.
-        self.tracks_settings = False
-        self.read_only_may_differ = False  # the session's read-only default may have changed since the branch began
-        # True if the library has sent SQL since the application's last statement, which overwrites ROW_COUNT().
-        self.sent_own_sql = False
 
         # State that ``end`` passes on to ``close``.
-        self._settled = False
         self._was_interrupted = False  # the server may still be running a statement
         self._give_back: Callable[[], object] | None = None  # releases or discards the connection
 
         # State of a held branch, which stays open across several calls.
         self.step = step
-        self.held = False  # the branch has outlived the call that began it
+        self.has_earlier_calls = False  # the branch has outlived the call that began it
         self.unrestorable_session = ""  # error text, set if a call has changed the session irreversibly
         self._steps: list[int] = []  # the steps that have an open savepoint on this connection
-        self._in_call = False  # the current call has set its savepoint
-        # True if the current call locked rows and then rolled back without changing any. This happens, for example,
-        # when a handler closes its ORM session after SELECT FOR UPDATE. In PostgreSQL, the rollback releases the locks,
-        # so a write in a later call could overwrite a concurrent update.
-        self.rolled_back_locking_read = False
 
     async def run[T](self, method: Callable[..., T], *args: object) -> T:
         """Call a blocking method in a way that suits the driver: directly, on another thread, or in a greenlet."""
-        return await self.database.run(self.state.runtime, functools.partial(method, *args))
+        return await self.database.run(self.scope.runtime, functools.partial(method, *args))
 
     @property
     def is_prepared_even_if_only_read(self) -> bool:
         """True if the service will poll for the outcome, or if a serializable run must keep its read locks (L17)."""
-        return self.watched or self.state.header.serializable
+        return self.watched or self.scope.header.serializable
 
     # Life cycle.
 
     def connect(self, lease: Callable[[float], Lease], holds_no_locks: bool) -> None:
         """Acquire a connection if the branch has none. ``holds_no_locks`` means that the run holds no locks yet."""
-        state = self.state
+        scope = self.scope
         with self.lock:
-            state.check()
-            if self.held and not self._in_call:
+            scope.check()
+            if self.has_earlier_calls and not self.call.has_savepoint:
                 self._resume()
             if self.connected:
                 return
@@ -181,23 +151,23 @@ class Branch(ABC):
             # A run that holds locks could deadlock here: every connection in the pool might be in use by a request that
             # is waiting for those locks. If the run holds locks, wait only briefly, and then report a conflict so that
             # it can be retried.
-            wait = state.remaining() if holds_no_locks else state.connection_timeout
+            wait = scope.remaining() if holds_no_locks else scope.connection_timeout
             waiting_since = time.monotonic()
             try:
                 with Bound(OUTSIDE):
-                    self.lease = lease(max(0.001, min(wait, state.remaining())))
+                    self.lease = lease(max(0.001, min(wait, scope.remaining())))
             except PoolTimeoutError as error:
-                state.check()
+                scope.check()
                 if holds_no_locks:
-                    state.unavailable = True
+                    scope.unavailable = True
                     raise error.__cause__ or error from None
-                message = f"the pool had no free connection for {wait:.1f} s [pool-exhausted]"
-                raise state.fail(Failure(ConflictError, message, error.__cause__, EXHAUSTED)) from error.__cause__
+                message = Problem("pool-exhausted", f"the pool had no free connection for {wait:.1f} s")
+                raise scope.fail(Failure(ConflictError, message, error.__cause__, EXHAUSTED)) from error.__cause__
             except Exception as error:
-                state.unavailable |= not isinstance(error, Error)
+                scope.unavailable |= not isinstance(error, Error)
                 raise
             finally:
-                state.slow_pool |= time.monotonic() - waiting_since > 1
+                scope.slow_pool |= time.monotonic() - waiting_since > 1
 
             self.connected = True
             with self.breaking_on_error():
@@ -207,14 +177,14 @@ class Branch(ABC):
         """End the request's local transactions, and return whether the request may have written to this database."""
         try:
             with ending_transactions, self.breaking_on_error():
-                is_in_use = self.is_open and (self._in_call or not self.held)
-                return self._looked_like_write or (is_in_use and self.call_has_written())
+                is_in_use = self.is_open and (self.call.has_savepoint or not self.has_earlier_calls)
+                return self.call.wrote or (is_in_use and self.call_has_written())
         except Exception:
             return True
 
     def abandon(self) -> None:
         """Interrupt any running statement, and roll the branch back."""
-        with self.state.mutex:
+        with self.scope.mutex:
             if interrupt := self._interrupt:
                 # The cancellation may arrive late and hit another statement, so the connection cannot be reused.
                 self._broken = TimeoutError("the statement was interrupted")
@@ -230,7 +200,7 @@ class Branch(ABC):
                 self._end(commit)
             finally:
                 self._return_connection()
-            return self._settled or not self.receipt
+            return self.state is State.COMPLETED or not self.receipt
 
     def needs_ending(self, commit: bool | None) -> bool:
         """Return whether ``end`` would send a commit or a rollback."""
@@ -253,16 +223,16 @@ class Branch(ABC):
             with suppress(Exception):
                 if self.is_open:
                     self._abort_and_note_reads()
-                elif self.receipt and commit is not None:
-                    self._settled = self._settle(commit)
+                elif self.receipt and commit is not None and self._settle(commit):
+                    self.mark_completed()
                 if self._failure:
                     self._failure.participant = self._participant_name()
-                if self._invalid_sql and self.state.in_caller:
+                if self._invalid_sql and self.scope.in_caller:
                     self._invalid_sql.participant = self._participant_name()
 
                 # Do not reuse a held connection whose session was changed. For example, if one call runs SET ROLE and
                 # the next runs RESET ROLE, rolling back the second call would leave the role set.
-                may_leak = self.held and (self.changed_session or bool(self.unrestorable_session))
+                may_leak = self.has_earlier_calls and (self.settings.changed_session or bool(self.unrestorable_session))
                 if not self._broken and not may_leak and self._restore_connection():
                     self._give_back = self.lease.release
         finally:
@@ -290,7 +260,7 @@ class Branch(ABC):
 
     # Held branches, in which every call runs inside its own savepoint (H3).
 
-    def hand_over(self, state: RunState, step: int | None) -> Branch:
+    def hand_over(self, scope: RunState, step: int | None) -> Branch:
         """Transfer the branch to a new Branch object, and return that object.
 
         This object is marked as closed, so that a handler cannot use the branch through a stale reference.
@@ -298,23 +268,26 @@ class Branch(ABC):
         successor = copy.copy(self)
         self.connected = self.is_open = False
 
-        successor.state = state
+        successor.scope = scope
         successor.step = step
-        successor.held = True
+        successor.has_earlier_calls = True
         successor._deferred = []
-        successor._in_call = successor._looked_like_write = successor._limits_own_waits = False
-        successor.rolled_back_locking_read = False
-        state.has_begun_branch = True
+        successor.call = Call()
+        scope.has_begun_branch = True
         return successor
 
     def _resume(self) -> None:
         """Start a later call on a held branch."""
         if self.unrestorable_session:
-            raise self.state.forbid(
-                "this call would inherit the database session of an earlier call, perhaps with another tenant, "
-                f"because {self.unrestorable_session} [cannot-restore-setting]"
+            raise self.scope.forbid(
+                Problem(
+                    "cannot-restore-setting",
+                    "this call would inherit the database session of an earlier call, perhaps with another tenant, "
+                    f"because {self.unrestorable_session}",
+                )
             )
 
+        self.mark_resumed()
         self._enter_call()
         if not self._send_if_open(*self._call_savepoint()):
             raise self._lost()
@@ -327,7 +300,7 @@ class Branch(ABC):
         """Record that the statement from ``_call_savepoint`` has been sent or deferred."""
         if self.step is not None:
             self._steps.append(self.step)
-            self._in_call = True
+            self.call.has_savepoint = True
 
     def end_call(self, ending_transactions: AbstractContextManager[None], succeeded: bool) -> bool:
         """Make the branch ready for the next call, or record a failure. Return whether this call left any writes."""
@@ -336,15 +309,16 @@ class Branch(ABC):
                 # Begin a watched branch even if the handler sent no statement, so that there is an outcome to poll for.
                 if succeeded and self.connected and self.watched and not self.is_open:
                     self.begin(None)
-                if not (self.is_open and self._in_call):
+                if not (self.is_open and self.call.has_savepoint):
                     return False
 
                 with self.breaking_on_error():
                     if not succeeded:  # keep the snapshot, because the caller may rely on what the failed call read
                         self.defer(f"ROLLBACK TO SAVEPOINT concordat_call_{self._steps[-1]}")
-                    wrote = succeeded and (self._looked_like_write or self.call_has_written())
+                    wrote = succeeded and (self.call.wrote or self.call_has_written())
                     self._end_call(wrote)
                     self.flush()
+                    self.mark_parked()
                     return wrote
         except Exception:
             self._lost()
@@ -383,11 +357,11 @@ class Branch(ABC):
     @property
     def running(self) -> bool:
         """Whether the transaction is open and may still commit."""
-        return self.is_open and not self._broken and not self.state.failure
+        return self.is_open and not self._broken and not self.scope.failure
 
     def check(self) -> None:
         """Raise if the run has failed or the connection is broken."""
-        self.state.check_failure()
+        self.scope.check_failure()
         if self._broken:
             raise self._lost()
 
@@ -399,51 +373,46 @@ class Branch(ABC):
         ``single_statement`` is the statement that follows, if it runs in autocommit mode. If this begins a transaction,
         the statements in ``then`` are sent next, in the same round trip if the driver allows.
         """
-        isolation = strictest(isolation, self.state.isolation)
+        isolation = strictest(isolation, self.scope.isolation)
         if self.is_open:
             if isolation or not single_statement:  # a transaction without an explicit level expects the default
                 self._require(isolation)
             return
 
-        self._suits_read_committed = bool(single_statement and single_statement.suits_read_committed)
+        self.isolation.suits_read_committed = bool(single_statement and single_statement.suits_read_committed)
         try:
             self._begin(isolation, [*self._call_savepoint(), *then])
         except Exception as error:
             if self.is_open:
                 with suppress(Exception):
                     self._abort()
-            self._raise_if_second_call(error)
-            self.state.unavailable |= error_code(error) not in CONFLICTS and not isinstance(error, Error)
-            if error_code(error) in NO_ROUTINE:
-                advice = (
-                    "run `concordat database setup` with --app-user (for rotating users, see docs/operate/databases.md)"
-                    ", or restart `concordat dev` if you use that"
-                )
-                raise self.state.forbid(
-                    "the database is not set up for this user, or not for this release of the library: "
-                    f"{advice} [not-set-up]",
-                    error,
-                ) from error
-            self.notice(error)
+            kind = classify(error, "begin").kind
+            self.scope.unavailable |= kind not in (Kind.CONFLICT, Kind.SECOND_CALL) and not isinstance(error, Error)
+            refusal = self.notice(error, "begin")
+            if refusal and kind in (Kind.SECOND_CALL, Kind.NOT_SET_UP):
+                raise refusal from error
             raise
 
-        self.begun = self.state.has_begun_branch = True
-        self._isolation, self._independent = isolation, self.state.independent
+        self.mark_begun()
+        self.scope.has_begun_branch = True
+        self.isolation.level, self._independent = isolation, self.scope.independent
         self._enter_call()
 
     @contextmanager
     def executing(self, statement: Statement) -> Iterator[None]:
         """Wrap the execution of an application statement, recording its effects and errors."""
         self._before_statement(statement)
-        self._looked_like_write |= "write" in statement.traits
-        self.state.write_statements += "write" in statement.traits
-        self.is_writer |= self._looked_like_write
-        self._made_query |= not statement.is_dml
-        self.changed_session |= "session" in statement.traits
-        self.read_only_may_differ |= "session" in statement.traits and self.dialect.may_change_read_only(statement)
+        self.call.wrote |= "write" in statement.traits
+        self.scope.write_statements += "write" in statement.traits
+        self.effects.sent_write |= self.call.wrote
+        self.effects.queried |= not statement.is_dml
+        self.settings.changed_session |= "session" in statement.traits
+        self.settings.read_only_may_differ |= "session" in statement.traits and self.dialect.may_change_read_only(
+            statement
+        )
         if "session" in statement.traits and statement.mentions_isolation:
             # The statement may change the session's default level, so remember the level that the branch began with.
-            self._isolation = self.level()
+            self.isolation.level = self.level()
 
         self.flush()
         self._interrupt = self.database.interrupter(self.lease.connection)
@@ -452,55 +421,61 @@ class Branch(ABC):
             yield
         except Exception as error:
             if is_invalid_sql(error):
-                self.state.invalid_sql = self._invalid_sql = InvalidSql()
+                self.scope.invalid_sql = self._invalid_sql = InvalidSql()
             elif error_code(error) != IN_FAILED_TRANSACTION:  # that only follows from an earlier error
-                self.state.invalid_sql = None
+                self.scope.invalid_sql = None
 
             # A lock timeout normally fails the run, but not if the application asked for it, as with NOWAIT.
-            expects_timeout = self._limits_own_waits or "own-wait" in statement.traits
-            if not (expects_timeout and CONFLICTS.get(error_code(error)) == LOCK_TIMEOUT):
-                self.notice(error)
-            if self.state.failure:
-                raise self.state.failure.error(self.state.id) from error
+            expects_timeout = self.call.own_lock_timeout or "own-wait" in statement.traits
+            if not (expects_timeout and classify(error, "statement").conflict == LOCK_TIMEOUT):
+                self.notice(error, "statement")
+            if self.scope.failure:
+                raise self.scope.failure.error(self.scope.id) from error
             raise
         except BaseException as error:  # a cancellation
             self._broken = error
             raise
         finally:
             self._note_duration(time.monotonic() - sent)
-            with self.state.mutex:
+            with self.scope.mutex:
                 self._interrupt = None
-        self._limits_own_waits |= "own-wait" in statement.traits and statement.changes_settings
+        self.call.own_lock_timeout |= "own-wait" in statement.traits and statement.changes_settings
         if "default-wait" in statement.traits:
-            self._limits_own_waits = False
+            self.call.own_lock_timeout = False
             self._limit_lock_waits()
-        self._changed_rows |= statement.is_dml
+        self.effects.changed_rows |= statement.is_dml
         if not statement.savepoint:  # an ORM rolls back to its savepoint after an error
-            self.state.invalid_sql = None
+            self.scope.invalid_sql = None
 
     def _note_duration(self, seconds: float) -> None:
         """Remember a statement that has taken a whole lock timeout, which an error handler may have hidden."""
         if seconds >= 1:
-            limit = self.state.header.lock_timeout_ms / 1000
-            self._has_slow_statement |= seconds >= (limit if self.dialect.has_postgres_syntax else int(limit))
+            limit = self.scope.header.lock_timeout_ms / 1000
+            self.effects.has_slow_statement |= seconds >= (limit if self.dialect.has_postgres_syntax else int(limit))
 
     def check_slow_statement(self) -> None:
         """Make the end of the branch fail if a statement was that slow, and the database has such handlers."""
         return None
 
-    def notice(self, error: Exception) -> None:
-        """Fail the run if a database error requires it. The application might otherwise catch and hide the error."""
-        code = error_code(error)
-        if code in CONFLICTS:
-            self.fail(conflict(CONFLICTS[code], f"the transaction had a conflict: {error}", error))
-        elif code == COMMITTED_BY_APPLICATION:  # the transaction has ended, so further statements would autocommit
-            self.state.forbid(f"{error} [transaction-control]", error)
-        elif code == IMPLICIT_COMMIT:
-            # The statement would have succeeded without Concordat, so the application cannot be expecting this error.
-            advice = "run DDL, TRUNCATE or such a procedure before or after the transaction"
-            self.state.forbid(
-                f"a statement tried to commit, as DDL does implicitly: {advice} ({error}) [transaction-control]", error
-            )
+    def notice(self, error: Exception, step: Step) -> Error | None:
+        """Fail the run if a database error requires it. The application might otherwise catch and hide the error.
+
+        Return the exception for a refusal, which is a failure that no retry would avoid.
+        """
+        row = classify(error, step)
+        problem = Problem(row.name, row.message.format(error=error))
+        match row.kind:
+            case Kind.CONFLICT | Kind.OUTDATED_RECEIPT:
+                self.fail(conflict(row.conflict, f"the transaction had a conflict: {error}", error))
+            case Kind.EXHAUSTED:
+                self.fail(Failure(ConflictError, problem, error, EXHAUSTED))
+            case Kind.ROLLBACK_ONLY | Kind.NOT_SET_UP:
+                return self.scope.forbid(problem, error)
+            case Kind.SECOND_CALL:
+                return self._second_call(error)
+            case Kind.NOT_READY:
+                self.scope.unavailable = True
+        return None
 
     def defer(self, *statements: str) -> None:
         """Queue statements to be sent before the next query, in a single round trip if the driver allows."""
@@ -513,17 +488,17 @@ class Branch(ABC):
     def flush(self) -> None:
         statements, self._deferred = self._deferred, []
         if statements:
-            self.sent_own_sql = True
+            self.call.sent_own_sql = True
             try:
                 with self.breaking_on_error():
                     self._batch(*statements)
             except Exception as error:
-                self.notice(error)  # the statements may have run a deferred trigger, which can have a conflict
+                self.notice(error, "statement")  # they may have run a deferred trigger, which can have a conflict
                 raise
 
     def query(self, sql: str) -> list[tuple[Any, ...]]:
         self.flush()
-        self.sent_own_sql = True
+        self.call.sent_own_sql = True
         return self._send(sql)
 
     @contextmanager
@@ -589,10 +564,6 @@ class Branch(ABC):
         """Queue a check for changed settings. Called after releasing a savepoint that several SELECTs shared."""
         return None
 
-    def shares_reads(self) -> bool:
-        """Return whether consecutive plain reads may use one savepoint."""
-        return True
-
     def begin_shared_reads(self) -> None:
         """Queue the baseline for ``shared_reads_have_written``. Called directly before the savepoint is set."""
         return None
@@ -607,7 +578,7 @@ class Branch(ABC):
 
     def level(self) -> Isolation | None:
         """Return the branch's effective isolation level, which may be the session's default."""
-        return self._isolation or self._default_level or self._session_level()
+        return self.isolation.level or self.isolation.default_level or self._session_level()
 
     def prevents_lost_updates(self) -> bool:
         """Return whether the branch's isolation level guarantees that no update is lost."""
@@ -684,8 +655,8 @@ class Branch(ABC):
         except BaseException as error:
             if not isinstance(error, Exception):  # a cancellation
                 self._broken = error
-            elif error_code(error) in REFUSED:
-                raise self.state.forbid(f"{error}{REFUSED[error_code(error)]}", error) from error
+            elif self.dialect.has_postgres_syntax and classify(error, "statement").kind is Kind.ROLLBACK_ONLY:
+                raise self.notice(error, "statement") or error from error
             raise
 
     def _batch(self, *statements: str) -> None:
@@ -698,8 +669,8 @@ class Branch(ABC):
 
     def fail(self, failure: Failure) -> None:
         """Fail the run, and remember that this database was the cause, so that the report can name it."""
-        self.state.fail(failure)
-        if self.state.failure is failure:
+        self.scope.fail(failure)
+        if self.scope.failure is failure:
             self._failure = failure
 
     def refuse_read_only(self) -> Error:
@@ -707,9 +678,12 @@ class Branch(ABC):
 
         The message does not quote the database's error, because PostgreSQL's hint recommends a weaker isolation level.
         """
-        return self.state.forbid(
-            "a serializable transaction prepares every branch, even one that only reads, which a read replica or a "
-            "read-only session cannot do: use a read-write connection to the primary [not-serializable]"
+        return self.scope.forbid(
+            Problem(
+                "not-serializable",
+                "a serializable transaction prepares every branch, even one that only reads, which a read replica or a "
+                "read-only session cannot do: use a read-write connection to the primary",
+            )
         )
 
     def _lost(self) -> Error:
@@ -717,11 +691,13 @@ class Branch(ABC):
 
         In a hold, a lost connection is reported as a conflict, so that a retry can redo the earlier calls.
         """
-        message = f"the branch was lost with its connection or its transaction: {self._broken!r} [connection-lost]"
-        in_hold = self.step is not None or self.held
+        message = Problem(
+            "connection-lost", f"the branch was lost with its connection or its transaction: {self._broken!r}"
+        )
+        in_hold = self.step is not None or self.has_earlier_calls
         if in_hold and self._broken and is_disconnection(self._broken):
-            return self.state.fail(self.state.failure or lost_hold(unnamed(message), self._broken))
-        return Error(message) if self.state.ended else self.state.forbid(message, self._broken)
+            return self.scope.fail(self.scope.failure or lost_hold(message.message, self._broken))
+        return Error(message) if self.scope.ended else self.scope.forbid(message, self._broken)
 
     def note_protected_reads(self) -> None:
         """After the branch ends, record whether a later write to its database could cause a lost update.
@@ -731,12 +707,12 @@ class Branch(ABC):
         overwrite a deposit made between the two calls. This method therefore records the database's participant name,
         so that the run fails if it later writes to that database (L3).
         """
-        state = self.state
+        scope = self.scope
 
         # There is nothing to record if no write can follow, if the application has declared the branch independent, or
         # if the branch was prepared and so has not ended.
-        is_exempt = not state.reports_reads or state.failure or self._independent or self.receipt
-        level = self._isolation or parse_level(self.lease.setting("isolation_level"))
+        is_exempt = not scope.reports_reads or scope.failure or self._independent or self.receipt
+        level = self.isolation.level or parse_level(self.lease.setting("isolation_level"))
         if is_exempt or level in ("READ UNCOMMITTED", "READ COMMITTED"):
             return
 
@@ -747,17 +723,17 @@ class Branch(ABC):
             with self.breaking_on_error():
                 participants = self.query(self._routine_query("protected_reads", argument))[0][0]
         except Exception as error:
-            raise state.forbid(
-                f"the isolation level of the request's reads is unknown: {error} [connection-lost]", error
+            raise scope.forbid(
+                Problem("connection-lost", f"the isolation level of the request's reads is unknown: {error}"), error
             ) from error
-        state.protected_reads.update(filter(None, participants.split("+")))
+        scope.protected_reads.update(filter(None, participants.split("+")))
 
     def _begin_arguments(self) -> str:
-        state = self.state
+        scope = self.scope
         participant = f"'{self.database.participant}'" if self.database.participant else "NULL"
         return (
-            f"'{state.id}:{state.run}', {milliseconds(state.remaining())}, {state.header.lock_timeout_ms}, "
-            f"{str(state.independent).lower()}, {participant}"
+            f"'{scope.id}:{scope.run}', {milliseconds(scope.remaining())}, {scope.header.lock_timeout_ms}, "
+            f"{str(scope.independent).lower()}, {participant}"
         )
 
     def _outcome_query(self) -> str:
@@ -767,34 +743,34 @@ class Branch(ABC):
         """Return the SQL that calls one of Concordat's stored routines and fetches its result."""
         return f"SELECT concordat.{routine}({argument})"
 
-    def _raise_if_second_call(self, error: Exception) -> None:
-        """Raise if the database refused this branch because the same run already has a branch there."""
-        if named := re.search(f"concordat: second call to participant ({PARTICIPANT}):", str(error)):
-            raise self._second_call(named[1], error) from error
+    def _second_call(self, cause: Exception) -> Error:
+        if self.twin and not self.scope.independent:  # the cause is a second pool, not a second call
+            return self.scope.forbid(self.database.explain_twin(self.twin))
 
-    def _second_call(self, participant: str, cause: Exception) -> Error:
-        if self.twin and not self.state.independent:  # the cause is a second pool, not a second call
-            return self.state.forbid(self.database.explain_twin(self.twin))
-
-        advice = SAME_DATABASE if self.state.in_caller else self.state.second_call_advice
-        if self.state.has_begun_branch:
+        match = re.search(f"second call to participant ({PARTICIPANT}):", str(cause))
+        participant = match[1] if match else ""
+        advice = SAME_DATABASE if self.scope.in_caller else self.scope.second_call_advice
+        if self.scope.has_begun_branch:
             advice = f"{TWO_ENGINES}; otherwise {advice}"
-        message = f"second call to participant {participant}: {advice} [second-call]"
-        return self.state.fail(Failure(SecondCallError, message, cause, participant=participant))
+        message = Problem("second-call", f"second call to participant {participant}: {advice}")
+        return self.scope.fail(Failure(SecondCallError, message, cause, participant=participant))
 
     def _session_level(self) -> Isolation | None:
         return self.dialect.session_level(self.lease, self.query)
 
     def _require(self, isolation: Isolation | None) -> None:
         """Fail the run if the open branch's level is weaker than ``isolation``. None means the session's default."""
-        if self._isolation in (isolation, "SERIALIZABLE"):
+        if self.isolation.level in (isolation, "SERIALIZABLE"):
             return
         actual, wanted = self.level(), isolation or self._session_level()
         if strictest(actual, wanted) != actual:
-            owner = "the whole service" if self.held else "its route or transaction"
-            raise self.state.forbid(
-                f"the isolation level was set too late: the database transaction began with {actual}, which cannot "
-                f'change: give {owner} the option isolation="{wanted}" [isolation-too-late]'
+            owner = "the whole service" if self.has_earlier_calls else "its route or transaction"
+            raise self.scope.forbid(
+                Problem(
+                    "isolation-too-late",
+                    f"the isolation level was set too late: the database transaction began with {actual}, which cannot "
+                    f'change: give {owner} the option isolation="{wanted}"',
+                )
             )
 
     def _abort(self) -> None:
@@ -842,7 +818,7 @@ class Branch(ABC):
         finally:
             # Record the reads even if the request failed, because the caller may act on them, for example by inserting
             # a row after a 404. A request that only wrote has no reads to record.
-            if self._made_query:
+            if self.effects.queried:
                 self.note_protected_reads()
 
     def _settle(self, commit: bool) -> bool:

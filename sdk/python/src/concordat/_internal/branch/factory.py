@@ -5,8 +5,8 @@ from .dialect import Dialect
 from .mysql import MYSQL, MySQLBranch
 from .pool import Database
 from .postgres import POSTGRES, PostgresBranch
-from .state import RunState
-from .testmode import OrdinaryBranch
+from .scope import RunState
+from .test_mode import OrdinaryBranch
 
 _BRANCHES: dict[Dialect, type[Branch]] = {POSTGRES: PostgresBranch, MYSQL: MySQLBranch}
 

@@ -1,6 +1,7 @@
 """Isolation levels."""
 
 import re
+from dataclasses import dataclass
 from typing import Literal, get_args
 
 Isolation = Literal["READ UNCOMMITTED", "READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE"]
@@ -26,3 +27,15 @@ def parse_level(value: object) -> Isolation | None:
 
 def strictest(*levels: Isolation | None) -> Isolation | None:
     return next((level for level in reversed(LEVELS) if level in levels), None)
+
+
+@dataclass
+class KnownIsolation:
+    """What a branch knows about its level."""
+
+    level: Isolation | None = None  # None means the session's default level
+    default_level: Isolation | None = None  # the session's default level, if the begin has asked for it
+    suits_read_committed: bool = False  # the branch begins for an autocommit statement that can run at that level
+    # The session's level is REPEATABLE READ, which the branch also reports, but it runs at READ COMMITTED to give
+    # autocommit statements a snapshot each.
+    runs_read_committed: bool = False

@@ -22,8 +22,8 @@ from .dialect import Dialect, Query
 from .driver import Lease
 from .isolation import Isolation, parse_level
 from .reconnect import pin_session
-from .sqlerror import NEEDS_AUTOCOMMIT, error_code
-from .state import RunState
+from .sql_error import NEEDS_AUTOCOMMIT, error_code
+from .state import State
 from .statement import Statement
 
 # Returns the sum of the session's write counters, or no row if any counter is missing.
@@ -72,16 +72,7 @@ class MySQLBranch(Branch):
     keeps_first_snapshot = True
 
     _participant = ""
-    # A pattern for the names of the functions and views that lock rows, and whether a statement has matched it. The
-    # server does not tell a session whether it holds locks, and they last until the global commit only after a prepare.
-    _locking_code = ""
-    _may_hold_locks = False
-    # In a hold, whether one of the previous calls wrote.
-    _earlier_call_wrote = False
-    _first_counters: object = None  # the write counters before the request's first statement
-    _counters: object = None  # the latest write counters, cached until the application's next statement
-    # True once the branch has been prepared, committed in one phase, or ended as read-only.
-    _succeeded = False
+    _locking_code = ""  # a pattern for the names of the functions and views that lock rows
     _unpin_session: Callable[[], None] | None = None
 
     def _before_statement(self, statement: Statement) -> None:
@@ -95,23 +86,23 @@ class MySQLBranch(Branch):
 
         # Record the write counters before the first read. They are not needed after an obvious write, because the
         # branch must then be prepared anyway.
-        may_only_read = not self._looked_like_write and "write" not in statement.traits
-        if may_only_read and self._first_counters is None:
-            self._first_counters = self.write_counters()
+        may_only_read = not self.call.wrote and "write" not in statement.traits
+        if may_only_read and self.call.first_counters is None:
+            self.call.first_counters = self.write_counters()
         if may_only_read and self._locking_code and re.search(self._locking_code, statement.text, re.I | re.ASCII):
-            self._may_hold_locks = True
+            self.effects.named_locking_code = True
 
-        self._counters = None
+        self.call.counters = None
 
     def _limit_lock_waits(self) -> None:
-        seconds = max(self.state.header.lock_timeout_ms // 1000, 1)  # see ``_note_duration``
+        seconds = max(self.scope.header.lock_timeout_ms // 1000, 1)  # see ``_note_duration``
         self.defer(
             f"SET SESSION innodb_lock_wait_timeout = CAST(LEAST(@@innodb_lock_wait_timeout, {seconds}) AS UNSIGNED),"
             f" lock_wait_timeout = CAST(LEAST(@@lock_wait_timeout, {seconds}) AS UNSIGNED)"
         )
 
     def check_slow_statement(self) -> None:
-        if self._has_slow_statement:
+        if self.effects.has_slow_statement:
             self._send(self._call("check_slow_statement()"))
 
     def release_savepoint(self, name: str) -> None:
@@ -122,8 +113,8 @@ class MySQLBranch(Branch):
             return bool(self.query(_READ_ONLY_DEFAULT)[0][0])
 
     def write_counters(self) -> object:
-        self._counters = self._counters or self.query(_COUNTERS)
-        return self._counters
+        self.call.counters = self.call.counters or self.query(_COUNTERS)
+        return self.call.counters
 
     def has_written(self, counters: object) -> bool:
         return not counters or counters != self.write_counters()  # assume a write if the counters are unreadable
@@ -163,19 +154,15 @@ class MySQLBranch(Branch):
         self.defer(*then)
 
     def _only_read(self) -> bool:
-        known_to_need_prepare = self._earlier_call_wrote or self._looked_like_write or self._may_hold_locks
+        known_to_need_prepare = self.effects.earlier_call_wrote or self.call.wrote or self.effects.named_locking_code
         return not (known_to_need_prepare or self.call_has_written())
 
     def call_has_written(self) -> bool:
-        return self._first_counters is not None and self.has_written(self._first_counters)
+        return self.call.first_counters is not None and self.has_written(self.call.first_counters)
 
     def _end_call(self, wrote: bool) -> None:
-        self._earlier_call_wrote |= wrote
+        self.effects.earlier_call_wrote |= wrote
         self.defer(self._call("end_call()"))  # reset any user variables set by the application's stored programs
-
-    def hand_over(self, state: RunState, step: int | None) -> Branch:
-        self._first_counters = self._counters = None
-        return super().hand_over(state, step)
 
     def _participant_name(self) -> str:
         # If begin_branch failed, it returned no name, so fall back to the last name seen on this pool.
@@ -187,13 +174,15 @@ class MySQLBranch(Branch):
         Autocommit statements expect a snapshot each, which one transaction provides only at READ COMMITTED. A level
         that prevents lost updates is kept, because the application may rely on that.
         """
-        if not self._suits_read_committed:
+        if not self.isolation.suits_read_committed:
             return None
 
-        self._default_level = self._session_level()
-        if self._default_level != "REPEATABLE READ" or (self.database.is_mariadb and self.prevents_lost_updates()):
+        self.isolation.default_level = self._session_level()
+        if self.isolation.default_level != "REPEATABLE READ" or (
+            self.database.is_mariadb and self.prevents_lost_updates()
+        ):
             return None
-        self.runs_read_committed = True
+        self.isolation.runs_read_committed = True
         return "READ COMMITTED"
 
     def _start(self, isolation: Isolation | None) -> None:
@@ -204,7 +193,7 @@ class MySQLBranch(Branch):
         self.is_open = True
         self._unpin_session = self._unpin_session or pin_session(self.lease.driver)
 
-        if self.step is not None or self.state.header.serializable:
+        if self.step is not None or self.scope.header.serializable:
             # Held and serializable branches must keep their read locks and their snapshot. However, if a savepoint is
             # set before the transaction has accessed any table, rolling back to it discards the locks and the snapshot.
             # To avoid this, call hold_branch, which accesses a table before any savepoint is set.
@@ -218,7 +207,6 @@ class MySQLBranch(Branch):
         else:
             self._abort()
             self._refuse_session_locks()
-        self._succeeded = True
 
     def _prepare(self) -> None:
         """Prepare the branch and reset the session, stopping at the first error. On MariaDB this is one round trip."""
@@ -233,11 +221,7 @@ class MySQLBranch(Branch):
 
         # Set the receipt first, because the branch may be prepared even if the batch reports an error.
         self.receipt = f"{self._participant}={self.name}"
-        try:
-            self._batch(*statements)
-        except Exception as error:
-            self._raise_if_second_call(error)
-            raise
+        self._batch(*statements)
         self.is_open = False
 
     def send_one_phase_commit(self) -> None:
@@ -258,8 +242,7 @@ class MySQLBranch(Branch):
             message = (
                 "transaction %s committed in one phase, but its connection was closed because of a later error: %s"
             )
-            logger.warning(message, self.state.id, error)
-        self._succeeded = True
+            logger.warning(message, self.scope.id, error)
 
     def _refuse_session_locks(self) -> None:
         """Fail if one of the application's triggers or stored functions has left a session lock behind."""
@@ -269,13 +252,13 @@ class MySQLBranch(Branch):
     def _restore_connection(self) -> bool:
         if self._unpin_session:
             self._unpin_session()
-        if self._succeeded or not self.begun:
+        if self.state in (State.NOT_BEGUN, State.PREPARED, State.COMPLETED):
             return True
         self._refuse_session_locks()
 
         # The connection cannot be reused if the application changed session variables. A rollback does not restore
         # them, and neither can the application, because a failed run rejects all further statements.
-        return not self.changed_session
+        return not self.settings.changed_session
 
     def _stop_statement(self) -> None:
         # Kill the session, or the server would keep running the statement and holding the branch's locks. Each branch's

@@ -16,10 +16,11 @@ from weakref import WeakKeyDictionary
 from ..context import OUTSIDE, Bound
 from ..runtime import Runtime, WaitQueue
 from ..wire.names import PARTICIPANT
+from ..wire.problem import Problem
 from .dialect import Dialect
 from .driver import Lease, query
-from .settings_list import KnownSettings
-from .state import RunState
+from .scope import RunState
+from .tracked_settings import KnownSettings
 
 
 class Database:
@@ -28,7 +29,7 @@ class Database:
     # True for a blocking driver, and False for an asyncio driver.
     blocks = True
 
-    def __init__(self, dialect: Dialect, participant: str | None, refusal: str) -> None:
+    def __init__(self, dialect: Dialect, participant: str | None, refusal: Problem) -> None:
         """If the dialect is UNSUPPORTED, using the pool in a transaction fails with the message ``refusal``."""
         if participant is not None and not re.fullmatch(PARTICIPANT, participant):
             raise ValueError(f"participant must be 1 to 64 characters from [a-z0-9-], not {participant!r}")
@@ -66,7 +67,7 @@ class Database:
         is_same = self.address and (self.address, self.participant) == (other.address, other.participant)
         return bool(is_same) and other is not self
 
-    def explain_twin(self, other: Database) -> str:
+    def explain_twin(self, other: Database) -> Problem:
         """Return the error message, in the framework's terms, for a request that uses both of these pools."""
         raise NotImplementedError
 

@@ -17,24 +17,26 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final
 
-from ..wire.errors import ConflictError
-from ..wire.failure import EXHAUSTED, Failure
 from ..wire.names import milliseconds
+from ..wire.problem import Problem
 from .branch import Branch
 from .dialect import Dialect, Query
 from .driver import Lease
+from .error_table import Kind, classify
 from .isolation import Isolation, parse_level
-from .settings_list import SettingsList, settings_list_of
-from .sqlerror import NOT_SUPPORTED, error_code, is_outdated_receipt
+from .sql_error import NOT_SUPPORTED, error_code
 from .statement import UNKNOWN, Statement
+from .tracked_settings import SettingsList
 
 _REVISION = 7  # of the routines that this library needs
 
+_SETTINGS_LISTS = {Kind.LISTED_SETTINGS: SettingsList.LISTED, Kind.SCOPED_SETTINGS: SettingsList.SCOPED}
 _SUSPEND_SETTINGS = "SELECT concordat.suspend_settings()"
-_WRITE_WITHOUT_LOCK = (
+_WRITE_WITHOUT_LOCK = Problem(
+    "lock-released",
     "this write could lose an update: an earlier call did a locking read, such as FOR UPDATE, and then released the "
     "lock by rolling back or by closing its session. Commit in that handler, or give the service the option "
-    'isolation="REPEATABLE READ" [lock-released]'
+    'isolation="REPEATABLE READ"',
 )
 
 
@@ -96,41 +98,29 @@ class PostgresBranch(Branch):
     # The driver's autocommit mode before the branch took the connection.
     _had_autocommit = True
 
-    _lost_locks = False  # in a hold, an earlier call's local rollback released its row locks (see _end_call)
-
-    # A local transaction has committed, and so may have left deferred triggers; and one did so before the branch
-    # tracked settings. Neither is cleared, because rolling back a call can make the triggers pending again.
-    _has_commit = False
-    _has_untracked_commit = False
-
-    _uses_session_locks = False  # a statement has explicitly acquired or released a session lock
-    # True once the call to transfer_locks has been sent. It goes in the same batch as the prepare or commit, so the
-    # transaction may have ended by now, even if that batch failed.
-    _transferred_locks = False
-    _kept_locks = ""  # the last result of the routine keep_locks
-    _locks_changed = False  # a session lock may have been acquired or released since keep_locks last ran
-    _exempt_locks: str | None = None  # the locks that a borrowed connection already held; None until queried
-
     def admit(self, changes_rows: bool) -> None:
         # With no transaction open, the statement would autocommit.
         if _has_left_transaction(self.lease.driver):
-            raise self.state.forbid(
-                "the application ended the transaction on the underlying driver connection, for example with "
-                "cursor.connection.rollback(): end local transactions through the ORM [transaction-control]"
+            raise self.scope.forbid(
+                Problem(
+                    "transaction-control",
+                    "the application ended the transaction on the underlying driver connection, for example with "
+                    "cursor.connection.rollback(): end local transactions through the ORM",
+                )
             )
 
-        if changes_rows and self._lost_locks:
-            raise self.state.forbid(_WRITE_WITHOUT_LOCK)
+        if changes_rows and self.effects.lost_locks:
+            raise self.scope.forbid(_WRITE_WITHOUT_LOCK)
 
     def _before_statement(self, statement: Statement) -> None:
-        self._uses_session_locks |= statement.names_session_lock
+        self.session_locks.are_used |= statement.names_session_lock
 
     def _limit_lock_waits(self) -> None:
-        limit = f"concordat.safe_lock_timeout({self.state.header.lock_timeout_ms})"
+        limit = f"concordat.safe_lock_timeout({self.scope.header.lock_timeout_ms})"
         self.defer(f"SELECT concordat.shorten_timeout('lock_timeout', {limit})")
 
     def check_slow_statement(self) -> None:
-        if self._has_slow_statement:
+        if self.effects.has_slow_statement:
             self.defer("CALL concordat.check_slow_statement()")
 
     def keep_locks(self, statement: Statement) -> None:
@@ -141,31 +131,33 @@ class PostgresBranch(Branch):
             # include the new lock.
             if statement.names_transaction_lock:
                 self._find_exempt_locks()
-            if statement.names_session_lock or self._locks_changed:
-                self._kept_locks = self.query(f"SELECT concordat.keep_locks({self._lock_arguments()})")[0][0]
+            if statement.names_session_lock or self.session_locks.have_changed:
+                self.session_locks.kept = self.query(f"SELECT concordat.keep_locks({self._lock_arguments()})")[0][0]
         except Exception as error:
-            raise self.state.forbid(f"the database rejected a session lock: {error} [session-lock]", error) from error
-        self._locks_changed = statement.names_session_lock
+            raise self.scope.forbid(
+                Problem("session-lock", f"the database rejected a session lock: {error}"), error
+            ) from error
+        self.session_locks.have_changed = statement.names_session_lock
 
     def _find_exempt_locks(self) -> str:
         """Return the locks that a borrowed connection held before the run.
 
         Reading pg_locks is slow, so the query is postponed until a statement mentions an advisory lock.
         """
-        if self._exempt_locks is None and self.lease.borrowed:
-            self._exempt_locks = self.query("SELECT concordat.exempt_locks()")[0][0]
-        return self._exempt_locks or ""
+        if self.session_locks.exempt is None and self.lease.borrowed:
+            self.session_locks.exempt = self.query("SELECT concordat.exempt_locks()")[0][0]
+        return self.session_locks.exempt or ""
 
     def _lock_arguments(self) -> str:
-        return f"'{self._kept_locks}', '{self._find_exempt_locks()}'"
+        return f"'{self.session_locks.kept}', '{self._find_exempt_locks()}'"
 
     def run_earlier_triggers(self, statement: Statement) -> None:
-        if self._has_commit:
+        if self.settings.has_commit:
             self.defer(f"CALL concordat.end_earlier_transactions({_names(statement.local + statement.session)})")
 
     def save_settings(self, statement: Statement) -> None:
-        self.tracks_settings = True
-        if self._has_untracked_commit:
+        self.settings.is_tracking = True
+        if self.settings.has_untracked_commit:
             self.defer(f"CALL concordat.check_earlier_transactions({_names(statement.local + statement.session)})")
         self.defer(f"CALL concordat.save_settings({_names(statement.local)}, {_names(statement.session)})")
 
@@ -174,15 +166,14 @@ class PostgresBranch(Branch):
             self.defer(f"CALL concordat.keep_settings({_names(known)})")
 
     def restore_settings(self) -> None:
-        self._has_commit = True
-        self._has_untracked_commit |= not self.tracks_settings
+        self.settings.note_commit()
         self._defer_if_tracking("SELECT concordat.restore_settings()")
 
     def hide_settings(self) -> None:
         self._defer_if_tracking(_SUSPEND_SETTINGS)
 
     def suspend_settings(self) -> str:
-        if not self.tracks_settings:
+        if not self.settings.is_tracking:
             return ""
         with self.breaking_on_error():
             suspended: str = self.query(_SUSPEND_SETTINGS)[0][0]
@@ -193,17 +184,13 @@ class PostgresBranch(Branch):
             self.defer(f"CALL concordat.resume_settings('{suspended}')")
 
     def end_shared_reads(self) -> None:
-        self._has_commit = True
-        self._has_untracked_commit |= not self.tracks_settings
+        self.settings.note_commit()
         self._defer_if_tracking("CALL concordat.end_shared_reads()")
 
     def _defer_if_tracking(self, sql: str) -> None:
         """Queue a statement only if the branch tracks settings. Most branches do not, and avoid the cost."""
-        if self.tracks_settings:
+        if self.settings.is_tracking:
             self.defer(sql)
-
-    def shares_reads(self) -> bool:
-        return self.database.known_settings.case is not SettingsList.SCOPED
 
     def begin_shared_reads(self) -> None:
         self.defer(f"CALL concordat.begin_shared_reads({len(self._steps)})")
@@ -233,17 +220,17 @@ class PostgresBranch(Branch):
         """
         # ``admit`` has rejected the obvious writes. Ask the database about writes hidden in the application's
         # functions.
-        if wrote and self._lost_locks and self.call_has_written():
-            self.state.forbid(_WRITE_WITHOUT_LOCK)
+        if wrote and self.effects.lost_locks and self.call_has_written():
+            self.scope.forbid(_WRITE_WITHOUT_LOCK)
 
         # Remember whether a local rollback in this call released row locks. Skip failed calls, because the caller does
         # not expect them to keep their locks.
         #
         # Checking ``wrote`` tells us whether the call succeeded. It is always False for a failed call. It is True for
         # any successful call that locked rows, because a locking read counts as a write.
-        if wrote and self.rolled_back_locking_read:
+        if wrote and self.call.released_locks:
             # REPEATABLE READ and SERIALIZABLE prevent lost updates even without the lock.
-            self._lost_locks = self.level() in ("READ UNCOMMITTED", "READ COMMITTED")
+            self.effects.lost_locks = self.level() in ("READ UNCOMMITTED", "READ COMMITTED")
 
         self._defer_if_tracking("CALL concordat.end_call()")
 
@@ -273,9 +260,9 @@ class PostgresBranch(Branch):
         try:
             self._send_begin(isolation, assumed, then)
         except Exception as error:
-            if self.state.header.serializable and error_code(error) == NOT_SUPPORTED:  # the server is a standby
+            if self.scope.header.serializable and error_code(error) == NOT_SUPPORTED:  # the server is a standby
                 raise self.refuse_read_only() from None
-            reported = settings_list_of(error)
+            reported = _SETTINGS_LISTS.get(classify(error, "begin").kind, SettingsList.NONE)
             if reported <= assumed:
                 raise
 
@@ -286,7 +273,7 @@ class PostgresBranch(Branch):
 
     def _lock_key(self) -> int:
         """Return the key of the advisory lock that identifies the run. It must match the stored routine lock_key."""
-        digest = hashlib.sha256(f"{self.state.id}:{self.state.run}".encode()).digest()
+        digest = hashlib.sha256(f"{self.scope.id}:{self.scope.run}".encode()).digest()
         return int.from_bytes(digest[:8], "big", signed=True)
 
     def _send_begin(self, isolation: Isolation | None, settings: SettingsList, then: list[str]) -> None:
@@ -296,9 +283,10 @@ class PostgresBranch(Branch):
         if self.lease.setting("read_only") or self.lease.setting("readonly"):
             begin += " READ ONLY"
 
-        self.tracks_settings = settings is not SettingsList.NONE
-        shares_reads = str(settings is not SettingsList.SCOPED).lower()
-        remember = [f"CALL concordat.remember_settings({shares_reads})"] if self.tracks_settings else []
+        self.settings.list = settings
+        self.settings.is_tracking = settings is not SettingsList.NONE
+        shares_reads = str(self.settings.shares_reads).lower()
+        remember = [f"CALL concordat.remember_settings({shares_reads})"] if self.settings.is_tracking else []
         arguments = f"{self._begin_arguments()}, {_REVISION}"
         statements = begin, *remember, f"CALL concordat.begin_branch({arguments}, {self._lock_key()})"
 
@@ -313,10 +301,9 @@ class PostgresBranch(Branch):
                 self._send_ending(*self._prepare_statements(receipt))
             else:
                 self._end_read()
-        except Exception as error:
+        except Exception:
             # The cause may be a failover, which invalidates every connection's cached receipt.
             self.database.last_receipts.clear()
-            self._explain(error)
             raise
 
     def _prepare_with_derived(self, receipt: str) -> None:
@@ -324,7 +311,7 @@ class PostgresBranch(Branch):
         try:
             self._send_ending("SAVEPOINT concordat_mark", *self._prepare_statements(receipt))
         except Exception as error:
-            if not is_outdated_receipt(error):
+            if classify(error, "prepare").kind is not Kind.OUTDATED_RECEIPT:
                 raise
             self.database.last_receipts.clear()
             self._batch("ROLLBACK TO SAVEPOINT concordat_mark")
@@ -342,11 +329,11 @@ class PostgresBranch(Branch):
 
         They fail if data that the branch read has been overwritten. They leave no transaction open on the connection.
         """
-        header = self.state.header
+        header = self.scope.header
         if not header.serializable:
             return []
 
-        wait = min(header.lock_timeout_ms, milliseconds(self.state.remaining()))
+        wait = min(header.lock_timeout_ms, milliseconds(self.scope.remaining()))
         validate = f"CALL concordat.validate_branch('{self.name}', {wait})"
         return ["BEGIN ISOLATION LEVEL SERIALIZABLE READ WRITE", validate, "ROLLBACK"]
 
@@ -354,7 +341,7 @@ class PostgresBranch(Branch):
         try:
             # The receipt is used only to learn whether the branch wrote.
             if (
-                self._changed_rows
+                self.effects.changed_rows
                 or self._derive_receipt()
                 or self._ask_for_receipt(self.is_prepared_even_if_only_read)
             ):
@@ -373,52 +360,25 @@ class PostgresBranch(Branch):
 
     def _send_ending(self, *ending: str) -> None:
         """Send the queued statements and then ``ending``, which prepares or commits the transaction."""
-        if self._uses_session_locks:  # even if _kept_locks is empty, the last statement may have acquired a lock
+        if self.session_locks.are_used:  # even if _kept_locks is empty, the last statement may have acquired a lock
             self.defer(f"CALL concordat.transfer_locks({self._lock_arguments()})")
-            self._transferred_locks = True
+            self.session_locks.are_transferred = True
 
         deferred, self._deferred = self._deferred, []
         self._batch(*deferred, *ending)
         self.is_open = False
 
-    def _explain(self, error: Exception) -> None:
-        """Record a failure with specific advice, if the prepare failed for a well-known reason."""
-        # 53200 is out_of_memory, which PostgreSQL reports when max_prepared_transactions is reached.
-        if error_code(error) == "53200":
-            self.fail(
-                Failure(
-                    ConflictError,
-                    f"the database has no room for another prepared transaction: {error} [too-many-prepared]",
-                    error,
-                    EXHAUSTED,
-                )
-            )
-        elif error_code(error) == NOT_SUPPORTED and "NOTIFY" in str(error):
-            self.state.forbid(
-                "a trigger or function sent NOTIFY, which PostgreSQL cannot prepare: have the receiver poll a table "
-                "instead, as described in docs/guides/job-queues.md for job queues such as "
-                "Procrastinate [cannot-prepare]",
-                error,
-            )
-        elif error_code(error) == NOT_SUPPORTED:
-            self.state.forbid(
-                f"PostgreSQL cannot prepare the branch: {error}. Use ordinary tables and cursors instead of "
-                "temporary tables, foreign tables and cursors WITH HOLD. REFRESH MATERIALIZED VIEW CONCURRENTLY uses "
-                "a temporary table too. Release session locks before the request ends [cannot-prepare]",
-                error,
-            )
-
     def _derive_receipt(self) -> str | None:
         """Return a receipt for the branch, or None if the database must be asked."""
-        state, last = self.state, self.database.last_receipts.get(self.lease.driver)
-        is_sure_to_prepare = self._changed_rows or state.header.serializable
+        scope, last = self.scope, self.database.last_receipts.get(self.lease.driver)
+        is_sure_to_prepare = self.effects.changed_rows or scope.header.serializable
         # Save a round trip by deriving the receipt from the connection's previous one. A receipt has the form
         # PARTICIPANT=ID:RUN:OWNER:TIMEOUT:NONCE, in which PARTICIPANT and OWNER stay the same. mark_branch verifies the
         # derived receipt.
         if last and is_sure_to_prepare:
             participant, owner = last.partition("=")[0], last.split(":")[2]
-            qualifier = f"{owner}:{milliseconds(state.remaining())}:{secrets.token_hex(6)}"
-            return f"{participant}={state.id}:{state.run}:{qualifier}"
+            qualifier = f"{owner}:{milliseconds(scope.remaining())}:{secrets.token_hex(6)}"
+            return f"{participant}={scope.id}:{scope.run}:{qualifier}"
         return None
 
     def _ask_for_receipt(self, even_if_only_read: bool) -> str:
@@ -427,7 +387,7 @@ class PostgresBranch(Branch):
         # be prepared, so that the lock lasts until the global commit. Looking for these locks is slow, so name_branch
         # does so only if ``may_lock`` is true.
         watched = str(even_if_only_read).lower()
-        may_lock = str(self.is_writer or self._uses_session_locks).lower()
+        may_lock = str(self.effects.sent_write or self.session_locks.are_used).lower()
         receipt: str | None = self.query(f"SELECT concordat.name_branch({watched}, {may_lock})")[0][0]
         if receipt:
             self.database.last_receipts[self.lease.driver] = receipt
@@ -440,27 +400,27 @@ class PostgresBranch(Branch):
         # fails, the prepared transaction remains and blocks other serializable branches. The run can no longer commit,
         # so it is safe to roll that transaction back now instead of waiting for the agent. Ignore errors, because there
         # is nothing to roll back if the prepare itself failed.
-        if self.receipt and self.state.header.serializable:
+        if self.receipt and self.scope.header.serializable:
             with suppress(Exception):
                 self._end_prepared("ROLLBACK")
 
     def _end_transaction(self) -> None:
         """Roll back, and release the request's session locks, which survive a rollback."""
         # Locks that predate the request, such as those from a connect hook, must be kept.
-        has_taken_none = not self._uses_session_locks or (self.lease.borrowed and self._exempt_locks is None)
+        has_taken_none = not self.session_locks.are_used or (self.lease.borrowed and self.session_locks.exempt is None)
         if has_taken_none:
             self._batch("ROLLBACK")
             return
 
-        if self._exempt_locks:
-            release = f"CALL concordat.release_locks('{self._exempt_locks}')"
+        if self.session_locks.exempt:
+            release = f"CALL concordat.release_locks('{self.session_locks.exempt}')"
         else:
             release = "SELECT pg_catalog.pg_advisory_unlock_all()"
 
         # A pooler such as PgBouncer may switch to another session as soon as the transaction ends, but the locks must
         # be released in this one. Either send both statements together, or keep a transaction open with ROLLBACK AND
         # CHAIN. The latter cannot be used if a failed prepare has already ended the transaction.
-        if self._transferred_locks or self.lease.takes_batches:
+        if self.session_locks.are_transferred or self.lease.takes_batches:
             self._batch("ROLLBACK", release)
         else:
             self._batch("ROLLBACK AND CHAIN", release, "ROLLBACK")

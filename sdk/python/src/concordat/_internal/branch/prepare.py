@@ -11,8 +11,10 @@ from contextlib import AbstractContextManager, contextmanager
 
 from ..wire.errors import RollbackOnlyError
 from ..wire.failure import Failure, lost_hold
+from ..wire.problem import Problem
 from .branch import MARKER_LIFE, Branch
-from .sqlerror import NOT_READY, READ_ONLY_SESSION, error_code, is_disconnection
+from .error_table import Step
+from .sql_error import READ_ONLY_SESSION, error_code, is_disconnection
 
 
 def prepare(branch: Branch, ending_transactions: AbstractContextManager[None]) -> None:
@@ -21,16 +23,21 @@ def prepare(branch: Branch, ending_transactions: AbstractContextManager[None]) -
     ``ending_transactions`` is a context manager that ends any transactions that the application left open, and then
     holds the branch's lock.
     """
-    with _recording_failure(branch, "prepared"), ending_transactions:
+    with _recording_failure(branch, "prepare"), ending_transactions:
         # A service with callbacks learns the outcome by polling one of its branches, the "watched" branch. That branch
         # must be prepared even if it is empty, and the database must remember its outcome until the polling ends.
         if branch.connected and branch.watched and not branch.is_open:
             branch.begin(None)
         if branch.watched:
-            branch.watched_until = int(1000 * (time.time() + branch.state.remaining() + MARKER_LIFE))
+            branch.watched_until = int(1000 * (time.time() + branch.scope.remaining() + MARKER_LIFE))
         if branch.is_open:
+            branch.mark_resumed()
             branch.check_slow_statement()
             branch.send_prepare()
+            if branch.receipt:
+                branch.mark_prepared()
+            elif not branch.is_open:  # in test mode, the transaction stays open
+                branch.mark_completed()
 
             # A branch that only read has now ended, so another transaction could change the rows that it read. A later
             # call in this run could then overwrite that change. If the branch's isolation level was meant to prevent
@@ -46,29 +53,28 @@ def commit_in_one_phase(
     ``check`` is called after the local transactions have ended, and can still prevent the commit by raising.
     Afterwards, the outcome in ``Branch.one_phase`` takes precedence over any recorded failure.
     """
-    with _recording_failure(branch, "committed"), ending_transactions:
+    with _recording_failure(branch, "commit"), ending_transactions:
         check()
         if branch.is_open:
             branch.check_slow_statement()
             branch.send_one_phase_commit()
+            branch.mark_completed()
 
 
 @contextmanager
-def _recording_failure(branch: Branch, goal: str) -> Iterator[None]:
-    """Turn an exception into the most specific failure that applies. ``goal`` is "prepared" or "committed"."""
+def _recording_failure(branch: Branch, step: Step) -> Iterator[None]:
+    """Turn an exception into the most specific failure that applies."""
     try:
         yield
     except Exception as error:
-        # This records conflicts, such as a deadlock or a serialization failure.
-        branch.notice(error)
-        if error_code(error) in NOT_READY:
-            branch.state.unavailable = True
-        if branch.state.header.serializable and error_code(error) in READ_ONLY_SESSION:
+        branch.notice(error, step)
+        if branch.scope.header.serializable and error_code(error) in READ_ONLY_SESSION:
             branch.refuse_read_only()
 
         # The work of a hold's earlier calls was lost with the connection. A retry of the whole run can redo it.
-        if branch.held and not branch.state.failure and is_disconnection(error):
+        if branch.has_earlier_calls and not branch.scope.failure and is_disconnection(error):
             branch.fail(lost_hold(f"its database connection was closed: {error}", error))
-        if not branch.state.failure:
-            name = " [connection-lost]" if is_disconnection(error) else " [cannot-prepare]"
-            branch.fail(Failure(RollbackOnlyError, f"the branch could not be {goal}: {error}{name}", error))
+        if not branch.scope.failure:
+            goal = "prepared" if step == "prepare" else "committed"
+            name = "connection-lost" if is_disconnection(error) else "cannot-prepare"
+            branch.fail(Failure(RollbackOnlyError, Problem(name, f"the branch could not be {goal}: {error}"), error))

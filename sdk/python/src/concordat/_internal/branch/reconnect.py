@@ -9,7 +9,8 @@ from collections.abc import Callable
 from typing import Any
 
 from ..wire.errors import Error
-from .sqlerror import LOST_SESSION, error_code
+from ..wire.problem import Problem
+from .sql_error import LOST_SESSION, error_code
 
 
 def pin_session(driver: Any) -> Callable[[], None]:
@@ -19,8 +20,10 @@ def pin_session(driver: Any) -> Callable[[], None]:
 
     def refuse(*args: object, **options: object) -> None:
         raise Error(
-            "the driver cannot replace the session of a run: reconnect before the transaction "
-            "begins [unsupported-driver-feature]"
+            Problem(
+                "unsupported-driver-feature",
+                "the driver cannot replace the session of a run: reconnect before the transaction begins",
+            )
         )
 
     overrides: dict[str, Any] = {name: refuse for name in ("connect", "change_user") if hasattr(driver, name)}

@@ -22,6 +22,7 @@ from ..request.request import Request
 from ..request.serializable import NESTED_REFUSAL
 from ..runtime import Asyncio, Runtime, Threads, drive
 from ..wire.errors import Error
+from ..wire.problem import Problem
 from ..wire.signing import load_keys
 from .commit import Committer
 from .limiter import Limiter
@@ -245,7 +246,9 @@ def transaction(
 
     def decorate(function: Callable[..., Any]) -> Callable[..., Any]:
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
-            raise TypeError("the body of a generator would run after the commit: return a list [wrong-context]")
+            raise TypeError(
+                Problem("wrong-context", "the body of a generator would run after the commit: return a list")
+            )
         options = Options(
             None, name or _name(function), max_retries, hold, one_phase_commit, isolation, timeout, deadline
         )
@@ -313,15 +316,19 @@ async def _join(request: Request, runtime: Runtime, options: Options, function: 
             "let the outermost caller choose it, or use concordat.outside() if this function may commit independently"
         )
         raise Error(
-            f"a nested transaction joins the run, so it cannot choose the id; {advice} [wrong-context]", request.id
+            Problem("wrong-context", f"a nested transaction joins the run, so it cannot choose the id; {advice}"),
+            request.id,
         )
     request.state.check()
 
     # ``tickets``, which identifies the run's holds, is None unless the outermost function enabled holds.
     if options.hold and request.header.tickets is None and not request.in_test_mode:
         raise request.state.forbid(
-            "a nested transaction has the hold option, but joins a transaction without it: set it on the outermost "
-            "one [wrong-context]"
+            Problem(
+                "wrong-context",
+                "a nested transaction has the hold option, but joins a transaction without it: set it on the outermost "
+                "one",
+            )
         )
     if options.serializable and not request.header.serializable:
         raise request.state.forbid(NESTED_REFUSAL)

@@ -11,13 +11,13 @@ when a rollback is certain.
 import time
 from contextlib import suppress
 
-from ..branch.branch import OnePhaseOutcome
+from ..branch.one_phase import OnePhaseOutcome
 from ..cluster.client import TRY_TIMEOUT, Cluster, Tries
 from ..cluster.nodes import Json, Status
 from ..runtime import Backoff
-from ..wire.error_names import unnamed
 from ..wire.errors import AbortedError, AlreadyCommittedError, ClusterError, ConflictError, Error, UnknownOutcomeError
 from ..wire.names import participant_of
+from ..wire.problem import Problem, caused, problem_of
 from .counts import Unreported
 from .options import DEFAULT_DEADLINE, Outcome, Result
 from .report import Report
@@ -27,9 +27,9 @@ from .run import Attempts, RequestedCommit, RetryError, Run
 def _aborted(id: str, answer: Json) -> AbortedError:
     reason = answer.get("reason") or {}
     code, participant = reason.get("code", ""), reason.get("participant", "")
-    message = (
-        f"transaction {id} was aborted by {participant or 'the cluster'} ({code}): "
-        f"{reason.get('message', '')} [aborted]"
+    message = Problem(
+        "aborted",
+        f"transaction {id} was aborted by {participant or 'the cluster'} ({code}): {reason.get('message', '')}",
     )
     return AbortedError(message, id, code, participant)
 
@@ -40,7 +40,9 @@ def _outcome(id: str, answer: Json) -> Outcome:
     if heuristic != "HEURISTIC_NONE":
         advice = "a branch was lost or settled by hand, so an operator must check the data"
         raise UnknownOutcomeError(
-            f"transaction {id} has the outcome {heuristic}: {advice} [unknown-outcome-heuristic]", id, heuristic
+            Problem("unknown-outcome-heuristic", f"transaction {id} has the outcome {heuristic}: {advice}"),
+            id,
+            heuristic,
         )
     return Outcome(answer["outcome"]) if answer.get("outcome") in ("COMMIT", "ABORT") else Outcome.UNDECIDED
 
@@ -100,14 +102,16 @@ class Committer:
             other = answer.get("transaction") or {}
             outcome = _outcome(id, other)
             if outcome is Outcome.COMMIT:
-                raise AlreadyCommittedError(f"another call has already committed {id} [already-committed]", id)
+                raise AlreadyCommittedError(
+                    Problem("already-committed", f"another call has already committed {id}"), id
+                )
             if outcome is Outcome.ABORT:
                 raise _aborted(id, other)
 
             seen_undecided = True
             if not await backoff.pause():
                 raise UnknownOutcomeError(
-                    f"another call began transaction {id}, which is still undecided [unknown-outcome]", id
+                    Problem("unknown-outcome", f"another call began transaction {id}, which is still undecided"), id
                 )
 
     async def submit_payloads(self, branches: list[Json], id: str, since: str) -> Result[None]:
@@ -183,11 +187,11 @@ class Committer:
     def _unknown_in_one_phase(self, run: Run) -> UnknownOutcomeError:
         self.report.note_failure("UNAVAILABLE")
         cause = run.branches[0].commit_error
-        message = (
+        message = Problem(
+            "unknown-outcome-one-phase",
             f"transaction {run.id}: the one-phase commit returned an error, but the database did not confirm a "
             "rollback. The cluster cannot tell whether the transaction committed, because it keeps no record of "
-            f"one-phase commits: check the data before you repeat the work ({unnamed(str(cause))})"
-            " [unknown-outcome-one-phase]"
+            f"one-phase commits: check the data before you repeat the work ({problem_of(cause).message})",
         )
         error = UnknownOutcomeError(message, run.id, "ONE_PHASE")
         error.__cause__ = cause
@@ -256,7 +260,7 @@ class Committer:
         self._attempts.requested_commit = None
         self.report.is_logged = False
         if not tries.sent:
-            error.args = (f"the commit request reached no node, so this call committed nothing: {error}",)
+            error.args = (caused("the commit request reached no node, so this call committed nothing", error),)
 
         # The action is RETRY if a new run may succeed, for example when this run was refused after a database failover.
         if error.details.get("action") != "RETRY":
@@ -266,7 +270,7 @@ class Committer:
         self.report.note_failure("OTHER_CONFLICT", error.details.get("participant", ""))
         # Make the next run fetch the cluster's current status.
         self._cluster.invalidate_status()
-        conflict = ConflictError(f"{unnamed(str(error))} [cluster-error]", error.id)
+        conflict = ConflictError(problem_of(error).renamed("cluster-error"), error.id)
         conflict.__cause__ = error
         return RetryError(conflict)
 
@@ -283,7 +287,7 @@ class Committer:
         answer = await self._cluster.submit(self._attempts.runtime, self._start, body, deadline, tries)
         if answer.get("outcome") not in ("COMMIT", "ABORT"):
             tries.sent = tries.unanswered = True
-            raise ClusterError("the response has no outcome [unknown-outcome]", id)
+            raise ClusterError(Problem("unknown-outcome", "the response has no outcome"), id)
         return answer
 
     async def _release(self, run: Run) -> str | None:
@@ -311,7 +315,7 @@ class Committer:
             error = _aborted(id, answer)
             if error.code == "CONFLICT" and not self._chosen_id:  # an aborted idempotency key cannot be reused
                 self.report.note_failure("OTHER_CONFLICT", error.participant)
-                raise RetryError(ConflictError(f"{unnamed(str(error))} [conflict]", id))
+                raise RetryError(ConflictError(problem_of(error).renamed("conflict"), id))
             raise error
 
         results = {
@@ -323,8 +327,9 @@ class Committer:
         return Result(None, id, tuple(answer.get("pending", ())), results)
 
     def _unknown(self, error: ClusterError) -> UnknownOutcomeError:
-        message = (
+        message = Problem(
+            "unknown-outcome",
             f"the outcome of transaction {error.id} is unknown: look it up with Client.get before you repeat the work "
-            f"({unnamed(str(error))}) [unknown-outcome]"
+            f"({problem_of(error).message})",
         )
         return UnknownOutcomeError(message, error.id)

@@ -17,6 +17,7 @@ from ..context import ENCLOSED, context
 from ..log import logger
 from ..runtime import Runtime
 from ..wire.errors import OverloadedError
+from ..wire.problem import Problem
 from .counts import Unreported
 
 # Submitted transactions share one name. They use no pool that could report exhaustion, so their limit is finite from
@@ -106,8 +107,11 @@ class Limiter:
                 if now >= deadline:
                     self._rejected += 1
                     raise OverloadedError(
-                        "the transaction was not started, because its concurrency limit was reached; try again later. "
-                        f"The cause: {limit.resource} [overloaded]"
+                        Problem(
+                            "overloaded",
+                            "the transaction was not started, because its concurrency limit was reached; try again "
+                            f"later. The cause: {limit.resource}",
+                        )
                     )
                 limit.grant_waiting(now)  # the limit grows even if no run arrives or ends
 

@@ -7,7 +7,7 @@ that of a slow transaction, also has the most recent calls and says where the ti
 
 import time
 
-from ..branch.state import RunState
+from ..branch.scope import RunState
 from ..cluster.client import Cluster
 from ..cluster.nodes import Json
 from ..wire.call_log import CallLog, LoggedCall

@@ -19,7 +19,6 @@ from ..request.context import current
 from ..request.handover import check_handover
 from ..request.warnings import MANY_SUBTRANSACTIONS, Warnings
 from ..runtime import MAX_PAUSE, Step, drive
-from ..wire.error_names import extended, unnamed
 from ..wire.errors import (
     ClusterError,
     ConflictError,
@@ -32,6 +31,7 @@ from ..wire.errors import (
 )
 from ..wire.failure import Failure
 from ..wire.names import participant_of, random_name
+from ..wire.problem import Problem, problem_of
 from ..wire.trace import Span
 from .commit import Committer
 from .limiter import SUBMITTED, Limiter, Permit
@@ -55,7 +55,7 @@ def _add_note(error: Exception, note: str) -> None:
 
 
 def _extend_message(error: Error, text: str) -> None:
-    error.args = (extended(str(error), f"; {text}"),)
+    error.args = (problem_of(error).extended(f"; {text}"),)
 
 
 def _error_of(run: Run, failure: Failure, raised: BaseException | None) -> Error:
@@ -133,10 +133,13 @@ class Transaction:
             return
 
         advice = "check the data" if commit.in_one_phase else "call Client.get"
-        name = " [unknown-outcome-one-phase]" if commit.in_one_phase else " [unknown-outcome]"
+        name = "unknown-outcome-one-phase" if commit.in_one_phase else "unknown-outcome"
         unknown = UnknownOutcomeError(
-            f"the outcome of transaction {commit.id} is unknown, because {type(error).__name__} interrupted its "
-            f"commit: {advice} before you repeat the work{name}",
+            Problem(
+                name,
+                f"the outcome of transaction {commit.id} is unknown, because {type(error).__name__} interrupted its "
+                f"commit: {advice} before you repeat the work",
+            ),
             commit.id,
             "ONE_PHASE" if commit.in_one_phase else "",
         )
@@ -154,8 +157,11 @@ class Transaction:
         check_handover()
         if request := current():
             raise Error(
-                "Submit inside a run would commit independently: use add_payload, or concordat.outside() if it may "
-                "commit independently [wrong-context]",
+                Problem(
+                    "wrong-context",
+                    "Submit inside a run would commit independently: use add_payload, or concordat.outside() if it may "
+                    "commit independently",
+                ),
                 request.id,
             )
         branches = [payload_branch(participant, payload) for participant, payload in payloads.items()]
@@ -317,7 +323,7 @@ class Transaction:
             self._report.was_raised_by_function = True
             self._report.note_unexplained_failure(run.state, "APPLICATION_ERROR")
             if isinstance(raised, Exception) and not run.in_test_mode:
-                _add_note(raised, f"concordat: transaction {id} was rolled back [rolled-back-by-code]")
+                _add_note(raised, Problem("rolled-back-by-code", f"concordat: transaction {id} was rolled back"))
             raise raised
 
         assert run.state.failure
@@ -341,7 +347,7 @@ class Transaction:
         if run.retry_obstacle:
             _extend_message(error, f"it cannot be retried, because {run.retry_obstacle}")
             if self._attempts.may_retry:
-                error.args = (f"{unnamed(str(error))} [cannot-retry]",)
+                error.args = (problem_of(error).renamed("cannot-retry"),)
             raise error
         raise RetryError(error)
 

@@ -13,15 +13,15 @@ import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from ..branch.branch import OnePhaseOutcome
+from ..branch.one_phase import OnePhaseOutcome
 from ..branch.prepare import commit_in_one_phase
 from ..cluster.nodes import Json
 from ..request.request import Request
 from ..runtime import Runtime
-from ..wire.error_names import unnamed
 from ..wire.errors import Error
 from ..wire.failure import EXHAUSTED
 from ..wire.names import DEBUG_ALLOWANCE, milliseconds, random_name
+from ..wire.problem import Problem
 from ..wire.signing import TransactionHeader
 from .lock_timeout import Deadlocks, choose_lock_timeout
 from .options import Options
@@ -129,7 +129,7 @@ class Run(Request):
         """A description of the resource that the run found exhausted, or "" if there was none."""
         failure = self.state.failure
         if failure and failure.conflict == EXHAUSTED:
-            return unnamed(failure.message) + (f" (at {failure.participant})" if failure.participant else "")
+            return failure.problem.message + (f" (at {failure.participant})" if failure.participant else "")
         return "the caller's pool had no free connection for over a second" if self.state.slow_pool else ""
 
     async def _prepare(self) -> None:
@@ -155,7 +155,7 @@ class Run(Request):
         # cancellation either prevents the commit or finds that it has been requested.
         self._attempts.requested_commit = RequestedCommit(self.id, in_one_phase=True)
         if self.cancelled:
-            self.state.forbid("the transaction was cancelled [cancelled]")
+            self.state.forbid(Problem("cancelled", "the transaction was cancelled"))
         self.state.check_failure()
 
     def add_payload(self, participant: str, payload: object) -> None:

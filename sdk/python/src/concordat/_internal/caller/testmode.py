@@ -5,11 +5,12 @@ recorded for the test to inspect, instead of being sent to participants. Committ
 idempotency keys still work.
 """
 
-from ..branch.testmode import OrdinaryBranch
+from ..branch.test_mode import OrdinaryBranch
 from ..cluster.client import Cluster, Tries
 from ..cluster.nodes import Json
 from ..request.testmode import Mode
 from ..wire.errors import AlreadyCommittedError, ClusterError, ConflictError
+from ..wire.problem import Problem
 from .commit import Committer
 from .counts import Unreported
 from .options import Outcome, Result
@@ -25,7 +26,7 @@ class CommitterInTestMode(Committer):
 
     async def get(self, id: str) -> Outcome:
         if id not in self._mode._committed_ids:
-            raise ClusterError(f"transaction {id} was not found [not-found]", id, {"reason": "NOT_FOUND"})
+            raise ClusterError(Problem("not-found", f"transaction {id} was not found"), id, {"reason": "NOT_FOUND"})
         return Outcome.COMMIT
 
     async def admit(self) -> tuple[str, str]:
@@ -34,7 +35,7 @@ class CommitterInTestMode(Committer):
 
     async def await_unused(self, id: str) -> None:
         if id in self._mode._committed_ids:
-            raise AlreadyCommittedError(f"another call has already committed {id} [already-committed]", id)
+            raise AlreadyCommittedError(Problem("already-committed", f"another call has already committed {id}"), id)
 
     async def _release(self, run: Run) -> str | None:
         """Do nothing, because there are no prepared branches for a cluster to roll back."""
@@ -48,7 +49,7 @@ class CommitterInTestMode(Committer):
 
     async def _commit(self, run: Run) -> Result[None]:
         if self._mode.force_retry and self._attempts.may_retry and not self._attempts.retries:
-            raise RetryError(ConflictError("test mode forced a retry [conflict]", run.id))
+            raise RetryError(ConflictError(Problem("conflict", "test mode forced a retry"), run.id))
 
         for branch in run.branches:
             assert isinstance(branch, OrdinaryBranch)

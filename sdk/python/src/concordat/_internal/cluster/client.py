@@ -21,6 +21,7 @@ from dataclasses import dataclass
 
 from ..runtime import Backoff, Runtime
 from ..wire.errors import ClusterError
+from ..wire.problem import Problem, problem_of
 from .detector import FailureDetector
 from .nodes import STATUS_TIMEOUT, Json, Node, Status, TryError, in_background
 from .outage import OutageWatch
@@ -73,11 +74,14 @@ class Cluster:
         """
         if not self.nodes:
             raise ClusterError(
-                "the client has no nodes: set CONCORDAT_HTTP_NODES, or pass their URLs to Client; "
-                "in a test, use concordat.testing.enable() [client-not-configured]"
+                Problem(
+                    "client-not-configured",
+                    "the client has no nodes: set CONCORDAT_HTTP_NODES, or pass their URLs to Client; "
+                    "in a test, use concordat.testing.enable()",
+                )
             )
 
-        backoff, problem = Backoff(runtime, deadline), ""
+        backoff, problem = Backoff(runtime, deadline), Problem("", "")
         while True:
             if not outwait:
                 self.outage.check()
@@ -88,10 +92,12 @@ class Cluster:
                 if not error.repeatable:
                     raise error.as_cluster_error(None) from error
                 if not problem or time.monotonic() < deadline:  # keep the real cause, rather than the deadline's effect
-                    problem = str(error)
+                    problem = problem_of(error)
             if not await backoff.pause():
-                problem = problem or "an earlier Submit from this client is still unanswered"
-                raise TryError(f"no leader was found before the deadline: {problem}").as_cluster_error(None)
+                cause = problem.message or "an earlier Submit from this client is still unanswered"
+                raise TryError(
+                    Problem(problem.name, f"no leader was found before the deadline: {cause}")
+                ).as_cluster_error(None)
 
     async def submit(self, runtime: Runtime, start: Status | None, body: Json, deadline: float, tries: Tries) -> Json:
         """Ask the cluster to commit the transaction described in the body."""
@@ -234,4 +240,6 @@ class Cluster:
             return found
         if not any(error.repeatable for error in errors):
             raise errors[0]
-        raise TryError("; ".join(map(str, errors)), sent=False)
+        problems = [problem_of(error) for error in errors]
+        name = next((problem.name for problem in problems if problem.name), "")
+        raise TryError(Problem(name, "; ".join(problem.message for problem in problems)), sent=False)

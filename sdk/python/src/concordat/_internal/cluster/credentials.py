@@ -10,6 +10,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from ..wire.problem import Problem
+
 StrPath = str | os.PathLike[str]
 
 _IDENTITY = re.compile("spiffe://(?P<domain>.+)/(?P<role>[^/]+)/[^/]+")  # DOMAIN may contain slashes
@@ -31,11 +33,11 @@ def check_files(credentials: StrPath | None, ca: StrPath | None) -> None:
             continue
         if not os.path.exists(path):
             raise FileNotFoundError(
-                f"cannot find the {what}; the path is not shown, because it may be a secret [credentials]"
+                Problem("credentials", f"cannot find the {what}; the path is not shown, because it may be a secret")
             )
         for file in _files(path):
             if file.is_file() and file.read_bytes().startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-                raise ValueError(f"{file} is encoded in UTF-16; save it as UTF-8 [credentials]")
+                raise ValueError(Problem("credentials", f"{file} is encoded in UTF-16; save it as UTF-8"))
 
 
 def _files(credentials: StrPath) -> list[Path]:
@@ -68,8 +70,11 @@ def connect_securely(
         connection.close()
         if getattr(error, "verify_code", None) in _UNKNOWN_AUTHORITY:
             raise ConnectionError(
-                f"{error}; if the server is a proxy with another CA's certificate, set CONCORDAT_CA to a file with "
-                "only that CA [credentials]"
+                Problem(
+                    "credentials",
+                    f"{error}; if the server is a proxy with another CA's certificate, set CONCORDAT_CA to a file with "
+                    "only that CA",
+                )
             ) from error
         raise
     return connection
@@ -85,10 +90,13 @@ def verify_node(uri: str, domain: str | None) -> None:
         return
     identity = _IDENTITY.fullmatch(uri)
     if not identity or identity["role"] != "node":
-        raise ConnectionError(f"the server is not a node: its certificate names {uri} [credentials]")
+        raise ConnectionError(Problem("credentials", f"the server is not a node: its certificate names {uri}"))
     if domain and identity["domain"] != domain:
         raise ConnectionError(
-            f"the server is not a node of this client's cluster, {domain}: its certificate names {uri} [credentials]"
+            Problem(
+                "credentials",
+                f"the server is not a node of this client's cluster, {domain}: its certificate names {uri}",
+            )
         )
 
 

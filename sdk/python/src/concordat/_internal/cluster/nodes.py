@@ -20,8 +20,8 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from .. import workers
-from ..wire.error_names import renamed
 from ..wire.errors import ClusterError
+from ..wire.problem import Problem, caused, problem_of
 from ..wire.secret import Secret
 from ..wire.trace import missing_trace_headers
 from .credentials import StrPath, connect_securely
@@ -54,14 +54,14 @@ class TryError(Exception):
     def as_cluster_error(self, id: str | None) -> ClusterError:
         """Return the error for the application, once there will be no further try."""
         reason = self.details.get("reason")
-        if not self.status and " [credentials]" in str(self):  # the text may combine the errors of several nodes
-            message = renamed(str(self), "credentials")
+        if problem_of(self).name:  # the client or the node has the wrong credentials
+            message = problem_of(self)
         elif reason == "NOT_FOUND":
-            message = f"{self} [not-found]"
+            message = Problem("not-found", str(self))
         elif reason in ("NO_LEADER", "NOT_READY") or (self.repeatable and not self.details):
-            message = f"{self} [no-leader]"
+            message = Problem("no-leader", str(self))
         else:
-            message = f"{self} [cluster-error]"
+            message = Problem("cluster-error", str(self))
         return ClusterError(message, id, self.details)
 
 
@@ -100,20 +100,28 @@ class Node:
     def __init__(self, url: str, credentials: StrPath | None, token: str | None, ca: StrPath | None) -> None:
         if "?" in url:  # the query string may contain a secret, and the URL appears in error messages
             raise ValueError(
-                f"remove the query string from the URL of the node {url.partition('?')[0]} [client-not-configured]"
+                Problem(
+                    "client-not-configured", f"remove the query string from the URL of the node {url.partition('?')[0]}"
+                )
             )
         self._address = urlsplit(url)
         self.url = self._address.geturl().rstrip("/")
         if self._address.scheme not in ("http", "https") or not _HOST_AND_PORT.fullmatch(self._address.netloc):
-            raise ValueError(f"the node {url!r} is not a URL such as https://HOST:7201 [client-not-configured]")
+            raise ValueError(
+                Problem("client-not-configured", f"the node {url!r} is not a URL such as https://HOST:7201")
+            )
         token = token and token.removeprefix("\ufeff").strip()
         if token and self._address.scheme == "http":
             raise ValueError(
-                f"{url} would receive the token without encryption: use https://, or remove the "
-                "token [client-not-configured]"
+                Problem(
+                    "client-not-configured",
+                    f"{url} would receive the token without encryption: use https://, or remove the token",
+                )
             )
         if token and not re.fullmatch("[!-~]+", token):  # the error of http.client would quote it
-            raise ValueError("the token must be one word of printable ASCII characters [client-not-configured]")
+            raise ValueError(
+                Problem("client-not-configured", "the token must be one word of printable ASCII characters")
+            )
         self._credentials = credentials
         self._authorization = Secret(f"Bearer {token}") if token else None
         self._ca = ca
@@ -154,7 +162,7 @@ class Node:
         try:
             connection = self._reuse() or self._connect(timeout)
         except OSError as error:
-            raise TryError(f"{self.url}: {error}", sent=False) from error
+            raise TryError(caused(self.url, error), sent=False) from error
 
         # Give the node 90% of the remaining time, so that its own timeout error can still reach us.
         left = max(0.001, deadline - time.monotonic())

@@ -13,6 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from ..wire.errors import ClusterError
+from ..wire.problem import Problem, problem_of
 from .nodes import TryError
 
 _OUTAGE_AFTER = 5  # seconds for which no node must have reported a leader
@@ -53,7 +54,7 @@ class OutageWatch:
             outage = self._outage = _Outage(os.getpid(), now, now, now)
             with suppress(RuntimeError):  # no thread can start while the interpreter exits
                 threading.Thread(target=self._search_during, args=[outage], name="concordat", daemon=True).start()
-        outage.cause, outage.confirmed = str(error), now
+        outage.cause, outage.confirmed = problem_of(error).message, now
 
     def check(self) -> None:
         """Raise ClusterError if a run should not wait for a leader."""
@@ -62,8 +63,10 @@ class OutageWatch:
 
         now = outage.needed = time.monotonic()
         if outage.confirmed - outage.since >= _OUTAGE_AFTER and now - outage.confirmed <= _EVIDENCE:
-            cause = outage.cause.replace(" [credentials]", "")
-            problem = f"no run was started, because no node has reported a leader for 5 s or more: {cause} [no-leader]"
+            problem = Problem(
+                "no-leader",
+                f"no run was started, because no node has reported a leader for 5 s or more: {outage.cause}",
+            )
             raise ClusterError(problem, None, {"reason": "NO_LEADER"})
 
     def _search_during(self, outage: _Outage) -> None:

@@ -14,12 +14,12 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any
 
-from ..branch.state import RunState
+from ..branch.scope import RunState
 from ..runtime import Runtime, resolve
-from ..wire.error_names import name_in, unnamed
 from ..wire.errors import ConflictError, MissingReceiptError, RollbackOnlyError, SecondCallError
 from ..wire.failure import CONFLICT_KINDS, EXHAUSTED, Failure, conflict, lost_hold
 from ..wire.names import PARTICIPANT, milliseconds
+from ..wire.problem import Problem
 from ..wire.reason import printable
 from ..wire.response import ReceiptsHeader
 from ..wire.signing import RUN_HEADER, TRANSACTION_HEADER, TransactionHeader
@@ -191,13 +191,14 @@ class Exchange:
     async def _after_miss(self, misses: int, deadline: float) -> None:
         """Raise UndeliverableError if it is time to give up looking for the replica with the hold."""
         if misses >= _MAX_MISSES or time.monotonic() >= deadline:
-            message = (
+            message = Problem(
+                "holder-unreachable",
                 f"{misses} attempts failed to reach the replica that holds this transaction's work at {self.target}. "
                 f"Either that replica has stopped, the load balancer does not hash the {RUN_HEADER} header, or two "
-                "services have the same name [holder-unreachable]"
+                "services have the same name",
             )
-            failure = lost_hold(unnamed(message))
-            failure.adopt_name(name_in(message))
+            failure = lost_hold(message.message)
+            failure.adopt_name(message.name)
             raise UndeliverableError(failure)
 
         # Add jitter, because concurrent calls can fall into lockstep at a round-robin load balancer and keep missing.
@@ -207,9 +208,9 @@ class Exchange:
     async def _after_rejection(self, rejections: int, give_up_at: float) -> None:
         """Back off after status 429. Raise UndeliverableError if the request cannot be resent in time."""
         if not self.repeatable or time.monotonic() >= give_up_at:
-            message = (
-                "the service is busy: it is stopping, or has no free thread for this transaction "
-                f"({self.target}) [service-busy]"
+            message = Problem(
+                "service-busy",
+                f"the service is busy: it is stopping, or has no free thread for this transaction ({self.target})",
             )
             raise UndeliverableError(Failure(ConflictError, message, None, EXHAUSTED))
         await self.runtime.sleep(min(0.001 * 2 ** min(rejections, 6), 0.05) * random.uniform(0.5, 1.5))
@@ -224,7 +225,7 @@ class Exchange:
     def _reported_failure(self, answer: Answer[Any], receipts: ReceiptsHeader | None) -> Failure | None:
         source = f"{self.target} responded with status {answer.status}"
         if _refusal(answer):
-            return Failure(RollbackOnlyError, f"{source}, and refused the transaction [service-failed]")
+            return Failure(RollbackOnlyError, Problem("service-failed", f"{source}, and refused the transaction"))
         if not receipts or receipts.value.split(" ")[0] != "failed":
             return None
 
@@ -233,15 +234,17 @@ class Exchange:
         kind, _, detail = receipts.value.removeprefix("failed ").partition(" ")
         if kind == "second-call" and re.fullmatch(PARTICIPANT, detail):
             return Failure(
-                SecondCallError, f"{source} to a second call to participant {detail} [second-call]", participant=detail
+                SecondCallError,
+                Problem("second-call", f"{source} to a second call to participant {detail}"),
+                participant=detail,
             )
 
         message = f"{source} and '{receipts.value}'"
         if kind == "conflict":
             failure = conflict(detail if detail in CONFLICT_KINDS else "", message)
         elif kind == "missing-receipt":
-            failure = Failure(MissingReceiptError, f"{message} [missing-receipt]")
+            failure = Failure(MissingReceiptError, Problem("missing-receipt", f"{message}"))
         else:
-            failure = Failure(RollbackOnlyError, f"{message} [service-failed]")
+            failure = Failure(RollbackOnlyError, Problem("service-failed", f"{message}"))
         failure.participant = receipts.participant
         return failure

@@ -26,11 +26,12 @@ from typing import Any
 
 from ..branch.branch import Branch
 from ..branch.pool import Database
-from ..branch.state import RunState
+from ..branch.scope import RunState
 from ..localtx.overlap import Scheduler
 from ..runtime import WaitQueue
 from ..wire.failure import Failure, lost_hold
 from ..wire.names import random_name
+from ..wire.problem import Problem
 from .pending import PendingCallback
 from .remote_hold import RemoteHold, drop_holds
 
@@ -217,8 +218,10 @@ class Hold:
             return None
         if len(self._steps) >= _MAX_STEPS:
             state.forbid(
-                f"a transaction can call one service at most {_MAX_STEPS} times: merge some "
-                "calls [transaction-too-large]"
+                Problem(
+                    "transaction-too-large",
+                    f"a transaction can call one service at most {_MAX_STEPS} times: merge some calls",
+                )
             )
 
         step = _Step(random_name(16), callbacks, begun_holds)
@@ -236,7 +239,7 @@ class Hold:
             if state.failure:  # the request's timeout handler may be closing the branches
                 return
             for database, scheduler in list(schedulers.items()):
-                if scheduler.branch.begun:
+                if scheduler.branch.has_begun:
                     del schedulers[database]
                     with self._mutex:
                         self._branches[database] = scheduler.hand_over(state)

@@ -11,7 +11,7 @@ import functools
 import os
 from concurrent.futures import Future
 
-from ..branch.state import RunState
+from ..branch.scope import RunState
 from ..runtime import Runtime, Step, Threads, drive
 from ..wire.names import random_name
 from ..wire.signing import TransactionHeader

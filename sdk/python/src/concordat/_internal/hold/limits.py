@@ -12,9 +12,10 @@ from collections.abc import Callable
 
 from ..branch.driver import Lease
 from ..branch.pool import Database
-from ..branch.state import RunState
+from ..branch.scope import RunState
 from ..wire.errors import ConflictError
 from ..wire.failure import EXHAUSTED, Failure
+from ..wire.problem import Problem
 
 _MAX_HOLDS_WITHOUT_POOL_LIMIT = 8
 
@@ -79,9 +80,12 @@ def lease_for_hold(
     size = database.pool_size()
     if size == 1:
         raise state.forbid(
-            "this service cannot hold transactions open, because its pool has only one connection, which ordinary "
-            "requests need too: raise the pool's size (pool_size in SQLAlchemy, max_size in "
-            "Django) [holds-not-supported]"
+            Problem(
+                "holds-not-supported",
+                "this service cannot hold transactions open, because its pool has only one connection, which ordinary "
+                "requests need too: raise the pool's size (pool_size in SQLAlchemy, max_size in "
+                "Django)",
+            )
         )
 
     # ``held_branches`` acts as a semaphore with ``limit`` slots. The future that ``join`` returns completes when this
@@ -93,9 +97,9 @@ def lease_for_hold(
             database.wait(slot, seconds)
         if not slot.done():
             state.check()
-            message = (
-                f"the pool was at its max holds limit ({limit}) for {seconds:.1f} s: raise its size or "
-                "max_holds [pool-exhausted]"
+            message = Problem(
+                "pool-exhausted",
+                f"the pool was at its max holds limit ({limit}) for {seconds:.1f} s: raise its size or max_holds",
             )
             raise state.fail(Failure(ConflictError, message, None, EXHAUSTED))
         taken = lease(max(0.001, deadline - time.monotonic()))

@@ -17,11 +17,12 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 
-from ..branch.state import RunState
+from ..branch.scope import RunState
 from ..runtime import Runtime
 from ..wire.errors import RollbackOnlyError
 from ..wire.failure import Failure, lost_hold
 from ..wire.names import Tickets
+from ..wire.problem import Problem
 from .exchange import Exchange, UndeliverableError, discard
 
 # Adds the receipts and tickets from a response to the current request.
@@ -78,7 +79,7 @@ class RemoteHold:
                 problem = (
                     f"the service {self._exchange.target} prepared its work without confirming that it is serializable"
                 )
-                return Failure(RollbackOnlyError, f"{problem}: upgrade its library [not-serializable]")
+                return Failure(RollbackOnlyError, Problem("not-serializable", f"{problem}: upgrade its library"))
             keep(receipts, outcome.tickets)
             return None
 
@@ -93,7 +94,7 @@ class RemoteHold:
         )
         return Failure(
             RollbackOnlyError,
-            f"the prepare request did not reach the library ({problem}): {advice} [hold-not-prepared]",
+            Problem("hold-not-prepared", f"the prepare request did not reach the library ({problem}): {advice}"),
         )
 
     async def drop(self, state: RunState, runtime: Runtime, deadline: float) -> set[str] | None:

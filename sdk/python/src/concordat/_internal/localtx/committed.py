@@ -24,7 +24,7 @@ class CommitLog:
         """Add a successful statement to its transaction's work. ``rows`` is the driver's count, or -1 if unknown."""
         writes = "write" in statement.traits
         if writes and not statement.is_locking_read and not (statement.is_dml and rows == 0):
-            sites = [survey.site()] if self._branch.state.is_surveyed else []
+            sites = [survey.site()] if self._branch.scope.is_surveyed else []
             transaction.work += Work(writes=1, sites=frozenset(sites))
         elif writes or "generates-id" in statement.traits:
             pass  # PostgreSQL can report a row lock or a sequence's next value as a write

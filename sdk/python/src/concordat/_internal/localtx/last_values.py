@@ -7,6 +7,7 @@ be overwritten by the request's other connections, and the diagnostics also by t
 
 from ..branch.branch import Branch
 from ..branch.statement import Statement
+from ..wire.problem import Problem
 from .transaction import Checkout, LastValue
 
 
@@ -28,17 +29,23 @@ class LastValues:
         lost_id = "reads-id" in traits and not self._may_read(checkout, "insert-id")
         lost_sequence = "reads-sequence" in traits and not self._may_read(checkout, "sequence")
         if lost_id or lost_sequence:
-            raise branch.state.forbid(
-                "LAST_INSERT_ID, currval or lastval could return an id that another connection of this "
-                "request generated, because they share one session; get the id from the INSERT itself, with "
-                "RETURNING or the driver's generated keys [last-value-overwritten]"
+            raise branch.scope.forbid(
+                Problem(
+                    "last-value-overwritten",
+                    "LAST_INSERT_ID, currval or lastval could return an id that another connection of this "
+                    "request generated, because they share one session; get the id from the INSERT itself, with "
+                    "RETURNING or the driver's generated keys",
+                )
             )
 
-        if "reads-diagnostics" in traits and (branch.sent_own_sql or not self._may_read(checkout, "diagnostics")):
-            raise branch.state.forbid(
-                "FOUND_ROWS(), ROW_COUNT() or SHOW WARNINGS would describe the wrong statement, because the "
-                "library or another connection has used the session in between; send both statements in one "
-                "local transaction, with no other statement of the request between them [last-value-overwritten]"
+        if "reads-diagnostics" in traits and (branch.call.sent_own_sql or not self._may_read(checkout, "diagnostics")):
+            raise branch.scope.forbid(
+                Problem(
+                    "last-value-overwritten",
+                    "FOUND_ROWS(), ROW_COUNT() or SHOW WARNINGS would describe the wrong statement, because the "
+                    "library or another connection has used the session in between; send both statements in one "
+                    "local transaction, with no other statement of the request between them",
+                )
             )
 
         self.statements += 1
@@ -46,7 +53,7 @@ class LastValues:
 
         self._overwrite(checkout, "diagnostics")
         checkout.lost.discard("diagnostics")
-        branch.sent_own_sql = False
+        branch.call.sent_own_sql = False
 
         # Any write can advance a sequence, through a trigger or a default. LAST_INSERT_ID() changes less often,
         # because the server restores it when a trigger or function ends. A lost id stays lost: the connection's next

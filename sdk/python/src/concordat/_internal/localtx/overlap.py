@@ -26,12 +26,13 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 
 from ..branch.branch import Branch
-from ..branch.sqlerror import READ_ONLY_VIOLATION, error_code
-from ..branch.state import RunState
+from ..branch.scope import RunState
+from ..branch.sql_error import READ_ONLY_VIOLATION, error_code
 from ..branch.statement import Statement
 from ..runtime import WaitQueue
 from ..wire.errors import ConflictError, Error
 from ..wire.failure import LOCK_TIMEOUT, Failure
+from ..wire.problem import Problem
 from .last_values import LastValues
 from .savepoint import Savepoints
 from .settings import Settings
@@ -61,7 +62,7 @@ class Scheduler:
 
     def __init__(self, branch: Branch, history: _History | None = None) -> None:
         self.branch = branch
-        self._state = branch.state
+        self._state = branch.scope
         self._dialect = branch.dialect
         self._history = history or _History()
 
@@ -107,7 +108,9 @@ class Scheduler:
             # happen if the failed statement ran in ``_beside``, which clears the error by rolling back to a savepoint.
             # Emulate PostgreSQL's behavior for that case.
             if transaction.aborted and not is_current:
-                raise Error("current transaction is aborted: roll it back first [ignored-error]", self._state.id)
+                raise Error(
+                    Problem("ignored-error", "current transaction is aborted: roll it back first"), self._state.id
+                )
 
             if not transaction.aborted:
                 self.savepoints.begin_branch(transaction, statement)
@@ -247,10 +250,12 @@ class Scheduler:
         # MariaDB and MySQL cannot make a savepoint read-only, so the library enforces that mode. At its first
         # statement, a transaction adopts the session's default mode, unless it asked for READ WRITE.
         if not self._dialect.read_only:
-            if branch.read_only_may_differ and not (transaction.last_statement or transaction.read_write):
+            if branch.settings.read_only_may_differ and not (transaction.last_statement or transaction.read_write):
                 transaction.read_only |= branch.is_read_only_by_default()
             if transaction.read_only and statement.is_dml:
-                raise Error("cannot write in a read-only transaction [read-with-side-effects]", self._state.id)
+                raise Error(
+                    Problem("read-with-side-effects", "cannot write in a read-only transaction"), self._state.id
+                )
 
         self._history.snapshot.check(branch, transaction, statement)
 

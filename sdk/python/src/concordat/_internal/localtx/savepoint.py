@@ -14,8 +14,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
 from ..branch.branch import Branch
-from ..branch.sqlerror import error_code
+from ..branch.sql_error import error_code
 from ..branch.statement import Statement
+from ..wire.problem import Problem
 from .committed import CommitLog
 from .settings import Settings
 from .shared_reads import SharedReads
@@ -27,7 +28,7 @@ class Savepoints:
 
     def __init__(self, branch: Branch, settings: Settings, shared: SharedReads) -> None:
         self._branch = branch
-        self._state = branch.state
+        self._state = branch.scope
         self._dialect = branch.dialect
         self._settings = settings
         self._shared = shared
@@ -214,7 +215,11 @@ class Savepoints:
         # that default unless the application chose an access mode for this transaction.
         if transaction.read_only and self._dialect.read_only:
             self._branch.defer(self._dialect.read_only)
-        elif self._dialect.read_only_by_default and self._branch.read_only_may_differ and not transaction.read_write:
+        elif (
+            self._dialect.read_only_by_default
+            and self._branch.settings.read_only_may_differ
+            and not transaction.read_write
+        ):
             self._branch.defer(self._dialect.read_only_by_default)
         self._settings.resume(transaction)
         self._branch.defer(*(f"SAVEPOINT concordat_{i + 1}" for i in range(len(transaction.savepoints))))
@@ -259,7 +264,10 @@ class Savepoints:
             )
         if transaction.read_only and not self._dialect.read_only and self.has_written(transaction):
             raise self._state.forbid(
-                "a read-only local transaction wrote data: make it and its session read-write [read-with-side-effects]"
+                Problem(
+                    "read-with-side-effects",
+                    "a read-only local transaction wrote data: make it and its session read-write",
+                )
             )
 
         readers = [other for other in self.open if 0 < other.first_read < transaction.last_statement]
@@ -287,7 +295,7 @@ class Savepoints:
         # calls, the caller may assume that the rows are still locked, and overwrite a concurrent update in its next
         # call. Record the release so that the library can detect this risk.
         only_locked = transaction.locked_rows and not transaction.changed_rows and not transaction.aborted
-        self._branch.rolled_back_locking_read |= only_locked
+        self._branch.call.released_locks |= only_locked
         self._undo(transaction, 0)
         self._branch.release_savepoint("concordat_0")
         if transaction.shares_savepoint:

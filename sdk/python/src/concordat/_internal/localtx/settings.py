@@ -15,6 +15,7 @@ for settings that an administrator has registered.
 
 from ..branch.branch import Branch
 from ..branch.statement import UNKNOWN, Statement
+from ..wire.problem import Problem
 from .transaction import Checkout, LocalTransaction, forbid_overlap
 
 
@@ -23,7 +24,7 @@ class Settings:
 
     def __init__(self, branch: Branch, checkouts: set[Checkout]) -> None:
         self._branch = branch
-        self._state = branch.state
+        self._state = branch.scope
         self._checkouts = checkouts
         self._unknown_settings = False  # a committed transaction left a setting that cannot be restored
 
@@ -35,9 +36,12 @@ class Settings:
 
         if self._unknown_settings or any(other.unknown_settings for other in open_transactions - {transaction}):
             raise self._state.forbid(
-                "another local transaction changed a setting whose name or scope is not clear from the SQL text, so it "
-                "cannot be restored: give set_config a literal name and scope, and use one scope in each SQL "
-                "string [cannot-restore-setting]"
+                Problem(
+                    "cannot-restore-setting",
+                    "another local transaction changed a setting whose name or scope is not clear from the SQL text, "
+                    "so it cannot be restored: give set_config a literal name and scope, and use one scope in each SQL "
+                    "string",
+                )
             )
 
     def before_savepoint(self, statement: Statement) -> None:

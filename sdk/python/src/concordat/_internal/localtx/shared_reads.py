@@ -16,6 +16,7 @@ not pay for. The third read in a row therefore takes the baseline, and sets the 
 from contextlib import suppress
 
 from ..branch.branch import Branch
+from ..wire.problem import Problem
 
 _READS_BEFORE_BASELINE = 2
 
@@ -36,7 +37,7 @@ class SharedReads:
 
     def join(self, branch: Branch, is_plain_read: bool) -> bool:
         """Return whether a statement may run in the open savepoint. If not, prepare for a new one."""
-        follows_read = is_plain_read and self._reads > 0 and not self.is_driver_exposed and branch.shares_reads()
+        follows_read = is_plain_read and self._reads > 0 and not self.is_driver_exposed and branch.settings.shares_reads
         if follows_read and self._is_checkable:
             return True
 
@@ -78,8 +79,11 @@ class SharedReads:
         with suppress(Exception), branch.breaking_on_error():
             have_written = branch.shared_reads_have_written()
         if have_written:
-            raise branch.state.forbid(
-                "a read had a side effect, such as a write through a view, which was undone when a later read failed "
-                "in the savepoint that they shared: run the read with the side effect in its own local "
-                "transaction [read-with-side-effects]"
+            raise branch.scope.forbid(
+                Problem(
+                    "read-with-side-effects",
+                    "a read had a side effect, such as a write through a view, which was undone when a later read "
+                    "failed in the savepoint that they shared: run the read with the side effect in its own local "
+                    "transaction",
+                )
             )

@@ -13,6 +13,7 @@ from ..branch.branch import Branch
 from ..branch.isolation import Isolation
 from ..branch.statement import Access, Statement
 from ..wire.errors import Error
+from ..wire.problem import Problem
 from .transaction import LocalTransaction
 
 
@@ -30,9 +31,9 @@ class Snapshot:
         if not branch.keeps_first_snapshot:
             return
 
-        declared = branch.state.isolation
+        declared = branch.scope.isolation
         for access in statement.accesses:
-            if branch.runs_read_committed:
+            if branch.isolation.runs_read_committed:
                 if declared == "REPEATABLE READ" or (not declared and _needs_repeatable_read(transaction, access)):
                     raise _require_declared_level(
                         branch,
@@ -73,8 +74,11 @@ def _needs_repeatable_read(transaction: LocalTransaction, access: Access) -> boo
 
 
 def _require_declared_level(branch: Branch, problem: str) -> Error:
-    owner = "the whole service" if branch.held else "the route or transaction"
-    return branch.state.forbid(
-        f"{problem}: check the code as docs/guides/mysql.md describes, and then give {owner} the option "
-        'isolation="READ COMMITTED" or "REPEATABLE READ" [isolation-not-declared]'
+    owner = "the whole service" if branch.has_earlier_calls else "the route or transaction"
+    return branch.scope.forbid(
+        Problem(
+            "isolation-not-declared",
+            f"{problem}: check the code as docs/guides/mysql.md describes, and then give {owner} the option "
+            'isolation="READ COMMITTED" or "REPEATABLE READ"',
+        )
     )

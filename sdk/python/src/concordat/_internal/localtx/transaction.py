@@ -11,20 +11,23 @@ from dataclasses import dataclass, field
 from typing import Final, Literal
 
 from ..branch.isolation import Isolation
-from ..branch.state import RunState
+from ..branch.scope import RunState
 from ..branch.statement import Access
 from ..wire.errors import Error
+from ..wire.problem import Problem
 from .scope import Scope
 
-LEFT_OPEN: Final = (
+LEFT_OPEN: Final = Problem(
+    "transaction-left-open",
     "a local transaction was still open when the request ended, so its work would be lost: commit it or "
     "roll it back before the handler or the transaction function returns, and before a response begins to "
-    "stream [transaction-left-open]"
+    "stream",
 )
-LOST_WRITES: Final = (
+LOST_WRITES: Final = Problem(
+    "ignored-error",
     "a local transaction wrote data and ignored a later error, so it was rolled back instead of committed: let that "
     "error end the transaction, or put a savepoint around the statement that may fail (a nested atomic block, or "
-    "begin_nested) and catch the error outside it [ignored-error]"
+    "begin_nested) and catch the error outside it",
 )
 
 # Something that a session remembers of earlier statements; see ``last_values``.
@@ -132,10 +135,11 @@ class LocalTransaction:
     unknown_settings: bool = False  # it changed a setting that cannot be restored
 
 
-def describe_overlap(problem: str) -> str:
-    return (
+def describe_overlap(problem: str) -> Problem:
+    return Problem(
+        "transactions-overlap",
         f"local transactions in the same request overlap: {problem}. They share one connection to the database, so run "
-        "them one after the other, or use one for both [transactions-overlap]"
+        "them one after the other, or use one for both",
     )
 
 

@@ -22,6 +22,7 @@ from typing import Any
 
 from ..hold.relay import Emit, Worker
 from ..runtime import Asyncio, wait_for
+from ..wire.problem import Problem
 
 # Packages whose middleware may run before ours. A forwarded request loses whatever such middleware has set up in the
 # first worker. That is harmless for these packages, because none of them selects a tenant or user before our middleware
@@ -165,7 +166,9 @@ def _read_wsgi(environ: dict[str, Any]) -> bytes:
     stream, length = environ["wsgi.input"], int(environ.get("CONTENT_LENGTH") or 0)
     body: bytes = stream.read() if environ.get("wsgi.input_terminated") else stream.read(length)
     if len(body) < length:
-        raise ConnectionError("the caller closed the connection before the end of the request body [cancelled]")
+        raise ConnectionError(
+            Problem("cancelled", "the caller closed the connection before the end of the request body")
+        )
     return body
 
 

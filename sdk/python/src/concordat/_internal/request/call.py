@@ -25,6 +25,7 @@ from ..wire.destinations import Destinations, keeps_credentials
 from ..wire.errors import ConflictError, MissingReceiptError, SecondCallError
 from ..wire.failure import Failure
 from ..wire.names import BUSY, DONE, Tickets
+from ..wire.problem import Problem
 from ..wire.response import ReceiptsHeader
 from ..wire.signing import KEYS_VARIABLE
 from .context import current, require_request
@@ -112,8 +113,11 @@ class OutgoingCall:
         self._base_url = base_url
         if not self._request.in_test_mode and not self._destinations.allow(url, base_url):
             raise self._request.state.forbid(
-                f"a call leaves its client's base URL for {urlsplit(url).scheme}://{_host_of(url)}, so it was not "
-                f"sent. {_advice_on_destination(url)} [outside-base-url]"
+                Problem(
+                    "outside-base-url",
+                    f"a call leaves its client's base URL for {urlsplit(url).scheme}://{_host_of(url)}, so it was not "
+                    f"sent. {_advice_on_destination(url)}",
+                )
             )
 
     @contextmanager
@@ -137,9 +141,12 @@ class OutgoingCall:
         """
         if self._kept_writes:
             self._request.state.forbid(
-                f"a service wrote data and responded with a success status, but the call then raised {kind.__name__}, "
-                "perhaps while reading the body. That write cannot be undone separately: repeat the whole "
-                "transaction [failed-call-wrote]"
+                Problem(
+                    "failed-call-wrote",
+                    "a service wrote data and responded with a success status, but the call then raised "
+                    f"{kind.__name__}, perhaps while reading the body. That write cannot be undone separately: repeat "
+                    "the whole transaction",
+                )
             )
 
     @staticmethod
@@ -268,31 +275,43 @@ class OutgoingCall:
         forbid = self._request.state.forbid
         if not self._request.state.keys:
             raise forbid(
-                "a call in a transaction needs a signing key: give the caller and its services the same "
-                f"{KEYS_VARIABLE} [no-signing-key]"
+                Problem(
+                    "no-signing-key",
+                    "a call in a transaction needs a signing key: give the caller and its services the same "
+                    f"{KEYS_VARIABLE}",
+                )
             )
 
         if self.holding and not exchange.repeatable:
             raise forbid(
-                f"the call to {exchange.target} cannot hold transactions open, because its adapter cannot send it "
-                "again if it reaches the wrong replica: pass the body as bytes, or remove the hold "
-                "option [holds-not-supported]"
+                Problem(
+                    "holds-not-supported",
+                    f"the call to {exchange.target} cannot hold transactions open, because its adapter cannot send it "
+                    "again if it reaches the wrong replica: pass the body as bytes, or remove the hold "
+                    "option",
+                )
             )
 
         # A third party could use the signed header to make our services lock rows or undo held work.
         if self._redirected_by and not keeps_credentials(self._redirected_by, exchange.url):
             raise forbid(
-                f"a redirect leads to another origin, {exchange.target}, which must not receive the transaction's "
-                "signed header: call that URL directly, or in concordat.outside() if its work may commit "
-                "independently [redirect]"
+                Problem(
+                    "redirect",
+                    f"a redirect leads to another origin, {exchange.target}, which must not receive the transaction's "
+                    "signed header: call that URL directly, or in concordat.outside() if its work may commit "
+                    "independently",
+                )
             )
 
         # With a base URL, this is a second check: a hook or an authentication flow may have chosen another host since.
         url, allow = exchange.url, self._destinations.allow
         if not (self.redirected or allow(url, self._base_url) or allow(url)):
             raise forbid(
-                f"the host '{_host_of(url)}' is not in the client's destinations, so the call was not sent. "
-                f"{_advice_on_destination(url)} [destination-not-listed]"
+                Problem(
+                    "destination-not-listed",
+                    f"the host '{_host_of(url)}' is not in the client's destinations, so the call was not sent. "
+                    f"{_advice_on_destination(url)}",
+                )
             )
 
     async def _take_tickets(self, exchange: Exchange) -> Tickets | None:
@@ -388,10 +407,13 @@ class OutgoingCall:
         if not outcome or receipts is None or not _are_usable(outcome.tickets, sent):
             return Failure(
                 MissingReceiptError,
-                "the response has no valid Concordat-Receipts header, so the service's work may have committed outside "
-                f"the transaction ({exchange.target} responded with status {answer.status}): add the middleware to "
-                "that service, bypass any cache for requests with the Concordat-Transaction header, or make the call "
-                "in concordat.outside() if its work may commit independently [missing-receipt]",
+                Problem(
+                    "missing-receipt",
+                    "the response has no valid Concordat-Receipts header, so the service's work may have committed "
+                    f"outside the transaction ({exchange.target} responded with status {answer.status}): add the "
+                    "middleware to that service, bypass any cache for requests with the Concordat-Transaction header, "
+                    "or make the call in concordat.outside() if its work may commit independently",
+                ),
             )
 
         self._work.receipts += receipts

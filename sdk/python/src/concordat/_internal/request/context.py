@@ -8,6 +8,7 @@ from contextlib import AbstractContextManager
 
 from ..context import ENCLOSED, OUTSIDE, Bound, context
 from ..wire.errors import JOB_ADVICE, Error, NoTransactionError
+from ..wire.problem import Problem
 from .request import Request
 from .serializable import INDEPENDENT_REFUSAL, PAYLOAD_REFUSAL
 
@@ -23,7 +24,7 @@ def require_request(what: str) -> Request:
     request = current()
     if request is None:
         raise NoTransactionError(
-            f"{what} works only in a transaction: check concordat.in_transaction() first [wrong-context]"
+            Problem("wrong-context", f"{what} works only in a transaction: check concordat.in_transaction() first")
         )
     return request
 
@@ -32,8 +33,11 @@ def check_strict() -> None:
     """Enforce a pool's ``strict`` option: raise unless the code is in a transaction or inside ``outside()``."""
     if context.get() is None:
         raise NoTransactionError(
-            "this database is strict, and the work is outside a transaction: pass the context to the thread with "
-            f"contextvars.copy_context().run, and wait for it. {JOB_ADVICE} [context-lost]"
+            Problem(
+                "context-lost",
+                "this database is strict, and the work is outside a transaction: pass the context to the thread with "
+                f"contextvars.copy_context().run, and wait for it. {JOB_ADVICE}",
+            )
         )
 
 
@@ -67,7 +71,7 @@ def set_rollback_only(reason: str = "the application called set_rollback_only") 
     with request.state.mutex:
         if request.state.ended:
             request.state.check()
-        request.state.forbid(f"{reason} [set-rollback-only]")
+        request.state.forbid(Problem("set-rollback-only", f"{reason}"))
 
 
 def outside() -> AbstractContextManager[None]:
@@ -101,8 +105,10 @@ def independent() -> None:
             raise request.state.forbid(INDEPENDENT_REFUSAL)
         if request.state.has_begun_branch and not request.state.independent:
             raise Error(
-                "the request has already used a database: call concordat.independent() before the first "
-                "statement [wrong-context]",
+                Problem(
+                    "wrong-context",
+                    "the request has already used a database: call concordat.independent() before the first statement",
+                ),
                 request.id,
             )
         request.state.independent = True

@@ -5,6 +5,7 @@ is rolled back with the request. The service reports what it has discarded. The 
 only the caller fails, because only the caller knows whether the run is meant to commit.
 """
 
+from ..wire.problem import Problem
 from ..wire.response import ReceiptsHeader
 from .request import Request
 
@@ -36,11 +37,12 @@ def _omit(request: Request, call: str) -> None:
 
     request.omitted = call
     if request.is_caller:
-        problem = (
+        problem = Problem(
+            "write-before-decline",
             "a service committed a write and then declined the call, so the transaction would commit without that "
             f"write ({call}): raise an error after that response, or make the handler roll back before it declines. "
             "If the write may be lost, give its route the option to discard declined writes (in Python: "
             "discard_declined_writes). If the handler wrote and then redirected, do not follow the "
-            "redirect [write-before-decline]"
+            "redirect",
         )
         request.state.before_vote.append(lambda: request.state.forbid(problem))

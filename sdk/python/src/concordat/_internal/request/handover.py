@@ -14,6 +14,7 @@ from ..context import OUTSIDE, Bound, context
 from ..localtx.sqltext.sqltext import only_reads
 from ..log import logger
 from ..wire.errors import JOB_ADVICE, NoTransactionError
+from ..wire.problem import Problem
 from .log_limit import LogLimit
 from .request import Request
 
@@ -86,9 +87,10 @@ def check_handover() -> None:
         if mark.request.header.serializable
         else "where it may only make plain reads, because anything else would take effect outside the transaction"
     )
-    message = (
+    message = Problem(
+        "context-lost",
         f"this work was handed to another thread at {mark.call_site} without its transaction, {reason}: start it with "
-        f"asyncio.to_thread or contextvars.copy_context().run, and wait for it. {JOB_ADVICE} [context-lost]"
+        f"asyncio.to_thread or contextvars.copy_context().run, and wait for it. {JOB_ADVICE}",
     )
     with state.mutex:
         refusal = NoTransactionError(message, state.id) if state.ended else state.forbid(message)

@@ -25,6 +25,7 @@ from ..runtime import Asyncio, Backoff, drive
 from ..wire.errors import ConflictError, RollbackOnlyError, SecondCallError
 from ..wire.failure import Failure
 from ..wire.names import DONE, Tickets
+from ..wire.problem import Problem
 from ..wire.reply import Reply, text_reply, transaction_headers
 from ..wire.response import ReceiptsHeader
 from ..wire.signing import Signature
@@ -116,7 +117,7 @@ class IncomingRequest:
 
     def cancel(self) -> None:
         """Start rolling back when the caller disconnects, to release locks early. You must still call ``end``."""
-        failure = Failure(RollbackOnlyError, "the caller closed the connection [cancelled]")
+        failure = Failure(RollbackOnlyError, Problem("cancelled", "the caller closed the connection"))
         self._request.runtime.spawn(self._request.abandon(failure))
 
     def end(self, status: int | None, headers: Headers = (), *, responds: bool = True) -> Reply | None:
@@ -128,7 +129,7 @@ class IncomingRequest:
             responds: False if the adapter re-raises an exception to the server, and so cannot send any headers.
         """
         if isinstance(self._request.runtime, Asyncio):
-            raise TypeError("the request is asynchronous: use aend [wrong-context]")
+            raise TypeError(Problem("wrong-context", "the request is asynchronous: use aend"))
         return drive(self.aend(status, headers, responds=responds))
 
     async def aend(self, status: int | None, headers: Headers = (), *, responds: bool = True) -> Reply | None:
@@ -181,14 +182,14 @@ class IncomingRequest:
             return text_reply(500, "the handler failed", self.receipts) if status is None else None
 
         if failure.kind is not ConflictError:
-            logger.warning("transaction %s cannot commit: %s", request.id, failure.message)
+            logger.warning("transaction %s cannot commit: %s", request.id, failure.problem)
 
         # Keep the application's own error response, but replace a generic 500 page, which would hide the reason.
         is_error_page = status == 500 and self._exception is not None
         if status is not None and not succeeded and not is_error_page:
             return None
         contended = failure.kind in (ConflictError, SecondCallError)
-        return text_reply(409 if contended else 500, failure.message, self.receipts)
+        return text_reply(409 if contended else 500, failure.problem, self.receipts)
 
     async def _settle(self, succeeded: bool, watched: Branch | None) -> ReceiptsHeader:
         """Prepare, hold or roll back, and return the header that reports the result to the caller."""
@@ -250,9 +251,12 @@ class IncomingRequest:
         request = self._request
         if self._exception and not await request.end_and_ask_if_read_only():
             request.state.forbid(
-                f"the handler failed after a write or a callback: it raised {type(self._exception).__name__}, "
-                f"but an exception handler responded with status {status}: respond with a status of 400 or "
-                "more, or catch the exception in the handler if it is harmless [handler-failed]"
+                Problem(
+                    "handler-failed",
+                    f"the handler failed after a write or a callback: it raised {type(self._exception).__name__}, "
+                    f"but an exception handler responded with status {status}: respond with a status of 400 or "
+                    "more, or catch the exception in the handler if it is harmless",
+                )
             )
 
     def _check_success(self, status: int | None) -> Branch | None:
@@ -269,16 +273,22 @@ class IncomingRequest:
                 self._warn(NO_WORK, self.pattern, request.id)
             else:
                 request.state.forbid(
-                    "this service has not wrapped any database or HTTP client, so the handler's work may have "
-                    "committed outside the transaction: use concordat.sqlalchemy.wrap, concordat.httpx.wrap or "
-                    "concordat.requests.wrap [not-wrapped]"
+                    Problem(
+                        "not-wrapped",
+                        "this service has not wrapped any database or HTTP client, so the handler's work may have "
+                        "committed outside the transaction: use concordat.sqlalchemy.wrap, concordat.httpx.wrap or "
+                        "concordat.requests.wrap",
+                    )
                 )
 
         if request.header.no_redirect and status in REDIRECTS:
             request.state.forbid(
-                "the handler responded with a redirect, which the caller's HTTP client could follow without seeing its "
-                "receipts: call the final URL, or turn off redirects in that client and add the adapter described in "
-                "docs/guides/java.md#redirects [redirect]"
+                Problem(
+                    "redirect",
+                    "the handler responded with a redirect, which the caller's HTTP client could follow without "
+                    "seeing its receipts: call the final URL, or turn off redirects in that client and add the "
+                    "adapter described in docs/guides/java.md#redirects",
+                )
             )
 
         # Callbacks need a branch whose outcome the service can poll.
@@ -287,18 +297,21 @@ class IncomingRequest:
         hold = request.hold if not request.header.end else None
         # Only a prepared branch can be polled. In a hold, the watched branch is therefore chosen later, by the request
         # that prepares the hold.
-        if hold and (hold.has_branches or any(branch.begun for branch in used)):
+        if hold and (hold.has_branches or any(branch.has_begun for branch in used)):
             return None
         if not used:
             request.state.forbid(
-                "a service learns the outcome from its database, but this request did not use a database: run a "
-                "statement, or move the callback or the background task to the caller [wrong-context]"
+                Problem(
+                    "wrong-context",
+                    "a service learns the outcome from its database, but this request did not use a database: run a "
+                    "statement, or move the callback or the background task to the caller",
+                )
             )
             return None
 
         # The watched branch must be prepared. Prefer a branch that wrote, because a read-only one may be on a read
         # replica, which cannot prepare transactions.
-        watched = next((branch for branch in used if branch.is_writer), used[0])
+        watched = next((branch for branch in used if branch.effects.sent_write), used[0])
         watched.watched = True
         return watched
 
@@ -362,9 +375,10 @@ class RequestFromTest(IncomingRequest):
         state, self._request.defers_durable_blocks = self._request.state, False
         has_failed = status is None or status >= 400 or self._exception is not None
         if has_failed and self._count_changes() > self._changes_before:
-            problem = (
+            problem = Problem(
+                "test-request-failed",
                 "a request failed after a write or a callback, and test mode cannot roll back a single request: let "
-                "the transaction function fail too, or run this test against 'concordat dev' [test-request-failed]"
+                "the transaction function fail too, or run this test against 'concordat dev'",
             )
             state.before_vote.append(lambda: state.forbid(problem))
         return text_reply(500, "the handler failed") if status is None else None

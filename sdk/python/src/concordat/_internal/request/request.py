@@ -27,7 +27,7 @@ from ..branch.factory import new_branch
 from ..branch.isolation import Isolation
 from ..branch.pool import Database
 from ..branch.prepare import prepare
-from ..branch.state import RunState
+from ..branch.scope import RunState
 from ..context import ENCLOSED, Bound
 from ..hold.hold import HeldWork, Hold
 from ..hold.limits import lease_for_hold
@@ -40,6 +40,7 @@ from ..wire.call_log import CallLog
 from ..wire.errors import Error, SecondCallError
 from ..wire.failure import HOLD_OR_INDEPENDENT, REPEATED_OR_SHARED, Failure
 from ..wire.names import DONE, MAX_RECEIPTS, MAX_TICKETS, Tickets, participant_of
+from ..wire.problem import Problem
 from ..wire.signing import TransactionHeader
 
 has_wrapped = threading.Event()  # whether this process has wrapped any database or HTTP client
@@ -166,7 +167,7 @@ class Request:
         self._callbacks += [(callback, set()) for callback in work.callbacks]
 
     def add_payload(self, participant: str, payload: object) -> None:
-        raise Error("only the caller can add a payload: return it to the caller [wrong-context]", self.id)
+        raise Error(Problem("wrong-context", "only the caller can add a payload: return it to the caller"), self.id)
 
     def keep(self, receipts: list[str], tickets: Tickets) -> None:
         """Record the receipts and tickets returned by a call."""
@@ -177,8 +178,10 @@ class Request:
                 self.changed_tickets |= tickets
                 if len(self.tickets) > MAX_TICKETS:
                     self.state.forbid(
-                        f"more than {MAX_TICKETS} services would hold work for this transaction: split "
-                        "it [transaction-too-large]"
+                        Problem(
+                            "transaction-too-large",
+                            f"more than {MAX_TICKETS} services would hold work for this transaction: split it",
+                        )
                     )
 
     def check_protected_reads(self) -> Failure | None:
@@ -204,9 +207,10 @@ class Request:
                 f"instead of continuing after that call. Otherwise, {advice}"
             )
 
-        message = (
+        message = Problem(
+            "second-call",
             f"second call to participant {min(participants)}: one call read from that database and another wrote to "
-            f"it, so the isolation level cannot prevent a lost update: {advice} [second-call]"
+            f"it, so the isolation level cannot prevent a lost update: {advice}",
         )
         failure = Failure(SecondCallError, message, participant=min(participants))
         self.state.fail(failure)
@@ -228,9 +232,12 @@ class Request:
         self.state.check()
         if not self.is_caller and _freezes_after_response():
             raise self.state.forbid(
-                "a service's callback runs after the response, when AWS Lambda has frozen the process, so it could be "
-                "lost: enqueue a job in the database (see docs/guides/job-queues.md), or move the callback or the "
-                "background task to the caller [lambda-callback]"
+                Problem(
+                    "lambda-callback",
+                    "a service's callback runs after the response, when AWS Lambda has frozen the process, so it "
+                    "could be lost: enqueue a job in the database (see docs/guides/job-queues.md), or move the "
+                    "callback or the background task to the caller",
+                )
             )
 
         for decorate in callback_decorators:
@@ -345,7 +352,7 @@ class Request:
             self.has_unvalidated_reads |= self.calls_in_progress > 0
             if succeeded and self.calls_in_progress:  # the call's receipts would arrive too late
                 self.state.forbid(
-                    "a call is still in progress: wait for all calls before you return [call-in-progress]"
+                    Problem("call-in-progress", "a call is still in progress: wait for all calls before you return")
                 )
 
     async def _prepare(self) -> None:
@@ -384,8 +391,11 @@ class Request:
         unprepared = [name for name, ticket in (self.tickets or {}).items() if ticket != DONE]
         if self.is_caller and unprepared:
             self.state.forbid(
-                f"the service {unprepared[0]} did not prepare the work that it holds: every service in the call chain "
-                "must use a library that supports holds, and have a unique name [hold-not-prepared]"
+                Problem(
+                    "hold-not-prepared",
+                    f"the service {unprepared[0]} did not prepare the work that it holds: every service in the call "
+                    "chain must use a library that supports holds, and have a unique name",
+                )
             )
 
     async def _conclude(self, succeeded: bool) -> bool:
@@ -419,13 +429,16 @@ class Request:
 
         if any(scope.rolled_back for scope in list(self._scopes_with_remote_writes)):
             self.state.forbid(
-                "a local transaction or savepoint was rolled back, but a call or payload inside it cannot be undone "
-                "separately: let the whole request fail, or make the call outside any local transaction that may roll "
-                "back [rollback-around-call]"
+                Problem(
+                    "rollback-around-call",
+                    "a local transaction or savepoint was rolled back, but a call or payload inside it cannot be "
+                    "undone separately: let the whole request fail, or make the call outside any local transaction "
+                    "that may roll back",
+                )
             )
         if len(self.all_receipts()) > MAX_RECEIPTS:
             self.state.forbid(
-                f"the request has more than {MAX_RECEIPTS} branches: merge some calls [transaction-too-large]"
+                Problem("transaction-too-large", f"the request has more than {MAX_RECEIPTS} branches: merge some calls")
             )
         self.check_protected_reads()
 

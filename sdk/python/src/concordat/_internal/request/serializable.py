@@ -21,25 +21,29 @@ See rule L17 in docs/design/serializable.md.
 
 from typing import Final
 
+from ..wire.problem import Problem
 from ..wire.response import ReceiptsHeader
 from .request import Request
 from .route import Route
 
 # The error messages for three unsupported uses of SERIALIZABLE: with payloads, with independent work (a second branch
 # in the same database), and in a nested transaction whose outer transaction is not serializable.
-PAYLOAD_REFUSAL: Final = (
+PAYLOAD_REFUSAL: Final = Problem(
+    "not-serializable",
     "a serializable transaction cannot have a payload, because nothing would validate its reads: run SQL on a wrapped "
-    "database instead, or ask for a weaker level [not-serializable]"
+    "database instead, or ask for a weaker level",
 )
-INDEPENDENT_REFUSAL: Final = (
+INDEPENDENT_REFUSAL: Final = Problem(
+    "not-serializable",
     "a serializable transaction cannot have independent work, because two branches in one database cannot be ordered: "
     "remove the declaration (the route's independent option, or concordat.independent()), and let one service do all "
-    "the work in that database, using the hold option if that requires several calls [not-serializable]"
+    "the work in that database, using the hold option if that requires several calls",
 )
-NESTED_REFUSAL: Final = (
+NESTED_REFUSAL: Final = Problem(
+    "wrong-context",
     "a nested transaction asks for SERIALIZABLE, but joins a transaction that is not serializable: set it on the "
     "outermost one. To use that level in only one database, ask for it in a local transaction or on the "
-    "route [wrong-context]"
+    "route",
 )
 
 
@@ -55,10 +59,13 @@ def check_route(route: Route, method: str, path: str) -> None:
         raise ValueError(INDEPENDENT_REFUSAL)
     if route.get("isolation") != "SERIALIZABLE":
         raise ValueError(
-            f"the transaction is serializable, but {method} {path} does not declare that level. In PostgreSQL, first "
-            "move every writer of the route's tables to SERIALIZABLE, with retries, including ordinary requests and "
-            "jobs; otherwise the route can miss their writes. Only then give the route isolation='SERIALIZABLE'. See "
-            "docs/guides/isolation.md [not-serializable]"
+            Problem(
+                "not-serializable",
+                f"the transaction is serializable, but {method} {path} does not declare that level. In PostgreSQL, "
+                "first move every writer of the route's tables to SERIALIZABLE, with retries, including ordinary "
+                "requests and jobs; otherwise the route can miss their writes. Only then give the route "
+                "isolation='SERIALIZABLE'. See docs/guides/isolation.md",
+            )
         )
 
 
@@ -111,7 +118,7 @@ def forbid_success(request: Request, problem: str) -> None:
     and that error is more useful. The functions in ``before_vote`` run only when a request is about to succeed.
     """
     request.has_unvalidated_reads = True
-    message = f"a serializable transaction cannot continue after this call: {problem} [not-serializable]"
+    message = Problem("not-serializable", f"a serializable transaction cannot continue after this call: {problem}")
     request.state.before_vote.append(lambda: request.state.forbid(message))
 
 

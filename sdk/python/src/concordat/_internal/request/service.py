@@ -30,9 +30,9 @@ from typing import Unpack
 from ..branch.isolation import strictest
 from ..hold.holder import Holder
 from ..runtime import Asyncio, Runtime, Threads, drive, resolve
-from ..wire.error_names import name_in, unnamed
 from ..wire.failure import INDEPENDENT_CALLS, lost_hold
 from ..wire.names import BUSY, DEBUG_ALLOWANCE, MAX_TICKETS, MAX_TIMEOUT, SERVICE_NAME, milliseconds
+from ..wire.problem import Problem, problem_of
 from ..wire.reply import Reply, text_reply
 from ..wire.response import ReceiptsHeader
 from ..wire.signing import KEYS_VARIABLE, TRANSACTION_HEADER, Signature, TransactionHeader, load_keys, verify_request
@@ -62,17 +62,18 @@ def _outer_request() -> IncomingRequest | None:
 
 
 def _installed_twice(outer: IncomingRequest) -> Reply:
-    problem = (
-        "the Concordat middleware is installed twice: remove the inner one, and list its routes in the outer "
-        "one [middleware-twice]"
+    problem = Problem(
+        "middleware-twice",
+        "the Concordat middleware is installed twice: remove the inner one, and list its routes in the outer one",
     )
     return text_reply(500, str(outer._request.state.forbid(problem)))
 
 
 def _takes_no_part(method: str, path: str) -> str:
-    return (
+    return Problem(
+        "route-not-enabled",
         f"{method} {normalize(path)} does not accept transactions: list it in the routes option with "
-        "incoming='require', or call it as outside work if it may commit independently [route-not-enabled]"
+        "incoming='require', or call it as outside work if it may commit independently",
     )
 
 
@@ -114,8 +115,11 @@ class Service:
             raise ValueError("max_holds must be at least 0, and threads at least 1")
         if self._max_holds and self._threads == 1:
             raise ValueError(
-                "this service cannot hold transactions open, because it has a single thread: raise threads, or remove "
-                "max_holds [holds-not-supported]"
+                Problem(
+                    "holds-not-supported",
+                    "this service cannot hold transactions open, because it has a single thread: raise threads, or "
+                    "remove max_holds",
+                )
             )
 
         self._ordinal = next(_ordinals)
@@ -148,9 +152,12 @@ class Service:
         takes_part = any(route.incoming in ("accept", "require") for route in routes)
         if takes_part and not self._keys and not testmode.active:
             raise ValueError(
-                f"this service has no signing key, but a route takes part in transactions: set {KEYS_VARIABLE} or the "
-                "signing_keys option. In a test, turn on concordat.testing before the application "
-                "starts [no-signing-key]"
+                Problem(
+                    "no-signing-key",
+                    f"this service has no signing key, but a route takes part in transactions: set {KEYS_VARIABLE} or "
+                    "the signing_keys option. In a test, turn on concordat.testing before the application "
+                    "starts",
+                )
             )
 
     def check_holding(self, default_name: str, obstacle: str = "") -> None:
@@ -162,13 +169,18 @@ class Service:
         """
         if self._max_holds and obstacle:
             raise ValueError(
-                f"this service cannot hold transactions open, because {obstacle}; or remove "
-                "max_holds [holds-not-supported]"
+                Problem(
+                    "holds-not-supported",
+                    f"this service cannot hold transactions open, because {obstacle}; or remove max_holds",
+                )
             )
         if self._max_holds and not (self._name or default_name):
             raise ValueError(
-                "this service cannot hold transactions open, because it has no name: set the service_name option, or "
-                "remove max_holds [holds-not-supported]"
+                Problem(
+                    "holds-not-supported",
+                    "this service cannot hold transactions open, because it has no name: set the service_name option, "
+                    "or remove max_holds",
+                )
             )
 
     def begin(self, method: str, path: str, arrival: Arrival | None) -> IncomingRequest | Reply | None:
@@ -229,8 +241,10 @@ class Service:
             self._rejections.add(method, normalize(path))
             return text_reply(
                 400,
-                f"this route requires a transaction, and the {TRANSACTION_HEADER} header is "
-                "missing [transaction-required]",
+                Problem(
+                    "transaction-required",
+                    f"this route requires a transaction, and the {TRANSACTION_HEADER} header is missing",
+                ),
             )
         return None
 
@@ -245,9 +259,9 @@ class Service:
         try:
             header, signature = self._verify(method, path, route, arrival)
         except ValueError as error:
-            message = str(error)
-            refusal = ReceiptsHeader("refused", reason=unnamed(message), error_name=name_in(message))
-            return text_reply(403, message, str(refusal))
+            problem = problem_of(error)
+            refusal = ReceiptsHeader("refused", reason=problem.message, error_name=problem.name)
+            return text_reply(403, problem, str(refusal))
 
         if (outer := _outer_request()) and outer._signature.digest == signature.digest:
             return _installed_twice(outer)  # the outer middleware would overwrite this one's receipts
@@ -268,11 +282,14 @@ class Service:
 
         # ``header.end`` is "prepare" or "drop" in the request that ends a hold, and empty in all other requests.
         if header.end and method != "OPTIONS":
-            raise ValueError("only an OPTIONS request can end a hold [invalid-header]")
+            raise ValueError(Problem("invalid-header", "only an OPTIONS request can end a hold"))
         if has_dot_segment(path):
             raise ValueError(
-                f"routers disagree about the path {normalize(path)}, so its route is unknown: send it without the "
-                "segments '.' and '..' [route-not-enabled]"
+                Problem(
+                    "route-not-enabled",
+                    f"routers disagree about the path {normalize(path)}, so its route is unknown: send it without the "
+                    "segments '.' and '..'",
+                )
             )
         if not route.incoming and not header.end:  # OPTIONS must be able to end a hold on a POST-only route
             raise ValueError(_takes_no_part(method, path))
@@ -391,7 +408,7 @@ class _Admission:
         if obstacle := self._why_cannot_hold():
             request = self._new_request(holding=False)
             request.state.forbid(
-                f"this service cannot hold transactions open, because {obstacle} [holds-not-supported]"
+                Problem("holds-not-supported", f"this service cannot hold transactions open, because {obstacle}")
             )
             return await self._end_without_handler(request)
 
@@ -474,7 +491,7 @@ class _Admission:
         await request.vote(succeeded=False)
 
         if failure := request.state.failure:
-            return text_reply(409, failure.message, self.signature.sign_response(str(failure.header)))
+            return text_reply(409, failure.problem, self.signature.sign_response(str(failure.header)))
         outcome = ReceiptsHeader("none", sorted(request.state.protected_reads))
         return text_reply(200, "the hold is rolled back", self.signature.sign_response(str(outcome)))
 
@@ -493,7 +510,9 @@ class _Admission:
             elsewhere = self.signature.sign_response(f"elsewhere {self.holder.name}")
             return text_reply(
                 421,
-                "another replica holds the work of this transaction: send the request again [holder-unreachable]",
+                Problem(
+                    "holder-unreachable", "another replica holds the work of this transaction: send the request again"
+                ),
                 elsewhere,
             )
 
@@ -512,14 +531,14 @@ class _Admission:
             budget.release(self.signature)
 
         failure = lost_hold("the worker process that held the transaction exited, or did not finish its response")
-        return reply or text_reply(409, failure.message, self.signature.sign_response(str(failure.header)))
+        return reply or text_reply(409, failure.problem, self.signature.sign_response(str(failure.header)))
 
     async def _busy(self) -> Reply:
         """Respond with status 429, which makes the sender try again after a short delay."""
         await self._read_body()
-        problem = (
-            "this replica is stopping, or is reserving its last thread for held transactions: send the request "
-            "again [service-busy]"
+        problem = Problem(
+            "service-busy",
+            "this replica is stopping, or is reserving its last thread for held transactions: send the request again",
         )
         return text_reply(429, problem, self.signature.sign_response("busy"))
 

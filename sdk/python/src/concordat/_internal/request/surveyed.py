@@ -8,12 +8,12 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from ..branch.testmode import OrdinaryBranch
+from ..branch.test_mode import OrdinaryBranch
 from ..context import Bound
 from ..runtime import Runtime
 from ..wire import errors
-from ..wire.error_names import unnamed
 from ..wire.names import random_name
+from ..wire.problem import problem_of
 from ..wire.reply import Reply, text_reply
 from ..wire.signing import TransactionHeader
 from ..wire.survey import Survey, site
@@ -38,7 +38,7 @@ def _observe(error: errors.Error) -> None:
     request = current()
     survey = _surveys.get(error.id or (request.id if request else ""))
     if survey and not isinstance(error, errors.ConflictError):
-        survey.record("refusal", message=unnamed(str(error)), site=site())
+        survey.record("refusal", message=problem_of(error).message, site=site())
 
 
 class SurveyedRequest(IncomingRequest):
@@ -109,10 +109,10 @@ class SurveyedRequest(IncomingRequest):
             route=f"{self._method} {self.pattern or self._path}",
             status=status or 500,
             database=used_database,
-            message=unnamed(failure.message) if failure and succeeded else "",
+            message=failure.problem.message if failure and succeeded else "",
         )
 
         await request.run_callbacks(committed)
         if status is None or (failure and succeeded):
-            return text_reply(500, failure.message if failure else "the handler failed")
+            return text_reply(500, failure.problem if failure else "the handler failed")
         return None

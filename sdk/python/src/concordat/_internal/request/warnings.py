@@ -3,17 +3,20 @@
 from typing import Final
 
 from ..log import logger
+from ..wire.problem import Problem
 
-MANY_SUBTRANSACTIONS: Final = (
+MANY_SUBTRANSACTIONS: Final = Problem(
+    "many-subtransactions",
     "%s wrote data in 64 or more local transactions, single statements or calls in transaction %s. In PostgreSQL "
     "these are subtransactions, and having this many slows down snapshots in other sessions, especially on standbys: "
     "put one local transaction around the loop, or send a batch. This is logged once for each route or "
-    "transaction name [many-subtransactions]"
+    "transaction name",
 )
-NO_WORK: Final = (
+NO_WORK: Final = Problem(
+    "not-wrapped",
     "%s succeeded in transaction %s without using a wrapped database or calling a service. Anything that it wrote was "
     "committed outside the transaction: wrap the database, and pass the context on to other threads. This is logged "
-    "once for each route [not-wrapped]"
+    "once for each route",
 )
 
 

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 
-from .error_names import name_in
+from .problem import Problem, problem_of
 
 # Appended to every error message that a background job can receive.
 JOB_ADVICE = (
@@ -22,8 +22,8 @@ class Error(Exception):
     https://github.com/concordat-tx/concordat/blob/main/docs/reference/errors.md.
     """
 
-    def __init__(self, message: str, id: str | None = None) -> None:
-        super().__init__(message)
+    def __init__(self, message: str, id: str | None = None, *, name: str = "") -> None:
+        super().__init__(Problem(name, message) if name else message)
         self.id = id
         for observe in observers:
             observe(self)
@@ -31,7 +31,7 @@ class Error(Exception):
     @property
     def error_name(self) -> str:
         """The stable name of the error, such as "second-call". The message ends with it, in brackets."""
-        return name_in(str(self))
+        return problem_of(self).name
 
 
 class ConflictError(Error):

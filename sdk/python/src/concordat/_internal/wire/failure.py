@@ -8,8 +8,8 @@ that a permanent problem is not retried as if it were a transient conflict.
 from dataclasses import dataclass
 from typing import Final
 
-from .error_names import extended, name_in, renamed, routine_error_name, unnamed
 from .errors import ConflictError, Error, MissingReceiptError, RollbackOnlyError, RunTimeoutError, SecondCallError
+from .problem import Problem, routine_error_name
 from .response import ReceiptsHeader
 
 LOCK_TIMEOUT: Final = "lock-timeout"
@@ -70,11 +70,11 @@ CONFLICT_KINDS: Final = {
     EXHAUSTED: "EXHAUSTED",
 }
 _CONFLICT_NAMES: Final = {
-    LOCK_TIMEOUT: " [lock-timeout]",
-    "deadlock": " [deadlock]",
-    "serialization": " [serialization-failure]",
-    "lost-hold": " [hold-lost]",
-    EXHAUSTED: " [pool-exhausted]",
+    LOCK_TIMEOUT: "lock-timeout",
+    "deadlock": "deadlock",
+    "serialization": "serialization-failure",
+    "lost-hold": "hold-lost",
+    EXHAUSTED: "pool-exhausted",
 }
 
 
@@ -83,23 +83,23 @@ class Failure:
     """The reason why a run cannot commit."""
 
     kind: type[Error]
-    message: str  # ends with the name of the error
+    problem: Problem
     cause: BaseException | None = None
     conflict: str = ""  # one of CONFLICT_KINDS, if known
     participant: str = ""  # where the failure occurred, if known
 
     def __post_init__(self) -> None:
-        own_name = name_in(self.message)
+        own_name = self.problem.name
         self.adopt_name(_name_of(self.cause))
         if self.conflict == "lost-hold":  # the remedy does not depend on the cause
             self.adopt_name(own_name)
 
     def adopt_name(self, name: str) -> None:
         """Take the name of an underlying error, if it has one."""
-        self.message = renamed(self.message, name)
+        self.problem = self.problem.renamed(name)
 
     def extend(self, text: str) -> None:
-        self.message = extended(self.message, text)
+        self.problem = self.problem.extended(text)
 
     @property
     def is_lock_timeout(self) -> bool:
@@ -119,7 +119,7 @@ class Failure:
         detail = self.participant if self.kind is SecondCallError else self.conflict
         value = f"failed {_FAILURES[self.kind][0]} {detail}".rstrip()
         return ReceiptsHeader(
-            value, participant=self.participant, reason=unnamed(self.message), error_name=name_in(self.message)
+            value, participant=self.participant, reason=self.problem.message, error_name=self.problem.name
         )
 
     @property
@@ -139,10 +139,10 @@ class Failure:
             "this run already failed because of an earlier conflict: let this error propagate, so that the caller can "
             "retry the whole transaction"
         )
-        return Failure(ConflictError, renamed(message, name_in(self.message)))
+        return Failure(ConflictError, Problem(self.problem.name, message))
 
     def error(self, id: str) -> Error:
-        error = self.kind(self.message, id)
+        error = self.kind(self.problem, id)
         if self.cause:
             error.__cause__ = self.cause
         return error
@@ -157,7 +157,7 @@ def _name_of(error: BaseException | None) -> str:
 
 def conflict(kind: str, message: str, cause: BaseException | None = None) -> Failure:
     """Return a conflict that is named after its kind, which is one of CONFLICT_KINDS or empty."""
-    return Failure(ConflictError, message + _CONFLICT_NAMES.get(kind, " [conflict]"), cause, kind)
+    return Failure(ConflictError, Problem(_CONFLICT_NAMES.get(kind, "conflict"), message), cause, kind)
 
 
 def lost_hold(message: str, cause: BaseException | None = None) -> Failure:

@@ -9,8 +9,8 @@ import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from .error_names import ERROR_NAME
 from .names import MAX_RECEIPTS, PARTICIPANT, SERVICE_NAME, Tickets
+from .problem import ERROR_NAME
 from .reason import format_reason, parse_reason
 from .signing import TransactionHeader
 from .ticket import format_tickets, parse_tickets

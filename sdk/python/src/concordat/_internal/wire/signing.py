@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from .names import DEBUG_ALLOWANCE, ID, MAX_TICKETS, MAX_TIMEOUT, Tickets, random_name
+from .problem import Problem
 from .secret import Secret
 from .ticket import format_tickets, parse_tickets
 
@@ -122,11 +123,13 @@ def verify_request(method: str, value: str, keys: Sequence[str], now_ms: int) ->
     """Verify and parse a transaction header. If it is invalid, raise a ValueError with advice for the sender."""
     advice = f"give the caller and this service the same {KEYS_VARIABLE}"
     if not keys:
-        raise ValueError(f"this service has no signing key: {advice} [no-signing-key]")
+        raise ValueError(Problem("no-signing-key", f"this service has no signing key: {advice}"))
 
     parts = _split(value)
     if not parts:
-        raise ValueError(f"the {TRANSACTION_HEADER} header is malformed or unsigned: {advice} [invalid-header]")
+        raise ValueError(
+            Problem("invalid-header", f"the {TRANSACTION_HEADER} header is malformed or unsigned: {advice}")
+        )
     signed, digest = parts
 
     # Repeated headers arrive joined by commas, so they fail the signature check.
@@ -134,9 +137,12 @@ def verify_request(method: str, value: str, keys: Sequence[str], now_ms: int) ->
     key = next((key for key in keys if hmac.compare_digest(_sign(key, *message), digest)), None)
     if key is None:
         raise ValueError(
-            f"the {TRANSACTION_HEADER} header has no valid signature: send it once and unchanged, make sure that no "
-            f"gateway or redirect changes the method, and {advice}. If a gateway copied it to a subrequest, give this "
-            "route the option incoming='ignore'; its writes then commit independently [invalid-header]"
+            Problem(
+                "invalid-header",
+                f"the {TRANSACTION_HEADER} header has no valid signature: send it once and unchanged, make sure that "
+                f"no gateway or redirect changes the method, and {advice}. If a gateway copied it to a subrequest, "
+                "give this route the option incoming='ignore'; its writes then commit independently",
+            )
         )
 
     header = _parse(signed)
@@ -144,17 +150,23 @@ def verify_request(method: str, value: str, keys: Sequence[str], now_ms: int) ->
     # Reject a header that has expired, or that expires later than the maximum timeout and clock skew allow.
     if not 0 < header.valid_for(now_ms) <= MAX_TIMEOUT + DEBUG_ALLOWANCE + 2 * CLOCK_SKEW:
         raise ValueError(
-            f"the {TRANSACTION_HEADER} header has expired or is not valid yet: the clocks of the caller and this "
-            f"service must agree within {CLOCK_SKEW:g} s [invalid-header]"
+            Problem(
+                "invalid-header",
+                f"the {TRANSACTION_HEADER} header has expired or is not valid yet: the clocks of the caller and this "
+                f"service must agree within {CLOCK_SKEW:g} s",
+            )
         )
     return header, Signature(key, digest)
 
 
 def _parse(signed: str) -> TransactionHeader:
     malformed = ValueError(
-        f"the {TRANSACTION_HEADER} header is malformed: send "
-        "ID:RUN;timeout=MS;lock-timeout=MS;expires=MS;call=CALL;sig=SIGNATURE, with timeouts of 1 to 60000 ms. "
-        "If the caller has CONCORDAT_DEBUG_TIMEOUTS, the service needs it too [invalid-header]"
+        Problem(
+            "invalid-header",
+            f"the {TRANSACTION_HEADER} header is malformed: send "
+            "ID:RUN;timeout=MS;lock-timeout=MS;expires=MS;call=CALL;sig=SIGNATURE, with timeouts of 1 to 60000 ms. "
+            "If the caller has CONCORDAT_DEBUG_TIMEOUTS, the service needs it too",
+        )
     )
     name, *parameters = signed.split(";")
 
@@ -178,11 +190,14 @@ def _parse(signed: str) -> TransactionHeader:
     tickets = parse_tickets(values["hold"]) if "hold" in values else None
     if "hold" in values and (tickets is None or len(tickets) > MAX_TICKETS):
         raise ValueError(
-            f"the {TRANSACTION_HEADER} header is malformed: pass its tickets on unchanged [invalid-header]"
+            Problem("invalid-header", f"the {TRANSACTION_HEADER} header is malformed: pass its tickets on unchanged")
         )
     if "end" in values and (values["end"] not in ("prepare", "drop") or tickets is None):
         raise ValueError(
-            f"the {TRANSACTION_HEADER} header is malformed: send end=prepare or end=drop, with tickets [invalid-header]"
+            Problem(
+                "invalid-header",
+                f"the {TRANSACTION_HEADER} header is malformed: send end=prepare or end=drop, with tickets",
+            )
         )
     return TransactionHeader(
         names[1],

@@ -46,6 +46,7 @@ from ...request.context import check_strict, current
 from ...request.handover import active_handover, check_handover, check_statement
 from ...request.request import Request, callback_decorators, has_wrapped
 from ...runtime import Callback, thread_cleanups
+from ...wire.problem import Problem
 from .. import drivers, versions
 from ..call_site import call_site
 from ..dbapi import Connection, sql_text
@@ -98,11 +99,12 @@ def _belongs_to_excluded_alias(request: Request, driver: object) -> bool:
     return any(not isinstance(each, _Mixin) and drivers.leads_to(each.connection, driver) for each in wrappers)
 
 
-def _refusal(alias: str) -> str:
-    return (
+def _refusal(alias: str) -> Problem:
+    return Problem(
+        "cannot-wrap",
         f"the database {alias!r} is not PostgreSQL, MariaDB or MySQL, and cannot take part: use one of those. In a "
         "test, call concordat.testing.start() in the settings. If all its writes may commit independently, keep it out "
-        'with "CONCORDAT": {"OUTSIDE": True} in DATABASES [cannot-wrap]'
+        'with "CONCORDAT": {"OUTSIDE": True} in DATABASES',
     )
 
 
@@ -161,7 +163,7 @@ def _extend(wrapper: Any) -> Any:
 
     if missing := [name for name in (*_blank_state(), "_close", "_set_autocommit") if not hasattr(wrapper, name)]:
         raise ImproperlyConfigured(
-            f"{versions.needs('django')}, whose DatabaseWrapper lacks {missing} [unsupported-framework]"
+            Problem("unsupported-framework", f"{versions.needs('django')}, whose DatabaseWrapper lacks {missing}")
         )
     wrapper.__class__ = _with_mixin(wrapper.__class__)
     wrapper._init_mixin()
@@ -263,13 +265,14 @@ class _Mixin(_Backend):  # type: ignore[misc]
         # All calls in a hold share the first call's connection, but a later call may expect different settings, such as
         # another tenant. Once per call, copy the settings from this thread's own connection to the shared one.
         # ``lease.pooled`` is a FirstSession, which records how the first call set up the connection.
-        if branch.held and branch not in request.storage:
+        if branch.has_earlier_calls and branch not in request.storage:
             request.storage[branch] = held = Connection(request, scheduler, autocommit=True)
             try:
                 branch.lease.pooled.adapt(held, self)
             except Exception as error:  # fail the run, or the handler could continue with the first call's tenant
                 raise request.state.forbid(
-                    f"the held session could not be given this call's settings: {error} [tenant-changed]", error
+                    Problem("tenant-changed", f"the held session could not be given this call's settings: {error}"),
+                    error,
                 ) from error
             finally:
                 held.close()
@@ -435,9 +438,12 @@ def _refuse_open_transaction(wrapper: _Mixin, request: Request) -> None:
 
     if is_open:
         raise request.state.forbid(
-            f"an atomic block on {wrapper.alias!r} is older than the transaction, which cannot commit inside it: move "
-            "the block into the transaction function. With ATOMIC_REQUESTS, mark the view with "
-            "non_atomic_requests [connection-shared]"
+            Problem(
+                "connection-shared",
+                f"an atomic block on {wrapper.alias!r} is older than the transaction, which cannot commit inside it: "
+                "move the block into the transaction function. With ATOMIC_REQUESTS, mark the view with "
+                "non_atomic_requests",
+            )
         )
 
 
@@ -459,16 +465,22 @@ def _guard(execute: Callable[..., Any], sql: str, params: Any, many: bool, detai
         wrapper._session_changes.note(sql, params, wrapper)
     elif not hasattr(details["cursor"], "concordat_joined"):
         raise request.state.forbid(
-            f"this cursor of {wrapper.alias!r} is older than the transaction, and would commit outside it: open a "
-            "cursor inside the transaction, or both open and use it in concordat.outside() if its work may commit "
-            "independently [connection-shared]"
+            Problem(
+                "connection-shared",
+                f"this cursor of {wrapper.alias!r} is older than the transaction, and would commit outside it: open a "
+                "cursor inside the transaction, or both open and use it in concordat.outside() if its work may commit "
+                "independently",
+            )
         )
     elif wrapper.atomic_blocks and wrapper.atomic_blocks[0].durable and not request.defers_durable_blocks:
         raise request.state.forbid(
-            f"atomic(durable=True) at {request.storage.get(wrapper.atomic_blocks[0])} promises a commit at its end, "
-            "but the transaction commits later: move the work that relies on the commit into a job, as described in "
-            "docs/guides/job-queues.md, or to on_commit if it may be lost. Then remove durable, or give the service's "
-            "route defer_durable_blocks=True [early-side-effect]"
+            Problem(
+                "early-side-effect",
+                f"atomic(durable=True) at {request.storage.get(wrapper.atomic_blocks[0])} promises a commit at its "
+                "end, but the transaction commits later: move the work that relies on the commit into a job, as "
+                "described in docs/guides/job-queues.md, or to on_commit if it may be lost. Then remove durable, or "
+                "give the service's route defer_durable_blocks=True",
+            )
         )
     return execute(sql, params, many, details)
 
@@ -553,13 +565,14 @@ class _Alias(Database):
         if self.settings["NAME"]:
             self.address = "django", *(str(self.settings[name]) for name in ("HOST", "PORT", "NAME"))
 
-    def explain_twin(self, other: Database) -> str:
+    def explain_twin(self, other: Database) -> Problem:
         assert isinstance(other, _Alias)
-        return (
+        return Problem(
+            "second-call",
             f"the aliases {other._alias!r} and {self._alias!r} refer to the same database, where they cannot share a "
             "transaction. Use only one alias while concordat.in_transaction() is true. As a last resort, give a "
             'replica "CONCORDAT": {"OUTSIDE": True} in DATABASES: it then misses the writes of the transaction, its '
-            "own writes commit independently, and a serializable transaction does not validate its reads [second-call]"
+            "own writes commit independently, and a serializable transaction does not validate its reads",
         )
 
     def pool_size(self) -> int | None:

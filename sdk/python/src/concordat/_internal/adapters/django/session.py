@@ -21,6 +21,7 @@ from ...context import OUTSIDE, Bound
 from ...localtx.sqltext.sqltext import analyze
 from ...wire.errors import ConflictError
 from ...wire.failure import EXHAUSTED, Failure
+from ...wire.problem import Problem
 from ..dbapi import Connection, sql_text
 
 # A cheap pre-filter, because every statement outside a run is checked.
@@ -79,9 +80,12 @@ class FirstSession:
         # the first call.
         if others != self.changes.others or repr(wrapper.settings_dict["OPTIONS"]) != self._options:
             raise request.state.forbid(
-                f"this call expects a different session of {wrapper.alias!r} from the one that the transaction's first "
-                "call opened, perhaps with another tenant: use one alias for each tenant, or one transaction for "
-                "each [tenant-changed]"
+                Problem(
+                    "tenant-changed",
+                    f"this call expects a different session of {wrapper.alias!r} from the one that the transaction's "
+                    "first call opened, perhaps with another tenant: use one alias for each tenant, or one "
+                    "transaction for each",
+                )
             )
 
         for name, value in values.items():
@@ -113,7 +117,7 @@ class FirstSession:
         try:
             wrapper._connect_within(request.state.connection_timeout)
         except PoolTimeoutError as error:
-            message = "the pool had no free connection to copy this call's settings from [pool-exhausted]"
+            message = Problem("pool-exhausted", "the pool had no free connection to copy this call's settings from")
             raise request.state.fail(Failure(ConflictError, message, error.__cause__, EXHAUSTED)) from error.__cause__
 
         try:
@@ -127,7 +131,7 @@ class FirstSession:
 
 def _listed_settings(held: Connection) -> list[str]:
     """Return the session settings that an administrator has listed as being changed by stored functions."""
-    if not held.branch.tracks_settings:
+    if not held.branch.settings.is_tracking:
         return []
     with held.branch.lock:
         rows = held.branch.query("SELECT name, scope FROM concordat.setting")

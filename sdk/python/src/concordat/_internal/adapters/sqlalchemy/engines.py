@@ -27,7 +27,7 @@ from ...branch.driver import Lease, PoolTimeoutError, query
 from ...branch.mysql import MYSQL
 from ...branch.pool import Database
 from ...branch.postgres import POSTGRES
-from ...branch.state import RunState
+from ...branch.scope import RunState
 from ...branch.statement import Statement
 from ...context import OUTSIDE, Bound
 from ...localtx.overlap import Scheduler
@@ -39,6 +39,7 @@ from ...request.handover import check_handover
 from ...request.request import Request, has_wrapped
 from ...runtime import Asyncio, Runtime
 from ...wire.errors import Error
+from ...wire.problem import Problem, problem_of
 from .. import versions
 from ..dbapi import Connection, CursorCall
 from ..overrides import overridden
@@ -85,7 +86,7 @@ def wrap[EngineT: (Engine, AsyncEngine)](
     """
     sync = engine if isinstance(engine, Engine) else engine.sync_engine
     if wrapped_database(sync):
-        raise ValueError("the engine or its pool is already wrapped [cannot-wrap]")
+        raise ValueError(Problem("cannot-wrap", "the engine or its pool is already wrapped"))
     if sync.driver not in _DRIVERS and not testmode.active:
         raise ValueError(_refusal(sync))
     _check_internals(sync)
@@ -108,11 +109,12 @@ def wrapped_database(engine: Engine) -> _Engine | None:
     return getattr(engine.pool, "_concordat", None)
 
 
-def _refusal(engine: Engine) -> str:
-    return (
+def _refusal(engine: Engine) -> Problem:
+    return Problem(
+        "cannot-wrap",
         f"{engine.name}+{engine.driver} cannot take part: use PostgreSQL, MariaDB or MySQL with one of "
         f"{', '.join(_DRIVERS)}. In a test, turn on concordat.testing before the engine is wrapped. If all its writes "
-        "may commit independently, do not wrap this engine, and use it in concordat.outside() [cannot-wrap]"
+        "may commit independently, do not wrap this engine, and use it in concordat.outside()",
     )
 
 
@@ -125,7 +127,7 @@ def _check_internals(engine: Engine) -> None:
         parts += [(engine.pool, "_timeout"), (engine.pool, "_max_overflow")]
 
     if missing := [name for owner, name in parts if not hasattr(owner, name)]:
-        raise RuntimeError(f"{versions.needs('sqlalchemy')}, which lacks {missing} [unsupported-framework]")
+        raise RuntimeError(Problem("unsupported-framework", f"{versions.needs('sqlalchemy')}, which lacks {missing}"))
 
 
 class _Engine(Database):
@@ -141,12 +143,13 @@ class _Engine(Database):
         if engine.url.database:
             self.address = "sqlalchemy", engine.url.host, engine.url.port, engine.url.database
 
-    def explain_twin(self, other: Database) -> str:
-        return (
+    def explain_twin(self, other: Database) -> Problem:
+        return Problem(
+            "second-call",
             f"two engines reach the database {self.engine.url.database!r}, where they cannot share a transaction. Use "
             "only one engine while concordat.in_transaction() is true. As a last resort, use a replica in "
             "concordat.outside(): it then misses the writes of the transaction, its own writes commit independently, "
-            "and a serializable transaction does not validate its reads [second-call]"
+            "and a serializable transaction does not validate its reads",
         )
 
     @property
@@ -192,8 +195,11 @@ class _Engine(Database):
         self._destination = self._destination or destination
         if destination != self._destination:
             raise Error(
-                "the engine's creator or do_connect listener chose a different database, user or schema, but a request "
-                "has one connection for each engine: use one engine for each [tenant-changed]"
+                Problem(
+                    "tenant-changed",
+                    "the engine's creator or do_connect listener chose a different database, user or schema, but a "
+                    "request has one connection for each engine: use one engine for each",
+                )
             )
 
 
@@ -205,8 +211,10 @@ class _AsyncEngine(_Engine):
     def new_lock(self, state: RunState) -> AbstractContextManager[object]:
         if not isinstance(state.runtime, Asyncio) or state.runtime.loop is not asyncio.get_running_loop():
             raise state.forbid(
-                "an asyncio engine needs the ASGI middleware or an async transaction function on its "
-                "loop [wrong-context]"
+                Problem(
+                    "wrong-context",
+                    "an asyncio engine needs the ASGI middleware or an async transaction function on its loop",
+                )
             )
         return _GreenletLock()
 
@@ -278,7 +286,7 @@ def _check_out(pool: Pool, database: _Engine, request: Request) -> PooledConnect
                 with Bound(OUTSIDE):
                     database.lease(request.state.remaining()).release()  # checks where this checkout would be routed
             except Error as error:
-                raise request.state.forbid(str(error)) from None
+                raise request.state.forbid(problem_of(error)) from None
 
     connection = PooledConnection(request, request.join(database, database.lease), autocommit=True)
     branch = connection.branch
@@ -329,7 +337,7 @@ def _check_out_in_hold(pool: Pool, connection: PooledConnection, begins_call: bo
     #
     # With a NullPool, the listeners expect a new connection for every checkout. They cannot reconfigure this connection
     # for another call, so set ``unrestorable_session`` to make the hold's next call fail.
-    if begins_call and not branch.held:
+    if begins_call and not branch.has_earlier_calls:
         states[record] = _ListenerState.of(connection)
         if _configures_new_connections(pool):
             branch.unrestorable_session = (
@@ -361,7 +369,7 @@ def _check_out_in_hold(pool: Pool, connection: PooledConnection, begins_call: bo
             pool.dispatch.checkout(connection, record, connection)
     except Exception as error:  # fail the run, or the handler could catch the error and use the wrong tenant
         raise request.state.forbid(
-            f"a pool listener failed on the held session: {error} [tenant-changed]", error
+            Problem("tenant-changed", f"a pool listener failed on the held session: {error}"), error
         ) from error
 
     # In MariaDB and MySQL, a SET normally makes the hold's next call fail, because the library cannot undo the change.
@@ -398,7 +406,7 @@ def _keeping_user_variables(connection: PooledConnection, begins_call: bool) -> 
         may_call_function = "( " in statement.outline
         if (statement.traits or may_call_function) and not statement.is_dml:
             sent[:] = [*(earlier for earlier in sent if earlier != call), call]
-            branch.changed_session = True  # discard the connection later: its variables may be stale
+            branch.settings.changed_session = True  # discard the connection later: its variables may be stale
 
     connection.on_statement = remember
     try:
@@ -488,8 +496,11 @@ class PooledConnection(Connection):
 
     def detach(self) -> None:
         raise Error(
-            "a connection that takes part in a run cannot be detached: if its work may commit independently, open it "
-            "in concordat.outside() [unsupported-driver-feature]"
+            Problem(
+                "unsupported-driver-feature",
+                "a connection that takes part in a run cannot be detached: if its work may commit independently, open "
+                "it in concordat.outside()",
+            )
         )
 
 

@@ -19,6 +19,7 @@ from sqlalchemy.orm import Session
 from sqlalchemy.orm.attributes import set_committed_value
 
 from ...request.request import Request
+from ...wire.problem import Problem
 
 # The attributes of a plain Session. Any others, and ``info``, are assumed to contain the application's data.
 _BUILT_IN = {*vars(Session()), *dir(Session)} - {"info"}
@@ -142,9 +143,12 @@ class CommitListeners:
         self._at_commits.append(_collected(self._session))
         if not declared:
             self._request.state.forbid(
-                "the session has after_commit listeners, which would run while the transaction can still roll back: "
-                f"{_REMEDY}. If they keep their data only on the session, pass delay_commit_listeners=True "
-                "instead [early-side-effect]"
+                Problem(
+                    "early-side-effect",
+                    "the session has after_commit listeners, which would run while the transaction can still roll "
+                    f"back: {_REMEDY}. If they keep their data only on the session, pass delay_commit_listeners=True "
+                    "instead",
+                )
             )
         if self._request.state.failure:  # do not raise here: that would leave the session in mid-commit
             return
@@ -171,8 +175,11 @@ class CommitListeners:
         """
         if any(collected != _collected(self._session) for collected in self._at_commits):
             self._request.state.forbid(
-                "the session's after_commit listeners must wait for the global commit, but session.info or an "
-                f"attribute has changed since their local commit: commit once, or {_REMEDY} [early-side-effect]"
+                Problem(
+                    "early-side-effect",
+                    "the session's after_commit listeners must wait for the global commit, but session.info or an "
+                    f"attribute has changed since their local commit: commit once, or {_REMEDY}",
+                )
             )
 
     def detach(self) -> None:

@@ -20,6 +20,7 @@ from ...log import logger
 from ...request.context import current
 from ...request.handover import active_handover, check_statement
 from ...request.request import Request
+from ...wire.problem import Problem
 from .. import drivers, versions
 from ..call_site import call_site
 from ..dbapi import Cursor
@@ -77,7 +78,7 @@ class _Sessions:
                 listeners.check()
         except Exception as error:
             self.request.state.forbid(
-                f"a session was still in use when the request ended: {error!r} [request-ended]", error
+                Problem("request-ended", f"a session was still in use when the request ended: {error!r}"), error
             )
 
     def _detach_listeners(self) -> None:
@@ -180,7 +181,9 @@ def _refuse_older(request: Request, session: Session) -> _Sessions:
     # does not end it automatically, because that would silently discard its SET LOCAL values and its snapshot.
     sessions = _sessions(request)
     if session not in sessions.begun:
-        raise request.state.forbid(f"this session's transaction is older than the run: {_OLDER} [connection-shared]")
+        raise request.state.forbid(
+            Problem("connection-shared", f"this session's transaction is older than the run: {_OLDER}")
+        )
     return sessions
 
 
@@ -192,7 +195,7 @@ def _refuse_older_objects(owner: type, method: str, state_position: int) -> None
     """
     original = getattr(owner, method, None)
     if not original:
-        raise RuntimeError(f"{versions.needs('sqlalchemy')}, which lacks {[method]} [unsupported-framework]")
+        raise RuntimeError(Problem("unsupported-framework", f"{versions.needs('sqlalchemy')}, which lacks {[method]}"))
 
     @functools.wraps(original)
     def checked(*args: Any, **options: Any) -> Any:
@@ -200,9 +203,12 @@ def _refuse_older_objects(owner: type, method: str, state_position: int) -> None
             state = args[state_position]
             if (session := state.session) and session.in_transaction() and session not in _sessions(request).begun:
                 raise request.state.forbid(
-                    f"the change to this {state.class_.__name__} at {call_site()} would commit outside the run, "
-                    "because its session's transaction is older: load it inside the transaction function with a new "
-                    "session, or commit its session before the function [connection-shared]"
+                    Problem(
+                        "connection-shared",
+                        f"the change to this {state.class_.__name__} at {call_site()} would commit outside the run, "
+                        "because its session's transaction is older: load it inside the transaction function with a "
+                        "new session, or commit its session before the function",
+                    )
                 )
         return original(*args, **options)
 
@@ -253,8 +259,11 @@ def _refuse_undone(session: Session, state: InstanceState[Any]) -> None:
         # would not write it again.
         if state.has_identity and state in _undone:
             raise request.state.forbid(
-                f"a failed run already wrote this {state.class_.__name__}, so SQLAlchemy would not write it again: "
-                "create or load it inside the transaction function [cannot-retry]"
+                Problem(
+                    "cannot-retry",
+                    f"a failed run already wrote this {state.class_.__name__}, so SQLAlchemy would not write it again: "
+                    "create or load it inside the transaction function",
+                )
             )
 
 
@@ -279,6 +288,9 @@ def _refuse_bypass(cursor: object, sql: str, *parameters_and_context: Any) -> No
     else:
         advice = _OLDER
     raise request.state.forbid(
-        f"this connection would commit outside the run: {advice}; or do the work in concordat.outside() if it may "
-        "commit independently [not-wrapped]"
+        Problem(
+            "not-wrapped",
+            f"this connection would commit outside the run: {advice}; or do the work in concordat.outside() if it may "
+            "commit independently",
+        )
     )

@@ -1,32 +1,12 @@
-"""Classifies database errors. Strings are PostgreSQL SQLSTATEs, and integers are MariaDB and MySQL error numbers.
+"""The codes of database errors that the library tests for itself, apart from the table in ``error_table``.
 
-The main distinction is between conflicts, such as deadlocks, after which the whole transaction can be retried, and
-errors that a retry would not fix. SQLSTATEs that start with YC are raised by Concordat's own stored routines.
+Strings are PostgreSQL SQLSTATEs, and integers are MariaDB and MySQL error numbers.
 """
 
-from ..wire.failure import LOCK_TIMEOUT
-
-# The errors after which a retry may succeed, mapped to the kind of conflict. 1613, an XA timeout, has no specific kind.
-CONFLICTS: dict[object, str] = {
-    **dict.fromkeys(["55P03", 1205, 3572], LOCK_TIMEOUT),
-    **dict.fromkeys(["40P01", 1213, 1614], "deadlock"),
-    **dict.fromkeys(["40001", 1020], "serialization"),
-    1613: "",
-}
-# The database cannot take part right now. MariaDB and MySQL drivers report every SIGNAL from a routine as 1644.
-NOT_READY = ("YC002", 1644)
-# A routine has found a lock or a setting that a savepoint cannot handle. The name applies if its message has none.
-REFUSED: dict[object, str] = {"YC004": " [session-lock]", "YC005": " [setting-changed]"}
-# Concordat's stored routines are missing, or this user may not call them.
-NO_ROUTINE = {"3F000", "42883", 1305, 1370}
 # The agent has already settled the prepared branch. In the case of 55000, the agent is still settling it.
 SETTLED_BY_AGENT = {"42704", "55000", 1397}
 LOST_SESSION = (1053, 1927, 2006, 2013, 4031)  # a shutdown, a killed session, a lost connection or an idle timeout
 REPORTS_ROLLBACK = {1213, 1290, 1402, 1613, 1614}  # the server has rolled the transaction back
-# The application tried to commit the branch itself.
-COMMITTED_BY_APPLICATION = "YC003"
-# A statement such as DDL would have committed the XA transaction implicitly.
-IMPLICIT_COMMIT = 1399
 NEEDS_AUTOCOMMIT = 1400  # a prepared branch can be settled only in autocommit mode
 READ_ONLY_VIOLATION = "25006"
 READ_ONLY_SESSION = (READ_ONLY_VIOLATION, 1792)  # raised when a read-only session tries to write the marker
@@ -94,8 +74,3 @@ def can_follow_commit(error: BaseException) -> bool:
 
     # The SQLSTATE classes are insufficient resources, operator intervention, system error and internal error.
     return is_disconnection(error) or (isinstance(code, str) and code.startswith(("53", "57", "58", "XX")))
-
-
-def is_outdated_receipt(error: BaseException) -> bool:
-    """Return whether mark_branch has rejected a receipt for its owner. Real conflicts have the same SQLSTATE."""
-    return error_code(error) == "40001" and "outdated information" in str(error)
