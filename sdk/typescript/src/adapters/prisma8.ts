@@ -4,12 +4,12 @@
 import type { Pool } from "pg";
 import { followTransaction } from "../request/callback.js";
 import { current } from "../request/context.js";
-import { outside } from "../support/storage.js";
+import { checksCommit, outside } from "../support/storage.js";
 import { namedText } from "../wire/errors.js";
 import type { PoolOptions } from "./drivers/pool.js";
 import { usageListeners } from "./drivers/prisma.js";
 import { wrap as wrapPool } from "./pg.js";
-import { checkVersion, unsupportedVersion } from "./versions.js";
+import { checkVersion, hasVersion, unsupportedVersion } from "./versions.js";
 import { markWrapped, overridden, wrapped } from "./wrapped.js";
 
 /** A client, or the handle of one of its transactions. */
@@ -42,6 +42,7 @@ export function wrapPrisma8(prisma: Prisma8, options: PoolOptions): void {
   runtime.verifyContractSignature = () => (current()?.usedPool === false ? outside(verify).catch(verify) : verify());
 
   followTransactions(prisma, false);
+  if (hasVersion("@prisma/orm-postgres", "8.1")) trustCommitCheck(prisma);
   markWrapped(prisma);
 }
 
@@ -92,6 +93,17 @@ function connectWrapped(pool: Pool | undefined, options: PoolOptions, connect: (
   const connected = connect();
   for (const listener of pool.listeners("release")) if (!others.includes(listener)) usageListeners.add(listener);
   return connected;
+}
+
+/** Prisma itself throws if a transaction's COMMIT rolls back, so that need not fail the run. */
+function trustCommitCheck(prisma: Transactor): void {
+  const begin = overridden(prisma, "transaction") as Transactor["transaction"];
+
+  prisma.transaction = (work, ...options) => {
+    if (!current()) return begin(work, ...options);
+    const unchecked = (handle: Transactor) => checksCommit.run(false, work, handle); // it may use the pool directly
+    return checksCommit.run(true, begin, unchecked, ...options);
+  };
 }
 
 /** Makes `afterCommit` and `afterRollback` wait for `transaction()` when no Concordat transaction is active. */

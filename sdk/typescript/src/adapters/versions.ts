@@ -29,9 +29,13 @@ export function checkVersion(name: Package, version = installedVersion(name)): v
   if (version === undefined) return;
 
   const [first, tooNew] = SUPPORTED[name];
-  const isAtLeast = (other: string) => version.localeCompare(other, "en", { numeric: true }) >= 0;
-  if (!isAtLeast(first) || isAtLeast(tooNew)) throw unsupportedVersion(name, version);
+  if (!isAtLeast(version, first) || isAtLeast(version, tooNew)) throw unsupportedVersion(name, version);
 }
+
+const isAtLeast = (version: string, other: string) => version.localeCompare(other, "en", { numeric: true }) >= 0;
+
+/** Reports whether a package is known to have this version or a later one. */
+export const hasVersion = (name: Package, version: string) => isAtLeast(installedVersion(name) ?? "0", version);
 
 /** Returns the error for a package that has an unsupported version, or lacks an internal API that its adapter needs. */
 export function unsupportedVersion(name: Package, version = installedVersion(name)): TypeError {

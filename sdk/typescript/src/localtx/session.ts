@@ -10,6 +10,7 @@ import type { Dialect } from "../branch/dialect.js";
 import { NOTIFY_ADVICE } from "../branch/error-table.js";
 import { abortedTransactionError, isFromDatabase, unknownSavepointError } from "../branch/sql-error.js";
 import { Mutex } from "../support/mutex.js";
+import { checksCommit } from "../support/storage.js";
 import { named } from "../wire/errors.js";
 import type { Failures } from "../wire/failures.js";
 import type { LastValue, LastValues } from "./last-values.js";
@@ -332,8 +333,8 @@ export class Session {
     }
 
     // PostgreSQL silently turns the COMMIT of a failed transaction into a rollback. The rest of the run must not commit
-    // without that transaction's writes.
-    if (command === "COMMIT" && scope.failed && scope.transaction.keptWrites > 0) {
+    // without that transaction's writes, unless the application learns of that.
+    if (command === "COMMIT" && scope.failed && scope.transaction.keptWrites > 0 && !checksCommit.getStore()) {
       this.#failures.forbidSuccess(
         named(
           "ignored-error",

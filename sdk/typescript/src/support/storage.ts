@@ -11,6 +11,9 @@ type Store = object | "outside" | "enclosed" | undefined;
 
 export const storage = processWide("storage", new AsyncLocalStorage<Store>());
 
+/** True in the code of an ORM that throws if PostgreSQL answers its COMMIT with ROLLBACK. */
+export const checksCommit = processWide("checksCommit", new AsyncLocalStorage<boolean>());
+
 export const enter = <T>(store: Store, work: () => T): T => storage.run(store, work);
 
 /**
