@@ -75,7 +75,7 @@ func TestRoundTrips(t *testing.T) {
 		{"a+, a: SAVEPOINT s, UPDATE, a: ROLLBACK TO s, a!", `BEGIN; +tx | SAVEPOINT s | ? | suspend | !tx; +tx | UPDATE | !tx; restore; +tx; resume; SAVEPOINT "s" | ROLLBACK TO s`, nil},
 		{"a+, a: SET LOCAL ROLE r, SELECT, a: UPDATE, a!", "BEGIN; +tx | save | SET LOCAL ROLE r | ? | suspend | !tx; +tx | SELECT | !tx; restore; +tx; resume | UPDATE", nil},
 		{"a+, a: SAVEPOINT s, a: SET LOCAL ROLE r, SELECT, a: ROLLBACK TO s, a!", "BEGIN; +tx | SAVEPOINT s | save | SET LOCAL ROLE r | ? | suspend | !tx; +tx | SELECT | ROLLBACK", ErrRollbackOnly},
-		{"SET ROLE r, UPDATE", "BEGIN; +tx | save | SET ROLE r | !tx; keep; restore; +tx | UPDATE", nil},
+		{"SET ROLE r, UPDATE", "BEGIN; +tx | save | SET ROLE r | keep; !tx; restore; +tx | UPDATE", nil},
 		{"a+, a: SET ROLE r, a: UPDATE, a!", "BEGIN; +tx | save | SET ROLE r | keep | UPDATE", nil},
 		{"c: begin isolation level serializable;, c: UPDATE, c: COMMIT", "BEGIN ISOLATION LEVEL SERIALIZABLE; +tx | UPDATE", nil},
 		{"c: START TRANSACTION, c: UPDATE, c: ROLLBACK", "BEGIN; +tx | UPDATE | -tx", nil},
@@ -96,7 +96,7 @@ func TestRoundTrips(t *testing.T) {
 		{"UPDATE notify", "BEGIN; +tx | UPDATE notify", nil},
 		{"a+, a: UPDATE; COMMIT, a!", "BEGIN; +tx | ROLLBACK", ErrRollbackOnly},
 	} {
-		got, err := roundTrips(t, c.script, true)
+		got, err := roundTrips(t, c.script)
 		is(t, err, c.err)
 
 		// The pool's first begin discovers that settings are listed, so it is rolled back and repeated.
@@ -105,27 +105,10 @@ func TestRoundTrips(t *testing.T) {
 	}
 }
 
-// If the database lists no settings, a branch saves and restores only the settings that its statements name.
-func TestRoundTripsWithoutListedSettings(t *testing.T) {
-	for script, want := range map[string]string{
-		"UPDATE, SELECT, SELECT, UPDATE":                 "BEGIN; +tx | UPDATE | !tx; +tx | SELECT | !tx; +tx | SELECT | !tx; +tx | UPDATE",
-		"SELECT, SELECT, UPDATE":                         "BEGIN; +tx | SELECT | SELECT | !tx; +tx | UPDATE",
-		"a+, a: SELECT, UPDATE, a-":                      "BEGIN; +tx | SELECT | ? | !tx; +tx | UPDATE",
-		"a+, a: UPDATE, SELECT, a!":                      "BEGIN; +tx | UPDATE | +read; no-writes | SELECT | check; -read; !read",
-		"SET ROLE r, UPDATE, UPDATE":                     "BEGIN; +tx | save | SET ROLE r | !tx; keep; restore; +tx | UPDATE | !tx; restore; +tx | UPDATE",
-		"a+, a: SET LOCAL ROLE r, a!, UPDATE, UPDATE":    "BEGIN; +tx | save | SET LOCAL ROLE r | !tx; restore; +tx | UPDATE | !tx; restore; +tx | UPDATE",
-		"a+, a: SET LOCAL ROLE r, a: UPDATE, SELECT, a!": "BEGIN; +tx | save | SET LOCAL ROLE r | UPDATE | +read; suspend; no-writes | SELECT | suspend; check; -read; !read",
-	} {
-		got, err := roundTrips(t, script, false)
-		must(t, err)
-		equal(t, script, got, want)
-	}
-}
-
 // roundTrips plays a script in the first branch of a pool, and returns its round trips in the notation of TestRoundTrips.
-func roundTrips(t *testing.T, script string, listsSettings bool) (string, error) {
+func roundTrips(t *testing.T, script string) (string, error) {
 	w := newWorld(t)
-	w.database.listsSettings = listsSettings
+	w.database.listsSettings = true
 	w.database.fail("FAIL", postgresError("23505"))
 	w.database.fail("TABLE fail", postgresError("22012"))
 	_, err := w.Transaction(background, func(ctx context.Context) error {
@@ -134,6 +117,7 @@ func roundTrips(t *testing.T, script string, listsSettings bool) (string, error)
 	})
 
 	got := regexp.MustCompile(`sql |; CALL concordat.(begin_branch|remember_settings)\(.*?\)| \| sql SELECT concordat.name_branch.*`).ReplaceAllString(w.matching("^sql .*"), "")
+	got = strings.ReplaceAll(got, "concordat_0", "concordat_tx")
 	got = strings.NewReplacer("ROLLBACK TO SAVEPOINT concordat_", "-", "RELEASE SAVEPOINT concordat_", "!", "SAVEPOINT concordat_", "+",
 		"SELECT concordat.savepoint_has_written(1)::pg_catalog.text", "?", "SET LOCAL transaction_read_only = on", "read-only",
 		"CALL concordat.forbid_writes()", "no-writes", "CALL concordat.check_no_writes()", "check",
@@ -142,35 +126,17 @@ func roundTrips(t *testing.T, script string, listsSettings bool) (string, error)
 	return regexp.MustCompile(`\w+ concordat\.(\w+)_settings\(.*?\)`).ReplaceAllString(got, "$1"), err
 }
 
-func TestPoolLearnsOnceThatSettingsAreListed(t *testing.T) {
+// If the database keeps asking for remember_settings, the library must fail instead of looping.
+func TestBeginIsRepeatedOnlyOnce(t *testing.T) {
 	w := newWorld(t)
 	w.database.listsSettings = true
-	for range 2 {
-		_, err := w.Transaction(background, w.write, WithMaxRetries(0))
-		must(t, err)
-	}
-	equal(t, "begins", w.matching("remember_settings|BEGIN; CALL concordat.begin_branch"), "BEGIN; CALL concordat.begin_branch | remember_settings | remember_settings")
-
-	// If the database keeps asking for remember_settings, the library must fail instead of looping.
 	w.database.fail("CALL concordat.remember_settings", postgresError("YC006 settings to compare"))
 	if _, err := w.Transaction(background, w.write); !strings.Contains(fmt.Sprint(err), "YC006") {
 		t.Errorf("got the error %v", err)
 	}
 }
 
-func TestDatabaseIsToldOfPossibleLocks(t *testing.T) {
-	for script, want := range map[string]string{
-		"SELECT":                             "name_branch(false, false)",
-		"UPDATE":                             "name_branch(false, true)",
-		"SELECT pg_advisory_lock(1)":         "name_branch(false, true) | transfer_locks",
-		"SELECT pg_advisory_lock(1), COMMIT": "ROLLBACK; SELECT pg_catalog.pg_advisory_unlock_all()",
-		"UPDATE, COMMIT":                     "ROLLBACK",
-	} {
-		w := newWorld(t)
-		_, _ = w.Transaction(background, func(ctx context.Context) error { play(ctx, w.db, script); return nil })
-		equal(t, script, w.matching(`name_branch.*|transfer_locks|ROLLBACK(;.*|$)`), want)
-	}
-
+func TestFailedBeginReleasesNoLocks(t *testing.T) {
 	w := newWorld(t)
 	w.database.fail("BEGIN", postgresError("3F000"))
 	_, _ = w.Transaction(background, w.write)

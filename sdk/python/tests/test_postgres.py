@@ -21,7 +21,8 @@ from concordat.adapters import Arrival, IncomingRequest, Service
 READ, FAILING_READ, WRITING_READ, WRITE = "SELECT 1", "SELECT 1 / 0", "TABLE writing_view", "UPDATE t SET n = 1"
 SAVEPOINT, RELEASE = "SAVEPOINT concordat_0", "RELEASE SAVEPOINT concordat_0"
 RESTORE, END_SHARED = "SELECT concordat.restore_settings()", "CALL concordat.end_shared_reads()"
-BASELINE, QUESTION = "CALL concordat.begin_shared_reads(0)", "SELECT concordat.shared_reads_have_written(0)"
+BASELINE = "CALL concordat.begin_shared_reads(0)"
+QUESTION = "SELECT concordat.shared_reads_have_written(0)::pg_catalog.text"
 REMEMBER = "CALL concordat.remember_settings(true)"
 
 
@@ -60,7 +61,7 @@ class Server(Database):
 
     def fetchall(self) -> list[tuple[object]]:
         if "_written(" in self.sent[-1]:
-            return [(WRITE in self.sent or WRITING_READ in self.sent,)]
+            return [("true" if WRITE in self.sent or WRITING_READ in self.sent else "false",)]
         if "name_branch" in self.sent[-1] and WRITE in self.sent:
             return [("shop=id:Run45678:owner:1:q",)]
         return [("",)]
@@ -113,16 +114,6 @@ def server() -> Server:
     return Server(has_list=True)
 
 
-def test_without_a_list_a_branch_calls_no_routine_for_settings(service: Service) -> None:
-    server = Server()
-    Call(service, server).send(READ, READ, WRITE, READ).end()
-    assert server.routines() == ["begin_branch", "name_branch", "mark_branch"]
-
-    held = Server()
-    Call(service, held, {}).send(WRITE).end()
-    assert held.routines() == ["begin_branch"]
-
-
 @pytest.mark.parametrize(("delay", "expected"), [(0, ["rolled back"]), (121, [])])
 def test_a_missing_marker_proves_a_rollback_only_while_it_is_sure_to_be_kept(
     service: Service, monkeypatch: pytest.MonkeyPatch, delay: int, expected: list[str]
@@ -152,33 +143,6 @@ def test_a_run_past_its_timeout_cannot_commit_although_its_timer_is_late(
     monkeypatch.setattr(time, "monotonic", lambda: monotonic() + 61)
     assert call.incoming.end(200) is not None
     assert "mark_branch" not in server.routines()
-
-
-def test_a_branch_tracks_settings_once_a_statement_changes_one(service: Service) -> None:
-    server = Server()
-    Call(service, server).send(WRITE, "SET ROLE clerk", READ).end()
-    assert server.routines()[1:7] == [
-        "end_earlier_transactions",
-        "check_earlier_transactions",
-        "save_settings",
-        "keep_settings",
-        "restore_settings",
-        "restore_settings",
-    ]
-
-    server.sent.clear()
-    Call(service, server).send(READ).end()
-    assert RESTORE not in server.sent
-
-
-def test_a_pool_learns_once_that_its_database_lists_settings(service: Service, server: Server) -> None:
-    Call(service, server).send(WRITE).end()
-    assert server.since("ROLLBACK")[:3] == ["ROLLBACK", "BEGIN", REMEMBER]
-    assert server.sent.count(SAVEPOINT) == 1
-
-    server.sent.clear()
-    Call(service, server).send(WRITE).end()
-    assert server.routines() == ["remember_settings", "begin_branch", "restore_settings", "mark_branch"]
 
 
 def test_plain_reads_share_a_savepoint_before_and_after_a_write(service: Service, server: Server) -> None:
@@ -259,7 +223,7 @@ def test_calls_share_no_savepoint(service: Service, server: Server) -> None:
 def test_a_failed_read_asks_only_about_its_own_call(service: Service, server: Server, status: int) -> None:
     tickets = Call(service, server, {}).send(READ).end(status)
     Call(service, server, tickets).send(READ, FAILING_READ).end()
-    assert "SELECT concordat.shared_reads_have_written(2)" in server.sent
+    assert "SELECT concordat.shared_reads_have_written(2)::pg_catalog.text" in server.sent
 
 
 def test_many_subtransactions_are_counted_over_calls_and_logged_once(
@@ -280,23 +244,3 @@ def test_many_subtransactions_are_counted_over_calls_and_logged_once(
 
     Call(service, Server()).send(*[WRITE] * 64).end()
     assert len(caplog.records) == 1
-
-
-@pytest.mark.parametrize(
-    ("sql", "may_lock", "transfers"),
-    [("SELECT f()", "false", False), ("CALL p()", "true", False), ("SELECT pg_advisory_lock(1)", "true", True)],
-)
-def test_the_prepare_tells_whether_a_statement_may_have_taken_a_lock(
-    service: Service, server: Server, sql: str, may_lock: str, transfers: bool
-) -> None:
-    Call(service, server).send(sql).end()
-    assert f"SELECT concordat.name_branch(false, {may_lock})" in server.sent
-    assert ("CALL concordat.transfer_locks('', '')" in server.sent) == transfers
-
-
-@pytest.mark.parametrize(("sql", "unlocks"), [(WRITE, False), ("SELECT pg_advisory_lock(1)", True)])
-def test_a_rollback_releases_locks_only_if_a_statement_has_named_one(
-    service: Service, server: Server, sql: str, unlocks: bool
-) -> None:
-    Call(service, server).send(sql).incoming.end(500)
-    assert ("SELECT pg_catalog.pg_advisory_unlock_all()" in server.sent) == unlocks

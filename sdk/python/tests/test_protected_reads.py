@@ -122,7 +122,7 @@ def test_a_branch_of_a_forgotten_step_stays_open(service: Service) -> None:
     hold(read(service, other, first))
 
     hold(read(service, shop, first))
-    assert "ROLLBACK TO SAVEPOINT concordat_call_1" in other.sent
+    assert "ROLLBACK TO SAVEPOINT concordat_call_2" in other.sent
     assert other.in_use
 
     drop(service, first)

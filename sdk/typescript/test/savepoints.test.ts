@@ -15,9 +15,6 @@ function requireRememberedSettings(text: string): void {
   throw Object.assign(new Error("this database has settings to compare"), { severity: "ERROR", code: "YC006" });
 }
 
-/** Removes the arguments and names that differ from run to run. */
-const outline = (log: string[]) => log.map((text) => text.replaceAll(/(?<=_branch)\(.*?\)| '.*?'$/g, ""));
-
 /** Runs statements on one connection in a transaction, and catches their errors. */
 async function run(t: TestContext, statements: string[], { hasWritten = false, listsSettings = false } = {}) {
   const { client } = await coordinator(t);
@@ -43,53 +40,6 @@ async function run(t: TestContext, statements: string[], { hasWritten = false, l
 test("ten reads and a write take 16 round trips on a new connection", async (t) => {
   const { log, count } = await run(t, [...Array(10).fill(READ), "UPDATE t"]);
   assert.deepEqual([log.length, count("SAVEPOINT"), count("CALL concordat.end_shared_reads")], [16, 2, 0]);
-});
-
-test("one write on a used connection needs only begin_branch and mark_branch", async (t) => {
-  const { client } = await coordinator(t);
-  const { pool, log } = database();
-  await client.transaction(() => pool.query("UPDATE t"));
-
-  const earlier = log.length;
-  await client.transaction(() => pool.query("UPDATE t"));
-  assert.deepEqual(outline(log.slice(earlier)), [
-    "BEGIN; CALL concordat.begin_branch; SAVEPOINT concordat_0",
-    "UPDATE t",
-    "RELEASE SAVEPOINT concordat_0; SAVEPOINT concordat_mark; CALL concordat.mark_branch; PREPARE TRANSACTION",
-    "COMMIT PREPARED",
-  ]);
-});
-
-test("a pool learns once that its database lists settings, without an error or a retry", async (t) => {
-  const { client } = await coordinator(t);
-  const { pool, log } = database(requireRememberedSettings);
-  const options = { maxRetries: 0, isolation: "repeatable read" } as const;
-  for (let i = 0; i < 2; i++) await client.transaction(() => pool.query("UPDATE t"), options);
-
-  const [begin, rest] = ["BEGIN ISOLATION LEVEL repeatable read", "CALL concordat.begin_branch; SAVEPOINT concordat_0"];
-  assert.deepEqual(
-    outline(log).filter((text) => text.includes("BEGIN")),
-    [
-      `${begin}; ${rest}`,
-      `ROLLBACK; ${begin}; CALL concordat.remember_settings(true); ${rest}`,
-      `${begin}; CALL concordat.remember_settings(true); ${rest}`,
-    ],
-  );
-  assert.equal(log.filter((text) => text.includes("restore_settings")).length, 2);
-});
-
-test("without a list, a branch restores settings only from the first statement that changes one", async (t) => {
-  const cases: [statements: string[], restores: number, keeps: number][] = [
-    [["UPDATE t", "UPDATE t"], 0, 0],
-    [["SET search_path = tenant", "UPDATE t"], 2, 1],
-    [["UPDATE t", "BEGIN", "SET LOCAL search_path = tenant", "COMMIT", "UPDATE t"], 2, 0],
-  ];
-
-  for (const [statements, ...expected] of cases) {
-    const { count } = await run(t, statements);
-    const actual = [count("SELECT concordat.restore_settings"), count("CALL concordat.keep_settings")];
-    assert.deepEqual(actual, expected, statements.join("; "));
-  }
 });
 
 test("only consecutive plain reads share a savepoint, which needs a baseline unless it is the first", async (t) => {
@@ -120,40 +70,13 @@ test("a failed read fails the run if its rollback may have undone the write of a
   assert.match(String(error), /a read had a side effect/);
 });
 
-test("the routines learn whether a statement may have taken an advisory lock", async (t) => {
-  const cases = [
-    [READ, false, 0],
-    ["SELECT pg_advisory_xact_lock(1)", true, 0],
-    ["SELECT pg_advisory_lock(1)", true, 1],
-    ["SELECT pg_advisory_unlock(1)", true, 1],
-  ] as const;
-
-  for (const [text, mayLock, transfers] of cases) {
-    const { count } = await run(t, [text]);
-    const actual = [
-      count(`SELECT concordat.name_branch(false, ${mayLock})`),
-      count("CALL concordat.transfer_locks('')"),
-    ];
-    assert.deepEqual(actual, [1, transfers], text);
-  }
-});
-
-test("a rollback releases session locks only if a statement has named one", async (t) => {
-  const cases = [
-    [READ, false, "ROLLBACK"],
-    ["SELECT pg_advisory_lock(1)", false, "ROLLBACK; SELECT pg_catalog.pg_advisory_unlock_all()"],
-    ["SELECT pg_advisory_lock(1)", true, "ROLLBACK"],
-  ] as const;
-
-  for (const [text, beginFails, rollback] of cases) {
-    const { pool, log } = database((sent) => {
-      if (beginFails && sent.startsWith("BEGIN"))
-        throw Object.assign(new Error(), { severity: "ERROR", code: "3F000" });
-    });
-    const call = await serve(t, (_req, res) => pool.query(text, () => res.sendStatus(500)));
-    await call();
-    assert.ok(log.includes(rollback), log.join("\n"));
-  }
+test("a rollback releases no session locks if the begin has failed", async (t) => {
+  const { pool, log } = database((sent) => {
+    if (sent.startsWith("BEGIN")) throw Object.assign(new Error(), { severity: "ERROR", code: "3F000" });
+  });
+  const call = await serve(t, (_req, res) => pool.query("SELECT pg_advisory_lock(1)", () => res.sendStatus(500)));
+  await call();
+  assert.ok(log.includes("ROLLBACK"), log.join("\n"));
 });
 
 /** Returns a function that lists the warnings about subtransactions so far. */

@@ -62,6 +62,7 @@ type Branch struct {
 	scope *Scope
 
 	savepoint savepointState // the state of the savepoint that marks the start of a local transaction
+	kept      []string       // SQL that keeps an autocommit statement's settings, to send before that savepoint is released
 	deferred  []string       // SQL that cleans up settings, to send once that savepoint is released
 	session   sessionState   // the application's changes to the session; see session.go
 	shared    sharedReads    // the queries that share the open savepoint; see sharedreads.go

@@ -87,6 +87,7 @@ func (b *Branch) rollbackToCall(ctx context.Context, depth int, then ...string) 
 	// Forget the local transactions, savepoints and pending cleanup that the rollback is about to undo.
 	b.PassTo(b.scope)
 	b.savepoint = absent
+	b.kept = nil
 	b.deferred = nil
 	b.shared = sharedReads{}
 

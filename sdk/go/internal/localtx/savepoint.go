@@ -21,7 +21,7 @@ import (
 var ErrTxAborted = wire.Errorf("ignored-error", "concordat: the transaction was rolled back, because one of its statements had failed")
 
 // txSavepoint marks the start of the current local transaction.
-const txSavepoint = "concordat_tx"
+const txSavepoint = "concordat_0"
 
 // savepointState is the state of txSavepoint in a branch. It matters only in PostgreSQL, where savepoints with the same
 // name pile up unless they are released.
@@ -272,9 +272,10 @@ func (b *Branch) releaseTxSavepoint() (statements []string) {
 	if b.Dialect.NestsSavepoints && b.savepoint != absent {
 		statements = []string{"RELEASE SAVEPOINT " + txSavepoint}
 	}
-	statements = slices.Concat(statements, b.closeSharedReads(), b.deferred)
+	statements = slices.Concat(b.kept, statements, b.closeSharedReads(), b.deferred)
 
 	b.savepoint = absent
+	b.kept = nil
 	b.deferred = nil
 	return statements
 }

@@ -69,7 +69,7 @@ func (tx *Tx) keepSettings(session []string) {
 
 	keep := b.Dialect.Settings.Keep(session)
 	if tx.implicit { // an autocommit transaction has no further statements, so wait for the next round trip
-		b.deferred = append(b.deferred, keep)
+		b.kept = append(b.kept, keep)
 	} else {
 		_ = b.Send(keep) // send it now, before the next statement can call a function that changes the settings again
 	}

@@ -102,7 +102,7 @@ class MysqlProtocol implements Protocol {
 
     branch.knownIsolation.runsReadCommitted = !isolation && suitsReadCommitted && (await this.#mayLowerLevel());
     const level = branch.knownIsolation.runsReadCommitted ? "read committed" : isolation;
-    if (level) await branch.step(`SET TRANSACTION ISOLATION LEVEL ${level}`);
+    if (level) await branch.step(`SET TRANSACTION ISOLATION LEVEL ${level.toUpperCase()}`);
     await branch.step(`XA START ${this.#xid}`);
 
     // A branch that is serializable or held (kept open between calls) must keep its read locks and snapshot. If a

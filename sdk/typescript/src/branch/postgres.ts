@@ -99,7 +99,7 @@ class PostgresProtocol implements Protocol {
   /** Queues the opening statements without sending them, so that they share a round trip with the first savepoint. */
   async begin(isolation?: IsolationLevel): Promise<void> {
     const { branch } = this;
-    branch.defer(isolation ? `BEGIN ISOLATION LEVEL ${isolation}` : "BEGIN");
+    branch.defer(isolation ? `BEGIN ISOLATION LEVEL ${isolation.toUpperCase()}` : "BEGIN");
     for (const statement of this.#assume(this.#cache.settingsList)) branch.defer(statement);
     branch.defer(`${BEGIN_BRANCH}(${branch.beginArguments()}, ${REVISION}, ${lockKey(branch.scope.run)})`);
     if (branch.held) branch.setCallSavepoint();

@@ -263,6 +263,7 @@ export class Savepoints {
         this.#sharedReads.leave();
         this.#savepoints.length = 0;
       } else {
+        if (this.#savepoints.length > 0) this.#releaseSavepoints(0);
         this.#routines?.restoreSettings();
       }
     } finally {

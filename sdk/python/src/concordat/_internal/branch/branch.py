@@ -55,6 +55,11 @@ from .tracked_settings import TrackedSettings
 MARKER_LIFE = 60  # a watched branch's commit marker is kept for this many seconds after the run's timeout
 
 
+def _savepoint_of(step: int) -> str:
+    """Return the SQL that sets the savepoint of a hold's step. Steps count from 0, and their savepoints from 1."""
+    return f"SAVEPOINT concordat_call_{step + 1}"
+
+
 class Branch(StateMachine, ABC):
     """A database transaction that is connected, begun, prepared or rolled back, and finally closed.
 
@@ -294,7 +299,7 @@ class Branch(StateMachine, ABC):
 
     def _call_savepoint(self) -> list[str]:
         """Return the SQL that sets a savepoint, so that the call can be undone if it fails or its response is lost."""
-        return [] if self.step is None else [f"SAVEPOINT concordat_call_{self.step}"]
+        return [] if self.step is None else [_savepoint_of(self.step)]
 
     def _enter_call(self) -> None:
         """Record that the statement from ``_call_savepoint`` has been sent or deferred."""
@@ -314,7 +319,7 @@ class Branch(StateMachine, ABC):
 
                 with self.breaking_on_error():
                     if not succeeded:  # keep the snapshot, because the caller may rely on what the failed call read
-                        self.defer(f"ROLLBACK TO SAVEPOINT concordat_call_{self._steps[-1]}")
+                        self.defer(f"ROLLBACK TO {_savepoint_of(self._steps[-1])}")
                     wrote = succeeded and (self.call.wrote or self.call_has_written())
                     self._end_call(wrote)
                     self.flush()
@@ -336,7 +341,7 @@ class Branch(StateMachine, ABC):
     def rewind(self, step: int) -> bool:
         """Undo the given step and all later ones. Return whether the branch is still open."""
         with self.lock:
-            savepoint = f"SAVEPOINT concordat_call_{min(later for later in self._steps if later >= step)}"
+            savepoint = _savepoint_of(min(later for later in self._steps if later >= step))
             self._steps = [later for later in self._steps if later < step]
             return self._send_if_open(f"ROLLBACK TO {savepoint}", f"RELEASE {savepoint}")
 

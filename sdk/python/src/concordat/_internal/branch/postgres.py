@@ -149,7 +149,8 @@ class PostgresBranch(Branch):
         return self.session_locks.exempt or ""
 
     def _lock_arguments(self) -> str:
-        return f"'{self.session_locks.kept}', '{self._find_exempt_locks()}'"
+        kept, exempt = self.session_locks.kept, self._find_exempt_locks()
+        return f"'{kept}', '{exempt}'" if exempt else f"'{kept}'"
 
     def run_earlier_triggers(self, statement: Statement) -> None:
         if self.settings.has_commit:
@@ -196,7 +197,7 @@ class PostgresBranch(Branch):
         self.defer(f"CALL concordat.begin_shared_reads({len(self._steps)})")
 
     def shared_reads_have_written(self) -> bool:
-        return bool(self.query(f"SELECT concordat.shared_reads_have_written({len(self._steps)})")[0][0])
+        return self._ask(f"shared_reads_have_written({len(self._steps)})")
 
     def has_written(self, counters: object) -> bool:
         return self._savepoint_has_written(len(self._steps) + 1)
@@ -209,7 +210,12 @@ class PostgresBranch(Branch):
 
         Depth 0 is the whole branch. Each call in a hold adds a level, and the current local transaction adds one more.
         """
-        return bool(self.query(f"SELECT concordat.savepoint_has_written({depth})")[0][0])
+        return self._ask(f"savepoint_has_written({depth})")
+
+    def _ask(self, call: str) -> bool:
+        # Cast the result to text, because the application may have installed its own loader for booleans.
+        answer: str = self.query(f"SELECT concordat.{call}::pg_catalog.text")[0][0]
+        return answer == "true"
 
     def _end_call(self, wrote: bool) -> None:
         """End a call in a hold, and guard against row locks that were released too early.

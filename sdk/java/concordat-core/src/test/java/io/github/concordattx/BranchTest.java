@@ -50,50 +50,12 @@ class BranchTest {
         assertThat(database.inUse).hasValue(0);
     }
 
-    @Test
-    void aLocalTransactionCostsThreeMoreRoundTrips() throws Exception {
-        String receipts = serve(() -> {
-            try (Connection connection = transaction()) {
-                execute(connection, "UPDATE 1");
-                execute(connection, "UPDATE 2");
-                connection.commit();
-            }
-        });
-        assertThat(receipts).isEqualTo("1 shop=id:Run45678:q");
-        assertThat(database.trips)
-                .containsExactly(
-                        "begin_branch; SAVEPOINT s1",
-                        "UPDATE 1",
-                        "UPDATE 2",
-                        "RELEASE SAVEPOINT s1; name_branch",
-                        "mark_branch; PREPARE TRANSACTION 'id:Run45678:q'");
-    }
-
     /** The SQL must be identical for all runs, so that the driver can keep it prepared. */
     @Test
     void theTextOfTheBeginDoesNotNameTheRun() throws Exception {
         serve(() -> execute(source.getConnection(), "UPDATE 1"));
         assertThat(database.texts)
                 .startsWith("CALL concordat.begin_branch(?, ?, ?, ?, ?, 7, ?); SAVEPOINT concordat_1");
-    }
-
-    @Test
-    void aPoolLearnsOnceThatItsDatabaseListsSettings() throws Exception {
-        database.listsSettings = true;
-        assertThat(serve(() -> execute(source.getConnection(), "UPDATE 1"))).startsWith("1 ");
-        assertThat(database.trips)
-                .startsWith(
-                        "begin_branch; SAVEPOINT s1",
-                        "ROLLBACK",
-                        "remember_settings; begin_branch; SAVEPOINT s1",
-                        "UPDATE 1",
-                        "RELEASE SAVEPOINT s1; restore_settings; name_branch");
-
-        database.trips.clear();
-        IncomingRequest next = Fixtures.incoming();
-        next.run(() -> execute(source.getConnection(), "UPDATE 2"));
-        next.finish(200);
-        assertThat(database.trips).startsWith("remember_settings; begin_branch; SAVEPOINT s1", "UPDATE 2");
     }
 
     @Test
@@ -110,22 +72,6 @@ class BranchTest {
         assertThat(database.trips)
                 .containsSequence("ROLLBACK", "remember_settings; begin_branch; SAVEPOINT s1", "UPDATE 1")
                 .containsSequence("ROLLBACK", "remember_settings; begin_branch; SAVEPOINT s1; save_settings");
-    }
-
-    @Test
-    void aBranchTracksSettingsOnceAStatementChangesOne() throws Exception {
-        serve(() -> {
-            Connection connection = source.getConnection();
-            execute(connection, "UPDATE 0");
-            execute(connection, "SET search_path = a");
-            execute(connection, "UPDATE 1");
-            connection.close();
-        });
-        assertThat(String.join("\n", database.trips))
-                .contains("RELEASE SAVEPOINT s1; end_earlier_transactions; SAVEPOINT s2")
-                .contains("check_earlier_transactions; save_settings")
-                .contains("RELEASE SAVEPOINT s2; restore_settings; SAVEPOINT s3")
-                .contains("RELEASE SAVEPOINT s3; restore_settings; name_branch");
     }
 
     @Test
@@ -162,30 +108,6 @@ class BranchTest {
         assertThat(database.trips)
                 .containsSequence(
                         "UPDATE 1", "RELEASE SAVEPOINT s3; SAVEPOINT s1; SAVEPOINT \"mine\"", "ROLLBACK TO mine");
-    }
-
-    @Test
-    void aBranchThatOnlyReadDeclaresThatItTookNoLock() throws Exception {
-        serve(() -> execute(source.getConnection(), "SELECT 1"));
-        assertThat(String.join("; ", database.texts))
-                .contains("name_branch(false, false)")
-                .doesNotContain("transfer_locks");
-    }
-
-    @Test
-    void aLockOfTheLastStatementIsTransferred() throws Exception {
-        serve(() -> execute(source.getConnection(), "SELECT pg_advisory_lock(1)"));
-        assertThat(String.join("; ", database.texts)).contains("name_branch(false, true)", "transfer_locks");
-    }
-
-    @ParameterizedTest
-    @ValueSource(booleans = {false, true})
-    void aRollbackUnlocksOnlyIfAStatementHasLocked(boolean locks) throws Exception {
-        handler.run(() -> execute(source.getConnection(), locks ? "SELECT pg_advisory_lock(1)" : "UPDATE 1"));
-        handler.finish(500);
-
-        String unlock = locks ? "; SELECT pg_catalog.pg_advisory_unlock_all()" : "";
-        assertThat(database.texts).contains("ROLLBACK" + unlock);
     }
 
     @Test

@@ -122,7 +122,7 @@ class HoldTest {
         });
 
         assertThat(incoming.finish(404).receipts()).contains(";hold=orders@", ";read-only");
-        assertThat(database.trips).last().asString().endsWith("ROLLBACK TO SAVEPOINT scall_0");
+        assertThat(database.trips).last().asString().endsWith("ROLLBACK TO SAVEPOINT scall_1");
         assertThat(database.inUse).hasValue(1);
         assertThat(outcomes.poll(1, TimeUnit.MINUTES)).isEqualTo(Outcome.ABORT); // another thread runs the callback
         assertThat(outcomes).isEmpty();
@@ -185,7 +185,7 @@ class HoldTest {
 
         tickets = first;
         call(service, () -> {});
-        assertThat(other.trips).last().asString().endsWith("ROLLBACK TO SAVEPOINT scall_1");
+        assertThat(other.trips).last().asString().endsWith("ROLLBACK TO SAVEPOINT scall_2");
         assertThat(other.inUse).hasValue(1);
 
         drop();

@@ -216,8 +216,12 @@ final class Postgres extends Dialect {
      */
     private void queueTransferOfLocks() {
         if (usedSessionLocks) {
-            pending.add("CALL concordat.transfer_locks('" + keptLocks + "', '" + exemptLocks + "')");
+            pending.add("CALL concordat.transfer_locks(" + lockArguments() + ")");
         }
+    }
+
+    private String lockArguments() {
+        return "'" + keptLocks + (exemptLocks.isEmpty() ? "" : "', '" + exemptLocks) + "'";
     }
 
     /** Sends the given statements, which must end the transaction by preparing or committing it. */
@@ -431,7 +435,7 @@ final class Postgres extends Dialect {
         mayLock |= changes || text.has(SqlText.Trait.WRITE);
 
         if (changes || locksChanged) {
-            keptLocks = query("SELECT concordat.keep_locks('" + keptLocks + "', '" + exemptLocks + "')");
+            keptLocks = query("SELECT concordat.keep_locks(" + lockArguments() + ")");
         }
         locksChanged = changes;
     }

@@ -226,8 +226,9 @@ final class CallSeparation implements CallBoundary {
         }
     }
 
+    /** Steps count from 0, and their savepoints from 1. */
     private static String savepoint(int step) {
-        return "concordat_call_" + step;
+        return "concordat_call_" + (step + 1);
     }
 
     void endCall(boolean hasChangedSession) {

@@ -39,7 +39,7 @@ import java.util.concurrent.atomic.AtomicBoolean;
  */
 final class Overlap {
     /** The name of the temporary savepoint around a read that runs beside a writer. */
-    private static final String BESIDE = "concordat_beside";
+    private static final String BESIDE = "concordat_read";
     /**
      * The number of subtransactions that PostgreSQL caches per transaction. Exceeding this number slows down other
      * sessions.
