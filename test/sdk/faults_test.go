@@ -214,11 +214,9 @@ var cycles = []cycleFault{
 		onlyKind(readBehindAFailure, true)},
 }
 
-var extraTrip = fault{name: "a write takes an extra round trip", edits: before(statementFile, "b.SentWrite = true", `_ = b.Send("SELECT 1")`)}
-
 // patch writes the library with all faults, and returns the file for 'go build -overlay'.
 func patch(t *testing.T) string {
-	list := slices.Concat(faults, differences, splits, []fault{extraTrip})
+	list := slices.Concat(faults, differences, splits, []fault{swappedInGo})
 	for _, c := range cycles {
 		list = append(list, c.fault)
 	}
@@ -288,22 +286,7 @@ func TestFaultsAreFound(t *testing.T) {
 			t.Run(f.name, func(t *testing.T) { findDifference(t, in.target(t, "faulty", "sql+http", Postgres), f) })
 		})
 	}
-	tests = append(tests, func() { t.Run(extraTrip.name, func(t *testing.T) { findExtraTrip(t, in) }) })
 	limited(*targets+1, tests)
-}
-
-func findExtraTrip(t *testing.T, in installation) {
-	want := roundTrips["go"][0]
-	target := in.target(t, "faulty", want.variant, want.engine)
-	count := Case{Run: func(c *C) { want.check(c, "SEEDED_FAULT="+extraTrip.name) }}
-	r := &recorder{T: t}
-	Concurrently(1, func(int) { target.Run(r, count, false) })
-
-	for role, trips := range map[string]int{"caller": want.caller, "service": want.service} {
-		if symptom := fmt.Sprintf("in a %s: got %d round trips", role, trips+1); !strings.Contains(r.messages(), symptom) {
-			t.Errorf("the count does not report %q, but:\n%s", symptom, r.messages())
-		}
-	}
 }
 
 // findDifference generates the handlers of the differential test until one differs.

@@ -50,14 +50,14 @@ func roundTripCases(language string) (cases []Case) {
 	return cases
 }
 
-// check counts the round trips of a new process, which gets the variables in env.
-func (want trips) check(c *C, env ...string) {
+// check counts the round trips of a new process.
+func (want trips) check(c *C) {
 	// The process is this case's alone, and only one connection of it passes the counter.
 	pools := c.Pools
 	counter := CountTrips(c, pools.B.Port)
 	pools.B.Port = counter.Port
 	pools.B.Size = 1
-	app := c.StartApp(pools, env...)
+	app := c.StartApp(pools)
 
 	y := c.Row("b")
 	steps := append(slices.Repeat([]Step{Query("b", y.Select())}, 10), y.Exec(1))

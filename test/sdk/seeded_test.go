@@ -11,9 +11,12 @@ import (
 	"github.com/concordat-tx/concordat/test/support/cluster"
 )
 
+// A seededBug replaces a text in a file of the built application, or for Java in a file of the repository.
+type seededBug struct{ file, old, new string }
+
 // seededBugs prove the differential test for the other libraries, as faults_test.go does for Go. Each lets a connection
-// read the id that another has generated. The file is in the built application, or for Java in the repository.
-var seededBugs = map[string]struct{ file, old, new string }{
+// read the id that another has generated.
+var seededBugs = map[string]seededBug{
 	"java":       {"sdk/java/concordat-core/src/main/java/io/github/concordattx/internal/localtx/LastValues.java", "text.has(Trait.READS_SEQUENCE)", "false"},
 	"python":     {"packages/concordat/_internal/localtx/last_values.py", `"reads-sequence" in traits`, "False"},
 	"typescript": {"node_modules/concordat/dist/localtx/last-values.js", `traits.has("reads-sequence")`, "false"},
@@ -28,20 +31,19 @@ func TestSeededBugsDiffer(t *testing.T) {
 	in := install(t, 1, Postgres)
 	for _, language := range languages {
 		t.Run(language, func(t *testing.T) {
-			target := in.target(t, buildWithBug(t, language), Languages[language].Variants[0].Name, Postgres)
+			target := in.target(t, buildWithBug(t, language, seededBugs[language]), Languages[language].Variants[0].Name, Postgres)
 			findDifference(t, target, fault{foundBy: "mixed"})
 		})
 	}
 }
 
 // buildWithBug patches a copy of a language's application, and returns the name by which StartApp knows it.
-func buildWithBug(t *testing.T, language string) string {
+func buildWithBug(t *testing.T, language string, bug seededBug) string {
 	command, err := BuildApp(language)
 	must(t, err)
 	original, dir := cluster.Program("application-"+language), t.TempDir()
 	must(t, Command(original, "cp", "-R", ".", dir))
 
-	bug := seededBugs[language]
 	from, to := filepath.Join(original, bug.file), filepath.Join(dir, bug.file)
 	if language == "java" {
 		from, to = filepath.Join(Root(), bug.file), filepath.Join(dir, filepath.Base(bug.file))
@@ -60,7 +62,7 @@ func buildWithBug(t *testing.T, language string) string {
 	for _, argument := range command {
 		patched = append(patched, strings.ReplaceAll(argument, original, dir))
 	}
-	name := "faulty-" + language
+	name := t.Name() + "/" + language
 	Builds.Store(name, func() ([]string, error) { return patched, nil })
 	return name
 }

@@ -63,16 +63,22 @@ type installation struct {
 	fixtures  *sync.Once
 }
 
-func install(t *testing.T, nodes int, engines ...Engine) installation {
+var quiet = []string{"--log-level", "warn"}
+
+func startServers(t *testing.T, engines []Engine) []*Server {
 	skip.IfMissing(t, dbserver.Installed())
-	in := installation{databases: map[Engine][2]*Database{}, fixtures: new(sync.Once)}
 	started := make([]*Server, len(engines))
 	Concurrently(len(engines), func(i int) { started[i] = StartServer(t, engines[i]) })
 	if t.Failed() {
 		t.FailNow()
 	}
+	return started
+}
+
+func install(t *testing.T, nodes int, engines ...Engine) installation {
+	in := installation{databases: map[Engine][2]*Database{}, fixtures: new(sync.Once)}
 	var list []*Database
-	for _, server := range started {
+	for _, server := range startServers(t, engines) {
 		name := string(server.Engine)
 		a := server.NewDatabase(t, name+"-a", name+"-strict")
 		b := server.NewDatabase(t, name+"-b")
@@ -80,7 +86,6 @@ func install(t *testing.T, nodes int, engines ...Engine) installation {
 		list = append(list, a, b)
 	}
 	in.databases[Pgbouncer] = in.databases[Postgres]
-	quiet := []string{"--log-level", "warn"}
 	in.System = Start(t, localcluster.Config{Nodes: nodes, Participants: []string{kv}, ServerArgs: quiet, ParticipantArgs: quiet}, list...)
 	return in
 }

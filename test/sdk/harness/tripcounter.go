@@ -24,9 +24,23 @@ func (p Pool) Counted(t testing.TB) (Pool, func() int64) {
 
 // CountTrips forwards to a port until the test ends. Its clients must have ended by then.
 func CountTrips(t testing.TB, serverPort int) *TripCounter {
+	counter := new(TripCounter)
+	counter.Port = accept(t, func(client net.Conn) {
+		var awaitsAnswer atomic.Bool
+		onRequest := OnWrite(func([]byte) {
+			if !awaitsAnswer.Swap(true) {
+				counter.Trips.Add(1)
+			}
+		})
+		forward(client, serverPort, onRequest, OnWrite(func([]byte) { awaitsAnswer.Store(false) }))
+	})
+	return counter
+}
+
+// accept serves the connections to a new port until the test ends.
+func accept(t testing.TB, serve func(client net.Conn)) (port int) {
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	must(t, err)
-	counter := &TripCounter{Port: listener.Addr().(*net.TCPAddr).Port}
 
 	var connections sync.WaitGroup
 	t.Cleanup(func() { _ = listener.Close(); connections.Wait() })
@@ -36,13 +50,14 @@ func CountTrips(t testing.TB, serverPort int) *TripCounter {
 			if err != nil {
 				return
 			}
-			connections.Go(func() { counter.forward(client, serverPort) })
+			connections.Go(func() { serve(client) })
 		}
 	})
-	return counter
+	return listener.Addr().(*net.TCPAddr).Port
 }
 
-func (t *TripCounter) forward(client net.Conn, serverPort int) {
+// forward connects a client to a server. It copies what each has sent before it passes that on.
+func forward(client net.Conn, serverPort int, requests, responses io.Writer) {
 	defer client.Close()
 	server, err := net.Dial("tcp", fmt.Sprint("127.0.0.1:", serverPort))
 	if err != nil {
@@ -50,16 +65,11 @@ func (t *TripCounter) forward(client net.Conn, serverPort int) {
 	}
 	defer server.Close()
 
-	var awaitsAnswer atomic.Bool
 	go func() {
 		defer client.Close()
-		_, _ = io.Copy(client, io.TeeReader(server, OnWrite(func([]byte) { awaitsAnswer.Store(false) })))
+		_, _ = io.Copy(client, io.TeeReader(server, responses))
 	}()
-	_, _ = io.Copy(server, io.TeeReader(client, OnWrite(func([]byte) {
-		if !awaitsAnswer.Swap(true) {
-			t.Trips.Add(1)
-		}
-	})))
+	_, _ = io.Copy(server, io.TeeReader(client, requests))
 }
 
 // OnWrite is a writer that only tells what it was given.

@@ -28,6 +28,8 @@ urlpatterns = []
 
 # PyMySQL would load the system's certificates for every connection, which takes longer than most requests.
 MYSQL_OPTIONS = {} if importlib.util.find_spec("MySQLdb") else {"ssl_disabled": True}
+if os.environ.get("SERVER_ISOLATION"):
+    MYSQL_OPTIONS["isolation_level"] = None  # Django would choose READ COMMITTED
 
 
 def entry(name, pool):
