@@ -76,7 +76,7 @@ var faults = []fault{
 		Postgres, "L1/a local rollback around a call that has written forbids the commit", "want an error of kind rollback-only"},
 	{"a transaction that is left open loses its work", replace(inLocalTx+"branch.go", "; unsaved {", "; unsaved && !FAULT {"),
 		Postgres, "L1/a local transaction that has written and is left open forbids the commit", "want an error of kind rollback-only"},
-	{"a stricter isolation level is ignored", unless(inBranch+"isolation.go", "Strictest(level, b.isolation) != b.isolation"),
+	{"a stricter isolation level is ignored", unless(inBranch+"isolation.go", "Strictest(level, b.isolation.level) != b.isolation.level"),
 		MariaDB, "L1/a stricter isolation level after the first statement is an error", "want an error"},
 	{"an error status prepares", before(inHTTP+"middleware.go", `for _, name := range []string{"Grpc-Status"`, "status = min(status, 200)"),
 		Postgres, "L2/a status from 400 rolls back", `receipts "none"`},
@@ -120,9 +120,9 @@ var faults = []fault{
 		MariaDB, "H3/a later call that fails, panics or loses its response leaves nothing", "want the results"},
 	{"a ticket works in another run", also(inHold+"holder.go", "found.run == run.Name()"),
 		Postgres, "H3/an unknown step, or that of another run, never begins a branch", "lost-hold"},
-	{"an earlier transaction's deferred trigger sees a later tenant", replace(inLocalTx+"settings.go", "b.untrackedCommit = true", "b.untrackedCommit = !FAULT"),
+	{"an earlier transaction's deferred trigger sees a later tenant", unless(inBranch+"trackedsettings.go", "!s.IsTracking"),
 		Postgres, "L6/a deferred trigger sees the settings of its transaction's commit", "has seen"},
-	{"a tenant reaches the next call", unless(inLocalTx+"calls.go", "b.TracksSettings"),
+	{"a tenant reaches the next call", unless(inLocalTx+"calls.go", "b.Settings.IsTracking"),
 		Postgres, "H3/leaks: a session's tenant reaches neither the next call nor the pool", "want the results"},
 	{"a caller submits without the work of a hold", unless(inHold+"tickets.go", "t.State != wire.Done"),
 		Postgres, "H5/a caller submits only if every ticket is done", "want an error of kind rollback-only"},
@@ -184,7 +184,7 @@ var splits = []fault{
 	{name: "a holder keeps the steps after the ticket's", edits: before(inHold+"steps.go", "if i < 0 || h.ctx.Err() != nil", "i = len(h.steps) - 1")},
 	{name: "the writes of a failed call stay in its hold", edits: before(inRequest+"held.go", "return b.RollbackCall(ctx)", "return nil")},
 	{name: "a lost hold begins anew", edits: before(inHold+"holder.go", "return nil, scope.Failures.Fail(hasEnded())", "return h.begin(scope, cancel)")},
-	{name: "a failed request commits in PostgreSQL", edits: before(postgresFile, "if p.b.SentSessionLock {", `_ = p.b.Exec(ctx, "CLOSE ALL", "COMMIT")`)},
+	{name: "a failed request commits in PostgreSQL", edits: before(postgresFile, "if p.b.SessionLocks.AreUsed {", `_ = p.b.Exec(ctx, "CLOSE ALL", "COMMIT")`)},
 	{name: "an unanswered Submit counts as refused", edits: append(
 		also(inCluster+"repeat.go", "!err.resend()"), replace(commitFile, "case !submit.Sent:", "case FAULT: r.Settle(false); return result, true, err.AsError(t.ID, nil); case !submit.Sent:")...)},
 }
@@ -204,7 +204,7 @@ var cycles = []cycleFault{
 		also(confirmationFile, "response.Serializable && !ignoresWork"))}, onlyKind(readPlain, false)},
 	{fault{name: "a branch does not begin at the declared level", edits: before(inRequest+"branches.go", "b, err = localtx.BeginBranch(", `options.Declared = ""`)}, onlyKind(readPlain, false)},
 	{fault{name: "a branch that only read is not prepared", edits: slices.Concat(
-		before(inBranch+"prepare.go", "return b.Watched || b.scope.Serializable", "return b.Watched"),
+		before(inBranch+"prepare.go", "return b.Call.Watched || b.scope.Serializable", "return b.Call.Watched"),
 		before(postgresFile, "if last, ok := b.Pool.receipts.get(", "b.Pool.receipts.clear()"))}, onlyKind(readPlain, false)},
 	{fault{name: "a branch is not validated", edits: replace(postgresFile, "if b.scope.Serializable {", "if !FAULT && b.scope.Serializable {")}, onlyKind(readPlain, false)},
 	{fault{name: "a run goes on after the reads of a failed call have ended", edits: also(confirmationFile, "keepsWork || !hadWork")}, onlyKind(readNotFound, false)},
