@@ -4,6 +4,7 @@ import io.github.concordattx.Action;
 import io.github.concordattx.ConcordatException;
 import io.github.concordattx.Isolation;
 import io.github.concordattx.Work;
+import io.github.concordattx.internal.branch.ErrorTable.Step;
 import io.github.concordattx.internal.support.Log;
 import io.github.concordattx.internal.support.Timers;
 import io.github.concordattx.internal.wire.Failure;
@@ -256,9 +257,7 @@ public final class Branch {
     /** Lets the dialect check the connection after an error in the driver. Requires the branch's lock. */
     public void afterError(SQLException error) {
         Thread thread = Thread.currentThread();
-        if (thread.isVirtual()
-                && thread.isInterrupted()
-                && String.valueOf(error.getSQLState()).startsWith("08")) {
+        if (thread.isVirtual() && thread.isInterrupted() && SqlError.hasEndedSession(error)) {
             interruption = error;
         }
         if (dialect != null) {
@@ -271,15 +270,22 @@ public final class Branch {
         try {
             return sql.call();
         } catch (SQLException e) {
-            throw failOwn(e);
+            throw failOwn(e, currentStep());
         }
+    }
+
+    private Step currentStep() {
+        if (dialect != null && dialect.isBeginUnconfirmed()) {
+            return Step.BEGIN;
+        }
+        return triedToPrepare ? Step.PREPARE : Step.STATEMENT;
     }
 
     /**
      * Fails the run after an error in the library's own SQL. If the run has already failed, this reports the earlier
      * failure instead, because it may have caused the error.
      */
-    ConcordatException failOwn(SQLException e) {
+    ConcordatException failOwn(SQLException e, Step step) {
         run.checkTimeout();
         Failure earlier = run.failure();
         if (earlier != null) {
@@ -292,7 +298,7 @@ public final class Branch {
                             + " request. Let that task finish, or run it on a platform thread [connection-lost]",
                     interruption));
         }
-        return fail(hasLostHold(e) ? Failure.lostHold(e.getMessage(), e) : dialect.classifyOwn(e));
+        return fail(hasLostHold(e) ? Failure.lostHold(e.getMessage(), e) : SqlError.explain(e, step, dialect));
     }
 
     /** Records a failure that has happened in this database, and returns its exception. */
@@ -308,8 +314,8 @@ public final class Branch {
      */
     private boolean hasLostHold(SQLException error) {
         try {
-            // SQLSTATE class 08 means a connection error.
-            return continued && (String.valueOf(error.getSQLState()).startsWith("08") || isLost(dialect.connection));
+
+            return continued && (SqlError.hasEndedSession(error) || isLost(dialect.connection));
         } catch (SQLException closed) {
             return true;
         }
@@ -345,11 +351,10 @@ public final class Branch {
             afterError(e);
 
             // The statement may have shared a round trip with the SQL that begins the branch, and that SQL may be what
-            // failed. Concordat's stored routines use SQLSTATE class YC to refuse a branch.
+            // failed.
             if (dialect.isErrorOfBegin(e)) {
-                ConcordatException recorded = failOwn(e);
-                boolean isRefusalOfRoutine = e.getSQLState().startsWith("YC");
-                if (isRefusalOfRoutine) {
+                ConcordatException recorded = failOwn(e, Step.BEGIN);
+                if (SqlError.isOfRoutine(e)) {
                     throw recorded;
                 }
                 // The branch was not refused, so the error means that the connection was lost. That may have happened
@@ -357,14 +362,16 @@ public final class Branch {
                 throw e;
             }
 
-            if (!Dialect.followsFromEarlierError(e)) {
-                invalidSql = Dialect.isInvalidSql(e) ? new RunState.InvalidSql() : null;
+            if (!SqlError.isAborted(e)) {
+                invalidSql = SqlError.isInvalidSql(e) ? new RunState.InvalidSql() : null;
                 run.setInvalidSql(invalidSql);
             }
 
             // Conflicts fail the run, except for a lock timeout that the application asked for, as with NOWAIT. The
             // application may handle other errors, such as a constraint violation, and continue.
-            Failure failure = hasLostHold(e) ? Failure.lostHold(e.getMessage(), e) : dialect.classify(e);
+            Failure failure = hasLostHold(e)
+                    ? Failure.lostHold(e.getMessage(), e)
+                    : SqlError.failureOf(e, Step.STATEMENT, dialect);
             boolean expectsTimeout = ownLockTimeout || text.has(SqlText.Trait.OWN_WAIT);
             if (failure != null && !(expectsTimeout && failure.kind() == Failure.Kind.LOCK_TIMEOUT)) {
                 throw fail(failure);
@@ -495,12 +502,13 @@ public final class Branch {
             isolation = wanted;
             independent = options.isIndependent();
             try {
-                ownRun(() -> dialect.begin(runsReadCommitted ? Isolation.READ_COMMITTED : wanted, independent));
-            } catch (ConcordatException.RollbackOnly e) {
-                if (e.getCause() instanceof SQLException) {
+                dialect.begin(runsReadCommitted ? Isolation.READ_COMMITTED : wanted, independent);
+            } catch (SQLException e) {
+                ConcordatException failed = failOwn(e, Step.BEGIN);
+                if (failed instanceof ConcordatException.RollbackOnly && failed.getCause() instanceof SQLException) {
                     run.markUnavailable();
                 }
-                throw e;
+                throw failed;
             }
             return;
         }

@@ -2,8 +2,6 @@ package io.github.concordattx.internal.branch;
 
 import io.github.concordattx.Isolation;
 import io.github.concordattx.Work;
-import io.github.concordattx.internal.wire.Failure;
-import io.github.concordattx.internal.wire.Holding;
 import io.github.concordattx.internal.wire.Receipt;
 import io.github.concordattx.internal.wire.RunState;
 import java.sql.Connection;
@@ -14,8 +12,6 @@ import java.util.ArrayList;
 import java.util.List;
 import java.util.Objects;
 import java.util.function.Consumer;
-import java.util.regex.Matcher;
-import java.util.regex.Pattern;
 
 /**
  * Issues the database-specific SQL for one branch on one connection. Other classes never check which database is in
@@ -26,23 +22,6 @@ import java.util.regex.Pattern;
  * may defer its SQL and send it with a later statement, to save round trips.
  */
 public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
-    public static final String ADVICE_FOR_NOTIFY =
-            "have the receiver poll a table instead, as described in docs/guides/job-queues.md for job queues";
-
-    /**
-     * SQLSTATE prefixes of errors that a COMMIT can return even though it took effect: connection errors, idle
-     * timeouts, insufficient resources, operator intervention, system errors and internal errors.
-     */
-    private static final List<String> AFTER_COMMIT = List.of("08", "25P03", "53", "57", "58", "XX");
-
-    private static final String NOT_SET_UP =
-            "the database is not set up for this user, or not for this release of the library;"
-                    + " run 'concordat database setup' with --app-user (for rotating"
-                    + " users, see docs/operate/databases.md), or restart 'concordat dev' if you use that. If it is set"
-                    + " up, the JDBC driver may route statements to other databases, as ShardingSphere's does. Such a"
-                    + " driver cannot take part: connect with the database's own driver";
-    private static final Pattern SECOND_CALL = Pattern.compile("second call to participant ([a-z0-9-]{1,64}):");
-
     /** The database product. {@code OTHER} is allowed only in test mode. */
     enum Product {
         POSTGRES,
@@ -133,6 +112,11 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
         return product == Product.POSTGRES;
     }
 
+    /** Returns whether an error is identified by its number, because many errors share one SQLSTATE. */
+    final boolean numbersErrors() {
+        return product == Product.MYSQL;
+    }
+
     /** Returns whether a rollback also undoes changes to session settings. */
     public final boolean rollsBackSettings() {
         return product == Product.POSTGRES;
@@ -200,6 +184,11 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
      */
     abstract void begin(Isolation isolation, boolean independent) throws SQLException;
 
+    /** Returns whether {@link #begin} has deferred its SQL, and that SQL is not yet known to have succeeded. */
+    boolean isBeginUnconfirmed() {
+        return false;
+    }
+
     /**
      * Returns whether the branch must be prepared even if it wrote nothing. This is true in two cases.
      *
@@ -228,6 +217,11 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
 
     /** Commits the branch directly instead of preparing it. The commit must be the last statement sent. */
     abstract void commitOnePhase() throws SQLException;
+
+    /** Returns false if the driver may have reconnected, replacing the session in which the branch began. */
+    boolean hasFirstSession() {
+        return true;
+    }
 
     /** Ends a branch that needs no prepare. */
     abstract void endRead() throws SQLException;
@@ -280,20 +274,6 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
      */
     List<String> protectedReads(Isolation level) throws SQLException {
         return List.of();
-    }
-
-    /**
-     * Returns whether the database rejected a statement for its syntax, or for a name that does not exist. A missing
-     * privilege (42501) does not count, because row-level security declines requests with that error.
-     */
-    static boolean isInvalidSql(SQLException error) {
-        String state = error.getSQLState();
-        return state != null && state.startsWith("42") && !state.equals("42501");
-    }
-
-    /** Returns whether a statement was refused because an earlier one had aborted the transaction. */
-    static boolean followsFromEarlierError(SQLException error) {
-        return "25P02".equals(error.getSQLState());
     }
 
     /** After the branch has ended, returns the name of its participant, or "" if that is unknown. */
@@ -536,119 +516,6 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
      */
     final boolean callsDatabaseSchema() throws SQLException {
         return product == Product.MYSQL && connection.unwrap(Connection.class).getSchema() != null;
-    }
-
-    // Errors
-
-    /** Maps a database error to a failure of the run, or to null if the application may handle it and continue. */
-    final Failure classify(SQLException error) {
-        for (Throwable t : error) {
-            if (t instanceof SQLException e) {
-                // Each case lists PostgreSQL's five-character SQLSTATE, if any, and then the MariaDB and MySQL error
-                // numbers.
-                String code =
-                        product == Product.MYSQL ? Integer.toString(e.getErrorCode()) : String.valueOf(e.getSQLState());
-                Failure failure = switch (code) {
-                    case "55P03", "1205", "3572" -> Failure.lockTimeout(e.getMessage(), error);
-                    case "40P01", "1213", "1614" -> Failure.conflict(Failure.Kind.DEADLOCK, e.getMessage(), error);
-                    case "40001", "1020" -> Failure.conflict(Failure.Kind.SERIALIZATION_FAILURE, e.getMessage(), error);
-                    case "1613" -> Failure.conflict(Failure.Kind.OTHER_CONFLICT, e.getMessage(), error);
-                    // The database has refused a COMMIT, or a statement that implies one.
-                    case "YC003", "1399" ->
-                        Failure.rollbackOnly(
-                                "a statement tried to commit, as DDL does implicitly; run it before or after the"
-                                        + " transaction: "
-                                        + e.getMessage() + " [transaction-control]",
-                                error);
-                    default -> null;
-                };
-                if (failure != null) {
-                    return failure;
-                }
-            }
-        }
-        return null;
-    }
-
-    /** Returns whether a standby has refused to begin the branch at SERIALIZABLE. */
-    boolean isRefusalOfStandby(SQLException error) {
-        return false;
-    }
-
-    /** Maps an error from the library's own SQL to a failure of the run. */
-    final Failure classifyOwn(SQLException e) {
-        String sqlState = String.valueOf(e.getSQLState());
-        String message = String.valueOf(e.getMessage());
-        Matcher secondCall = SECOND_CALL.matcher(message);
-
-        // If Concordat's routines are not installed for this user, PostgreSQL reports an unknown schema or function.
-        // MariaDB and MySQL report a missing EXECUTE privilege or an unknown procedure.
-        boolean routineIsMissing = sqlState.equals("3F000")
-                || sqlState.equals("42883")
-                || e.getErrorCode() == 1370
-                || (e.getErrorCode() == 1305 && message.contains("PROCEDURE"));
-
-        // Concordat's routines raise YC002 if the database cannot take part at the moment, and YC001 if the run already
-        // has a branch there. PostgreSQL raises 25006 for a write in a read-only transaction, and 0A000 if the
-        // transaction cannot be prepared because it used a feature such as NOTIFY.
-        if (sqlState.equals("YC002")) {
-            state.markUnavailable();
-        }
-
-        if (sqlState.equals("53200")) { // The server has reached max_prepared_transactions.
-            return Failure.exhausted(message + " [too-many-prepared]", e);
-        } else if (sqlState.equals("YC001") && secondCall.find()) {
-            // The run has tried to begin a second branch in this database. A service can usually avoid this by using a
-            // hold. A caller needs different advice, because it cannot share a branch that a service is holding.
-            String advice = state.role == RunState.Role.SERVICE
-                    ? state.holding.adviceForSecondCall()
-                    : Holding.adviceForSameDatabase();
-            return Failure.secondCall(secondCall.group(1), "it could not see the work of the first call. " + advice);
-        } else if (state.terms.serializable() && (sqlState.equals("25006") || isRefusalOfStandby(e))) {
-            // Replace the message, because PostgreSQL's hint recommends a weaker isolation level.
-            message = "a serializable transaction prepares every branch, even one that only reads, which a read replica"
-                    + " or a read-only session cannot do; use a read-write pool on the primary [not-serializable]";
-        } else if (routineIsMissing) {
-            message = NOT_SET_UP + ": " + message + " [not-set-up]";
-        } else if (sqlState.equals("0A000") && message.contains("NOTIFY")) {
-            message += ". A trigger or function sent it; " + ADVICE_FOR_NOTIFY + " [cannot-prepare]";
-        } else if (sqlState.equals("0A000")) {
-            message += ". Use ordinary tables and cursors instead of temporary tables, foreign tables and cursors"
-                    + " WITH HOLD. REFRESH MATERIALIZED VIEW CONCURRENTLY uses a temporary table too."
-                    + " Release session locks before the request ends [cannot-prepare]";
-        } else {
-            message += sqlState.startsWith("08") || sqlState.startsWith("57P")
-                    ? " [connection-lost]"
-                    : " [cannot-prepare]";
-        }
-        return Objects.requireNonNullElse(classify(e), Failure.rollbackOnly(message, e));
-    }
-
-    /**
-     * Returns whether a one-phase commit may have taken effect despite this error. An error that originates in the
-     * driver says nothing about what the server did. A query cancellation is also inconclusive, because PostgreSQL can
-     * finish the commit and notice the cancellation only while logging the statement's duration.
-     */
-    final boolean canFollowCommit(SQLException error) {
-        String sqlState = Objects.requireNonNullElse(error.getSQLState(), "");
-        boolean wrapsClientError = error.getCause() != null && !(error.getCause() instanceof SQLException);
-        boolean lacksNumber = product == Product.MYSQL && error.getErrorCode() <= 0;
-        if (sqlState.isEmpty() || wrapsClientError || lacksNumber) {
-            return true;
-        }
-
-        return AFTER_COMMIT.stream().anyMatch(sqlState::startsWith)
-                || Mysql.ENDS_SESSION.contains(error.getErrorCode());
-    }
-
-    /** Returns false if the driver may have reconnected, replacing the session in which the branch began. */
-    boolean hasFirstSession() {
-        return true;
-    }
-
-    /** Returns whether this error itself says that the database has rolled the branch back. */
-    final boolean reportsRollback(SQLException error) {
-        return product == Product.MYSQL && Mysql.REPORTS_ROLLBACK.contains(error.getErrorCode());
     }
 
     // Helpers

@@ -2,6 +2,7 @@ package io.github.concordattx.internal.branch;
 
 import io.github.concordattx.Isolation;
 import io.github.concordattx.Work;
+import io.github.concordattx.internal.branch.ErrorTable.Step;
 import io.github.concordattx.internal.support.Log;
 import io.github.concordattx.internal.wire.Failure;
 import io.github.concordattx.internal.wire.ResponseHeader;
@@ -12,7 +13,6 @@ import java.sql.SQLException;
 import java.sql.Statement;
 import java.util.ArrayList;
 import java.util.List;
-import java.util.Set;
 import java.util.regex.Pattern;
 
 /**
@@ -42,15 +42,6 @@ final class Mysql extends Dialect {
     static final String SNAPSHOT_ISOLATION =
             "/*M! SET STATEMENT sql_select_limit = 1 FOR SHOW VARIABLES LIKE 'innodb_snapshot_isolation' */"
                     + " /*!80000 SELECT 'OFF' LIMIT 1 */";
-
-    /** Error codes that mean the session has ended: the connection was killed, or was idle for too long. */
-    static final Set<Integer> ENDS_SESSION = Set.of(1927, 4031);
-
-    /** Error codes that confirm a rollback: deadlock, read-only server, XA_RBROLLBACK, XA_RBTIMEOUT, XA_RBDEADLOCK. */
-    static final Set<Integer> REPORTS_ROLLBACK = Set.of(1213, 1290, 1402, 1613, 1614);
-
-    /** XAER_OUTSIDE: the session is in a local transaction or, in MariaDB, merely in manual-commit mode. */
-    private static final int OUTSIDE_XA = 1400;
 
     /** The prefix that qualifies routine names with their database, such as {@code `concordat_bank`.}. */
     private String routines = "";
@@ -281,7 +272,7 @@ final class Mysql extends Dialect {
             try {
                 run("XA ROLLBACK " + xid());
             } catch (SQLException e) {
-                if (e.getErrorCode() != OUTSIDE_XA) {
+                if (!SqlError.isOutsideXa(e)) {
                     throw e;
                 }
 
@@ -414,7 +405,7 @@ final class Mysql extends Dialect {
      */
     @Override
     void afterError(SQLException error) {
-        if (hasEndedSession(error)) {
+        if (SqlError.hasEndedSession(error)) {
             closeForGood();
             return;
         }
@@ -426,7 +417,7 @@ final class Mysql extends Dialect {
             return;
         }
 
-        Failure conflict = classify(error);
+        Failure conflict = SqlError.failureOf(error, Step.STATEMENT, this);
         if (conflict != null) {
             state.fail(conflict);
         }
@@ -436,12 +427,6 @@ final class Mysql extends Dialect {
         } catch (SQLException e) {
             Log.LOG.log(Level.DEBUG, "cannot abort a connection", e);
         }
-    }
-
-    /** SQLSTATE class 08 is a connection error. MariaDB's driver reports 25S03 after it has reconnected. */
-    private static boolean hasEndedSession(SQLException error) {
-        String sqlState = String.valueOf(error.getSQLState());
-        return sqlState.startsWith("08") || sqlState.equals("25S03") || ENDS_SESSION.contains(error.getErrorCode());
     }
 
     /** Closes the physical connection. After an abort, Connector/J's autoReconnect would open it again. */

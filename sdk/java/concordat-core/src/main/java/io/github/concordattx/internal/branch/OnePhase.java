@@ -1,6 +1,7 @@
 package io.github.concordattx.internal.branch;
 
 import io.github.concordattx.ConcordatException;
+import io.github.concordattx.internal.branch.ErrorTable.Step;
 import io.github.concordattx.internal.support.Log;
 import java.lang.System.Logger.Level;
 import java.sql.SQLException;
@@ -71,13 +72,14 @@ public final class OnePhase {
             // After losing its connection, MariaDB's driver can reconnect and replay the transaction. An error from the
             // new session does not show whether the commit in the original session succeeded.
             boolean isAboutThisCommit = dialect.hasFirstSession();
-            branch.failOwn(e);
+            branch.failOwn(e, Step.COMMIT);
             branch.rollback();
 
             // The transaction has certainly rolled back if the error says so. Otherwise, two conditions must hold: the
             // error is of a kind that cannot occur after a commit, and the rollback above succeeded. The second
             // condition is needed because a crashing server can send any SQLSTATE.
-            boolean confirmed = (branch.rolledBack && !dialect.canFollowCommit(e)) || dialect.reportsRollback(e);
+            boolean confirmed = (branch.rolledBack && !SqlError.canFollowCommit(e, dialect))
+                    || SqlError.reportsRollback(e, dialect);
             return isAboutThisCommit && confirmed ? Outcome.NO_COMMIT : new Outcome(false, e);
         } catch (RuntimeException ofDriver) {
             branch.discard();

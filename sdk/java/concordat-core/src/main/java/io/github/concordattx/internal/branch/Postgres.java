@@ -2,6 +2,7 @@ package io.github.concordattx.internal.branch;
 
 import io.github.concordattx.Isolation;
 import io.github.concordattx.Work;
+import io.github.concordattx.internal.branch.ErrorTable.Step;
 import io.github.concordattx.internal.support.Log;
 import io.github.concordattx.internal.wire.Receipt;
 import io.github.concordattx.internal.wire.ResponseHeader;
@@ -44,13 +45,6 @@ final class Postgres extends Dialect {
     private static final String RESTORE_SETTINGS = "SELECT concordat.restore_settings()";
     private static final String END_SHARED_READS = "CALL concordat.end_shared_reads()";
     private static final String RELEASE = "RELEASE SAVEPOINT ";
-    private static final String NO_SUCH_SAVEPOINT = "3B001";
-    /**
-     * The SQLSTATE prefixes that mean the branch failed to begin, even if an application statement shared the round
-     * trip. Either begin_branch rejected the branch, or the session was lost.
-     */
-    private static final List<String> ERRORS_OF_BEGIN = List.of("YC001", "YC002", "08003", "08006", "57P");
-
     /** The number of bind parameters in the call to begin_branch. */
     private static final int BEGIN_PARAMETERS = 6;
 
@@ -121,6 +115,11 @@ final class Postgres extends Dialect {
     }
 
     @Override
+    boolean isBeginUnconfirmed() {
+        return !begun;
+    }
+
+    @Override
     boolean needsPrepare(boolean watched) throws SQLException {
         if (hasSlowStatement) {
             pending.add("CALL concordat.check_slow_statement()");
@@ -159,7 +158,7 @@ final class Postgres extends Dialect {
         try {
             markAndPrepare(watchedUntil);
         } catch (SQLException e) {
-            if (!hasDerivedReceipt || !isOutdatedReceipt(e)) {
+            if (!hasDerivedReceipt || kindOf(e, Step.PREPARE) != ErrorTable.Kind.OUTDATED_RECEIPT) {
                 throw e;
             }
             run("ROLLBACK TO SAVEPOINT concordat_mark");
@@ -167,12 +166,6 @@ final class Postgres extends Dialect {
             markAndPrepare(watchedUntil);
         }
         restoreSession();
-    }
-
-    /** Whether mark_branch has rejected a receipt for its owner. Real conflicts have the same SQLSTATE. */
-    private static boolean isOutdatedReceipt(SQLException error) {
-        return "40001".equals(error.getSQLState())
-                && String.valueOf(error.getMessage()).contains("outdated information");
     }
 
     /**
@@ -278,11 +271,6 @@ final class Postgres extends Dialect {
         } catch (SQLException e) {
             Log.LOG.log(Level.DEBUG, "either the prepare failed, or the agent rolled back first", e);
         }
-    }
-
-    @Override
-    boolean isRefusalOfStandby(SQLException error) {
-        return !begun && "0A000".equals(error.getSQLState());
     }
 
     @Override
@@ -400,8 +388,7 @@ final class Postgres extends Dialect {
 
     @Override
     boolean isErrorOfBegin(SQLException error) {
-        return error.equals(carrierError)
-                && ERRORS_OF_BEGIN.stream().anyMatch(String.valueOf(error.getSQLState())::startsWith);
+        return error.equals(carrierError) && SqlError.preventsBegin(error, this);
     }
 
     /**
@@ -542,7 +529,7 @@ final class Postgres extends Dialect {
             run(rollback);
         } catch (SQLException e) {
             pool.provenLevels.clear();
-            throw NO_SUCH_SAVEPOINT.equals(e.getSQLState()) ? carrierError : e;
+            throw SqlError.isUnknownSavepoint(e) ? carrierError : e;
         }
         carrierError = null;
         begun = true;
@@ -662,7 +649,7 @@ final class Postgres extends Dialect {
             pool.provenLevels.add(begin.isolation);
             return result;
         } catch (SQLException e) {
-            SettingsList reported = SettingsList.of(e);
+            SettingsList reported = SettingsList.of(kindOf(e, Step.BEGIN));
             if (reported.compareTo(assumed) <= 0) {
                 throw e;
             }
@@ -695,6 +682,10 @@ final class Postgres extends Dialect {
         statement.setBoolean(4, begin.independent);
         statement.setString(5, pool.participant);
         statement.setLong(6, lockKey(state.terms.name()));
+    }
+
+    private ErrorTable.Kind kindOf(SQLException error, Step step) {
+        return ErrorTable.classify(error, step, this).kind();
     }
 
     /** Computes the key of the advisory lock that identifies a run. It must match Concordat's lock_key routine. */

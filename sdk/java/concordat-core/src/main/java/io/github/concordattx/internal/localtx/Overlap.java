@@ -5,6 +5,7 @@ import io.github.concordattx.Work;
 import io.github.concordattx.internal.branch.BeginCarrier;
 import io.github.concordattx.internal.branch.Branch;
 import io.github.concordattx.internal.branch.Dialect;
+import io.github.concordattx.internal.branch.SqlError;
 import io.github.concordattx.internal.branch.SqlText;
 import io.github.concordattx.internal.wire.Failure;
 import java.lang.System.Logger.Level;
@@ -338,8 +339,8 @@ final class Overlap {
         try {
             result = watch(text, statement, method);
         } catch (SQLException | RuntimeException e) {
-            // SQLSTATE 25006 means that the statement tried to write in the read-only savepoint.
-            if (e instanceof SQLException error && "25006".equals(error.getSQLState())) {
+
+            if (e instanceof SQLException error && SqlError.isWriteInReadOnly(error)) {
                 throw forbid(twoWriters);
             }
             // On a separate connection, this error would have aborted the reader's transaction.

@@ -5,6 +5,7 @@ import io.github.concordattx.Work;
 import io.github.concordattx.internal.branch.Branch;
 import io.github.concordattx.internal.branch.Dialect;
 import io.github.concordattx.internal.branch.KnownPools;
+import io.github.concordattx.internal.branch.SqlError;
 import io.github.concordattx.internal.branch.SqlText;
 import io.github.concordattx.internal.branch.SqlText.Trait;
 import io.github.concordattx.internal.localtx.SavepointTransaction.Kind;
@@ -206,22 +207,15 @@ public final class Session {
             overlap.commit(single);
             return result;
         } catch (Throwable e) {
-            if (isUnexpectedResult(e) && overlap.isCurrent(single) && !single.isAborted()) {
+            // In real auto-commit mode, a statement has committed by the time that the driver rejects its result.
+            boolean hasSucceeded = e instanceof SQLException error && SqlError.isUnexpectedResult(error);
+            if (hasSucceeded && overlap.isCurrent(single) && !single.isAborted()) {
                 overlap.commit(single);
             } else {
                 overlap.rollback(single);
             }
             throw e;
         }
-    }
-
-    /**
-     * Returns whether the driver rejected the result of a statement that succeeded, as when executeUpdate gets rows.
-     * In real auto-commit mode, the statement has committed by then. The SQLSTATE classes are "warning" and "no data".
-     */
-    private static boolean isUnexpectedResult(Throwable e) {
-        String state = e instanceof SQLException error ? error.getSQLState() : null;
-        return state != null && (state.startsWith("01") || state.startsWith("02"));
     }
 
     /** Rejects statements that cannot work inside a branch, and begins the branch if necessary. */
@@ -231,7 +225,7 @@ public final class Session {
                     + " JDBC or framework transactions instead, which become savepoints [transaction-control]");
         }
         if (text.has(Trait.NOTIFY)) {
-            throw run.refuse("PostgreSQL cannot prepare NOTIFY, LISTEN or pg_notify; " + Dialect.ADVICE_FOR_NOTIFY
+            throw run.refuse("PostgreSQL cannot prepare NOTIFY, LISTEN or pg_notify; " + SqlError.ADVICE_FOR_NOTIFY
                     + " [cannot-prepare]");
         }
         if (text.has(SqlText.Form.SETS_ISOLATION)) {

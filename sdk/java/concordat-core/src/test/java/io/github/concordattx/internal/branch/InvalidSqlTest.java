@@ -20,6 +20,6 @@ class InvalidSqlTest {
     void invalidSqlIsToldFromOtherErrors(Json c) {
         SQLException error =
                 new SQLException(c.at("/name").text(), c.at("/state").text());
-        assertThat(Dialect.isInvalidSql(error)).isEqualTo(c.at("/invalid").value());
+        assertThat(SqlError.isInvalidSql(error)).isEqualTo(c.at("/invalid").value());
     }
 }
