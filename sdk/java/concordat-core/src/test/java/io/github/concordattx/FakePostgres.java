@@ -30,6 +30,8 @@ public final class FakePostgres {
     public volatile boolean hasWritten;
     /** Whether the table concordat.setting has a row. */
     public volatile boolean listsSettings;
+    /** What the connections say when they are asked whether they are closed. */
+    public volatile boolean isClosed;
     /** Receives the SQL of each round trip, and can throw to inject an error. */
     public volatile Interceptor interceptor = sql -> {};
 
@@ -46,7 +48,8 @@ public final class FakePostgres {
         self.set(fake(Connection.class, (method, args) -> switch (method) {
             case "getMetaData" ->
                 fake(DatabaseMetaData.class, (m, a) -> m.equals("getConnection") ? self.get() : "PostgreSQL");
-            case "isWrapperFor", "isClosed" -> false;
+            case "isWrapperFor" -> false;
+            case "isClosed" -> isClosed;
             case "isValid" -> true;
             case "getTransactionIsolation" -> Connection.TRANSACTION_REPEATABLE_READ;
             case "unwrap" -> self.get();

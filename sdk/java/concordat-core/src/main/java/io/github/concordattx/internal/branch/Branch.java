@@ -313,11 +313,25 @@ public final class Branch {
      * Returns whether a held connection was lost, and with it the work of earlier calls. A retry can redo that work.
      */
     private boolean hasLostHold(SQLException error) {
-        try {
+        return continued && dialect.hasLostSession(error);
+    }
 
-            return continued && (SqlError.hasEndedSession(error) || isLost(dialect.connection));
-        } catch (SQLException closed) {
-            return true;
+    /**
+     * Runs the rollback that follows a statement's error. If the rollback fails too, the branch is lost and the run has
+     * failed, but this method returns, so that the application gets the statement's error.
+     */
+    public void rollbackAfter(Throwable statementError, Runnable rollback) {
+        try {
+            rollback.run();
+        } catch (ConcordatException failure) {
+            // A rollback can also reveal that the statement's error came from the begin, or that it has undone a write.
+            boolean rollbackFailed = failure.getCause() instanceof SQLException cause
+                    && !cause.equals(statementError)
+                    && !SqlError.isOfRoutine(cause);
+            if (!rollbackFailed) {
+                throw failure;
+            }
+            statementError.addSuppressed(failure);
         }
     }
 
@@ -716,7 +730,7 @@ public final class Branch {
             try {
                 return Dialect.run(connection, sql).stream().findFirst().orElse("");
             } finally {
-                if (isLost(connection)) {
+                if (Dialect.isLost(connection)) {
                     evict(connection);
                 } else if (!connection.getAutoCommit()) {
                     connection.rollback();
@@ -748,7 +762,7 @@ public final class Branch {
             }
             inspectEndedBranch();
             dialect.restoreAutoCommit(initialAutoCommit);
-            reusable = !isLost(connection) && users.leaveIntendedSettings(isFinished());
+            reusable = !Dialect.isLost(connection) && users.leaveIntendedSettings(isFinished());
         } catch (SQLException e) {
             Log.LOG.log(Level.DEBUG, "the rollback failed, so the connection is closed", e);
 
@@ -812,14 +826,6 @@ public final class Branch {
         // Once a hold is being prepared, no further call can act on its reads.
         boolean callerMayActOnIt = !run.isHeldCall() || state == State.PARKED;
         return leavesOnlyReads && levelMayProtect && runGoesOn && callerMayActOnIt && !independent;
-    }
-
-    /**
-     * Returns whether the physical connection is closed. This asks the driver directly, because the pool may not know:
-     * the library's statements bypass the pool, so it never sees their errors.
-     */
-    private static boolean isLost(Connection connection) throws SQLException {
-        return connection.unwrap(Connection.class).isClosed();
     }
 
     /**

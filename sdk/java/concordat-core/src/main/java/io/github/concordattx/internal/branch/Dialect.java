@@ -337,6 +337,15 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
     /** Called after the driver has thrown an exception, and before anything else is sent on the connection. */
     void afterError(SQLException error) {}
 
+    /** Returns whether the session is gone after this error. A pool may report that without a SQLSTATE. */
+    final boolean hasLostSession(SQLException error) {
+        try {
+            return SqlError.hasEndedSession(error) || isLost(connection);
+        } catch (SQLException closed) {
+            return true;
+        }
+    }
+
     /** Called after an application statement has succeeded. */
     void afterSuccess(SqlText text) {}
 
@@ -519,6 +528,14 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
     }
 
     // Helpers
+
+    /**
+     * Returns whether the physical connection is closed. This asks the driver directly, because the pool may not know:
+     * the library's statements bypass the pool, so it never sees their errors.
+     */
+    static boolean isLost(Connection connection) throws SQLException {
+        return connection.unwrap(Connection.class).isClosed();
+    }
 
     final void setReceipt(String text) throws SQLException {
         receipt = Receipt.parse(text);

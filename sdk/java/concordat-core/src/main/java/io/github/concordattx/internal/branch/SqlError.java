@@ -192,7 +192,7 @@ public final class SqlError {
         if (listed != null) {
             return listed;
         }
-        return hasEndedSession(error)
+        return dialect.hasLostSession(error)
                 ? Failure.rollbackOnly(error.getMessage() + " [connection-lost]", error)
                 : Failure.rollbackOnly(error.getMessage() + " [cannot-prepare]", error);
     }

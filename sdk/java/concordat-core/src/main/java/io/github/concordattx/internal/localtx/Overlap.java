@@ -345,7 +345,7 @@ final class Overlap {
             }
             // On a separate connection, this error would have aborted the reader's transaction.
             reader.failedBeside |= dialect.abortsAtFailure();
-            endReadBeside();
+            branch.rollbackAfter(e, this::endReadBeside);
             throw e;
         }
         if (branch.own(wrote)) {

@@ -212,7 +212,7 @@ public final class Session {
             if (hasSucceeded && overlap.isCurrent(single) && !single.isAborted()) {
                 overlap.commit(single);
             } else {
-                overlap.rollback(single);
+                branch.rollbackAfter(e, () -> overlap.rollback(single));
             }
             throw e;
         }

@@ -2,6 +2,7 @@ package io.github.concordattx.internal.branch;
 
 import static org.assertj.core.api.Assertions.assertThat;
 
+import io.github.concordattx.FakePostgres;
 import io.github.concordattx.Fixtures;
 import io.github.concordattx.internal.branch.ErrorTable.Step;
 import io.github.concordattx.internal.support.Json;
@@ -10,6 +11,7 @@ import io.github.concordattx.internal.wire.Holding;
 import io.github.concordattx.internal.wire.RunState;
 import io.github.concordattx.internal.wire.Terms;
 import java.io.IOException;
+import java.sql.Connection;
 import java.sql.SQLException;
 import java.util.List;
 import java.util.Locale;
@@ -42,7 +44,7 @@ class DatabaseErrorsTest {
         }
 
         Dialect dialect() {
-            return has("number") ? new Mysql(null, null, RUN) : new Postgres(null, null, RUN);
+            return has("number") ? new Mysql(connection(), null, RUN) : new Postgres(connection(), null, RUN);
         }
 
         SQLException error() {
@@ -63,6 +65,14 @@ class DatabaseErrorsTest {
         @Override
         public String toString() {
             return text("name");
+        }
+    }
+
+    private static Connection connection() {
+        try {
+            return new FakePostgres().pool.getConnection();
+        } catch (SQLException e) {
+            throw new AssertionError(e);
         }
     }
 
