@@ -4,6 +4,7 @@ import (
 	"maps"
 	"regexp"
 	"slices"
+	"strings"
 	"testing"
 )
 
@@ -22,6 +23,7 @@ var (
 		regexp.MustCompile(`\bProblem\(\s*"` + errorName + `"`),                    // Python
 		regexp.MustCompile(`(?:\b(?:Errorf|(?:Set)?RollbackOnly|HoldLost|Exhaustion)\(|Error\{(?:Error)?Name: |Failure\{Name: |err\.Name = )"` + errorName + `"`),
 	}
+	nameInJava    = regexp.MustCompile(`(?:\b(?:ErrorNames\.\w+|named|refuse|failUnlessFailed|forbidSuccess|warnOnce|(?:markR|r)ollbackOnly|exhausted|namedConflict|InvalidHeader)\(\s*|ERROR_NAME = )"` + errorName + `"`)
 	nameInHeading = regexp.MustCompile(`(?m)^### ` + errorName + `$`)
 	sqlState      = regexp.MustCompile(`\b(YC\d{3})\b`)
 )
@@ -43,6 +45,9 @@ func TestErrorNamesMatchTheReference(t *testing.T) {
 		} else if raisesErrors.MatchString(s.path) && !s.test() {
 			collect(inCode, nameInCode...)
 			collect(inCode, sqlState)
+			if strings.HasSuffix(s.path, ".java") {
+				collect(inCode, nameInJava)
+			}
 		}
 	}
 

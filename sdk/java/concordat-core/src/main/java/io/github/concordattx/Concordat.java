@@ -8,6 +8,7 @@ import io.github.concordattx.internal.cluster.ClusterClient;
 import io.github.concordattx.internal.request.Context;
 import io.github.concordattx.internal.request.Effects;
 import io.github.concordattx.internal.request.Request;
+import io.github.concordattx.internal.support.ErrorNames;
 import io.github.concordattx.internal.support.Json;
 import io.github.concordattx.internal.wire.Names;
 import java.net.URI;
@@ -123,18 +124,20 @@ public final class Concordat {
      * @throws ConcordatException.NoTransaction if there is no transaction to roll back; see {@link #inTransaction}
      */
     public static void setRollbackOnly(String reason) {
-        markRollbackOnly(reason + " [set-rollback-only]");
+        markRollbackOnly("set-rollback-only", reason);
     }
 
-    static void markRollbackOnly(String message) {
+    static void markRollbackOnly(String name, String text) {
         Request request = Context.currentRequest();
         if (request == null) {
-            throw new ConcordatException.NoTransaction(
-                    null,
-                    "there is no transaction to roll back; check Concordat.inTransaction() before"
-                            + " setRollbackOnly [wrong-context]");
+            throw ErrorNames.named(
+                    "wrong-context",
+                    new ConcordatException.NoTransaction(
+                            null,
+                            "there is no transaction to roll back; check Concordat.inTransaction() before"
+                                    + " setRollbackOnly"));
         }
-        request.run.setRollbackOnly("marked as rollback-only: " + message);
+        request.run.setRollbackOnly(name, "marked as rollback-only: " + text);
     }
 
     /** Returns the id of the transaction that this thread takes part in. */
@@ -224,9 +227,10 @@ public final class Concordat {
     public static void addPayload(String participant, String json) {
         Request request = Context.currentRequest();
         if (request == null) {
-            throw new ConcordatException.NoTransaction(
-                    null,
-                    "a payload needs a transaction function; call addPayload in one, or use submit [wrong-context]");
+            throw ErrorNames.named(
+                    "wrong-context",
+                    new ConcordatException.NoTransaction(
+                            null, "a payload needs a transaction function; call addPayload in one, or use submit"));
         }
         request.addPayload(participant, Json.parse(json).toString());
     }
@@ -315,12 +319,13 @@ public final class Concordat {
 
         private static URI parseNode(String url) {
             if (url.contains("?")) { // The query string may contain a secret, and error messages quote the URL.
-                throw new IllegalArgumentException("remove the query string from the URL of the node "
-                        + url.substring(0, url.indexOf('?')) + " [client-not-configured]");
+                throw new IllegalArgumentException(ErrorNames.message(
+                        "client-not-configured",
+                        "remove the query string from the URL of the node " + url.substring(0, url.indexOf('?'))));
             }
             if (!url.matches("(?i)https?://([^/]*@)?([^:/]+|\\[.+])(:[0-9]*)?(/.*)?")) {
-                throw new IllegalArgumentException(
-                        "the node \"" + url + "\" is not a URL such as https://HOST:7201 [client-not-configured]");
+                throw new IllegalArgumentException(ErrorNames.message(
+                        "client-not-configured", "the node \"" + url + "\" is not a URL such as https://HOST:7201"));
             }
             int colon = url.indexOf(':');
             String scheme = url.substring(0, colon).toLowerCase(Locale.ROOT);
@@ -367,14 +372,15 @@ public final class Concordat {
 
         public Concordat build() {
             if (token != null && !token.matches("\\p{Graph}+")) { // The HTTP client's error would quote it.
-                throw new IllegalArgumentException(
-                        "the token must be one word of printable ASCII characters [client-not-configured]");
+                throw new IllegalArgumentException(ErrorNames.message(
+                        "client-not-configured", "the token must be one word of printable ASCII characters"));
             }
             if (token != null
                     && nodes.stream().anyMatch(node -> node.getScheme().equals("http"))) {
-                throw new IllegalArgumentException(
+                throw new IllegalArgumentException(ErrorNames.message(
+                        "client-not-configured",
                         "an http:// node would receive the token without encryption; use https://, or remove the"
-                                + " token [client-not-configured]");
+                                + " token"));
             }
             return new Concordat(new ClusterCoordinator(
                     new ClusterClient(nodes, credentials, ca, token, tracing), signingKeys.keys, tracing));

@@ -6,6 +6,7 @@ import io.github.concordattx.internal.branch.Pool;
 import io.github.concordattx.internal.request.Admission;
 import io.github.concordattx.internal.request.Context;
 import io.github.concordattx.internal.request.Request;
+import io.github.concordattx.internal.support.ErrorNames;
 import io.github.concordattx.internal.wire.Receipt;
 import java.io.PrintWriter;
 import java.sql.Connection;
@@ -50,18 +51,22 @@ public final class ConcordatDataSource implements DataSource {
 
     private static DataSource checkSupported(DataSource pool) {
         if (KnownPools.belongsToJta(pool)) {
-            throw new IllegalArgumentException(pool.getClass().getName() + " belongs to JTA, whose transactions cannot"
-                    + " take part in Concordat's. Replace it with an ordinary pool, such as HikariCP, as described in"
-                    + " docs/guides/from-jta.md. Quarkus is not supported, because its Hibernate would bypass that pool"
-                    + " and commit independently [unsupported-framework]");
+            throw new IllegalArgumentException(ErrorNames.message(
+                    "unsupported-framework",
+                    pool.getClass().getName() + " belongs to JTA, whose transactions cannot"
+                            + " take part in Concordat's. Replace it with an ordinary pool, such as HikariCP, as described in"
+                            + " docs/guides/from-jta.md. Quarkus is not supported, because its Hibernate would bypass that pool"
+                            + " and commit independently"));
         }
 
         KnownPools.unsupportedDriver(pool).ifPresent(driver -> {
-            throw new IllegalArgumentException("the URL of this pool starts with " + driver + ", but only PostgreSQL,"
-                    + " MariaDB and MySQL can take part in transactions. A test can use @ConcordatTestMode in Spring,"
-                    + " and otherwise ConcordatDataSource.ofAnyDatabase. If all statements on this pool may commit"
-                    + " independently, do not wrap it; in Spring, set"
-                    + " concordat.data-sources.BEAN.enabled=false [cannot-wrap]");
+            throw new IllegalArgumentException(ErrorNames.message(
+                    "cannot-wrap",
+                    "the URL of this pool starts with " + driver + ", but only PostgreSQL,"
+                            + " MariaDB and MySQL can take part in transactions. A test can use @ConcordatTestMode in Spring,"
+                            + " and otherwise ConcordatDataSource.ofAnyDatabase. If all statements on this pool may commit"
+                            + " independently, do not wrap it; in Spring, set"
+                            + " concordat.data-sources.BEAN.enabled=false"));
         });
         return pool;
     }
@@ -130,11 +135,11 @@ public final class ConcordatDataSource implements DataSource {
         if (request != null || (strict && !Context.isOutside())) {
             String problem =
                     "a connection with its own credentials would commit outside the transaction; give that user"
-                            + " a pool, or use Concordat.outside if its work may commit independently [not-wrapped]";
+                            + " a pool, or use Concordat.outside if its work may commit independently";
             if (request != null) {
                 request.run.noteRefusal(problem);
             }
-            throw new SQLFeatureNotSupportedException(problem);
+            throw new SQLFeatureNotSupportedException(ErrorNames.message("not-wrapped", problem));
         }
     }
 

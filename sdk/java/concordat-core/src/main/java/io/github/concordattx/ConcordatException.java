@@ -16,12 +16,24 @@ import javax.net.ssl.SSLHandshakeException;
  */
 @SuppressWarnings("serial")
 public abstract sealed class ConcordatException extends RuntimeException {
+    static {
+        ErrorNames.useSetter((exception, name) -> ((ConcordatException) exception).name = name);
+    }
+
     private final String id;
+    /** Null if the application has created the exception, and so has left the name in the message. */
+    private String name;
+
     private String note;
 
     private ConcordatException(String id, String message, Throwable cause) {
+        this(id, null, message, cause);
+    }
+
+    private ConcordatException(String id, String name, String message, Throwable cause) {
         super(id == null ? message : "transaction " + id + ": " + message, cause);
         this.id = id;
+        this.name = name;
     }
 
     /** Returns the id of the transaction, or null if there is none. */
@@ -33,7 +45,7 @@ public abstract sealed class ConcordatException extends RuntimeException {
      * Returns the stable name of the error, such as {@code second-call}. The message ends with it, in brackets.
      */
     public String errorName() {
-        return ErrorNames.in(String.valueOf(getMessage()));
+        return parts().name();
     }
 
     /**
@@ -46,11 +58,22 @@ public abstract sealed class ConcordatException extends RuntimeException {
 
     @Override
     public String getMessage() {
-        if (note == null) {
+        if (name == null && note == null) {
             return super.getMessage();
         }
-        String message = ErrorNames.extended(super.getMessage(), ". " + ErrorNames.unnamed(note));
-        return ErrorNames.renamed(message, ErrorNames.in(note));
+        ErrorNames.Parts parts = parts();
+        return ErrorNames.message(parts.name(), parts.text());
+    }
+
+    private ErrorNames.Parts parts() {
+        String message = String.valueOf(super.getMessage());
+        ErrorNames.Parts own = name == null ? ErrorNames.parse(message) : new ErrorNames.Parts(name, message);
+        if (note == null) {
+            return own;
+        }
+        ErrorNames.Parts added = ErrorNames.parse(note);
+        return new ErrorNames.Parts(
+                added.name().isEmpty() ? own.name() : added.name(), own.text() + ". " + added.text());
     }
 
     /**
@@ -118,8 +141,8 @@ public abstract sealed class ConcordatException extends RuntimeException {
         public Aborted(String id, String code, String participant, String message) {
             super(
                     id,
-                    "aborted" + (participant.isEmpty() ? "" : " by " + participant) + ": " + code + ": " + message
-                            + " [aborted]",
+                    "aborted",
+                    "aborted" + (participant.isEmpty() ? "" : " by " + participant) + ": " + code + ": " + message,
                     null);
             this.code = code;
             this.participant = participant;
@@ -139,7 +162,7 @@ public abstract sealed class ConcordatException extends RuntimeException {
     /** A transaction with the id passed to {@link Transaction#id} has already committed. This call changed nothing. */
     public static final class AlreadyCommitted extends ConcordatException {
         public AlreadyCommitted(String id) {
-            super(id, "another call has already committed this transaction id [already-committed]", null);
+            super(id, "already-committed", "another call has already committed this transaction id", null);
         }
     }
 
@@ -151,15 +174,15 @@ public abstract sealed class ConcordatException extends RuntimeException {
         private final String reason;
 
         public UnknownOutcome(String id, String reason, String message, Throwable cause) {
-            super(id, (reason == null ? message : reason + ": " + message) + nameFor(reason), cause);
+            super(id, nameFor(reason), reason == null ? message : reason + ": " + message, cause);
             this.reason = reason;
         }
 
         private static String nameFor(String reason) {
             return switch (reason) {
-                case null -> " [unknown-outcome]";
-                case "ONE_PHASE" -> " [unknown-outcome-one-phase]";
-                default -> " [unknown-outcome-heuristic]";
+                case null -> "unknown-outcome";
+                case "ONE_PHASE" -> "unknown-outcome-one-phase";
+                default -> "unknown-outcome-heuristic";
             };
         }
 
@@ -193,19 +216,19 @@ public abstract sealed class ConcordatException extends RuntimeException {
         private final String reason;
 
         public ClusterError(String id, String reason, String message, Throwable cause) {
-            super(id, reason + ": " + message + nameFor(reason, cause), cause);
+            super(id, nameFor(reason, cause), reason + ": " + message, cause);
             this.reason = reason;
         }
 
         /** An error has a cause only if it arose in this client, and not in a node. */
         private static String nameFor(String reason, Throwable cause) {
             if (cause instanceof SSLHandshakeException || (cause != null && "UNAUTHENTICATED".equals(reason))) {
-                return " [credentials]";
+                return "credentials";
             }
             return switch (reason) {
-                case "NOT_FOUND" -> " [not-found]";
-                case "NO_LEADER", "NOT_READY", "UNAVAILABLE" -> " [no-leader]";
-                case null, default -> " [cluster-error]";
+                case "NOT_FOUND" -> "not-found";
+                case "NO_LEADER", "NOT_READY", "UNAVAILABLE" -> "no-leader";
+                case null, default -> "cluster-error";
             };
         }
 

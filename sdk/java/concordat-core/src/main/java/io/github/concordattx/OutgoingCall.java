@@ -2,6 +2,7 @@ package io.github.concordattx;
 
 import io.github.concordattx.internal.request.Admission;
 import io.github.concordattx.internal.request.Call;
+import io.github.concordattx.internal.support.ErrorNames;
 import io.github.concordattx.internal.wire.ResponseHeader;
 import io.github.concordattx.internal.wire.SignedHeader;
 import java.io.IOException;
@@ -101,7 +102,8 @@ public final class OutgoingCall implements AutoCloseable {
      * @param reason a message that ends with the {@link ConcordatException#errorName name of the error} in brackets
      */
     public ConcordatException refuse(String reason) {
-        return call.refuse(reason);
+        ErrorNames.Parts parts = ErrorNames.parse(reason);
+        return call.refuse(parts.name(), parts.text());
     }
 
     /** Ends the call without blocking. If {@link #send} has not returned yet, the call's work will not commit. */

@@ -1,5 +1,7 @@
 package io.github.concordattx;
 
+import io.github.concordattx.internal.support.ErrorNames;
+
 /**
  * Lets an adapter refuse an operation that cannot take part in a transaction.
  *
@@ -14,6 +16,7 @@ public final class Refusals {
      * @param message a message that ends with the {@link ConcordatException#errorName name of the error} in brackets
      */
     public static void failRun(String message) {
-        Concordat.markRollbackOnly(message);
+        ErrorNames.Parts parts = ErrorNames.parse(message);
+        Concordat.markRollbackOnly(parts.name(), parts.text());
     }
 }

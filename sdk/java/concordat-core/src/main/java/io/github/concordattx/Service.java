@@ -6,6 +6,7 @@ import io.github.concordattx.internal.request.Admission;
 import io.github.concordattx.internal.request.Joined;
 import io.github.concordattx.internal.request.SurveyedRequest;
 import io.github.concordattx.internal.support.ErrorNames;
+import io.github.concordattx.internal.wire.Failure;
 import io.github.concordattx.internal.wire.Keys;
 import io.github.concordattx.internal.wire.Survey;
 import io.github.concordattx.internal.wire.Ticket;
@@ -26,20 +27,21 @@ public final class Service {
     private Service(Builder builder) {
         Keys keys = (builder.keys != null ? builder.keys : SigningKeys.fromEnvironment()).keys;
         if (builder.requireKey && !builder.testMode && keys.isEmpty()) {
-            throw new IllegalStateException(
+            throw new IllegalStateException(ErrorNames.message(
+                    "no-signing-key",
                     "this service has no signing key, so it would refuse every transaction. Set "
                             + Keys.VARIABLE
                             + " (in Spring also concordat.signing-keys) to the value that its callers use. A test can"
-                            + " use @ConcordatTestMode in Spring, and otherwise"
-                            + " Service.Builder.testMode(true) [no-signing-key]");
+                            + " use @ConcordatTestMode in Spring, and otherwise Service.Builder.testMode(true)"));
         }
 
         Holder holder = new Holder(builder.name, builder.maxHolds, builder.threads);
         Optional<String> obstacle = holder.obstacle();
         boolean isMeantToHold = builder.maxHolds != null && builder.maxHolds > 0;
         if (isMeantToHold && obstacle.isPresent()) {
+            Failure failure = Holder.cannotHold(obstacle.get());
             throw new IllegalStateException(
-                    ErrorNames.extended(Holder.cannotHold(obstacle.get()), ". Or remove max holds"));
+                    ErrorNames.message(failure.name(), failure.text() + ". Or remove max holds"));
         }
         admission = new Admission(keys, builder.tracing, holder, builder.testMode);
         surveys = builder.testMode && !Survey.file.isEmpty();

@@ -6,6 +6,7 @@ import io.github.concordattx.internal.caller.NestedFunctions;
 import io.github.concordattx.internal.caller.Options;
 import io.github.concordattx.internal.request.Context;
 import io.github.concordattx.internal.request.Request;
+import io.github.concordattx.internal.support.ErrorNames;
 import io.github.concordattx.internal.wire.Failure;
 import io.github.concordattx.internal.wire.Names;
 import io.github.concordattx.internal.wire.Terms;
@@ -260,9 +261,10 @@ public final class Transaction {
      */
     public Result<Map<String, String>> submit(Map<String, String> payloads) {
         if (Context.currentRequest() != null) {
-            throw new IllegalStateException(
+            throw new IllegalStateException(ErrorNames.message(
+                    "wrong-context",
                     "Submit inside a run would commit independently: use Concordat.addPayload, or Concordat.outside if"
-                            + " it may commit independently [wrong-context]");
+                            + " it may commit independently"));
         }
         if (options.isSerializable()) {
             throw Failure.payloadInSerializable().toException(options.id(), null);

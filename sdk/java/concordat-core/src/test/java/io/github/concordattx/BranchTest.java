@@ -4,6 +4,7 @@ import static org.assertj.core.api.Assertions.assertThat;
 import static org.assertj.core.api.Assertions.assertThatThrownBy;
 
 import io.github.concordattx.internal.request.OutcomeWatcher;
+import io.github.concordattx.internal.support.ErrorNames;
 import io.github.concordattx.internal.wire.Receipt;
 import java.sql.Connection;
 import java.sql.SQLException;
@@ -113,7 +114,9 @@ class BranchTest {
     @Test
     void the64thLocalTransactionThatWritesCausesAWarning() throws Exception {
         Set<String> warnings = new HashSet<>(); // Like the real logs, it drops repeats.
-        Fixtures.requestOf(handler).run.sendWarningsTo(warnings::add);
+        Fixtures.requestOf(handler)
+                .run
+                .sendWarningsTo((name, remark) -> warnings.add(ErrorNames.message(name, remark)));
 
         serve(() -> {
             Connection connection = transaction();

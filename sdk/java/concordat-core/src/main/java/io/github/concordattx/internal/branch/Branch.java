@@ -5,6 +5,7 @@ import io.github.concordattx.ConcordatException;
 import io.github.concordattx.Isolation;
 import io.github.concordattx.Work;
 import io.github.concordattx.internal.branch.ErrorTable.Step;
+import io.github.concordattx.internal.support.ErrorNames;
 import io.github.concordattx.internal.support.Log;
 import io.github.concordattx.internal.support.Timers;
 import io.github.concordattx.internal.wire.Failure;
@@ -293,9 +294,10 @@ public final class Branch {
         }
         if (interruption != null) {
             return fail(Failure.rollbackOnly(
+                    "connection-lost",
                     "a virtual thread was interrupted during a statement, as by Future.cancel(true) or a"
                             + " StructuredTaskScope. Java then closes its socket, which was the connection of the whole"
-                            + " request. Let that task finish, or run it on a platform thread [connection-lost]",
+                            + " request. Let that task finish, or run it on a platform thread",
                     interruption));
         }
         return fail(hasLostHold(e) ? Failure.lostHold(e.getMessage(), e) : SqlError.explain(e, step, dialect));
@@ -418,7 +420,7 @@ public final class Branch {
         } catch (TimeoutException e) {
             run.check();
             throw run.fail(
-                    Failure.exhausted("the pool had no free connection for " + wait + " ms [pool-exhausted]", e));
+                    Failure.exhausted("pool-exhausted", "the pool had no free connection for " + wait + " ms", e));
         } finally {
             if (Timers.now() - waitingSince > 1000) {
                 run.markSlowPool();
@@ -443,9 +445,11 @@ public final class Branch {
 
     private void attach(Connection connection, boolean inTransaction) throws SQLException {
         if (Pool.isWrapped(connection)) {
-            throw run.refuse("this pool takes its connections from a wrapped data source; wrap only the pool. In"
-                    + " Spring, set concordat.data-sources.BEAN.enabled=false for the inner one; statements that use it"
-                    + " directly then commit independently [cannot-wrap]");
+            throw run.refuse(
+                    "cannot-wrap",
+                    "this pool takes its connections from a wrapped data source; wrap only the pool. In"
+                            + " Spring, set concordat.data-sources.BEAN.enabled=false for the inner one; statements that use it"
+                            + " directly then commit independently");
         }
         initialAutoCommit = connection.getAutoCommit();
         dialect = Dialect.of(connection, pool, run, inTransaction);
@@ -457,13 +461,13 @@ public final class Branch {
             if (!free.tryAcquire(wait, TimeUnit.MILLISECONDS)) {
                 run.check();
                 throw run.fail(Failure.exhausted(
-                        "the pool was at its max holds limit for " + wait
-                                + " ms. Raise the pool's size or max holds [pool-exhausted]",
+                        "pool-exhausted",
+                        "the pool was at its max holds limit for " + wait + " ms. Raise the pool's size or max holds",
                         null));
             }
         } catch (InterruptedException e) {
             Thread.currentThread().interrupt();
-            throw new SQLException("interrupted while waiting for a connection [cancelled]", e);
+            throw new SQLException(ErrorNames.message("cancelled", "interrupted while waiting for a connection"), e);
         }
         holdPermits = free;
     }
@@ -535,8 +539,10 @@ public final class Branch {
                             + " (in Spring, concordat.service.isolation)"
                     : "a request has one transaction in each database. Set the isolation option of the route or of the"
                             + " transaction";
-            throw run.refuse("the isolation level was set too late: it cannot become " + IsolationLevels.sql(needed)
-                    + ", because " + reason + " [isolation-too-late]");
+            throw run.refuse(
+                    "isolation-too-late",
+                    "the isolation level was set too late: it cannot become " + IsolationLevels.sql(needed)
+                            + ", because " + reason);
         }
     }
 
@@ -564,9 +570,11 @@ public final class Branch {
         String inSpring = isService
                 ? "concordat.service.isolation=read-committed"
                 : "@ConcordatTransaction(isolation = Isolation.READ_COMMITTED)";
-        return run.refuse(problem + ". Check the code as docs/guides/mysql.md describes, and then set the isolation"
-                + " option of " + owner + " to READ COMMITTED or REPEATABLE READ (in Spring, " + inSpring
-                + ") [isolation-not-declared]");
+        return run.refuse(
+                "isolation-not-declared",
+                problem + ". Check the code as docs/guides/mysql.md describes, and then set the isolation"
+                        + " option of " + owner + " to READ COMMITTED or REPEATABLE READ (in Spring, " + inSpring
+                        + ")");
     }
 
     /** Returns whether the branch's isolation level prevents lost updates. */
@@ -771,8 +779,8 @@ public final class Branch {
             kill = dialect.killStatement();
             if (mayHaveProtectedRead()) {
                 run.failUnlessFailed(
-                        "the isolation level of the request's reads is unknown: " + e.getMessage()
-                                + " [connection-lost]",
+                        "connection-lost",
+                        "the isolation level of the request's reads is unknown: " + e.getMessage(),
                         e);
             }
         } finally {

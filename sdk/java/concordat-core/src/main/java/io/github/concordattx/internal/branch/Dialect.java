@@ -2,6 +2,7 @@ package io.github.concordattx.internal.branch;
 
 import io.github.concordattx.Isolation;
 import io.github.concordattx.Work;
+import io.github.concordattx.internal.support.ErrorNames;
 import io.github.concordattx.internal.wire.Receipt;
 import io.github.concordattx.internal.wire.RunState;
 import java.sql.Connection;
@@ -79,9 +80,11 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
         pool.knownAsPostgres = product == Product.POSTGRES;
 
         KnownPools.statementRouter(connection).ifPresent(plugin -> {
-            throw state.refuse("the AWS JDBC wrapper's " + plugin + " moves a connection between servers, but a branch"
-                    + " must stay on the primary. Give transactions a pool without that plugin. The plugins"
-                    + " readWriteSplitting and srw, which follow setReadOnly, can stay [cannot-wrap]");
+            throw state.refuse(
+                    "cannot-wrap",
+                    "the AWS JDBC wrapper's " + plugin + " moves a connection between servers, but a branch"
+                            + " must stay on the primary. Give transactions a pool without that plugin. The plugins"
+                            + " readWriteSplitting and srw, which follow setReadOnly, can stay");
         });
         if (state.role == RunState.Role.TEST) {
             return new TestModeDialect(connection, pool, state, product, inTransaction);
@@ -91,9 +94,11 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
             case POSTGRES -> new Postgres(connection, pool, state);
             case MYSQL -> new Mysql(connection, pool, state);
             case OTHER ->
-                throw state.refuse(name + " cannot take part in a Concordat transaction. A test can use TestMode, or"
-                        + " @ConcordatTestMode in Spring. If this work may commit independently, wrap it in"
-                        + " Concordat.outside [cannot-wrap]");
+                throw state.refuse(
+                        "cannot-wrap",
+                        name + " cannot take part in a Concordat transaction. A test can use TestMode, or"
+                                + " @ConcordatTestMode in Spring. If this work may commit independently, wrap it in"
+                                + " Concordat.outside");
         };
     }
 
@@ -540,7 +545,8 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
     final void setReceipt(String text) throws SQLException {
         receipt = Receipt.parse(text);
         if (receipt == null) {
-            throw new SQLException("the agent's routine returned the malformed receipt " + text + " [internal-error]");
+            throw new SQLException(
+                    ErrorNames.message("internal-error", "the agent's routine returned the malformed receipt " + text));
         }
     }
 

@@ -1,5 +1,6 @@
 package io.github.concordattx.internal.branch;
 
+import io.github.concordattx.internal.support.ErrorNames;
 import java.lang.reflect.Method;
 import java.sql.Connection;
 import java.sql.SQLException;
@@ -195,7 +196,7 @@ public final class KnownPools {
                     .getDeclaringClass()
                     .getName();
         } catch (NoSuchMethodException e) {
-            throw new LinkageError("every DataSource has getConnection [internal-error]", e);
+            throw new LinkageError(ErrorNames.message("internal-error", "every DataSource has getConnection"), e);
         }
     }
 }

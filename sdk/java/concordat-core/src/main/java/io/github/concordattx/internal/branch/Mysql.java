@@ -421,7 +421,7 @@ final class Mysql extends Dialect {
         if (conflict != null) {
             state.fail(conflict);
         }
-        state.failUnlessFailed("reading a result failed: " + error.getMessage() + " [ignored-error]", error);
+        state.failUnlessFailed("ignored-error", "reading a result failed: " + error.getMessage(), error);
         try {
             connection.abort(Runnable::run);
         } catch (SQLException e) {

@@ -128,12 +128,13 @@ public final class Pool {
     public void checkUseInRun(RunState run) {
         if (!isPlain()) {
             throw run.refuse(
+                    "tenant-changed",
                     dataSource.getClass().getName() + " is not a known pool, and may choose a database or tenant for"
                             + " each connection. If it does, wrap the pools behind it in ConcordatDataSource, or in"
                             + " Spring make them beans. ShardingSphere is not supported either way. If all its"
                             + " connections are alike, call withPlainPool(true), or in Spring set"
                             + " concordat.data-sources.BEAN.plain-pool=true; all statements in a request then use its"
-                            + " first connection [tenant-changed]");
+                            + " first connection");
         }
     }
 

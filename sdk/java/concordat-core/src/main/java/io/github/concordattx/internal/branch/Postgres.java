@@ -3,6 +3,7 @@ package io.github.concordattx.internal.branch;
 import io.github.concordattx.Isolation;
 import io.github.concordattx.Work;
 import io.github.concordattx.internal.branch.ErrorTable.Step;
+import io.github.concordattx.internal.support.ErrorNames;
 import io.github.concordattx.internal.support.Log;
 import io.github.concordattx.internal.wire.Receipt;
 import io.github.concordattx.internal.wire.ResponseHeader;
@@ -620,7 +621,9 @@ final class Postgres extends Dialect {
         }
         if (!begun) { // Stop here, or the next statement could run outside a branch.
             throw new SQLException(
-                    "the first statement failed in the driver, so the branch may not have begun [ignored-error]",
+                    ErrorNames.message(
+                            "ignored-error",
+                            "the first statement failed in the driver, so the branch may not have begun"),
                     carrierError);
         }
         return statements.isEmpty() ? List.of() : run(connection, statements.toArray(String[]::new));
@@ -694,7 +697,7 @@ final class Postgres extends Dialect {
             byte[] hash = MessageDigest.getInstance("SHA-256").digest(run.getBytes(StandardCharsets.UTF_8));
             return ByteBuffer.wrap(hash).getLong();
         } catch (NoSuchAlgorithmException e) {
-            throw new IllegalStateException("the JVM cannot compute SHA-256 [internal-error]", e);
+            throw new IllegalStateException(ErrorNames.message("internal-error", "the JVM cannot compute SHA-256"), e);
         }
     }
 }

@@ -144,8 +144,8 @@ public final class SqlError {
                 String message = row.describe(e);
                 Failure failure = switch (row.kind()) {
                     case CONFLICT, OUTDATED_RECEIPT -> Failure.conflict(row.conflict(), message, error);
-                    case EXHAUSTED -> Failure.exhausted(message + " [" + row.name() + "]", error);
-                    case ROLLBACK_ONLY, NOT_SET_UP -> Failure.rollbackOnly(message + " [" + row.name() + "]", error);
+                    case EXHAUSTED -> Failure.exhausted(row.name(), message, error);
+                    case ROLLBACK_ONLY, NOT_SET_UP -> Failure.rollbackOnly(row.name(), message, error);
                     case SECOND_CALL -> secondCall(message, dialect.state);
                     case ORDINARY, NOT_READY, LISTED_SETTINGS, SCOPED_SETTINGS -> null;
                 };
@@ -183,8 +183,9 @@ public final class SqlError {
         if (run.terms.serializable() && (isStandby || isWriteInReadOnly(error))) {
             // Replace the message, because PostgreSQL's hint recommends a weaker isolation level.
             return Failure.rollbackOnly(
+                    "not-serializable",
                     "a serializable transaction prepares every branch, even one that only reads, which a read replica"
-                            + " or a read-only session cannot do; use a read-write pool on the primary [not-serializable]",
+                            + " or a read-only session cannot do; use a read-write pool on the primary",
                     error);
         }
 
@@ -193,7 +194,7 @@ public final class SqlError {
             return listed;
         }
         return dialect.hasLostSession(error)
-                ? Failure.rollbackOnly(error.getMessage() + " [connection-lost]", error)
-                : Failure.rollbackOnly(error.getMessage() + " [cannot-prepare]", error);
+                ? Failure.rollbackOnly("connection-lost", error.getMessage(), error)
+                : Failure.rollbackOnly("cannot-prepare", error.getMessage(), error);
     }
 }

@@ -2,6 +2,7 @@ package io.github.concordattx.internal.branch;
 
 import io.github.concordattx.Isolation;
 import io.github.concordattx.Work;
+import io.github.concordattx.internal.support.ErrorNames;
 import io.github.concordattx.internal.wire.Receipt;
 import io.github.concordattx.internal.wire.RunState;
 import java.sql.Connection;
@@ -58,12 +59,14 @@ final class TestModeDialect extends Dialect {
 
     @Override
     void commitOnePhase() {
-        throw new UnsupportedOperationException("test mode ignores one-phase commit [internal-error]");
+        throw new UnsupportedOperationException(
+                ErrorNames.message("internal-error", "test mode ignores one-phase commit"));
     }
 
     @Override
     void endRead() {
-        throw new UnsupportedOperationException("test mode prepares every branch [internal-error]");
+        throw new UnsupportedOperationException(
+                ErrorNames.message("internal-error", "test mode prepares every branch"));
     }
 
     @Override
@@ -97,7 +100,7 @@ final class TestModeDialect extends Dialect {
         try {
             connection.commit();
         } catch (SQLException e) {
-            state.failUnlessFailed("the commit failed: " + e.getMessage() + " [cannot-prepare]", e);
+            state.failUnlessFailed("cannot-prepare", "the commit failed: " + e.getMessage(), e);
             throw e;
         }
     }

@@ -2,6 +2,7 @@ package io.github.concordattx.internal.caller;
 
 import io.github.concordattx.ConcordatException;
 import io.github.concordattx.internal.request.Context;
+import io.github.concordattx.internal.support.ErrorNames;
 import java.lang.System.Logger.Level;
 import java.util.HashMap;
 import java.util.LinkedHashSet;
@@ -107,16 +108,18 @@ final class Limiter {
         } catch (InterruptedException e) {
             release(permit);
             Thread.currentThread().interrupt();
-            throw new CancellationException("the thread was interrupted [cancelled]");
+            throw new CancellationException(ErrorNames.message("cancelled", "the thread was interrupted"));
         }
 
         synchronized (this) {
             if (permit.limit.waiting.remove(permit)) {
                 rejected++;
-                throw new ConcordatException.Overloaded(
-                        id,
-                        "the transaction was not started, because its concurrency limit was reached; try again later."
-                                + " The cause: " + permit.limit.resource + " [overloaded]");
+                throw ErrorNames.named(
+                        "overloaded",
+                        new ConcordatException.Overloaded(
+                                id,
+                                "the transaction was not started, because its concurrency limit was reached; try again later."
+                                        + " The cause: " + permit.limit.resource));
             }
             return permit;
         }

@@ -19,20 +19,24 @@ public final class NestedFunctions {
         request.run.check();
         if (options.id() != null && !options.id().equals(request.run.id)) {
             throw request.run.refuse(
+                    "wrong-context",
                     "a nested transaction joins the run, so it cannot choose the id " + options.id() + ": it could then"
                             + " commit twice. Let the outermost caller choose the id, or wrap this function in"
-                            + " Concordat.outside if it may commit independently [wrong-context]");
+                            + " Concordat.outside if it may commit independently");
         }
         if (options.hold() && !request.sender.tickets.areUsed() && request.run.role != RunState.Role.TEST) {
             throw request.run.refuse(
+                    "wrong-context",
                     "a nested transaction has the hold option, but joins a transaction that has no hold in this"
                             + " service. Set the option on the outermost transaction; every service in the call chain"
-                            + " must allow holds [wrong-context]");
+                            + " must allow holds");
         }
         if (options.isSerializable() && !request.run.terms.serializable()) {
-            throw request.run.refuse("a nested transaction asks for SERIALIZABLE, but joins a transaction that is not"
-                    + " serializable. Set the isolation option on the outermost transaction. To use that level in only"
-                    + " one database, set it on the route or on the local transaction [wrong-context]");
+            throw request.run.refuse(
+                    "wrong-context",
+                    "a nested transaction asks for SERIALIZABLE, but joins a transaction that is not"
+                            + " serializable. Set the isolation option on the outermost transaction. To use that level in only"
+                            + " one database, set it on the route or on the local transaction");
         }
 
         request.branches.options.requireIsolation(options.isolation());

@@ -93,7 +93,7 @@ final class Retry {
             Terms terms = Terms.ofNewRun(id, timeout, lockTimeout.millis(), options.isSerializable());
             Tickets tickets = new Tickets(options.hold() ? Holding.ON : Holding.NOT_ASKED);
             Request request = new Request(RunState.Role.CALLER, terms, keys, options.isolation(), tickets, trace);
-            request.run.sendWarningsTo(remark -> warnOnce(id, options.name(), remark));
+            request.run.sendWarningsTo((errorName, remark) -> warnOnce(id, options.name(), errorName, remark));
 
             report.runBegins(id, status, request.calls);
             try {
@@ -145,8 +145,10 @@ final class Retry {
             if (!mayRetry) {
                 String limit = "maxRetries is " + maxRetries + "; raise it if the function can safely run again."
                         + " A retry repeats the side effects of the function and of the handlers that it calls";
-                String name = obstacle.isPresent() && options.maxRetries() > 0 ? " [cannot-retry]" : "";
-                last.setNote("It was not retried, because " + obstacle.orElse(limit) + name);
+                last.setNote("It was not retried, because " + obstacle.orElse(limit));
+                if (obstacle.isPresent() && options.maxRetries() > 0) {
+                    throw ErrorNames.named("cannot-retry", last);
+                }
             }
             throw last;
         }
@@ -200,12 +202,12 @@ final class Retry {
         return Math.min(halfOfRun + Math.max(remaining - Options.DEFAULT.deadline(), 0), longest);
     }
 
-    private void warnOnce(String id, String name, String remark) {
+    private void warnOnce(String id, String name, String errorName, String remark) {
         if (warned.add(name + " " + remark)) {
             LOG.log(
                     Level.WARNING,
                     "transaction " + id + ": " + name + " "
-                            + ErrorNames.extended(remark, ". This is logged once for each name"));
+                            + ErrorNames.message(errorName, remark + ". This is logged once for each name"));
         }
     }
 

@@ -7,6 +7,7 @@ import io.github.concordattx.Work;
 import io.github.concordattx.internal.branch.OnePhase;
 import io.github.concordattx.internal.cluster.ClusterClient;
 import io.github.concordattx.internal.request.Request;
+import io.github.concordattx.internal.support.ErrorNames;
 import io.github.concordattx.internal.support.Json;
 import io.github.concordattx.internal.support.Timers;
 import io.github.concordattx.internal.wire.Failure;
@@ -159,7 +160,7 @@ final class Run {
     private void checkInterrupt() {
         if (Thread.currentThread().isInterrupted()) {
             throw new CancellationException(
-                    "transaction " + request.run.id + ": cancelled by an interrupt [cancelled]");
+                    ErrorNames.message("cancelled", "transaction " + request.run.id + ": cancelled by an interrupt"));
         }
     }
 

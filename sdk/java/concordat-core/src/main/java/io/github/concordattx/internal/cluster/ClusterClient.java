@@ -3,6 +3,7 @@ package io.github.concordattx.internal.cluster;
 import io.github.concordattx.ConcordatException;
 import io.github.concordattx.Outcome;
 import io.github.concordattx.Tracing;
+import io.github.concordattx.internal.support.ErrorNames;
 import io.github.concordattx.internal.support.Json;
 import io.github.concordattx.internal.support.Log;
 import io.github.concordattx.internal.support.Timers;
@@ -210,8 +211,10 @@ public final class ClusterClient {
 
         /** Returns the exception for a Submit that the cluster has refused with the action RETRY. */
         public ConcordatException toConflict(String id) {
-            return new ConcordatException.Conflict(
-                    id, reason() + ": " + text("/message") + " [cluster-error]", text("/details/participant"), null);
+            return ErrorNames.named(
+                    "cluster-error",
+                    new ConcordatException.Conflict(
+                            id, reason() + ": " + text("/message"), text("/details/participant"), null));
         }
     }
 
@@ -284,10 +287,10 @@ public final class ClusterClient {
      */
     public Status status(String id, long deadline, boolean beforeRun, boolean outwait) {
         if (nodes.isEmpty()) {
-            throw new IllegalStateException(
+            throw new IllegalStateException(ErrorNames.message(
+                    "client-not-configured",
                     "the client has no nodes: set CONCORDAT_HTTP_NODES to the URLs of their HTTP interfaces."
-                            + " A test can use TestMode instead, or @ConcordatTestMode in"
-                            + " Spring [client-not-configured]");
+                            + " A test can use TestMode instead, or @ConcordatTestMode in Spring"));
         }
         for (long pause = 10; ; pause = nextPause(pause)) {
             if (!outwait) {

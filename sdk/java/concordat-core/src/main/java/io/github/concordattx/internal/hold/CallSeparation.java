@@ -6,6 +6,7 @@ import io.github.concordattx.internal.branch.Dialect;
 import io.github.concordattx.internal.branch.SqlText;
 import io.github.concordattx.internal.localtx.CallBoundary;
 import io.github.concordattx.internal.localtx.Handle;
+import io.github.concordattx.internal.wire.Failure;
 import java.sql.SQLException;
 import java.util.ArrayList;
 import java.util.List;
@@ -30,9 +31,12 @@ import java.util.concurrent.Semaphore;
  * methods require the current branch's lock.
  */
 final class CallSeparation implements CallBoundary {
-    private static final String LOST_LOCKS = "this write could lose an update: an earlier call did a locking read, such"
-            + " as FOR UPDATE, and then released the lock by rolling back. Commit in that handler, or set the isolation"
-            + " of the whole service to REPEATABLE READ [lock-released]";
+    private static final Failure LOST_LOCKS = Failure.rollbackOnly(
+            "lock-released",
+            "this write could lose an update: an earlier call did a locking read, such"
+                    + " as FOR UPDATE, and then released the lock by rolling back. Commit in that handler, or set the isolation"
+                    + " of the whole service to REPEATABLE READ",
+            null);
 
     private final Hold hold;
     /** The steps that have used the branch. Each started with a savepoint that is still open. */
@@ -85,18 +89,19 @@ final class CallSeparation implements CallBoundary {
         // Before the request joined the transaction, code such as a servlet filter may have changed a setting on the
         // application's connection. A held branch uses a different connection, which would lack that setting.
         if (handle.hasSettings()) {
-            throw branch.run.refuse(
+            throw branch.run.fail(
                     Holder.cannotHold("it uses a connection whose session was changed before the request joined the"
                             + " transaction. Take the connection after Concordat's filter"));
         }
         if (inheritsDirtySession) {
             throw branch.run.refuse(
+                    "cannot-restore-setting",
                     "an earlier call changed the database session in a way that cannot be restored, such as a MySQL"
                             + " variable or a setting with a computed name, and this call would inherit that. Pass such"
-                            + " values as statement parameters [cannot-restore-setting]");
+                            + " values as statement parameters");
         }
         if (inheritsConnection && branch.pool.mayChangeSessionAtCheckout()) {
-            throw branch.run.refuse(Holder.cannotHold(
+            throw branch.run.fail(Holder.cannotHold(
                     "its pool has a hook that may set up the session for each request, but would not run again"
                             + " for later calls. Move it to a data source in front of the pool, such as"
                             + " Spring's DelegatingDataSource. If it treats all requests alike, call"
@@ -119,7 +124,7 @@ final class CallSeparation implements CallBoundary {
     @Override
     public void beforeStatement(Branch branch, SqlText text) {
         if (text.mayChangeRows() && followsLostLocks()) {
-            throw branch.run.refuse(LOST_LOCKS);
+            throw branch.run.fail(LOST_LOCKS);
         }
         branch.ownRun(() -> noteStatement(branch.dialect(), text));
     }
@@ -184,7 +189,7 @@ final class CallSeparation implements CallBoundary {
      */
     void checkLostLocksAfterCall(Branch branch) throws SQLException {
         if (hasStatement && followsLostLocks() && writeProbe.call()) {
-            throw branch.run.refuse(LOST_LOCKS);
+            throw branch.run.fail(LOST_LOCKS);
         }
     }
 

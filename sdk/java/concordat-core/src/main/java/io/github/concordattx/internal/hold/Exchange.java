@@ -241,7 +241,7 @@ public final class Exchange<R> {
         if (status == 403 && values.size() == 1) {
             ResponseHeader unsigned = ResponseHeader.parse(values.get(0));
             if (unsigned.value().equals(ResponseHeader.REFUSED)) {
-                return ResponseHeader.of(ResponseHeader.REFUSED).withReason(unsigned.reason(), unsigned.errorName());
+                return ResponseHeader.of(ResponseHeader.REFUSED).withReason(unsigned.errorName(), unsigned.reason());
             }
         }
 
@@ -284,10 +284,11 @@ public final class Exchange<R> {
         misses++;
         if (misses >= MAX_MISSES || Timers.now() >= deadline) {
             throw new NotAccepted(Failure.namedConflict(
+                    "holder-unreachable",
                     Failure.Kind.LOST_HOLD,
                     misses + " attempts failed to reach the replica that holds this transaction's work at " + target
                             + ". Either that replica has stopped, the load balancer does not hash the header " + RUN
-                            + ", or two services have the same name [holder-unreachable]",
+                            + ", or two services have the same name",
                     null));
         }
 
@@ -305,8 +306,8 @@ public final class Exchange<R> {
     private void afterBusy() throws IOException, NotAccepted {
         if (Timers.now() >= busyDeadline) {
             throw new NotAccepted(Failure.exhausted(
-                    "the service is busy: it is stopping, or has no free thread for this transaction (" + target
-                            + ") [service-busy]",
+                    "service-busy",
+                    "the service is busy: it is stopping, or has no free thread for this transaction (" + target + ")",
                     null));
         }
 

@@ -160,7 +160,7 @@ public final class Hold {
             }
             if (steps.size() == MAX_STEPS) {
                 throw call.run.refuse(
-                        "a transaction can call one service at most " + MAX_STEPS + " times [transaction-too-large]");
+                        "transaction-too-large", "a transaction can call one service at most " + MAX_STEPS + " times");
             }
 
             // Even a service without open branches needs a hold if it began holds in other services, because it must

@@ -2,6 +2,7 @@ package io.github.concordattx.internal.hold;
 
 import io.github.concordattx.internal.branch.KnownPools;
 import io.github.concordattx.internal.support.Timers;
+import io.github.concordattx.internal.wire.Failure;
 import io.github.concordattx.internal.wire.Names;
 import io.github.concordattx.internal.wire.RunState;
 import io.github.concordattx.internal.wire.Terms;
@@ -69,8 +70,9 @@ public final class Holder {
         return Optional.empty();
     }
 
-    public static String cannotHold(String reason) {
-        return "this service cannot hold transactions open, because " + reason + " [holds-not-supported]";
+    public static Failure cannotHold(String reason) {
+        return Failure.rollbackOnly(
+                "holds-not-supported", "this service cannot hold transactions open, because " + reason, null);
     }
 
     /** Creates the token that a caller presents to resume its hold. It identifies this replica and the call. */
@@ -127,7 +129,7 @@ public final class Holder {
         return permitsByPool.computeIfAbsent(pool, _ -> {
             int size = KnownPools.size(pool);
             if (size == 1) {
-                throw run.refuse(cannotHold("its pool has only one connection. Raise the size of the pool, such as"
+                throw run.fail(cannotHold("its pool has only one connection. Raise the size of the pool, such as"
                         + " spring.datasource.hikari.maximum-pool-size"));
             }
 

@@ -64,19 +64,21 @@ public record RemoteHold(Ticket ticket, Target target, Transport<?> transport) {
             sender.tickets.update(answer.header().tickets());
             sender.requireDone(ticket.service());
             if (sender.run.terms.serializable() && !answer.header().serializable()) {
-                sender.run.refuse("the service " + ticket.service()
-                        + " prepared its work without confirming that it is serializable; upgrade its"
-                        + " library [not-serializable]");
+                sender.run.refuse(
+                        "not-serializable",
+                        "the service " + ticket.service()
+                                + " prepared its work without confirming that it is serializable; upgrade its library");
             }
         } else if (status >= 500) {
             // The service or a gateway is unavailable. A lost hold is a conflict, so the run can be retried.
             sender.run.fail(Failure.lostHold(answer.source() + " to the prepare request", null));
         } else {
-            sender.run.refuse("the prepare request did not reach the library (" + answer.source()
-                    + "). A gateway, a router, or a CORS or authentication handler around the middleware responded"
-                    + " instead. Configure it to forward OPTIONS requests with the Concordat-Transaction header. Over"
-                    + " gRPC, the server needs ConcordatGrpc.holdsService(), or in Go"
-                    + " concordatgrpc.Register [hold-not-prepared]");
+            sender.run.refuse(
+                    "hold-not-prepared",
+                    "the prepare request did not reach the library (" + answer.source()
+                            + "). A gateway, a router, or a CORS or authentication handler around the middleware responded"
+                            + " instead. Configure it to forward OPTIONS requests with the Concordat-Transaction header. Over"
+                            + " gRPC, the server needs ConcordatGrpc.holdsService(), or in Go concordatgrpc.Register");
         }
     }
 

@@ -31,8 +31,10 @@ public final class Sender {
     /** Fails the run if no signing key is configured. */
     public void checkKey() {
         if (keys.isEmpty()) {
-            throw run.refuse("a call in a transaction needs a signing key; set " + Keys.VARIABLE
-                    + " to the same value as in the services [no-signing-key]");
+            throw run.refuse(
+                    "no-signing-key",
+                    "a call in a transaction needs a signing key; set " + Keys.VARIABLE
+                            + " to the same value as in the services");
         }
     }
 
@@ -66,9 +68,10 @@ public final class Sender {
     void requireDone(String service) {
         if (!tickets.isDone(service)) {
             run.failUnlessFailed(
+                    "hold-not-prepared",
                     "the service " + service
                             + " did not prepare the work that it holds, so the commit would lose it. Check that all"
-                            + " services have different names [hold-not-prepared]",
+                            + " services have different names",
                     null);
         }
     }
@@ -94,8 +97,9 @@ public final class Sender {
     /** Fails the run if too many services have holds, since each adds a ticket to the header of every call. */
     public void checkTicketCount(int count) {
         if (count > Ticket.MAX_IN_RUN) {
-            throw run.refuse("more than " + Ticket.MAX_IN_RUN
-                    + " services would hold work for this transaction; split it [transaction-too-large]");
+            throw run.refuse(
+                    "transaction-too-large",
+                    "more than " + Ticket.MAX_IN_RUN + " services would hold work for this transaction; split it");
         }
     }
 }

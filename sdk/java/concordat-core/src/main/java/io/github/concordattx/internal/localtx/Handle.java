@@ -3,6 +3,7 @@ package io.github.concordattx.internal.localtx;
 import io.github.concordattx.Isolation;
 import io.github.concordattx.internal.branch.IsolationLevels;
 import io.github.concordattx.internal.branch.Pool;
+import io.github.concordattx.internal.support.ErrorNames;
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.sql.Statement;
@@ -152,17 +153,20 @@ public final class Handle {
     public void leave(Session session) throws SQLException {
         String id = session.run.id;
         if (!session.run.hasEnded() && session.inTransaction()) {
-            throw new SQLException("this connection has an open local transaction in transaction " + id
-                    + ". Use another connection for other work; in Spring, PROPAGATION_REQUIRES_NEW takes"
-                    + " one [connection-shared]");
+            throw new SQLException(ErrorNames.message(
+                    "connection-shared",
+                    "this connection has an open local transaction in transaction " + id
+                            + ". Use another connection for other work; in Spring, PROPAGATION_REQUIRES_NEW takes"
+                            + " one"));
         }
         // The application's settings or open transaction are on the physical connection that the branch used. The
         // handle can continue only if it got that connection back. On any other connection, its next statement would
         // silently run with the wrong schema or role.
         if ((hasSettings || inOwnTransaction) && own != session.connection) {
             throw new SQLException(
-                    "the settings of this connection stay with transaction " + id
-                            + ". Use another connection [connection-shared]",
+                    ErrorNames.message(
+                            "connection-shared",
+                            "the settings of this connection stay with transaction " + id + ". Use another connection"),
                     "08003");
         }
 

@@ -37,18 +37,19 @@ final class LastValues {
         if ((text.has(Trait.READS_ID) && !mayRead(session, Value.INSERT_ID))
                 || (text.has(Trait.READS_SEQUENCE) && !mayRead(session, Value.SEQUENCE))) {
             throw branch.run.refuse(
+                    "last-value-overwritten",
                     "LAST_INSERT_ID, currval or lastval could return an id that another connection of this"
                             + " request generated, because they share one session; get the id from the INSERT itself, with"
-                            + " RETURNING or the driver's generated keys [last-value-overwritten]");
+                            + " RETURNING or the driver's generated keys");
         }
 
         boolean sentOwnSql = branch.dialect().getAndClearSentOwnSql();
         if (text.has(Trait.READS_DIAGNOSTICS) && (sentOwnSql || !mayRead(session, Value.DIAGNOSTICS))) {
             throw branch.run.refuse(
+                    "last-value-overwritten",
                     "FOUND_ROWS(), ROW_COUNT() or SHOW WARNINGS would describe the wrong statement, because the"
                             + " library or another connection has used the session in between; send both statements in one"
-                            + " local transaction, with no other statement of the request between"
-                            + " them [last-value-overwritten]");
+                            + " local transaction, with no other statement of the request between them");
         }
 
         session.usedUntil = Handle.CHECKOUTS.get();

@@ -7,6 +7,7 @@ import io.github.concordattx.internal.branch.Branch;
 import io.github.concordattx.internal.branch.Dialect;
 import io.github.concordattx.internal.branch.SqlError;
 import io.github.concordattx.internal.branch.SqlText;
+import io.github.concordattx.internal.support.ErrorNames;
 import io.github.concordattx.internal.wire.Failure;
 import java.lang.System.Logger.Level;
 import java.sql.SQLException;
@@ -39,6 +40,7 @@ import java.util.concurrent.atomic.AtomicBoolean;
  * methods require the branch's lock.
  */
 final class Overlap {
+    private static final String ERROR_NAME = "transactions-overlap";
     /** The name of the temporary savepoint around a read that runs beside a writer. */
     private static final String BESIDE = "concordat_read";
     /**
@@ -239,10 +241,11 @@ final class Overlap {
         writers++;
         Dialect dialect = branch.dialect();
         if (dialect.hasSubtransactions() && writers + dialect.callDepth() >= CACHED_SUBTRANSACTIONS) {
-            branch.run.warnOnce("wrote data in 64 local transactions, single statements or calls, which are"
-                    + " subtransactions in PostgreSQL. Exceeding that number slows down snapshots in other sessions,"
-                    + " especially on standbys. Put one local transaction around the loop, or use a"
-                    + " batch [many-subtransactions]");
+            branch.run.warnOnce(
+                    "many-subtransactions",
+                    "wrote data in 64 local transactions, single statements or calls, which are"
+                            + " subtransactions in PostgreSQL. Exceeding that number slows down snapshots in other sessions,"
+                            + " especially on standbys. Put one local transaction around the loop, or use a batch");
         }
     }
 
@@ -288,7 +291,9 @@ final class Overlap {
         } catch (InterruptedException e) {
             Thread.currentThread().interrupt();
             throw new SQLException(
-                    "interrupted while waiting for another local transaction in this request [cancelled]", e);
+                    ErrorNames.message(
+                            "cancelled", "interrupted while waiting for another local transaction in this request"),
+                    e);
         }
         if (!writer.equals(current)) {
             return;
@@ -298,7 +303,7 @@ final class Overlap {
         if (!canRunBeside) {
             String how = "one had uncommitted writes and did not end within " + timeout
                     + " ms, while another waited to write";
-            throw branch.run.fail(Failure.namedConflict(Failure.Kind.LOCK_TIMEOUT, describe(how), null));
+            throw branch.run.fail(Failure.namedConflict(ERROR_NAME, Failure.Kind.LOCK_TIMEOUT, describe(how), null));
         }
     }
 
@@ -431,8 +436,9 @@ final class Overlap {
     void commit(SavepointTransaction transaction) {
         if (isCurrent(transaction)) {
             if (transaction.violatesReadOnly()) {
-                throw branch.run.refuse("a read-only local transaction wrote data; make it and its session"
-                        + " read-write [read-with-side-effects]");
+                throw branch.run.refuse(
+                        "read-with-side-effects",
+                        "a read-only local transaction wrote data; make it and its session read-write");
             }
             if (transaction.failedBeside && transaction.hasWritten()) {
                 throw forbid("one tried to commit a write despite a statement that failed while another had uncommitted"
@@ -485,7 +491,8 @@ final class Overlap {
      */
     private void checkDirtyRead(SavepointTransaction writer) {
         if (writer.wasReadBeside) {
-            branch.run.forbidSuccess(describe("one was rolled back after another may have read its writes"));
+            branch.run.forbidSuccess(
+                    ERROR_NAME, describe("one was rolled back after another may have read its writes"));
         }
     }
 
@@ -511,9 +518,11 @@ final class Overlap {
         boolean mayStillWrite =
                 early && open.stream().anyMatch(transaction -> transaction.kind == SavepointTransaction.Kind.EXPLICIT);
         if (mayStillWrite || (current != null && current.hasWritten())) {
-            throw branch.run.refuse("a local transaction was still open when the request ended, so its work would"
-                    + " be lost; commit it or roll it back before the handler or the transaction function returns,"
-                    + " and before you flush or redirect [transaction-left-open]");
+            throw branch.run.refuse(
+                    "transaction-left-open",
+                    "a local transaction was still open when the request ended, so its work would"
+                            + " be lost; commit it or roll it back before the handler or the transaction function returns,"
+                            + " and before you flush or redirect");
         }
         if (current != null) {
             rollback(current);
@@ -522,12 +531,16 @@ final class Overlap {
 
     /** Fails the run because of an overlap that cannot be emulated, and returns the exception to throw. */
     ConcordatException forbid(String how) {
-        return branch.run.refuse(describe(how));
+        return branch.run.fail(failure(how));
     }
 
-    static String describe(String how) {
+    static Failure failure(String how) {
+        return Failure.rollbackOnly(ERROR_NAME, describe(how), null);
+    }
+
+    private static String describe(String how) {
         return "local transactions in the same request overlap: " + how
                 + ". A request's connections share one session per database, so run the transactions one after the"
-                + " other, or use one transaction [transactions-overlap]";
+                + " other, or use one transaction";
     }
 }

@@ -10,6 +10,7 @@ import io.github.concordattx.internal.branch.SqlText;
 import io.github.concordattx.internal.branch.SqlText.Trait;
 import io.github.concordattx.internal.localtx.SavepointTransaction.Kind;
 import io.github.concordattx.internal.localtx.SavepointTransaction.Mark;
+import io.github.concordattx.internal.support.ErrorNames;
 import io.github.concordattx.internal.wire.RunState;
 import java.sql.Connection;
 import java.sql.SQLException;
@@ -221,23 +222,30 @@ public final class Session {
     /** Rejects statements that cannot work inside a branch, and begins the branch if necessary. */
     private void admit(SqlText text) {
         if (text.has(Trait.CONTROL)) {
-            throw run.refuse("a statement such as BEGIN, COMMIT, ROLLBACK or RESET ALL would split the transaction; use"
-                    + " JDBC or framework transactions instead, which become savepoints [transaction-control]");
+            throw run.refuse(
+                    "transaction-control",
+                    "a statement such as BEGIN, COMMIT, ROLLBACK or RESET ALL would split the transaction; use"
+                            + " JDBC or framework transactions instead, which become savepoints");
         }
         if (text.has(Trait.NOTIFY)) {
-            throw run.refuse("PostgreSQL cannot prepare NOTIFY, LISTEN or pg_notify; " + SqlError.ADVICE_FOR_NOTIFY
-                    + " [cannot-prepare]");
+            throw run.refuse(
+                    "cannot-prepare",
+                    "PostgreSQL cannot prepare NOTIFY, LISTEN or pg_notify; " + SqlError.ADVICE_FOR_NOTIFY);
         }
         if (text.has(SqlText.Form.SETS_ISOLATION)) {
-            throw run.refuse("setting the isolation level in SQL has no effect once the request's transaction has"
-                    + " begun. Set the isolation option of the route or of the transaction [isolation-too-late]");
+            throw run.refuse(
+                    "isolation-too-late",
+                    "setting the isolation level in SQL has no effect once the request's transaction has"
+                            + " begun. Set the isolation option of the route or of the transaction");
         }
 
         branch.begin(handle.isolation, handle.autoCommit(), text);
         if (text.has(Trait.SESSION_LOCK)) {
-            throw run.refuse("this session lock would be released before the global commit, and so would protect"
-                    + " nothing. Use a row lock (SELECT ... FOR UPDATE). In PostgreSQL, you can also send the lock and"
-                    + " the unlock as separate statements [session-lock]");
+            throw run.refuse(
+                    "session-lock",
+                    "this session lock would be released before the global commit, and so would protect"
+                            + " nothing. Use a row lock (SELECT ... FOR UPDATE). In PostgreSQL, you can also send the lock and"
+                            + " the unlock as separate statements");
         }
         if (text.has(Trait.ADVISORY_LOCK)) {
             overlap.sharedState.takesSessionLock(this);
@@ -260,8 +268,9 @@ public final class Session {
                 setInText.add(command.name());
             } else if (!isOpen && !setInText.contains(command.name())) {
                 throw new SQLException(
-                        "savepoint " + command.name()
-                                + " does not exist in this transaction [unsupported-driver-feature]",
+                        ErrorNames.message(
+                                "unsupported-driver-feature",
+                                "savepoint " + command.name() + " does not exist in this transaction"),
                         "42000",
                         1305);
             }
@@ -279,7 +288,7 @@ public final class Session {
                 if (overlap.isCurrent(transaction)) {
                     transaction.statementFailed();
                 } else if (dialect.abortsAtFailure()) { // The error may have aborted another transaction's work.
-                    run.failUnlessFailed("reading a result failed: " + e.getMessage() + " [ignored-error]", e);
+                    run.failUnlessFailed("ignored-error", "reading a result failed: " + e.getMessage(), e);
                 }
                 throw e;
             }
@@ -324,9 +333,11 @@ public final class Session {
      */
     private void rollbackInsteadOfCommit() {
         if (transaction.keptWrites > 0) {
-            run.forbidSuccess("a local transaction wrote data and ignored a later error, so it was rolled back instead"
-                    + " of committed. Let that error end the transaction, or put a savepoint around the statement that"
-                    + " may fail (in Spring, propagation NESTED) and catch the error outside it [ignored-error]");
+            run.forbidSuccess(
+                    "ignored-error",
+                    "a local transaction wrote data and ignored a later error, so it was rolled back instead"
+                            + " of committed. Let that error end the transaction, or put a savepoint around the statement that"
+                            + " may fail (in Spring, propagation NESTED) and catch the error outside it");
         }
         rollback();
     }
@@ -378,7 +389,9 @@ public final class Session {
     public Savepoint setSavepoint(String name) throws SQLException {
         return use(() -> {
             if (handle.autoCommit()) {
-                throw new SQLException("a savepoint needs a local transaction [unsupported-driver-feature]", "25P01");
+                throw new SQLException(
+                        ErrorNames.message("unsupported-driver-feature", "a savepoint needs a local transaction"),
+                        "25P01");
             }
             checkNotAborted();
 
@@ -403,7 +416,8 @@ public final class Session {
         use(() -> {
             Mark mark = transaction != null && savepoint instanceof Mark given ? transaction.resolve(given) : null;
             if (mark == null) {
-                throw new SQLException("the savepoint no longer exists [unsupported-driver-feature]", "3B001");
+                throw new SQLException(
+                        ErrorNames.message("unsupported-driver-feature", "the savepoint no longer exists"), "3B001");
             }
 
             if (overlap.isCurrent(transaction) && rollback) {
@@ -420,7 +434,9 @@ public final class Session {
     private void checkNotAborted() throws SQLException {
         if (overlap.isCurrent(transaction) && transaction.isAborted()) {
             throw new SQLException(
-                    "current transaction is aborted, commands ignored until end of transaction block [ignored-error]",
+                    ErrorNames.message(
+                            "ignored-error",
+                            "current transaction is aborted, commands ignored until end of transaction block"),
                     "25P02");
         }
     }

@@ -103,8 +103,7 @@ final class Settings {
         view.expected.forEach((name, value) -> {
             if (value == null || !value.equals(read(name))) {
                 String setting = name.equals(SqlText.UNKNOWN) ? "the session's state" : name;
-                throw branch.run.refuse(
-                        Overlap.describe("one connection changed " + setting + " while another is open"));
+                throw branch.run.fail(Overlap.failure("one connection changed " + setting + " while another is open"));
             }
         });
         view.expected.clear();

@@ -68,9 +68,11 @@ final class SharedReads {
     /** Called after rolling back to a shared savepoint. Fails the run if the rollback undid a write. */
     void checkRollback() {
         if (branch.own(() -> branch.dialect().sharedReadsHaveWritten())) {
-            throw branch.run.refuse("a read had a side effect, such as a write through a view, which was undone when a"
-                    + " read that shared its savepoint failed. Run the read with the side effect in its own local"
-                    + " transaction [read-with-side-effects]");
+            throw branch.run.refuse(
+                    "read-with-side-effects",
+                    "a read had a side effect, such as a write through a view, which was undone when a"
+                            + " read that shared its savepoint failed. Run the read with the side effect in its own local"
+                            + " transaction");
         }
     }
 }

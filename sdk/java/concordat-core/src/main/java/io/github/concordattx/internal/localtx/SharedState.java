@@ -43,7 +43,7 @@ final class SharedState {
      */
     void takesSessionLock(Session session) {
         if (lockOwner != null && !lockOwner.equals(session)) {
-            throw branch.run.refuse(Overlap.describe("both take session locks, which would not block each other"));
+            throw branch.run.fail(Overlap.failure("both take session locks, which would not block each other"));
         }
         lockOwner = session;
     }
@@ -58,9 +58,9 @@ final class SharedState {
     void checkSettings(SavepointTransaction transaction) {
         if (settingOwner != null && !settingOwner.equals(transaction)) {
             throw branch.run.refuse(
+                    "cannot-restore-setting",
                     "another local transaction changed a setting through set_config with a computed name or scope, so"
-                            + " it would leak into this one. Use a literal or a parameter for"
-                            + " both [cannot-restore-setting]");
+                            + " it would leak into this one. Use a literal or a parameter for both");
         }
     }
 

@@ -12,6 +12,7 @@ import io.github.concordattx.internal.support.ErrorNames;
 import io.github.concordattx.internal.support.Timers;
 import io.github.concordattx.internal.wire.Failure;
 import io.github.concordattx.internal.wire.Holding;
+import io.github.concordattx.internal.wire.InvalidHeader;
 import io.github.concordattx.internal.wire.Keys;
 import io.github.concordattx.internal.wire.ResponseHeader;
 import io.github.concordattx.internal.wire.RunState;
@@ -94,8 +95,10 @@ public final class Admission {
     public Joined join(Route route, String method, String path, Transport.Headers headers) throws Answered {
         boolean hasHeader = !headers.values(SignedHeader.HEADER).isEmpty();
         if (hasHeader && DOT_SEGMENT.matcher(path).find()) {
-            throw refuse("routers disagree about the path " + path
-                    + ", so its route is unknown. Send it without the segments \".\" and \"..\" [route-not-enabled]");
+            throw refuse(
+                    "route-not-enabled",
+                    "routers disagree about the path " + path
+                            + ", so its route is unknown. Send it without the segments \".\" and \"..\"");
         }
 
         if (!hasHeader || ignores(route)) {
@@ -110,8 +113,8 @@ public final class Admission {
             if (route != null && route.incoming() == Route.Incoming.REQUIRE && !testMode) {
                 rejections.add(method, path);
                 String problem = "this route requires a transaction: call it from a transaction function, with a"
-                        + " client that sends the header " + SignedHeader.HEADER + " [transaction-required]";
-                throw new Answered(new ServiceReply(null, 400, problem));
+                        + " client that sends the header " + SignedHeader.HEADER;
+                throw new Answered(new ServiceReply(null, 400, ErrorNames.message("transaction-required", problem)));
             }
             return null;
         }
@@ -151,7 +154,7 @@ public final class Admission {
 
         SignedHeader header = verify(method, headers);
         if (!method.equals("OPTIONS")) {
-            throw refuse("only an OPTIONS request can end a hold [invalid-header]");
+            throw refuse("invalid-header", "only an OPTIONS request can end a hold");
         }
 
         if (header.end() == SignedHeader.End.PREPARE) {
@@ -181,14 +184,17 @@ public final class Admission {
      */
     private static void checkSerializable(Route route, String method, String path) throws Answered {
         if (route.independent()) {
-            throw refuse(Failure.independentInSerializable().message());
+            Failure failure = Failure.independentInSerializable();
+            throw refuse(failure.name(), failure.text());
         }
         if (route.isolation() != Isolation.SERIALIZABLE) {
-            throw refuse("the transaction is serializable, but " + method + " " + path + " does not declare that level."
-                    + " In PostgreSQL, first move every writer of the route's tables to SERIALIZABLE, with retries,"
-                    + " including ordinary requests and jobs; otherwise the route can miss their writes. Only then give"
-                    + " the route that level (in Spring, isolation=serializable in concordat.routes)."
-                    + " See docs/guides/isolation.md [not-serializable]");
+            throw refuse(
+                    "not-serializable",
+                    "the transaction is serializable, but " + method + " " + path + " does not declare that level."
+                            + " In PostgreSQL, first move every writer of the route's tables to SERIALIZABLE, with retries,"
+                            + " including ordinary requests and jobs; otherwise the route can miss their writes. Only then give"
+                            + " the route that level (in Spring, isolation=serializable in concordat.routes)."
+                            + " See docs/guides/isolation.md");
         }
     }
 
@@ -200,10 +206,9 @@ public final class Admission {
     private static void checkNotNested() throws Answered {
         Request outer = openRequest(RunState.Role.SERVICE);
         if (outer != null) {
-            String problem =
-                    "ConcordatFilter or another adapter is installed twice. Remove the inner one [middleware-twice]";
-            outer.run.failUnlessFailed(problem, null);
-            throw new Answered(new ServiceReply(null, 500, problem));
+            String problem = "ConcordatFilter or another adapter is installed twice. Remove the inner one";
+            outer.run.failUnlessFailed("middleware-twice", problem, null);
+            throw new Answered(new ServiceReply(null, 500, ErrorNames.message("middleware-twice", problem)));
         }
     }
 
@@ -228,10 +233,12 @@ public final class Admission {
     }
 
     private static Answered takesNoPart(String method, String path) {
-        return refuse(method + " " + path
-                + " does not accept transactions. List it in concordat.routes with incoming=require (without Spring, in"
-                + " the routes of ConcordatFilter, ConcordatDubbo or ConcordatGrpc), or call it as outside work if it"
-                + " may commit independently [route-not-enabled]");
+        return refuse(
+                "route-not-enabled",
+                method + " " + path
+                        + " does not accept transactions. List it in concordat.routes with incoming=require (without Spring, in"
+                        + " the routes of ConcordatFilter, ConcordatDubbo or ConcordatGrpc), or call it as outside work if it"
+                        + " may commit independently");
     }
 
     private static boolean ignores(Route route) {
@@ -255,8 +262,8 @@ public final class Admission {
         try {
             return Signing.verify(
                     method, String.join(",", headers.values(SignedHeader.HEADER)), keys, System.currentTimeMillis());
-        } catch (IllegalArgumentException e) {
-            throw refuse(e.getMessage());
+        } catch (InvalidHeader e) {
+            throw refuse(e.name, e.text);
         }
     }
 
@@ -285,7 +292,7 @@ public final class Admission {
     private Incoming beginHold(Arrival arrival) throws Answered {
         Optional<String> obstacle = holder.obstacle();
         if (obstacle.isPresent()) {
-            throw fail(arrival.header, Failure.rollbackOnly(Holder.cannotHold(obstacle.get()), null));
+            throw fail(arrival.header, Holder.cannotHold(obstacle.get()));
         }
 
         Hold hold = holder.tryOpen(arrival.terms());
@@ -325,7 +332,7 @@ public final class Admission {
                     header,
                     ResponseHeader.ELSEWHERE + holder.id,
                     421,
-                    "another replica holds the work of this transaction [holder-unreachable]");
+                    ErrorNames.message("holder-unreachable", "another replica holds the work of this transaction"));
         }
         return holder.find(header.terms(), ticket);
     }
@@ -351,16 +358,16 @@ public final class Admission {
                 arrival.route.discardDeclinedWrites(),
                 () -> noteNoWork(arrival, request),
                 holder);
-        request.run.sendWarningsTo(remark -> warnOnce(arrival, incoming, remark));
+        request.run.sendWarningsTo((name, remark) -> warnOnce(arrival, incoming, name, remark));
         return incoming;
     }
 
-    private void warnOnce(Arrival arrival, Incoming incoming, String remark) {
+    private void warnOnce(Arrival arrival, Incoming incoming, String name, String remark) {
         if (warned.add(arrival.method + " " + incoming.pattern() + " " + remark)) {
             LOG.log(
                     Level.WARNING,
                     "transaction " + incoming.request.run.id + ": " + arrival.method + " " + arrival.path + " "
-                            + ErrorNames.extended(remark, ". This is logged once for each route"));
+                            + ErrorNames.message(name, remark + ". This is logged once for each route"));
         }
     }
 
@@ -375,21 +382,23 @@ public final class Admission {
 
         if (!HAS_WRAPPED.get()) {
             request.run.failUnlessFailed(
+                    "not-wrapped",
                     "this service has not wrapped any data source or HTTP client, so the handler's work may have"
-                            + " committed outside the transaction. Use ConcordatDataSource or"
-                            + " ConcordatHttpClient [not-wrapped]",
+                            + " committed outside the transaction. Use ConcordatDataSource or ConcordatHttpClient",
                     null);
         } else {
             request.run.warnOnce(
+                    "not-wrapped",
                     "succeeded without using a wrapped data source or calling a service. Anything that it wrote was"
                             + " committed outside the transaction: wrap the pool, and use Concordat.propagate for other"
-                            + " threads [not-wrapped]");
+                            + " threads");
         }
     }
 
-    private static Answered refuse(String reason) {
-        ResponseHeader refusal = ResponseHeader.of(ResponseHeader.REFUSED).withError(reason);
-        return new Answered(new ServiceReply(refusal.toString(), 403, "the transaction is refused: " + reason));
+    private static Answered refuse(String name, String reason) {
+        ResponseHeader refusal = ResponseHeader.of(ResponseHeader.REFUSED).withReason(name, reason);
+        return new Answered(new ServiceReply(
+                refusal.toString(), 403, ErrorNames.message(name, "the transaction is refused: " + reason)));
     }
 
     private static Answered busy(SignedHeader header) {
@@ -397,7 +406,8 @@ public final class Admission {
                 header,
                 ResponseHeader.BUSY,
                 429,
-                "this replica is stopping, or has no thread for another transaction [service-busy]");
+                ErrorNames.message(
+                        "service-busy", "this replica is stopping, or has no thread for another transaction"));
     }
 
     private static Answered fail(SignedHeader header, Failure failure) {

@@ -4,6 +4,7 @@ import io.github.concordattx.ConcordatException;
 import io.github.concordattx.Transport;
 import io.github.concordattx.internal.hold.Exchange;
 import io.github.concordattx.internal.hold.RemoteHold;
+import io.github.concordattx.internal.support.ErrorNames;
 import io.github.concordattx.internal.wire.CallLog;
 import io.github.concordattx.internal.wire.Failure;
 import io.github.concordattx.internal.wire.Receipt;
@@ -117,14 +118,15 @@ public final class Call {
             answer.discard();
             target = target.redirect(response);
         }
-        throw new IOException(first + " redirected more than " + MAX_REDIRECTS + " times [redirect]");
+        throw new IOException(
+                ErrorNames.message("redirect", first + " redirected more than " + MAX_REDIRECTS + " times"));
     }
 
     /** Sends the request to one URL, without following redirects, and collects the results from the response. */
     private <R> Exchange.Answer<R> exchange(Target target, Transport<R> transport) throws IOException {
         request.run.check();
         if (closed.get()) {
-            throw new IOException("the call was cancelled [cancelled]");
+            throw new IOException(ErrorNames.message("cancelled", "the call was cancelled"));
         }
 
         // After a redirect, send the newest tickets. If a service received an older ticket, it would assume that its
@@ -250,8 +252,8 @@ public final class Call {
                         + answer.source() + "). Add Concordat to that service, bypass any cache for requests with the"
                         + " header " + SignedHeader.HEADER
                         + ", or wrap the call in Concordat.outside if its work may commit independently (in Spring,"
-                        + " concordat.excluded-clients excludes a whole client) [missing-receipt]";
-        return request.run.fail(new Failure(Failure.Kind.MISSING_RECEIPT, "", message, null));
+                        + " concordat.excluded-clients excludes a whole client)";
+        return request.run.fail(Failure.missingReceipt(message));
     }
 
     /**
@@ -312,15 +314,15 @@ public final class Call {
     private void checkBody() {
         if (bodyError != null && writesWillCommit && !request.run.hasEnded()) {
             request.run.failUnlessFailed(
+                    "failed-call-wrote",
                     "a response body was cut off after a success status, so the call appeared to fail, but its writes"
-                            + " would commit. Run the whole transaction again instead of retrying that"
-                            + " call [failed-call-wrote]",
+                            + " would commit. Run the whole transaction again instead of retrying that call",
                     bodyError);
         }
     }
 
-    public ConcordatException refuse(String reason) {
-        ConcordatException refusal = request.run.refuse(reason);
+    public ConcordatException refuse(String name, String text) {
+        ConcordatException refusal = request.run.refuse(name, text);
         close();
         return refusal;
     }

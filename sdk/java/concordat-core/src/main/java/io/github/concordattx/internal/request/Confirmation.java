@@ -114,8 +114,8 @@ final class Confirmation {
         // Hold the monitor so that other threads see both changes together.
         synchronized (run) {
             if (!withheld.getAndSet(true)) {
-                run.forbidSuccess("a serializable transaction cannot continue after this call: " + reason
-                        + " [not-serializable]");
+                run.forbidSuccess(
+                        "not-serializable", "a serializable transaction cannot continue after this call: " + reason);
             }
         }
     }

@@ -37,7 +37,7 @@ public final class Incoming implements Joined {
     static final String CALLBACK_WITHOUT_DATABASE =
             "a service learns the outcome from its database, but this request did not use a database. Move the callback"
                     + " or the cache update to the caller, or run it immediately in Concordat.outside if it may survive"
-                    + " a rollback [wrong-context]";
+                    + " a rollback";
 
     final Request request;
     /** The request's transaction header, from which the response's signature is derived. */
@@ -151,7 +151,7 @@ public final class Incoming implements Joined {
                     request.run.throwFailure();
                     return new ServiceReply(sign(response), status, null);
                 } catch (RuntimeException e) {
-                    request.run.failUnlessFailed("the request could not be finished: " + e + " [internal-error]", e);
+                    request.run.failUnlessFailed("internal-error", "the request could not be finished: " + e, e);
                     return reportFailure(status);
                 }
             }));
@@ -175,9 +175,10 @@ public final class Incoming implements Joined {
         }
         if (Target.isRedirect(status) && header.forbidsRedirect()) {
             request.run.failUnlessFailed(
+                    "redirect",
                     "the handler responded with a redirect, which the caller's HTTP client could follow without seeing"
                             + " its receipts. Call the final URL, or turn off redirects in that client and add the"
-                            + " adapter described in docs/guides/java.md#redirects [redirect]",
+                            + " adapter described in docs/guides/java.md#redirects",
                     null);
         }
 
@@ -189,10 +190,11 @@ public final class Incoming implements Joined {
 
     static void refuseHiddenFailure(RunState run, Throwable error, int status) {
         run.failUnlessFailed(
+                "handler-failed",
                 "the handler failed after a write or a callback: it threw "
                         + error.getClass().getName()
                         + ", so its work was rolled back, but the response has status " + status
-                        + ". Make the exception handler respond with a status of 400 or more [handler-failed]",
+                        + ". Make the exception handler respond with a status of 400 or more",
                 error);
     }
 
@@ -293,7 +295,7 @@ public final class Incoming implements Joined {
         return request.branches.all().stream()
                 .filter(Branch::isUsable)
                 .max(Comparator.comparing(Branch::looksLikeWriter).thenComparing(Branch::hasBegun))
-                .orElseThrow(() -> request.run.refuse(CALLBACK_WITHOUT_DATABASE));
+                .orElseThrow(() -> request.run.refuse("wrong-context", CALLBACK_WITHOUT_DATABASE));
     }
 
     /** Returns whether the request is being finished from inside the handler, as when it flushes the response. */

@@ -2,6 +2,7 @@ package io.github.concordattx.internal.request;
 
 import io.github.concordattx.ConcordatException;
 import io.github.concordattx.Work;
+import io.github.concordattx.internal.support.ErrorNames;
 import io.github.concordattx.internal.support.Log;
 import io.github.concordattx.internal.support.Timers;
 import io.github.concordattx.internal.wire.RunState;
@@ -21,8 +22,7 @@ public final class LostContext {
             + " Concordat.propagate(task) and wait for it. " + RunState.JOB_ADVICE;
 
     private static final String REFUSED_IF_STRICT = "this data source is strict, and the thread has no transaction. Use"
-            + " Concordat.propagate for a task on another thread that the request waits for. " + RunState.JOB_ADVICE
-            + " [context-lost]";
+            + " Concordat.propagate for a task on another thread that the request waits for. " + RunState.JOB_ADVICE;
 
     private static final long LOG_INTERVAL = 60_000;
 
@@ -45,7 +45,7 @@ public final class LostContext {
                     ? ", which is serializable and could not check its statements for conflicts. "
                     : ", so it may only make plain reads, which lock no rows and call only common built-in functions. ";
             String message = "this task was handed to another thread at " + mark.submission + " without its transaction"
-                    + rule + ADVICE + " [context-lost]";
+                    + rule + ADVICE;
             throw refuse(mark.run, message, mark.submission + stack.callSite());
         }
     }
@@ -84,7 +84,7 @@ public final class LostContext {
     public static void checkStrict() {
         if (!Context.isOutside()) {
             checkWork();
-            ConcordatException refusal = new ConcordatException.NoTransaction(null, REFUSED_IF_STRICT);
+            ConcordatException refusal = lost(null, REFUSED_IF_STRICT);
             log(REFUSED_IF_STRICT, new TaskStack().callSite(), refusal);
             throw refusal;
         }
@@ -96,7 +96,7 @@ public final class LostContext {
         for (RunThread thread : RunThread.all()) {
             if (thread.hasStartedStream(origin)) {
                 String message = "the parallel stream at " + origin + " writes on another thread, where that would"
-                        + " commit outside the transaction. Use a sequential stream [context-lost]";
+                        + " commit outside the transaction. Use a sequential stream";
                 refusal = refuse(thread.run, message, origin.toString());
             }
         }
@@ -112,14 +112,18 @@ public final class LostContext {
             if (!run.hasEnded() && origin.mayBeIn(thread.frames())) {
                 String message = "the task created at " + origin + " has sent a statement other than a plain read from"
                         + " another thread, and it may have committed outside the transaction. " + ADVICE
-                        + ", and then call it within the task [context-lost]";
-                report(run, message, origin.toString(), new ConcordatException.NoTransaction(run.id, message));
+                        + ", and then call it within the task";
+                report(run, message, origin.toString(), lost(run.id, message));
             }
         }
     }
 
+    private static ConcordatException lost(String id, String text) {
+        return ErrorNames.named("context-lost", new ConcordatException.NoTransaction(id, text));
+    }
+
     private static ConcordatException refuse(RunState run, String message, String place) {
-        ConcordatException refusal = new ConcordatException.NoTransaction(run.id, run.noteRefusal(message));
+        ConcordatException refusal = lost(run.id, run.noteRefusal(message));
         report(run, message, place, refusal);
         return refusal;
     }
@@ -128,7 +132,7 @@ public final class LostContext {
     private static void report(RunState run, String message, String place, ConcordatException error) {
         synchronized (run) {
             if (!run.hasEnded()) {
-                run.failUnlessFailed(message, error);
+                run.failUnlessFailed(error.errorName(), message, error);
             }
         }
         log("transaction " + run.id + ": " + message, place, error);
@@ -139,7 +143,9 @@ public final class LostContext {
         Long last = LOGGED.putIfAbsent(place, now);
         if (last == null || (now - last >= LOG_INTERVAL && LOGGED.replace(place, last, now))) {
             // An appender may store the record in a database.
-            Context.run(Context.ENCLOSED, () -> Log.LOG.log(Level.ERROR, message, error));
+            Context.run(
+                    Context.ENCLOSED,
+                    () -> Log.LOG.log(Level.ERROR, ErrorNames.message(error.errorName(), message), error));
         }
     }
 }

@@ -40,13 +40,15 @@ final class Omission {
 
     private void omit(String call) {
         if (!call.isEmpty() && first.compareAndSet(null, call) && run.role != RunState.Role.SERVICE) {
-            run.forbidSuccess("a service committed a write and then declined the call, so the transaction would commit"
-                    + " without that write (" + call
-                    + "). Throw an exception after that response, or make the handler"
-                    + " roll back before it declines. If the write may be lost, give its route the option to discard"
-                    + " declined writes (in Spring, discard-declined-writes=true in"
-                    + " concordat.routes). If the handler wrote and then redirected, do not follow the"
-                    + " redirect [write-before-decline]");
+            run.forbidSuccess(
+                    "write-before-decline",
+                    "a service committed a write and then declined the call, so the transaction would commit"
+                            + " without that write (" + call
+                            + "). Throw an exception after that response, or make the handler"
+                            + " roll back before it declines. If the write may be lost, give its route the option to discard"
+                            + " declined writes (in Spring, discard-declined-writes=true in"
+                            + " concordat.routes). If the handler wrote and then redirected, do not follow the"
+                            + " redirect");
         }
     }
 

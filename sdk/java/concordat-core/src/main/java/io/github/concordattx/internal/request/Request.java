@@ -13,6 +13,7 @@ import io.github.concordattx.internal.localtx.CallBoundary;
 import io.github.concordattx.internal.localtx.Handle;
 import io.github.concordattx.internal.localtx.LocalBranch;
 import io.github.concordattx.internal.localtx.Session;
+import io.github.concordattx.internal.support.ErrorNames;
 import io.github.concordattx.internal.support.Log;
 import io.github.concordattx.internal.support.Timers;
 import io.github.concordattx.internal.wire.CallLog;
@@ -191,8 +192,8 @@ public final class Request {
         synchronized (run) {
             run.checkOpen();
             if (run.role == RunState.Role.SERVICE || run.survey != null) {
-                throw new IllegalStateException(
-                        run.noteRefusal("only the caller can add a payload, and this is a service [wrong-context]"));
+                throw new IllegalStateException(ErrorNames.message(
+                        "wrong-context", run.noteRefusal("only the caller can add a payload, and this is a service")));
             }
             if (run.terms.serializable()) {
                 throw run.fail(Failure.payloadInSerializable());
@@ -205,9 +206,11 @@ public final class Request {
         synchronized (run) {
             run.checkOpen();
             if (run.role == RunState.Role.SERVICE && FREEZES_AFTER_RESPONSE) {
-                throw run.refuse("a service's callback runs after the response, when AWS Lambda has frozen the process,"
-                        + " so it could be lost. Enqueue a job in the database (see docs/guides/job-queues.md), or move"
-                        + " the callback or the cache update to the caller [lambda-callback]");
+                throw run.refuse(
+                        "lambda-callback",
+                        "a service's callback runs after the response, when AWS Lambda has frozen the process,"
+                                + " so it could be lost. Enqueue a job in the database (see docs/guides/job-queues.md), or move"
+                                + " the callback or the cache update to the caller");
             }
             effects.addCallback(callback, trigger);
         }
@@ -223,9 +226,10 @@ public final class Request {
                 throw run.fail(Failure.independentInSerializable());
             }
             if (!branches.options.isIndependent() && branches.all().stream().anyMatch(Branch::beganInThisRequest)) {
-                throw new IllegalStateException(
+                throw new IllegalStateException(ErrorNames.message(
+                        "wrong-context",
                         "the request has already used a database; call Concordat.independentCalls() before the first"
-                                + " statement [wrong-context]");
+                                + " statement"));
             }
             branches.options.declareIndependent();
         }
@@ -241,18 +245,20 @@ public final class Request {
 
             if (callsInProgress > 0) {
                 run.failUnlessFailed(
+                        "call-in-progress",
                         "a call is still in progress; wait for all calls before you return. In Spring, a call also"
                                 + " stays open if it fails before it is sent, or if its client has a custom request"
                                 + " factory. Turn off redirects in that client's factory, and add"
                                 + " ConcordatInterceptor.forFactoryWithoutRedirects() as its last interceptor. A body"
-                                + " that cannot be serialized always fails the run [call-in-progress]",
+                                + " that cannot be serialized always fails the run",
                         null);
             }
             if (effects.wouldCommitRolledBackWork()) {
                 run.failUnlessFailed(
+                        "rollback-around-call",
                         "a local transaction or savepoint was rolled back, but a call or payload inside it"
                                 + " would still commit. Let the whole request fail, or make the call outside that local"
-                                + " transaction [rollback-around-call]",
+                                + " transaction",
                         null);
             }
 
@@ -312,8 +318,9 @@ public final class Request {
     void checkReceipts(List<Receipt> own) {
         run.throwFailure();
         if (own.size() + run.receipts.all().size() > Receipts.MAX) {
-            throw run.refuse("the request has more than " + Receipts.MAX
-                    + " branches; merge some calls [transaction-too-large]");
+            throw run.refuse(
+                    "transaction-too-large",
+                    "the request has more than " + Receipts.MAX + " branches; merge some calls");
         }
         checkProtectedReads(own);
     }

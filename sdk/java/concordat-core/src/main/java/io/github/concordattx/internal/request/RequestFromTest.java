@@ -52,9 +52,9 @@ final class RequestFromTest implements Joined {
         boolean succeeded = status > 0 && status < 400 && !handlerFailed;
         if (!succeeded && countChanges() > changesBefore) {
             request.run.forbidSuccess(
+                    "test-request-failed",
                     "a request failed after a write or a callback, and test mode cannot roll back a single request; let"
-                            + " the transaction function fail too, or run this test against 'concordat"
-                            + " dev' [test-request-failed]");
+                            + " the transaction function fail too, or run this test against 'concordat dev'");
         }
         return new ServiceReply("none", status, null);
     }

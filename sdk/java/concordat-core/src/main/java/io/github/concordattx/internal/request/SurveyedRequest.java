@@ -86,13 +86,13 @@ public final class SurveyedRequest implements Joined {
         }
 
         Failure failure = succeeded ? request.run.failure() : null;
-        String problem = failure == null ? "" : failure.message();
+        String problem = failure == null ? "" : failure.text();
         survey.end(method + " " + pattern, status == 0 ? 500 : status, request.hasWorked(), problem);
 
         request.complete(outcome);
         return failure == null
                 ? new ServiceReply("none", status, null)
-                : new ServiceReply("none", failure.status(), problem);
+                : new ServiceReply("none", failure.status(), failure.message());
     }
 
     private Outcome commit(int status) {
@@ -101,7 +101,7 @@ public final class SurveyedRequest implements Joined {
             Incoming.refuseHiddenFailure(request.run, handlerError, status);
         }
         if (request.effects.awaitOutcome() && !request.hasWorked()) {
-            request.run.failUnlessFailed(Incoming.CALLBACK_WITHOUT_DATABASE, null);
+            request.run.failUnlessFailed("wrong-context", Incoming.CALLBACK_WITHOUT_DATABASE, null);
         }
 
         request.prepare(null, false);

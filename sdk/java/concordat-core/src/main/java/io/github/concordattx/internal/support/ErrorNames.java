@@ -1,39 +1,49 @@
 package io.github.concordattx.internal.support;
 
+import java.util.function.BiConsumer;
 import java.util.regex.Matcher;
 import java.util.regex.Pattern;
 
 /**
- * Reads and moves the names of errors. A message ends with its error's name in brackets, which is the heading of an
- * entry in docs/reference/errors.md. The name is part of the message's literal. Code that embeds or extends a message
- * uses these methods, so that the result ends with exactly one name.
+ * Joins the name and the text of an error. The name is the heading of an entry in docs/reference/errors.md. It is an
+ * argument wherever an error is created, and users see it in brackets at the end of the message.
  */
 public final class ErrorNames {
     public static final String NAME = "[a-z0-9-]{1,48}";
 
     private static final Pattern SUFFIX = Pattern.compile(" \\[(" + NAME + ")]\\z");
 
+    /** The two parts of a message. The name is "" if there is none. */
+    public record Parts(String name, String text) {}
+
+    private static volatile BiConsumer<RuntimeException, String> setter;
+
     private ErrorNames() {}
 
-    /** Returns the name that ends one of the library's own messages, or "". */
-    public static String in(String message) {
+    /** Returns the message that users see. An empty name adds nothing to the text. */
+    public static String message(String name, String text) {
+        return name.isEmpty() ? text : text + " [" + name + "]";
+    }
+
+    /**
+     * Splits a message that comes from another program: a routine of the database, or a user of the public API, such as
+     * an adapter.
+     */
+    public static Parts parse(String message) {
         Matcher suffix = SUFFIX.matcher(message);
-        return suffix.find() ? suffix.group(1) : "";
+        return suffix.find()
+                ? new Parts(suffix.group(1), message.substring(0, suffix.start()))
+                : new Parts("", message);
     }
 
-    public static String unnamed(String message) {
-        return SUFFIX.matcher(message).replaceFirst("");
+    /** Stores the name in a ConcordatException, whose public constructors have no parameter for it. */
+    public static <E extends RuntimeException> E named(String name, E exception) {
+        setter.accept(exception, name);
+        return exception;
     }
 
-    /** Adds text to a message, before its name. */
-    public static String extended(String message, String text) {
-        String words = unnamed(message);
-        return words + text + message.substring(words.length());
-    }
-
-    /** Gives a message the name of its cause, whose text it may quote. An empty name changes nothing. */
-    public static String renamed(String message, String name) {
-        String suffix = " [" + name + "]";
-        return name.isEmpty() ? message : unnamed(message).replace(suffix, "") + suffix;
+    /** Gives {@link #named} access to the private field. ConcordatException calls this before it has any instance. */
+    public static void useSetter(BiConsumer<RuntimeException, String> ofException) {
+        setter = ofException;
     }
 }

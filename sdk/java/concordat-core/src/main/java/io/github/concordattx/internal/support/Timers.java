@@ -69,14 +69,14 @@ public final class Timers {
             Thread.sleep(Math.max(0, millis));
         } catch (InterruptedException e) {
             Thread.currentThread().interrupt();
-            throw new CancellationException("the thread was interrupted [cancelled]");
+            throw new CancellationException(ErrorNames.message("cancelled", "the thread was interrupted"));
         }
     }
 
     /** Restores the interrupt flag after an InterruptedException, and returns the exception for the failed call. */
     public static InterruptedIOException interruptedCall() {
         Thread.currentThread().interrupt();
-        return new InterruptedIOException("the call was interrupted [cancelled]");
+        return new InterruptedIOException(ErrorNames.message("cancelled", "the call was interrupted"));
     }
 
     /** Runs cleanup with the interrupt flag temporarily cleared, so that an earlier interrupt cannot abort it. */

@@ -15,14 +15,13 @@ import java.util.regex.Pattern;
  * deadlock", and the caller decides from the failure's kind whether to retry.
  *
  * @param participant the database in which the failure occurred, or "" if unknown or not applicable
- * @param message the explanation, which ends with the name of the error
- * @param cause the underlying exception, or null. If it has a name, that replaces the name in the message,
- *     except for a lost hold.
+ * @param name the name of the error, or "" if an adapter has given none
+ * @param text the explanation, without the name
+ * @param cause the underlying exception, or null. If it has a name, that replaces {@code name}, except for a lost hold.
  */
-public record Failure(Kind kind, String participant, String message, Throwable cause) {
+public record Failure(Kind kind, String participant, String name, String text, Throwable cause) {
     /** Drivers put the severity or the connection's id before a routine's message, and details on further lines. */
-    private static final Pattern ROUTINE_ERROR = Pattern.compile(
-            "(?:\\p{L}+: |\\(conn=\\d+\\) )?concordat: [^\\n]* \\[(" + ErrorNames.NAME + ")](?:\\n|\\z)");
+    private static final Pattern ROUTINE_ERROR = Pattern.compile("(?:\\p{L}+: |\\(conn=\\d+\\) )?concordat: [^\\n]*");
 
     /** Bounds the search, because a chain of causes may have a cycle. */
     private static final int MAX_CAUSES = 20;
@@ -77,8 +76,21 @@ public record Failure(Kind kind, String participant, String message, Throwable c
     }
 
     public Failure {
-        String afterCause = ErrorNames.renamed(message, nameOf(cause));
-        message = kind == Kind.LOST_HOLD ? ErrorNames.renamed(afterCause, ErrorNames.in(message)) : afterCause;
+        String ofCause = nameOf(cause);
+        if (!ofCause.isEmpty()) {
+            text = unquoted(ofCause, text);
+            name = kind == Kind.LOST_HOLD ? name : ofCause;
+        }
+    }
+
+    /** Returns the text, followed by the name. */
+    public String message() {
+        return ErrorNames.message(name, text);
+    }
+
+    /** Removes a name from the text of a cause that is quoted, so that the message has it only once. */
+    private static String unquoted(String name, String text) {
+        return text.replace(ErrorNames.message(name, ""), "");
     }
 
     /**
@@ -92,15 +104,23 @@ public record Failure(Kind kind, String participant, String message, Throwable c
                 return own.errorName();
             }
             Matcher routine = ROUTINE_ERROR.matcher(String.valueOf(cause.getMessage()));
-            if (cause instanceof SQLException && routine.lookingAt()) {
-                return routine.group(1);
+            String name = cause instanceof SQLException && routine.lookingAt()
+                    ? ErrorNames.parse(routine.group()).name()
+                    : "";
+            if (!name.isEmpty()) {
+                return name;
             }
         }
         return "";
     }
 
     /** Returns a conflict that is named after its kind. */
-    public static Failure conflict(Kind kind, String message, Throwable cause) {
+    public static Failure conflict(Kind kind, String text, Throwable cause) {
+        return namedConflict(nameFor(kind), kind, text, cause);
+    }
+
+    /** Returns a conflict that has a name of its own. */
+    public static Failure namedConflict(String name, Kind kind, String text, Throwable cause) {
         String what = switch (kind) {
             case DEADLOCK -> "a branch was involved in a deadlock";
             case SERIALIZATION_FAILURE -> "a branch had a serialization failure";
@@ -109,57 +129,54 @@ public record Failure(Kind kind, String participant, String message, Throwable c
             case LOCK_TIMEOUT -> "a branch waited longer than its lock timeout, perhaps in a deadlock across databases";
             default -> "the transaction had a conflict";
         };
-        return new Failure(kind, "", what + ": " + message + nameFor(kind), cause);
+        return new Failure(kind, "", name, what + ": " + text, cause);
     }
 
     private static String nameFor(Kind kind) {
         return switch (kind) {
-            case OTHER_CONFLICT -> " [conflict]";
-            case DEADLOCK -> " [deadlock]";
-            case SERIALIZATION_FAILURE -> " [serialization-failure]";
-            case LOST_HOLD -> " [hold-lost]";
-            case EXHAUSTED -> " [pool-exhausted]";
-            case LOCK_TIMEOUT -> " [lock-timeout]";
-            case SECOND_CALL -> " [second-call]";
-            case MISSING_RECEIPT -> " [missing-receipt]";
-            case ROLLBACK_ONLY -> " [service-failed]";
+            case OTHER_CONFLICT -> "conflict";
+            case DEADLOCK -> "deadlock";
+            case SERIALIZATION_FAILURE -> "serialization-failure";
+            case LOST_HOLD -> "hold-lost";
+            case EXHAUSTED -> "pool-exhausted";
+            case LOCK_TIMEOUT -> "lock-timeout";
+            case SECOND_CALL -> "second-call";
+            case MISSING_RECEIPT -> "missing-receipt";
+            case ROLLBACK_ONLY -> "service-failed";
         };
     }
 
-    /** Returns a conflict whose message ends with a name of its own. */
-    public static Failure namedConflict(Kind kind, String message, Throwable cause) {
-        return conflict(kind, ErrorNames.unnamed(message), cause).named(ErrorNames.in(message));
+    public static Failure exhausted(String name, String text, Throwable cause) {
+        return namedConflict(name, Kind.EXHAUSTED, text, cause);
     }
 
-    public static Failure lockTimeout(String message, Throwable cause) {
-        return conflict(Kind.LOCK_TIMEOUT, message, cause);
+    public static Failure lostHold(String text, Throwable cause) {
+        return conflict(Kind.LOST_HOLD, text, cause);
     }
 
-    public static Failure exhausted(String message, Throwable cause) {
-        return namedConflict(Kind.EXHAUSTED, message, cause);
+    public static Failure rollbackOnly(String name, String text, Throwable cause) {
+        return new Failure(Kind.ROLLBACK_ONLY, "", name, text, cause);
     }
 
-    public static Failure lostHold(String message, Throwable cause) {
-        return conflict(Kind.LOST_HOLD, message, cause);
-    }
-
-    public static Failure rollbackOnly(String message, Throwable cause) {
-        return new Failure(Kind.ROLLBACK_ONLY, "", message, cause);
+    public static Failure missingReceipt(String text) {
+        return new Failure(Kind.MISSING_RECEIPT, "", nameFor(Kind.MISSING_RECEIPT), text, null);
     }
 
     public static Failure payloadInSerializable() {
         return rollbackOnly(
+                "not-serializable",
                 "a serializable transaction cannot have a payload, because nothing would validate its reads."
-                        + " Run SQL on a wrapped data source instead, or ask for a weaker level [not-serializable]",
+                        + " Run SQL on a wrapped data source instead, or ask for a weaker level",
                 null);
     }
 
     public static Failure independentInSerializable() {
         return rollbackOnly(
+                "not-serializable",
                 "a serializable transaction cannot have independent work, because two branches in one database cannot"
                         + " be ordered. Remove the declaration (the route's independent option, or"
                         + " Concordat.independentCalls), and let one service do all the work in that database, using"
-                        + " the hold option if that requires several calls [not-serializable]",
+                        + " the hold option if that requires several calls",
                 null);
     }
 
@@ -167,7 +184,8 @@ public record Failure(Kind kind, String participant, String message, Throwable c
         return new Failure(
                 Kind.SECOND_CALL,
                 participant,
-                "second call to participant " + participant + ": " + explanation + " [second-call]",
+                nameFor(Kind.SECOND_CALL),
+                "second call to participant " + participant + ": " + explanation,
                 null);
     }
 
@@ -185,7 +203,7 @@ public record Failure(Kind kind, String participant, String message, Throwable c
         if (kind.isConflict()) { // The application gets this response, so its body must stay unread.
             return header.reason().isEmpty()
                     ? conflict(kind, message, null).at(header.participant())
-                    : new Failure(kind, header.participant(), message + ": " + header.reason() + nameFor(kind), null);
+                    : new Failure(kind, header.participant(), nameFor(kind), message + ": " + header.reason(), null);
         }
 
         if (kind == Kind.SECOND_CALL) {
@@ -204,7 +222,7 @@ public record Failure(Kind kind, String participant, String message, Throwable c
         if (!reason.isEmpty()) {
             message += ": " + reason;
         }
-        return new Failure(kind, header.participant(), message + nameFor(kind), null);
+        return new Failure(kind, header.participant(), nameFor(kind), message, null);
     }
 
     /**
@@ -219,16 +237,16 @@ public record Failure(Kind kind, String participant, String message, Throwable c
 
         String refusal = "this run already failed because of an earlier conflict. Let this exception propagate, so that"
                 + " the caller can retry the whole transaction";
-        return new Failure(kind, participant, refusal, null).named(ErrorNames.in(message));
+        return new Failure(kind, participant, name, refusal, null);
     }
 
     private Failure named(String errorName) {
-        return new Failure(kind, participant, ErrorNames.renamed(message, errorName), cause);
+        return errorName.isEmpty() ? this : new Failure(kind, participant, errorName, unquoted(errorName, text), cause);
     }
 
     /** Returns a copy that names the participant in which the failure occurred. */
     Failure at(String where) {
-        return new Failure(kind, where, message, cause);
+        return new Failure(kind, where, name, text, cause);
     }
 
     /**
@@ -241,7 +259,7 @@ public record Failure(Kind kind, String participant, String message, Throwable c
         ResponseHeader header = kind == Kind.SECOND_CALL
                 ? new ResponseHeader("failed " + kind.words + " " + participant, reads, "", List.of(), false)
                 : new ResponseHeader("failed " + kind.words, reads, participant, List.of(), false);
-        return header.withError(message);
+        return header.withReason(name, text);
     }
 
     public boolean isConflict() {
@@ -256,11 +274,12 @@ public record Failure(Kind kind, String participant, String message, Throwable c
     /** Creates the public exception. {@code thrown} is the application's exception, if any, and becomes the cause. */
     public ConcordatException toException(String id, Throwable thrown) {
         Throwable because = thrown != null ? thrown : cause;
-        return switch (kind) {
-            case SECOND_CALL -> new ConcordatException.SecondCall(id, message, because);
-            case MISSING_RECEIPT -> new ConcordatException.MissingReceipt(id, message, because);
-            case ROLLBACK_ONLY -> new ConcordatException.RollbackOnly(id, message, because);
-            default -> new ConcordatException.Conflict(id, message, "", because);
+        ConcordatException exception = switch (kind) {
+            case SECOND_CALL -> new ConcordatException.SecondCall(id, text, because);
+            case MISSING_RECEIPT -> new ConcordatException.MissingReceipt(id, text, because);
+            case ROLLBACK_ONLY -> new ConcordatException.RollbackOnly(id, text, because);
+            default -> new ConcordatException.Conflict(id, text, "", because);
         };
+        return ErrorNames.named(name, exception);
     }
 }

@@ -1,5 +1,6 @@
 package io.github.concordattx.internal.wire;
 
+import io.github.concordattx.internal.support.ErrorNames;
 import java.nio.charset.StandardCharsets;
 import java.security.GeneralSecurityException;
 import java.security.MessageDigest;
@@ -63,7 +64,8 @@ public final class Keys {
                 mac.init(secret);
                 return HexFormat.of().formatHex(mac.doFinal(message.getBytes(StandardCharsets.UTF_8)));
             } catch (GeneralSecurityException e) {
-                throw new IllegalStateException("the JVM cannot compute " + ALGORITHM + " [internal-error]", e);
+                throw new IllegalStateException(
+                        ErrorNames.message("internal-error", "the JVM cannot compute " + ALGORITHM), e);
             }
         }
 

@@ -109,12 +109,7 @@ public record ResponseHeader(
                 errorName);
     }
 
-    /** Returns a copy that reports one of the library's own messages, as a reason and a name. */
-    public ResponseHeader withError(String message) {
-        return withReason(ErrorNames.unnamed(message), ErrorNames.in(message));
-    }
-
-    public ResponseHeader withReason(String text, String name) {
+    public ResponseHeader withReason(String name, String text) {
         return new ResponseHeader(
                 value,
                 reads,

@@ -3,7 +3,7 @@ package io.github.concordattx.internal.wire;
 import io.github.concordattx.ConcordatException;
 import io.github.concordattx.internal.support.ErrorNames;
 import io.github.concordattx.internal.support.Timers;
-import java.util.function.Consumer;
+import java.util.function.BiConsumer;
 
 /**
  * One request's view of its run: the run's identity and limits ({@link Terms}), the remaining time, and whether the run
@@ -57,7 +57,7 @@ public final class RunState {
      * Why the request must not succeed, or null. This becomes a failure only if the application reports success, so it
      * never masks the application's own error.
      */
-    private String obstacleToSuccess;
+    private Failure obstacleToSuccess;
     /** Why the run cannot commit, or null if it still can. A failure is never cleared. */
     private volatile Failure failure;
     /**
@@ -69,8 +69,8 @@ public final class RunState {
     private volatile InvalidSql invalidSql;
     /** Whether the request waited long for a connection, whether or not it got one. */
     private volatile boolean slowPool;
-    /** Logs a warning, at most once per route or transaction name. */
-    private volatile Consumer<String> warnings = remark -> {};
+    /** Takes the name and the text of a warning, and logs it at most once per route or transaction name. */
+    private volatile BiConsumer<String, String> warnings = (_, _) -> {};
 
     /**
      * Whether the run's first failure was an exception from a nested transaction function. A transaction started inside
@@ -132,13 +132,12 @@ public final class RunState {
     public String exhaustedResource() {
         Failure found = failure();
         if (found != null && found.kind() == Failure.Kind.EXHAUSTED) {
-            return ErrorNames.unnamed(found.message())
-                    + (found.participant().isEmpty() ? "" : " (at " + found.participant() + ")");
+            return found.text() + (found.participant().isEmpty() ? "" : " (at " + found.participant() + ")");
         }
         return slowPool ? "the caller's pool had no free connection for over a second" : null;
     }
 
-    public void sendWarningsTo(Consumer<String> log) {
+    public void sendWarningsTo(BiConsumer<String, String> log) {
         warnings = log;
     }
 
@@ -171,15 +170,16 @@ public final class RunState {
                     ? "raise the caller's timeout, and the route's maxTimeout if that is lower"
                     : "raise the transaction's timeout (at most 60 s), and its deadline if that is sooner";
             advice += calls.adviceAfterTimeout(terms.timeout());
-            refuse("the run took longer than its timeout of " + terms.timeout() + " ms; " + advice
-                    + " [transaction-timeout]");
+            refuse(
+                    "transaction-timeout",
+                    "the run took longer than its timeout of " + terms.timeout() + " ms; " + advice);
         }
     }
 
     /** Records a failure, and returns its exception. */
     public synchronized ConcordatException fail(Failure next) {
         if (!next.isConflict()) {
-            noteRefusal(next.message());
+            noteRefusal(next.text());
         }
         if (failure == null || next.kind().rank > failure.kind().rank) {
             failure = next;
@@ -187,12 +187,12 @@ public final class RunState {
         return next.toException(id, null);
     }
 
-    /** Tells a survey about a refusal, and returns its message. {@link #fail} does this itself. */
-    public String noteRefusal(String message) {
+    /** Tells a survey about a refusal, and returns its text. {@link #fail} does this itself. */
+    public String noteRefusal(String text) {
         if (survey != null) {
-            survey.refusal(message);
+            survey.refusal(text);
         }
-        return message;
+        return text;
     }
 
     /**
@@ -213,17 +213,17 @@ public final class RunState {
     }
 
     /** Makes the run rollback-only, so that catching the returned exception cannot lead to a partial commit. */
-    public ConcordatException refuse(String message) {
-        return fail(Failure.rollbackOnly(message, null));
+    public ConcordatException refuse(String name, String text) {
+        return fail(Failure.rollbackOnly(name, text, null));
     }
 
     /**
      * Makes the run rollback-only unless it has already failed. Use this for errors that an earlier failure may have
      * caused.
      */
-    public synchronized void failUnlessFailed(String message, Throwable cause) {
+    public synchronized void failUnlessFailed(String name, String text, Throwable cause) {
         if (failure == null) {
-            fail(Failure.rollbackOnly(message, cause));
+            fail(Failure.rollbackOnly(name, text, cause));
         }
     }
 
@@ -236,7 +236,7 @@ public final class RunState {
         if (failure == null) {
             failedInNestedFunction = true;
             fail(Failure.rollbackOnly(
-                    "a nested transaction function failed: " + thrown + " [rolled-back-by-code]", thrown));
+                    "rolled-back-by-code", "a nested transaction function failed: " + thrown, thrown));
         }
     }
 
@@ -252,21 +252,21 @@ public final class RunState {
         return failure != null && !failedInNestedFunction && thrown instanceof Exception;
     }
 
-    public synchronized void setRollbackOnly(String message) {
+    public synchronized void setRollbackOnly(String name, String text) {
         checkOpen();
-        failUnlessFailed(message, null);
+        failUnlessFailed(name, text, null);
     }
 
-    public synchronized void forbidSuccess(String message) {
-        obstacleToSuccess = message;
+    public synchronized void forbidSuccess(String name, String text) {
+        obstacleToSuccess = Failure.rollbackOnly(name, text, null);
         if (survey != null) {
-            survey.objection(message);
+            survey.objection(text);
         }
     }
 
     /** Logs a warning once. The route or transaction name is prepended, so the remark should start with a verb. */
-    public void warnOnce(String remark) {
-        warnings.accept(remark);
+    public void warnOnce(String name, String remark) {
+        warnings.accept(name, remark);
     }
 
     /** Throws if the run has failed or timed out, or if the request has ended. */
@@ -283,10 +283,12 @@ public final class RunState {
     /** Throws if the request has ended. Unlike {@link #check}, this ignores failures. */
     public void checkOpen() {
         if (ended) {
-            throw new ConcordatException.NoTransaction(
-                    id,
-                    noteRefusal("the request has ended or its response has begun. Finish the work before that. "
-                            + JOB_ADVICE + " [request-ended]"));
+            throw ErrorNames.named(
+                    "request-ended",
+                    new ConcordatException.NoTransaction(
+                            id,
+                            noteRefusal("the request has ended or its response has begun. Finish the work before that. "
+                                    + JOB_ADVICE)));
         }
     }
 
@@ -319,15 +321,15 @@ public final class RunState {
             }
         } catch (InterruptedException e) {
             Thread.currentThread().interrupt();
-            failUnlessFailed("interrupted while waiting for another thread's statement [cancelled]", e);
+            failUnlessFailed("cancelled", "interrupted while waiting for another thread's statement", e);
         }
         ended = true;
     }
 
     /** Called when the application reports success. Fails the run if {@link #forbidSuccess} was called earlier. */
     public synchronized void failIfSuccessIsForbidden() {
-        if (obstacleToSuccess != null) {
-            failUnlessFailed(obstacleToSuccess, null);
+        if (obstacleToSuccess != null && failure == null) {
+            fail(obstacleToSuccess);
         }
     }
 }

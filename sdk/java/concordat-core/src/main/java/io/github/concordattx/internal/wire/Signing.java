@@ -60,11 +60,12 @@ public final class Signing {
         return new SignedHeader(terms, tickets, end, content, key.sign(requestMessage(method, content)), key);
     }
 
-    /** Verifies and parses a header. If it is invalid, throws IllegalArgumentException with advice for the sender. */
+    /** Verifies and parses a header. If it is invalid, throws {@link InvalidHeader}. */
     public static SignedHeader verify(String method, String value, Keys keys, long now) {
         if (keys.isEmpty()) {
-            throw new IllegalArgumentException("this service has no signing key; set " + Keys.VARIABLE
-                    + " to the value that its callers use [no-signing-key]");
+            throw new InvalidHeader(
+                    "no-signing-key",
+                    "this service has no signing key; set " + Keys.VARIABLE + " to the value that its callers use");
         }
         require(
                 !value.contains(","),
@@ -76,12 +77,13 @@ public final class Signing {
                 return parse(parts[0], parts[1], key, now);
             }
         }
-        throw new IllegalArgumentException(
+        throw new InvalidHeader(
+                "invalid-header",
                 "the Concordat-Transaction header has no valid signature. The first key in the sender's "
                         + Keys.VARIABLE
                         + " must be one of this service's keys, and no gateway or redirect may change the method. If a "
                         + "gateway copied the header to a subrequest, set this route's incoming to ignore; its writes "
-                        + "then commit independently [invalid-header]");
+                        + "then commit independently");
     }
 
     /**
@@ -161,7 +163,7 @@ public final class Signing {
 
     private static void require(boolean condition, String otherwise) {
         if (!condition) {
-            throw new IllegalArgumentException(otherwise + " [invalid-header]");
+            throw new InvalidHeader("invalid-header", otherwise);
         }
     }
 }

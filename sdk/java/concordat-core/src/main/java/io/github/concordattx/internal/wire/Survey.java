@@ -1,6 +1,5 @@
 package io.github.concordattx.internal.wire;
 
-import io.github.concordattx.internal.support.ErrorNames;
 import io.github.concordattx.internal.support.Json;
 import java.io.IOException;
 import java.io.UncheckedIOException;
@@ -32,12 +31,12 @@ public final class Survey {
     }
 
     public void refusal(String message) {
-        write("refusal", Map.of("message", ErrorNames.unnamed(message), "site", site()));
+        write("refusal", Map.of("message", message, "site", site()));
     }
 
     /** Records the site of a problem that fails the request only if it reports success. */
     void objection(String message) {
-        write("objection", Map.of("message", ErrorNames.unnamed(message), "site", site()));
+        write("objection", Map.of("message", message, "site", site()));
     }
 
     public void discard(String site) {
@@ -46,17 +45,7 @@ public final class Survey {
 
     /** {@code failure} says why a successful request could not commit, or is empty. */
     public void end(String route, int status, boolean usedDatabase, String failure) {
-        write(
-                "end",
-                Map.of(
-                        "route",
-                        route,
-                        "status",
-                        status,
-                        "database",
-                        usedDatabase,
-                        "message",
-                        ErrorNames.unnamed(failure)));
+        write("end", Map.of("route", route, "status", status, "database", usedDatabase, "message", failure));
     }
 
     private void write(String event, Map<String, Object> fields) {

@@ -1,6 +1,7 @@
 package io.github.concordattx.internal.wire;
 
 import io.github.concordattx.Transport;
+import io.github.concordattx.internal.support.ErrorNames;
 import java.io.IOException;
 import java.net.URI;
 import java.util.ArrayList;
@@ -71,9 +72,10 @@ public record Target(URI uri, String method, Map<String, List<String>> headers, 
     public Target redirect(Transport.Response<?> response) throws IOException {
         URI next = uri.resolve(response.headers().values("Location").get(0));
         if (!uri.resolve("/").equals(next.resolve("/"))) {
-            throw new IOException(
+            throw new IOException(ErrorNames.message(
+                    "redirect",
                     "a redirect leads to another origin, which must not receive the transaction's signed header; call "
-                            + describe(next) + " directly [redirect]");
+                            + describe(next) + " directly"));
         }
 
         // As in browsers, 303 turns any method but HEAD into a GET, while 301 and 302 do so only for a POST.

@@ -39,8 +39,8 @@ public record Ticket(String service, String state) {
         for (String item : text.split("\\+", -1)) {
             Matcher parts = FORM.matcher(item);
             if (!parts.matches() || tickets.containsKey(parts.group(1)) || tickets.size() == SignedHeader.MAX_LIST) {
-                throw new IllegalArgumentException(
-                        "the Concordat-Transaction header is malformed: its tickets are invalid [invalid-header]");
+                throw new InvalidHeader(
+                        "invalid-header", "the Concordat-Transaction header is malformed: its tickets are invalid");
             }
             tickets.put(parts.group(1), new Ticket(parts.group(1), parts.group(2)));
         }

@@ -27,7 +27,7 @@ class ErrorNamesTest {
     }
 
     private static ConcordatException causedBy(Exception cause) {
-        return Failure.rollbackOnly("it failed: " + cause + " [cannot-prepare]", cause)
+        return Failure.rollbackOnly("cannot-prepare", "it failed: " + cause, cause)
                 .toException("id", null);
     }
 
@@ -95,6 +95,18 @@ class ErrorNamesTest {
         error.setNote("It was not retried");
         assertNamed(error, "deadlock");
         assertThat(error).hasMessageContaining("why. It was not retried");
+    }
+
+    @Test
+    void anExceptionThatTheApplicationCreatesHasTheNameInItsMessage() {
+        ConcordatException error = new ConcordatException.RollbackOnly("id", "why [session-lock]", null);
+        assertNamed(error, "session-lock");
+
+        error.setNote("It was not retried [cannot-retry]");
+        assertThat(error).hasMessage("transaction id: why. It was not retried [cannot-retry]");
+        assertNamed(error, "cannot-retry");
+
+        assertThat(new ConcordatException.Overloaded(null, "why").errorName()).isEmpty();
     }
 
     @Test

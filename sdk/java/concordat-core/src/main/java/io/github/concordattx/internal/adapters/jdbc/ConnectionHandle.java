@@ -13,6 +13,7 @@ import io.github.concordattx.internal.request.Context;
 import io.github.concordattx.internal.request.LostContext;
 import io.github.concordattx.internal.request.Request;
 import io.github.concordattx.internal.request.RunThread;
+import io.github.concordattx.internal.support.ErrorNames;
 import io.github.concordattx.internal.wire.RunState;
 import java.lang.reflect.InvocationHandler;
 import java.lang.reflect.Method;
@@ -128,8 +129,9 @@ public final class ConnectionHandle implements InvocationHandler {
             handle.pool.checkUseInRun(request.run);
             if (handle.isInOwnTransaction() && request.run.role != RunState.Role.TEST) {
                 throw request.run.refuse(
+                        "connection-shared",
                         "this connection has a local transaction from before the run, which would commit independently."
-                                + " Begin the local transaction inside the transaction function [connection-shared]");
+                                + " Begin the local transaction inside the transaction function");
             }
             session = RunThread.waitFor(() -> request.open(handle));
             owner = request;
@@ -163,7 +165,8 @@ public final class ConnectionHandle implements InvocationHandler {
             if (method.getName().equals("isValid")) {
                 return false;
             }
-            throw new SQLException("the connection is closed [unsupported-driver-feature]", "08003");
+            throw new SQLException(
+                    ErrorNames.message("unsupported-driver-feature", "the connection is closed"), "08003");
         }
 
         Session current = route();

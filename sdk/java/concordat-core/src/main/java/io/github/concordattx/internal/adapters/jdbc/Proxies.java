@@ -1,6 +1,7 @@
 package io.github.concordattx.internal.adapters.jdbc;
 
 import io.github.concordattx.ConcordatException;
+import io.github.concordattx.internal.support.ErrorNames;
 import java.lang.reflect.InvocationHandler;
 import java.lang.reflect.InvocationTargetException;
 import java.lang.reflect.Method;
@@ -57,7 +58,7 @@ final class Proxies {
                 case null, default -> throw new SQLException(e.getCause());
             }
         } catch (IllegalAccessException e) {
-            throw new LinkageError("JDBC methods are public [internal-error]", e);
+            throw new LinkageError(ErrorNames.message("internal-error", "JDBC methods are public"), e);
         }
     }
 }

@@ -4,6 +4,7 @@ import io.github.concordattx.Work;
 import io.github.concordattx.internal.branch.SqlText;
 import io.github.concordattx.internal.localtx.Session;
 import io.github.concordattx.internal.request.RunThread;
+import io.github.concordattx.internal.support.ErrorNames;
 import java.lang.reflect.InvocationHandler;
 import java.lang.reflect.Method;
 import java.sql.Blob;
@@ -78,8 +79,10 @@ final class StatementHandle implements InvocationHandler {
             // entered or left a run, the statement would execute in the wrong transaction.
             boolean moved = !Objects.equals(handle.route(), origin) || (origin == null && !handle.owns(connection));
             if (moved) {
-                throw new SQLException("this statement was created in another transaction or outside any transaction,"
-                        + " and would run there. Create it where you execute it [connection-shared]");
+                throw new SQLException(ErrorNames.message(
+                        "connection-shared",
+                        "this statement was created in another transaction or outside any transaction,"
+                                + " and would run there. Create it where you execute it"));
             }
             if (origin == null) {
                 handle.beforeStatementOutside(statement, sql, name.endsWith("Batch"));
@@ -157,7 +160,7 @@ final class StatementHandle implements InvocationHandler {
         try {
             return driver.call();
         } catch (SQLException e) {
-            origin.run.failUnlessFailed("closing a result failed: " + e.getMessage() + " [ignored-error]", e);
+            origin.run.failUnlessFailed("ignored-error", "closing a result failed: " + e.getMessage(), e);
             throw e;
         }
     }
