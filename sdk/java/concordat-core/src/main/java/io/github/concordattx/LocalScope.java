@@ -1,6 +1,6 @@
 package io.github.concordattx;
 
-import io.github.concordattx.internal.localtx.Scope;
+import io.github.concordattx.internal.localtx.RollbackScope;
 import io.github.concordattx.internal.request.Context;
 import io.github.concordattx.internal.request.Request;
 
@@ -12,9 +12,9 @@ import io.github.concordattx.internal.request.Request;
  * <p><b>Unstable:</b> this is part of the API for adapters, which may change in any release before 1.0.
  */
 public final class LocalScope {
-    private final Scope scope;
+    private final RollbackScope scope;
 
-    private LocalScope(Scope scope) {
+    private LocalScope(RollbackScope scope) {
         this.scope = scope;
     }
 

@@ -126,10 +126,10 @@ class PartsTest {
         // The scanner is exempt, because it needs the dialect's syntax.
         noClasses()
                 .that()
-                .haveNameNotMatching(".*\\.(Dialect|Postgres|Mysql|TestModeDialect|Syntax|SqlTextScanner)(\\$.*)?")
+                .haveNameNotMatching(".*\\.(Dialect|Postgres|Mysql|branch\\.TestMode|Syntax|SqlTextScanner)(\\$.*)?")
                 .should()
                 .dependOnClassesThat()
-                .haveNameMatching(".*\\.(Postgres|Mysql|TestModeDialect|Dialect\\$Product)")
+                .haveNameMatching(".*\\.(Postgres|Mysql|branch\\.TestMode|Dialect\\$Product)")
                 .orShould()
                 .accessClassesThat()
                 .belongToAnyOf(Syntax.class, DatabaseMetaData.class)

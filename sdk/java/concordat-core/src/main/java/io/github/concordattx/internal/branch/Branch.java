@@ -18,7 +18,6 @@ import java.sql.Statement;
 import java.util.concurrent.Semaphore;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.TimeoutException;
-import java.util.concurrent.atomic.AtomicInteger;
 import java.util.concurrent.locks.Condition;
 import java.util.concurrent.locks.ReentrantLock;
 
@@ -31,33 +30,14 @@ import java.util.concurrent.locks.ReentrantLock;
  * meantime. Each of them is called a <em>session</em>, and all of them share the branch's one physical connection.
  *
  * <p>In a hold, each call gets a new instance, which takes over the connection from the previous call's instance.
+ * Only its {@link Call} starts afresh. The {@link Effects} pass on, as does the {@link Dialect} with its
+ * {@link TrackedSettings} and {@link SessionLocks}.
  */
 public final class Branch {
     /** How long {@link #runOnPool} waits for a connection, in milliseconds. */
     private static final long POOL_WAIT = 1000;
 
     private static final int PING_SECONDS = 5;
-
-    /**
-     * How far a branch has progressed. It moves from NOT_BEGUN to BEGUN, and from there to at most one of the other
-     * states.
-     *
-     * <p>The state does not say whether the branch still has its connection; see {@link Branch#isOpen}. A timeout or a
-     * rollback can release the connection without changing the state, because the request still needs to know
-     * how far the branch got.
-     */
-    public enum State {
-        /** No statement has been executed, so there is no database transaction. */
-        NOT_BEGUN,
-        /** The database transaction has begun, in this request or in an earlier call of the same hold. */
-        BEGUN,
-        /** A call in a hold has ended, and has left the database transaction open for the next call. */
-        PARKED,
-        /** The work was stored durably to await the decision. The branch has a receipt. */
-        PREPARED,
-        /** The branch ended successfully without a prepare, because it wrote nothing or committed in one phase. */
-        COMPLETED
-    }
 
     /** The sessions that execute statements in the branch. They determine whether its connection can be reused. */
     public interface Users {
@@ -86,7 +66,7 @@ public final class Branch {
 
     public final RunState run;
     public final Pool pool;
-    private final BranchOptions options;
+    private final Scope scope;
     private final Users users;
     private final ReentrantLock lock = new ReentrantLock(true);
 
@@ -98,34 +78,14 @@ public final class Branch {
      */
     private Semaphore holdPermits;
 
-    /** The auto-commit mode to restore before the connection is returned. */
-    private boolean initialAutoCommit;
-    /** The level that the branch began with. DEFAULT stands for the connection's level. */
-    private Isolation isolation = Isolation.DEFAULT;
-    /** The connection's default level, or null until it is needed. Reading it may cost a round trip. */
-    private Isolation connectionIsolation;
-    /** Whether the branch runs at READ COMMITTED, although the two fields above stand for REPEATABLE READ. */
-    private boolean runsReadCommitted;
-    /** Whether the application set its own lock timeout, and therefore expects lock timeout errors. */
-    private boolean ownLockTimeout;
+    private final Call call;
+    private volatile Effects effects = new Effects();
+    private IsolationLevels levels = new IsolationLevels();
 
-    private final AtomicInteger writeStatements = new AtomicInteger();
-    /**
-     * Whether the application may have read data, that is, sent a statement other than INSERT, UPDATE, DELETE or
-     * REPLACE.
-     */
-    private boolean mayHaveQueried;
     /** Whether the application allowed the run to have other branches in this database, at the risk of lost updates. */
     private boolean independent;
-    /** The run's first failure in this database, or null. */
-    private Failure ownFailure;
-    /** The last statement that this database rejected as invalid, or null. */
-    private RunState.InvalidSql invalidSql;
-    /** The error with which an interrupt closed the connection, or null. It explains every later error. */
-    private SQLException interruption;
-
     /** Whether an earlier call in the same hold began the database transaction. */
-    private volatile boolean continued;
+    private volatile boolean hasEarlierCalls;
 
     /** Changed only under the branch's lock, but may be read without it. */
     private volatile State state = State.NOT_BEGUN;
@@ -141,11 +101,12 @@ public final class Branch {
     /** The application statement in progress, or null. Another thread can cancel it without the branch's lock. */
     private Statement running; // guarded by this
 
-    public Branch(RunState run, BranchOptions options, Pool pool, Users users) {
+    public Branch(RunState run, Scope scope, Pool pool, Users users) {
         this.run = run;
-        this.options = options;
+        this.scope = scope;
         this.pool = pool;
         this.users = users;
+        call = new Call(run);
     }
 
     /** Returns null while the branch has no connection. */
@@ -162,10 +123,6 @@ public final class Branch {
         return triedToPrepare;
     }
 
-    public State state() {
-        return state;
-    }
-
     public boolean hasBegun() {
         return state != State.NOT_BEGUN;
     }
@@ -175,12 +132,29 @@ public final class Branch {
         return state == State.PREPARED || state == State.COMPLETED;
     }
 
-    /** Records a successful prepare. Requires the branch's lock. */
+    // The transitions between states. Each requires the branch's lock.
+
+    /** Precedes the SQL that begins the transaction, so that the branch is rolled back even if that fails. */
+    private void markBegun() {
+        state = State.BEGUN;
+    }
+
+    /** Follows the end of a call in a hold. */
+    private void markParked() {
+        state = State.PARKED;
+    }
+
+    /** Follows this instance's takeover of a parked branch. */
+    private void markResumed() {
+        state = State.BEGUN;
+    }
+
+    /** Follows a successful prepare. */
     void markPrepared() {
         state = State.PREPARED;
     }
 
-    /** Records that the branch ended successfully without a prepare. Requires the branch's lock. */
+    /** Follows the end of a branch that wrote nothing, a commit in one phase, or the attempt to settle the branch. */
     void markCompleted() {
         state = State.COMPLETED;
     }
@@ -200,11 +174,11 @@ public final class Branch {
 
     /** Returns the number of statements whose SQL looked like a write. */
     public int writeStatements() {
-        return writeStatements.get();
+        return effects.writeStatements.get();
     }
 
     public boolean beganInThisRequest() {
-        return hasBegun() && !continued;
+        return hasBegun() && !hasEarlierCalls;
     }
 
     /** Returns whether the branch still accepts statements and can still commit. */
@@ -259,7 +233,7 @@ public final class Branch {
     public void afterError(SQLException error) {
         Thread thread = Thread.currentThread();
         if (thread.isVirtual() && thread.isInterrupted() && SqlError.hasEndedSession(error)) {
-            interruption = error;
+            call.interruption = error;
         }
         if (dialect != null) {
             dialect.afterError(error);
@@ -292,21 +266,21 @@ public final class Branch {
         if (earlier != null) {
             return earlier.toException(run.id, null);
         }
-        if (interruption != null) {
+        if (call.interruption != null) {
             return fail(Failure.rollbackOnly(
                     "connection-lost",
                     "a virtual thread was interrupted during a statement, as by Future.cancel(true) or a"
                             + " StructuredTaskScope. Java then closes its socket, which was the connection of the whole"
                             + " request. Let that task finish, or run it on a platform thread",
-                    interruption));
+                    call.interruption));
         }
         return fail(hasLostHold(e) ? Failure.lostHold(e.getMessage(), e) : SqlError.explain(e, step, dialect));
     }
 
     /** Records a failure that has happened in this database, and returns its exception. */
     public ConcordatException fail(Failure failure) {
-        if (ownFailure == null) {
-            ownFailure = failure;
+        if (call.lost == null) {
+            call.lost = failure;
         }
         return run.fail(failure);
     }
@@ -315,7 +289,7 @@ public final class Branch {
      * Returns whether a held connection was lost, and with it the work of earlier calls. A retry can redo that work.
      */
     private boolean hasLostHold(SQLException error) {
-        return continued && dialect.hasLostSession(error);
+        return hasEarlierCalls && dialect.hasLostSession(error);
     }
 
     /**
@@ -356,10 +330,10 @@ public final class Branch {
             T result = method instanceof BeginCarrier<T> carrier
                     ? dialect.execute(carrier, this::setRunning)
                     : method.call();
-            dialect.afterSuccess(text);
-            ownLockTimeout |= text.has(SqlText.Trait.OWN_WAIT) && text.changesSettings();
+            effects.changedRows |= text.has(SqlText.Form.ROW_CHANGE);
+            call.hasOwnLockTimeout |= text.has(SqlText.Trait.OWN_WAIT) && text.changesSettings();
             if (text.has(SqlText.Trait.DEFAULT_WAIT)) {
-                ownLockTimeout = false;
+                call.hasOwnLockTimeout = false;
                 ownRun(dialect::limitLockWaits);
             }
             return result;
@@ -379,8 +353,8 @@ public final class Branch {
             }
 
             if (!SqlError.isAborted(e)) {
-                invalidSql = SqlError.isInvalidSql(e) ? new RunState.InvalidSql() : null;
-                run.setInvalidSql(invalidSql);
+                call.invalidSql = SqlError.isInvalidSql(e) ? new RunState.InvalidSql() : null;
+                run.setInvalidSql(call.invalidSql);
             }
 
             // Conflicts fail the run, except for a lock timeout that the application asked for, as with NOWAIT. The
@@ -388,7 +362,7 @@ public final class Branch {
             Failure failure = hasLostHold(e)
                     ? Failure.lostHold(e.getMessage(), e)
                     : SqlError.failureOf(e, Step.STATEMENT, dialect);
-            boolean expectsTimeout = ownLockTimeout || text.has(SqlText.Trait.OWN_WAIT);
+            boolean expectsTimeout = call.hasOwnLockTimeout || text.has(SqlText.Trait.OWN_WAIT);
             if (failure != null && !(expectsTimeout && failure.kind() == Failure.Kind.LOCK_TIMEOUT)) {
                 throw fail(failure);
             }
@@ -440,7 +414,7 @@ public final class Branch {
      */
     public void borrow(Connection lent, boolean inTransaction) throws SQLException {
         attach(lent, inTransaction);
-        dialect.borrowed = true;
+        dialect.sessionLocks.mayPrecedeBranch = true;
     }
 
     private void attach(Connection connection, boolean inTransaction) throws SQLException {
@@ -451,8 +425,7 @@ public final class Branch {
                             + " Spring, set concordat.data-sources.BEAN.enabled=false for the inner one; statements that use it"
                             + " directly then commit independently");
         }
-        initialAutoCommit = connection.getAutoCommit();
-        dialect = Dialect.of(connection, pool, run, inTransaction);
+        dialect = Dialect.of(connection, pool, call, effects, inTransaction);
     }
 
     /** Acquires a permit to hold a connection between calls. The limit keeps holds from exhausting the pool. */
@@ -482,9 +455,9 @@ public final class Branch {
     /** Records an application statement. Called before the statement's local transaction sets its savepoint. */
     public void beforeStatement(SqlText text) {
         if (text.has(SqlText.Trait.WRITE)) {
-            writeStatements.incrementAndGet();
+            effects.writeStatements.incrementAndGet();
         }
-        mayHaveQueried |= !text.onlyChangesRows();
+        effects.queried |= !text.onlyChangesRows();
     }
 
     /**
@@ -498,12 +471,12 @@ public final class Branch {
      * @param next the SQL that follows
      */
     public void begin(Isolation ofLocalTransaction, boolean singleStatement, SqlText next) {
-        Isolation wanted = IsolationLevels.stricter(options.isolation(), ofLocalTransaction);
+        Isolation wanted = IsolationLevels.stricter(scope.isolation(), ofLocalTransaction);
         if (state == State.NOT_BEGUN) {
             // Save the connection's default level before the branch overrides it. If a later local transaction or call
             // does not specify a level, it expects to run at the default. The library needs the saved value to reject
             // that work if the branch is running at a weaker level.
-            boolean mayBeWeaker = (options.isolation() == Isolation.DEFAULT || run.isHeldCall())
+            boolean mayBeWeaker = (scope.isolation() == Isolation.DEFAULT || run.isHeldCall())
                     && wanted != Isolation.DEFAULT
                     && wanted != Isolation.SERIALIZABLE;
             if (mayBeWeaker) {
@@ -513,14 +486,14 @@ public final class Branch {
                     && singleStatement
                     && next.suitsReadCommitted()
                     && dialect.takesSnapshotLate()) {
-                connectionIsolation = own(dialect::sessionLevel);
-                runsReadCommitted = own(() -> dialect.mayLowerLevel(connectionIsolation));
+                levels.ofConnection = own(dialect::sessionLevel);
+                levels.isLowered = own(() -> dialect.mayLowerLevel(levels.ofConnection));
             }
-            state = State.BEGUN;
-            isolation = wanted;
-            independent = options.isIndependent();
+            markBegun();
+            levels.ofBranch = wanted;
+            independent = scope.isIndependent();
             try {
-                dialect.begin(runsReadCommitted ? Isolation.READ_COMMITTED : wanted, independent);
+                dialect.begin(levels.isLowered ? Isolation.READ_COMMITTED : wanted, independent);
             } catch (SQLException e) {
                 ConcordatException failed = failOwn(e, Step.BEGIN);
                 if (failed instanceof ConcordatException.RollbackOnly && failed.getCause() instanceof SQLException) {
@@ -531,10 +504,10 @@ public final class Branch {
             return;
         }
 
-        boolean expectsDefault = wanted == Isolation.DEFAULT && !singleStatement && connectionIsolation != null;
-        Isolation needed = expectsDefault ? connectionIsolation : wanted;
+        boolean expectsDefault = wanted == Isolation.DEFAULT && !singleStatement && levels.ofConnection != null;
+        Isolation needed = expectsDefault ? levels.ofConnection : wanted;
         if (needed != Isolation.DEFAULT && IsolationLevels.isStricter(needed, actualIsolation())) {
-            String reason = continued
+            String reason = hasEarlierCalls
                     ? "an earlier call began this service's transaction. Set the isolation option for the whole service"
                             + " (in Spring, concordat.service.isolation)"
                     : "a request has one transaction in each database. Set the isolation option of the route or of the"
@@ -548,7 +521,7 @@ public final class Branch {
 
     /** Returns whether the branch runs at READ COMMITTED for auto-commit statements, in place of REPEATABLE READ. */
     public boolean runsReadCommitted() {
-        return runsReadCommitted;
+        return levels.isLowered;
     }
 
     /** Returns whether the first nonlocking read establishes the snapshot for the whole branch. */
@@ -558,7 +531,7 @@ public final class Branch {
 
     /** Returns the level of the route or of the transaction function, or DEFAULT. */
     public Isolation declaredIsolation() {
-        return options.isolation();
+        return scope.isolation();
     }
 
     /** Fails the run because of a problem that a declared isolation level resolves, and returns the exception. */
@@ -566,7 +539,7 @@ public final class Branch {
         // Name the option that applies to this request. An application can be both a service and a caller, and the
         // isolation level set on its routes does not apply to the transactions that it begins.
         boolean isService = run.role == RunState.Role.SERVICE;
-        String owner = !isService ? "the outermost transaction" : continued ? "the whole service" : "the route";
+        String owner = !isService ? "the outermost transaction" : hasEarlierCalls ? "the whole service" : "the route";
         String inSpring = isService
                 ? "concordat.service.isolation=read-committed"
                 : "@ConcordatTransaction(isolation = Isolation.READ_COMMITTED)";
@@ -592,19 +565,19 @@ public final class Branch {
     }
 
     private Isolation actualIsolation() {
-        return isolation != Isolation.DEFAULT ? isolation : own(this::connectionIsolation);
+        return levels.ofBranch != Isolation.DEFAULT ? levels.ofBranch : own(this::connectionIsolation);
     }
 
     /** Returns the isolation level for local transactions that do not specify one. */
     public Isolation defaultIsolation() throws SQLException {
-        return options.isolation() != Isolation.DEFAULT ? options.isolation() : connectionIsolation();
+        return scope.isolation() != Isolation.DEFAULT ? scope.isolation() : connectionIsolation();
     }
 
     private Isolation connectionIsolation() throws SQLException {
-        if (connectionIsolation == null) {
-            connectionIsolation = IsolationLevels.fromJdbc(dialect.connection.getTransactionIsolation());
+        if (levels.ofConnection == null) {
+            levels.ofConnection = IsolationLevels.fromJdbc(dialect.connection.getTransactionIsolation());
         }
-        return connectionIsolation;
+        return levels.ofConnection;
     }
 
     private synchronized void setRunning(Statement statement) {
@@ -630,7 +603,7 @@ public final class Branch {
                 return false;
             }
 
-            state = State.PARKED;
+            markParked();
             return true;
         });
     }
@@ -644,17 +617,13 @@ public final class Branch {
         lockedRun(() -> successor.lockedRun(() -> {
             successor.dialect = dialect;
             successor.holdPermits = holdPermits;
-            successor.initialAutoCommit = initialAutoCommit;
-            successor.isolation = isolation;
-            successor.connectionIsolation = connectionIsolation;
-            successor.runsReadCommitted = runsReadCommitted;
-            successor.writeStatements.set(writeStatements());
-            successor.mayHaveQueried = mayHaveQueried;
+            successor.effects = effects;
+            successor.levels = levels;
             successor.independent = independent;
-            successor.state = State.BEGUN;
-            successor.continued = true;
+            successor.hasEarlierCalls = true;
+            successor.markResumed();
 
-            dialect.state = successor.run;
+            dialect.call = successor.call;
             dialect = null;
             holdPermits = null;
         }));
@@ -716,6 +685,9 @@ public final class Branch {
                 disconnect();
                 return commit && outcome().equals("committed");
             } finally {
+                if (state == State.PREPARED) {
+                    markCompleted();
+                }
                 disconnect();
             }
         });
@@ -769,7 +741,7 @@ public final class Branch {
                 dialect.restoreSession();
             }
             inspectEndedBranch();
-            dialect.restoreAutoCommit(initialAutoCommit);
+            dialect.restoreAutoCommit();
             reusable = !Dialect.isLost(connection) && users.leaveIntendedSettings(isFinished());
         } catch (SQLException e) {
             Log.LOG.log(Level.DEBUG, "the rollback failed, so the connection is closed", e);
@@ -803,13 +775,13 @@ public final class Branch {
      */
     private void inspectEndedBranch() throws SQLException {
         if (mayHaveProtectedRead()) {
-            run.receipts.addProtectedReads(dialect.protectedReads(isolation));
+            run.receipts.addProtectedReads(dialect.protectedReads(levels.ofBranch));
         }
-        if (ownFailure != null && ownFailure.participant().isEmpty()) {
-            run.locate(ownFailure, dialect.participant());
+        if (call.lost != null && call.lost.participant().isEmpty()) {
+            run.locate(call.lost, dialect.participant());
         }
-        if (invalidSql != null && run.role == RunState.Role.CALLER) {
-            invalidSql.participant = dialect.participant();
+        if (call.invalidSql != null && run.role == RunState.Role.CALLER) {
+            call.invalidSql.participant = dialect.participant();
         }
     }
 
@@ -827,8 +799,9 @@ public final class Branch {
             return false; // A serializable run commits only if all its reads are checked for conflicts.
         }
 
-        boolean leavesOnlyReads = hasBegun() && receipt == null && (isFinished() || mayHaveQueried);
-        boolean levelMayProtect = isolation != Isolation.READ_COMMITTED && isolation != Isolation.READ_UNCOMMITTED;
+        boolean leavesOnlyReads = hasBegun() && receipt == null && (isFinished() || effects.queried);
+        boolean levelMayProtect =
+                levels.ofBranch != Isolation.READ_COMMITTED && levels.ofBranch != Isolation.READ_UNCOMMITTED;
         boolean runGoesOn = run.role == RunState.Role.SERVICE && run.failure() == null;
 
         // Once a hold is being prepared, no further call can act on its reads.

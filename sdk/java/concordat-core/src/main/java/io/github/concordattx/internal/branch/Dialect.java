@@ -22,7 +22,7 @@ import java.util.function.Consumer;
  * own (local) transactions. Much of the SQL calls stored routines that Concordat installs in the database. A dialect
  * may defer its SQL and send it with a later statement, to save round trips.
  */
-public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
+public abstract sealed class Dialect permits Postgres, Mysql, TestMode {
     /** The database product. {@code OTHER} is allowed only in test mode. */
     enum Product {
         POSTGRES,
@@ -48,53 +48,51 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
     public final Connection connection;
 
     final Pool pool;
-    /** The state of the request that uses the branch. In a hold, this is the most recent request. */
-    RunState state;
+    final Effects effects;
+    final TrackedSettings settings = new TrackedSettings();
+    final SessionLocks sessionLocks = new SessionLocks();
+    /** In a hold, this is the most recent call. */
+    Call call;
+
+    /** The driver's auto-commit mode before the branch, which is restored before the connection is returned. */
+    final boolean hadAutoCommit;
     /** The number of open savepoints that mark the start of a call in a hold. */
     int callDepth;
     /** The branch's receipt. It is set as soon as the branch's name is known, which may be before the prepare. */
     Receipt receipt;
-    /** Whether the application opened the connection before the run. If so, its session locks must be preserved. */
-    boolean borrowed;
-    /**
-     * Whether the session's read-only default may have changed. Local transactions are only savepoints, so the database
-     * does not apply that default to them. The library must apply it instead.
-     */
-    private boolean readOnlyMayDiffer;
 
-    private boolean sentOwnSql;
-    /** See {@link #noteDuration}. */
-    boolean hasSlowStatement;
-
-    Dialect(Product product, Connection connection, Pool pool, RunState state) {
+    Dialect(Product product, Connection connection, Pool pool, Call call, Effects effects) throws SQLException {
         this.product = product;
         this.connection = connection;
         this.pool = pool;
-        this.state = state;
+        this.call = call;
+        this.effects = effects;
+        hadAutoCommit = connection.getAutoCommit();
     }
 
     /** Returns the dialect for a connection. {@code inTransaction} can be true only in test mode. */
-    static Dialect of(Connection connection, Pool pool, RunState state, boolean inTransaction) throws SQLException {
+    static Dialect of(Connection connection, Pool pool, Call call, Effects effects, boolean inTransaction)
+            throws SQLException {
         String name = connection.getMetaData().getDatabaseProductName();
         Product product = Product.named(name);
         pool.knownAsPostgres = product == Product.POSTGRES;
 
         KnownPools.statementRouter(connection).ifPresent(plugin -> {
-            throw state.refuse(
+            throw call.run.refuse(
                     "cannot-wrap",
                     "the AWS JDBC wrapper's " + plugin + " moves a connection between servers, but a branch"
                             + " must stay on the primary. Give transactions a pool without that plugin. The plugins"
                             + " readWriteSplitting and srw, which follow setReadOnly, can stay");
         });
-        if (state.role == RunState.Role.TEST) {
-            return new TestModeDialect(connection, pool, state, product, inTransaction);
+        if (call.run.role == RunState.Role.TEST) {
+            return new TestMode(connection, pool, call, effects, product, inTransaction);
         }
 
         return switch (product) {
-            case POSTGRES -> new Postgres(connection, pool, state);
-            case MYSQL -> new Mysql(connection, pool, state);
+            case POSTGRES -> new Postgres(connection, pool, call, effects);
+            case MYSQL -> new Mysql(connection, pool, call, effects);
             case OTHER ->
-                throw state.refuse(
+                throw call.run.refuse(
                         "cannot-wrap",
                         name + " cannot take part in a Concordat transaction. A test can use TestMode, or"
                                 + " @ConcordatTestMode in Spring. If this work may commit independently, wrap it in"
@@ -204,7 +202,7 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
      * (rule L17 in docs/design/serializable.md).
      */
     final boolean isPreparedEvenIfOnlyRead(boolean watched) {
-        return watched || state.terms.serializable();
+        return watched || call.run.terms.serializable();
     }
 
     /**
@@ -238,9 +236,9 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
     void restoreSession() throws SQLException {}
 
     /** Returns the connection to the auto-commit mode that its driver had before the branch. */
-    void restoreAutoCommit(boolean initial) throws SQLException {
-        if (connection.getAutoCommit() != initial) {
-            connection.setAutoCommit(initial);
+    void restoreAutoCommit() throws SQLException {
+        if (connection.getAutoCommit() != hadAutoCommit) {
+            connection.setAutoCommit(hadAutoCommit);
         }
     }
 
@@ -351,9 +349,6 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
         }
     }
 
-    /** Called after an application statement has succeeded. */
-    void afterSuccess(SqlText text) {}
-
     /**
      * Records the session settings that a successful statement changed, so that they are not mistaken for changes made
      * inside one of the application's stored functions.
@@ -365,9 +360,9 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
      * has such handlers, {@link #needsPrepare} then fails.
      */
     final void noteDuration(long milliseconds) {
-        long timeout = state.terms.lockTimeout();
+        long timeout = call.run.terms.lockTimeout();
         long limit = this instanceof Postgres ? timeout : timeout - timeout % 1000;
-        hasSlowStatement |= milliseconds >= Math.max(limit, 1000);
+        effects.hasSlowStatement |= milliseconds >= Math.max(limit, 1000);
     }
 
     /** Applies the run's lock timeout again, unless the session's is shorter. */
@@ -383,20 +378,20 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
      * values such as ROW_COUNT().
      */
     public boolean getAndClearSentOwnSql() {
-        boolean sent = sentOwnSql;
-        sentOwnSql = false;
+        boolean sent = call.sentOwnSql;
+        call.sentOwnSql = false;
         return sent;
     }
 
     public boolean readOnlyMayDiffer() {
-        return readOnlyMayDiffer;
+        return settings.readOnlyMayDiffer;
     }
 
     /** Notes whether a statement may change the session's read-only default. */
     public void watchReadOnlyDefault(SqlText text) {
         // In MariaDB and MySQL, the scanner reports every setting as unknown.
         boolean isRuledOut = product == Product.MYSQL && !text.has(SqlText.Form.NAMES_READ_ONLY);
-        readOnlyMayDiffer |= text.mayChangeReadOnlyDefault() && !isRuledOut;
+        settings.readOnlyMayDiffer |= text.mayChangeReadOnlyDefault() && !isRuledOut;
     }
 
     /** Sets a savepoint. Sending it may be deferred until the application's next statement. */
@@ -551,7 +546,7 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
     }
 
     public List<String> run(String sql) throws SQLException {
-        sentOwnSql = true;
+        call.sentOwnSql = true;
         return run(connection, sql);
     }
 

@@ -5,9 +5,16 @@ import java.sql.Connection;
 import java.util.Arrays;
 import java.util.Locale;
 
-/** Translates isolation levels for JDBC and SQL, and compares them. */
+/** The isolation levels of one branch. The static methods translate levels for JDBC and SQL, and compare them. */
 public final class IsolationLevels {
-    private IsolationLevels() {}
+    /** The level that the branch began with. DEFAULT stands for the connection's level. */
+    Isolation ofBranch = Isolation.DEFAULT;
+    /** The connection's default level, or null until it is needed. Reading it may cost a round trip. */
+    Isolation ofConnection;
+    /** Whether the branch runs at READ COMMITTED, although the two fields above stand for REPEATABLE READ. */
+    boolean isLowered;
+
+    IsolationLevels() {}
 
     /** Returns the JDBC constant for a level. Stricter levels have larger constants. */
     public static int toJdbc(Isolation level) {

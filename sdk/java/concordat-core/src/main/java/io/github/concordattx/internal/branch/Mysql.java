@@ -6,7 +6,6 @@ import io.github.concordattx.internal.branch.ErrorTable.Step;
 import io.github.concordattx.internal.support.Log;
 import io.github.concordattx.internal.wire.Failure;
 import io.github.concordattx.internal.wire.ResponseHeader;
-import io.github.concordattx.internal.wire.RunState;
 import java.lang.System.Logger.Level;
 import java.sql.Connection;
 import java.sql.SQLException;
@@ -49,12 +48,8 @@ final class Mysql extends Dialect {
     /** The default database to restore when a call in a hold ends, or null if the call has not switched databases. */
     private String catalogToRestore;
 
-    /** Whether the SQL of any statement looked like a write, which makes comparing the counters unnecessary. */
-    private boolean lookedLikeWrite;
     /** Matches the names of the functions and views that lock rows, or null. The server does not list a session's locks. */
     private Pattern lockingCode;
-    /** Whether a statement has matched it. Such locks last until the global commit only after a prepare. */
-    private boolean mayHoldLocks;
     /**
      * The baseline for detecting hidden writes, or null if it has not been recorded yet. It holds the write counters as
      * they were just before the first statement that looked like a read.
@@ -66,13 +61,11 @@ final class Mysql extends Dialect {
     /** Whether the driver may have left part of a result unread on the connection; see {@link #afterError}. */
     private boolean mayBeStreaming;
 
-    /** Whether the driver was in auto-commit mode before the branch. */
-    private boolean hadAutoCommit;
     /** Whether the session had auto-commit off before the branch, although the driver reported it as on. */
     private boolean autoCommitWasOffInSql;
 
-    Mysql(Connection connection, Pool pool, RunState state) {
-        super(Product.MYSQL, connection, pool, state);
+    Mysql(Connection connection, Pool pool, Call call, Effects effects) throws SQLException {
+        super(Product.MYSQL, connection, pool, call, effects);
     }
 
     @Override
@@ -82,7 +75,7 @@ final class Mysql extends Dialect {
 
     @Override
     void limitLockWaits() throws SQLException {
-        long seconds = Math.max(state.terms.lockTimeout() / 1000, 1); // See noteDuration.
+        long seconds = Math.max(call.run.terms.lockTimeout() / 1000, 1); // See noteDuration.
         run("SET SESSION innodb_lock_wait_timeout = CAST(LEAST(@@innodb_lock_wait_timeout, " + seconds
                 + ") AS UNSIGNED)," + " lock_wait_timeout = CAST(LEAST(@@lock_wait_timeout, " + seconds
                 + ") AS UNSIGNED)");
@@ -113,7 +106,6 @@ final class Mysql extends Dialect {
     @Override
     void begin(Isolation isolation, boolean independent) throws SQLException {
         // Unlike MariaDB's driver, Connector/J does not notice if SQL changes the mode.
-        hadAutoCommit = connection.getAutoCommit();
         autoCommitWasOffInSql = hadAutoCommit
                 && !connection.getMetaData().getDriverName().startsWith("MariaDB")
                 && run("SELECT @@autocommit + 0 LIMIT 1").contains("0");
@@ -130,8 +122,9 @@ final class Mysql extends Dialect {
         String database = database();
         routines = database == null || database.isEmpty() ? "" : "`concordat_" + database.replace("`", "``") + "`.";
 
-        String[] result =
-                run(call("begin_branch_2", beginArguments(independent))).get(0).split(" ", 2);
+        String[] result = run(callOf("begin_branch_2", beginArguments(independent)))
+                .get(0)
+                .split(" ", 2);
         setReceipt(result[0]);
         lockingCode = result.length == 1 ? null : Pattern.compile(result[1], Pattern.CASE_INSENSITIVE);
         pool.onlyParticipant = receipt.participant();
@@ -150,11 +143,11 @@ final class Mysql extends Dialect {
             run("SET TRANSACTION ISOLATION LEVEL " + IsolationLevels.sql(isolation));
         }
         run("XA START " + xid());
-        if (state.isHeldCall() || state.terms.serializable()) {
+        if (call.run.isHeldCall() || call.run.terms.serializable()) {
             // A held or serializable branch must keep its read locks and snapshot when it rolls back to a savepoint.
             // InnoDB releases both if the savepoint was set before the transaction first accessed a table. hold_branch
             // therefore accesses a table now, before any savepoint exists.
-            run(call("hold_branch", ""));
+            run(callOf("hold_branch", ""));
         }
     }
 
@@ -176,31 +169,31 @@ final class Mysql extends Dialect {
 
     private String beginArguments(boolean independent) {
         String participant = pool.participant == null ? "NULL" : "'" + pool.participant + "'";
-        return "'" + state.terms.name() + "', " + state.timeLeft() + ", " + state.terms.lockTimeout() + ", "
+        return "'" + call.run.terms.name() + "', " + call.run.timeLeft() + ", " + call.run.terms.lockTimeout() + ", "
                 + independent + ", " + participant;
     }
 
-    private String call(String routine, Object arguments) {
+    private String callOf(String routine, Object arguments) {
         return "CALL " + routines + "concordat_" + routine + "(" + arguments + ")";
     }
 
     @Override
     boolean needsPrepare(boolean watched) throws SQLException {
-        if (hasSlowStatement) {
-            run(call("check_slow_statement", ""));
+        if (effects.hasSlowStatement) {
+            run(callOf("check_slow_statement", ""));
         }
-        return isPreparedEvenIfOnlyRead(watched) || mayHoldLocks || hasWritten();
+        return isPreparedEvenIfOnlyRead(watched) || effects.namedLockingCode || hasWritten();
     }
 
     /** Writes the marker row that will prove a commit, and prepares the XA transaction. */
     @Override
     void prepare(long watchedUntil) throws SQLException {
-        end(call("mark_branch_2", watchedUntil), "XA END " + xid(), "XA PREPARE " + xid());
+        end(callOf("mark_branch_2", watchedUntil), "XA END " + xid(), "XA PREPARE " + xid());
     }
 
     @Override
     void commitOnePhase() throws SQLException {
-        run(call("allow_one_phase_commit_2", ""));
+        run(callOf("allow_one_phase_commit_2", ""));
         run("XA END " + xid());
         run("XA COMMIT " + xid() + " ONE PHASE");
     }
@@ -232,8 +225,8 @@ final class Mysql extends Dialect {
     }
 
     @Override
-    void restoreAutoCommit(boolean initial) throws SQLException {
-        super.restoreAutoCommit(initial);
+    void restoreAutoCommit() throws SQLException {
+        super.restoreAutoCommit();
         if (autoCommitWasOffInSql) {
             run("SET autocommit = 0");
         }
@@ -245,7 +238,7 @@ final class Mysql extends Dialect {
      */
     private void end(String... first) throws SQLException {
         List<String> statements = new ArrayList<>(List.of(first));
-        statements.add(call("end_branch", borrowed));
+        statements.add(callOf("end_branch", sessionLocks.mayPrecedeBranch));
 
         if (isMariadb()) {
             run("BEGIN NOT ATOMIC " + String.join("; ", statements) + "; END");
@@ -318,13 +311,13 @@ final class Mysql extends Dialect {
     @Override
     List<String> protectedReads(Isolation level) throws SQLException {
         return ResponseHeader.parseParticipants(
-                run(call("protected_reads", IsolationLevels.literal(level))).get(0));
+                run(callOf("protected_reads", IsolationLevels.literal(level))).get(0));
     }
 
     /** Restores the session at the end of a call in a hold, so that the next call does not inherit its changes. */
     @Override
     public void endCall() throws SQLException {
-        run(call("end_call", ""));
+        run(callOf("end_call", ""));
         counters = null; // A rollback may have changed the counters.
 
         if (catalogToRestore != null) {
@@ -342,7 +335,7 @@ final class Mysql extends Dialect {
 
     @Override
     String outcomeQuery(long watchedUntil) {
-        return call("branch_outcome", "'" + receipt.branch() + "', " + watchedUntil);
+        return callOf("branch_outcome", "'" + receipt.branch() + "', " + watchedUntil);
     }
 
     /**
@@ -357,19 +350,19 @@ final class Mysql extends Dialect {
 
     @Override
     public void beforeStatement(SqlText text, boolean mayCarryBegin) throws SQLException {
-        if (state.isHeldCall()
+        if (call.run.isHeldCall()
                 && catalogToRestore == null
                 && text.sessionSettings().contains(SqlText.CATALOG)) {
             catalogToRestore = run("SELECT DATABASE() LIMIT 1").get(0);
         }
 
-        lookedLikeWrite |= text.has(SqlText.Trait.WRITE);
-        if (lockingCode != null && !lookedLikeWrite) {
-            mayHoldLocks |= lockingCode.matcher(text.sql()).find();
+        effects.sentWrite |= text.has(SqlText.Trait.WRITE);
+        if (lockingCode != null && !effects.sentWrite) {
+            effects.namedLockingCode |= lockingCode.matcher(text.sql()).find();
         }
 
         // Take the baseline for detecting hidden writes before the first statement that looks like a read.
-        if (!lookedLikeWrite && initialCounters == null) {
+        if (!effects.sentWrite && initialCounters == null) {
             initialCounters = counters();
         }
         counters = null;
@@ -419,9 +412,9 @@ final class Mysql extends Dialect {
 
         Failure conflict = SqlError.failureOf(error, Step.STATEMENT, this);
         if (conflict != null) {
-            state.fail(conflict);
+            call.run.fail(conflict);
         }
-        state.failUnlessFailed("ignored-error", "reading a result failed: " + error.getMessage(), error);
+        call.run.failUnlessFailed("ignored-error", "reading a result failed: " + error.getMessage(), error);
         try {
             connection.abort(Runnable::run);
         } catch (SQLException e) {
@@ -449,7 +442,7 @@ final class Mysql extends Dialect {
 
     @Override
     public boolean hasWritten() throws SQLException {
-        return lookedLikeWrite || (initialCounters != null && hasWrittenSince(initialCounters));
+        return effects.sentWrite || (initialCounters != null && hasWrittenSince(initialCounters));
     }
 
     @Override

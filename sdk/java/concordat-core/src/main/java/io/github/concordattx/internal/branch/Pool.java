@@ -1,6 +1,7 @@
 package io.github.concordattx.internal.branch;
 
 import io.github.concordattx.Isolation;
+import io.github.concordattx.internal.branch.TrackedSettings.SettingsList;
 import io.github.concordattx.internal.wire.Receipt;
 import io.github.concordattx.internal.wire.RunState;
 import java.sql.Connection;

@@ -3,11 +3,11 @@ package io.github.concordattx.internal.branch;
 import io.github.concordattx.Isolation;
 import io.github.concordattx.Work;
 import io.github.concordattx.internal.branch.ErrorTable.Step;
+import io.github.concordattx.internal.branch.TrackedSettings.SettingsList;
 import io.github.concordattx.internal.support.ErrorNames;
 import io.github.concordattx.internal.support.Log;
 import io.github.concordattx.internal.wire.Receipt;
 import io.github.concordattx.internal.wire.ResponseHeader;
-import io.github.concordattx.internal.wire.RunState;
 import io.github.concordattx.internal.wire.Terms;
 import java.lang.System.Logger.Level;
 import java.nio.ByteBuffer;
@@ -73,46 +73,18 @@ final class Postgres extends Dialect {
     /** Whether a prepare has been attempted but the branch has not yet passed its serializability check. */
     private boolean awaitsValidation;
 
-    /** Whether an INSERT, UPDATE or DELETE has succeeded, in which case the branch is assumed to have written. */
-    private boolean changedRows;
-    /**
-     * Whether settings must be saved and restored around local transactions. Most branches change no settings and avoid
-     * this cost. Tracking starts with the first statement that needs it, or at the beginning of the branch if the
-     * database requires that; see {@link SettingsList}.
-     */
-    private boolean tracksSettings;
-    /**
-     * Whether a local transaction has committed, and so may have left deferred triggers. It is never cleared, because
-     * rolling back a call can make them pending again.
-     */
-    private boolean hasCommit;
-    /** Whether one did so before the branch tracked settings. */
-    private boolean hasUntrackedCommit;
     /** The queued SQL that reverts a committed local transaction's settings, or null. */
     private String pendingRestore;
-    /** Whether any statement could have taken an advisory lock. If not, the routines skip the search for locks. */
-    private boolean mayLock;
-    /** Whether any statement's SQL took or released a session lock. */
-    private boolean usedSessionLocks;
-    /** The advisory locks that are being kept for the global commit, as encoded by the keep_locks routine. */
-    private String keptLocks = "";
-    /** Whether a statement may have taken or released a session lock since the last call to keep_locks. */
-    private boolean locksChanged;
-    /**
-     * The advisory locks that the connection held before the branch began, which must be left alone. This is empty for
-     * a connection from the pool. For one borrowed from the application, it is null until the locks are queried.
-     */
-    private String exemptLocks;
 
-    Postgres(Connection connection, Pool pool, RunState state) {
-        super(Product.POSTGRES, connection, pool, state);
+    Postgres(Connection connection, Pool pool, Call call, Effects effects) throws SQLException {
+        super(Product.POSTGRES, connection, pool, call, effects);
     }
 
     @Override
     void begin(Isolation isolation, boolean independent) throws SQLException {
         connection.setAutoCommit(false);
         pendingBegin = new Begin(isolation, independent);
-        exemptLocks = borrowed ? null : "";
+        sessionLocks.exempt = sessionLocks.mayPrecedeBranch ? null : "";
     }
 
     @Override
@@ -122,7 +94,7 @@ final class Postgres extends Dialect {
 
     @Override
     boolean needsPrepare(boolean watched) throws SQLException {
-        if (hasSlowStatement) {
+        if (effects.hasSlowStatement) {
             pending.add("CALL concordat.check_slow_statement()");
         }
         queueRestore(); // Prepare under the connection's own role, not one left by SET LOCAL.
@@ -130,8 +102,8 @@ final class Postgres extends Dialect {
         // If the branch will certainly be prepared, save a round trip by deriving its receipt from the last one issued
         // on this connection. mark_branch later validates the derived receipt.
         Receipt last = pool.lastReceipts.get(connection.unwrap(Connection.class));
-        if (last != null && (changedRows || state.terms.serializable())) {
-            receipt = last.derive(state);
+        if (last != null && (effects.changedRows || call.run.terms.serializable())) {
+            receipt = last.derive(call.run);
             hasDerivedReceipt = true;
             return true;
         }
@@ -140,6 +112,8 @@ final class Postgres extends Dialect {
 
     /** Calls name_branch, which returns a receipt, or NULL if the branch needs no prepare. */
     private boolean askForReceipt(boolean evenIfOnlyRead) throws SQLException {
+        // Unless a statement could have taken an advisory lock, the routine skips the search for locks.
+        boolean mayLock = sessionLocks.areUsed || effects.sentWrite;
         String text = forgettingReceiptsOnError(
                 () -> query("SELECT concordat.name_branch(" + evenIfOnlyRead + ", " + mayLock + ")"));
         if (text != null) {
@@ -176,8 +150,8 @@ final class Postgres extends Dialect {
     private void markAndPrepare(long watchedUntil) throws SQLException {
         String mark = "CALL concordat.mark_branch('" + receipt + "', " + watchedUntil + ")";
         String prepare = "PREPARE TRANSACTION '" + receipt.branch() + "'";
-        if (state.terms.serializable()) {
-            long wait = Math.min(state.terms.lockTimeout(), state.timeLeft());
+        if (call.run.terms.serializable()) {
+            long wait = Math.min(call.run.terms.lockTimeout(), call.run.timeLeft());
             String validate = "CALL concordat.validate_branch('" + receipt.branch() + "', " + wait + ")";
             awaitsValidation = true;
             end(mark, prepare, "BEGIN ISOLATION LEVEL SERIALIZABLE READ WRITE", validate, "ROLLBACK");
@@ -205,17 +179,17 @@ final class Postgres extends Dialect {
     }
 
     /**
-     * Converts the branch's session-level advisory locks to transaction-level locks. This is needed even if keptLocks is
-     * empty, because the last statement may have taken a lock that is not listed there yet.
+     * Converts the branch's session-level advisory locks to transaction-level locks. This is needed even if no lock is
+     * being kept yet, because the last statement may have taken one.
      */
     private void queueTransferOfLocks() {
-        if (usedSessionLocks) {
+        if (sessionLocks.areUsed) {
             pending.add("CALL concordat.transfer_locks(" + lockArguments() + ")");
         }
     }
 
     private String lockArguments() {
-        return "'" + keptLocks + (exemptLocks.isEmpty() ? "" : "', '" + exemptLocks) + "'";
+        return "'" + sessionLocks.kept + (sessionLocks.exempt.isEmpty() ? "" : "', '" + sessionLocks.exempt) + "'";
     }
 
     /** Sends the given statements, which must end the transaction by preparing or committing it. */
@@ -244,14 +218,14 @@ final class Postgres extends Dialect {
 
     @Override
     void rollback() throws SQLException {
-        if (!begun || !usedSessionLocks) { // Keep any earlier locks, such as those taken by a connect hook.
+        if (!begun || !sessionLocks.areUsed) { // Keep any earlier locks, such as those taken by a connect hook.
             run("ROLLBACK");
         } else {
             // Release the branch's session locks before the connection returns to the pool. Send the unlock together
             // with the ROLLBACK, because a connection pooler could route a separate statement to a different session.
-            String unlock = exemptLocks.isEmpty()
+            String unlock = sessionLocks.exempt.isEmpty()
                     ? "SELECT pg_catalog.pg_advisory_unlock_all()"
-                    : "CALL concordat.release_locks('" + exemptLocks + "')";
+                    : "CALL concordat.release_locks('" + sessionLocks.exempt + "')";
             run(connection, "ROLLBACK", unlock);
         }
         restoreSession();
@@ -306,7 +280,7 @@ final class Postgres extends Dialect {
 
     @Override
     public void endCall() {
-        if (!tracksSettings) {
+        if (!settings.isTracking) {
             return;
         }
 
@@ -324,7 +298,7 @@ final class Postgres extends Dialect {
 
     @Override
     public void runEarlierTriggers(SqlText next) {
-        if (hasCommit && namesSettings(next)) {
+        if (settings.hasCommit && namesSettings(next)) {
             queueRestore();
             pending.add("CALL concordat.end_earlier_transactions('" + changedSettings(next) + "')");
         }
@@ -342,8 +316,8 @@ final class Postgres extends Dialect {
     public void beforeStatement(SqlText text, boolean mayCarryBegin) throws SQLException {
         // Before the statement changes any settings, save their values so that they can be restored.
         if (namesSettings(text)) {
-            tracksSettings = true;
-            if (hasUntrackedCommit) {
+            settings.isTracking = true;
+            if (settings.hasUntrackedCommit) {
                 pending.add("CALL concordat.check_earlier_transactions('" + changedSettings(text) + "')");
             }
             pending.add("CALL concordat.save_settings('" + String.join(" ", text.localSettings()) + "', '"
@@ -415,26 +389,26 @@ final class Postgres extends Dialect {
 
         // List the locks that the connection held before the branch began. Reading pg_locks is slow, so this is done at
         // the last possible moment: just before the branch takes an advisory lock of its own.
-        if (exemptLocks == null && (changes || text.has(SqlText.Form.TRANSACTION_LOCK))) {
-            exemptLocks = query("SELECT concordat.exempt_locks()");
+        if (sessionLocks.exempt == null && (changes || text.has(SqlText.Form.TRANSACTION_LOCK))) {
+            sessionLocks.exempt = query("SELECT concordat.exempt_locks()");
         }
 
-        usedSessionLocks |= changes;
-        mayLock |= changes || text.has(SqlText.Trait.WRITE);
+        sessionLocks.areUsed |= changes;
+        effects.sentWrite |= text.has(SqlText.Trait.WRITE);
 
-        if (changes || locksChanged) {
-            keptLocks = query("SELECT concordat.keep_locks(" + lockArguments() + ")");
+        if (changes || sessionLocks.haveChanged) {
+            sessionLocks.kept = query("SELECT concordat.keep_locks(" + lockArguments() + ")");
         }
-        locksChanged = changes;
+        sessionLocks.haveChanged = changes;
     }
 
-    private static String join(Set<String> settings) {
-        return settings.stream().filter(name -> !name.equals(SqlText.UNKNOWN)).collect(Collectors.joining(" "));
+    private static String join(Set<String> names) {
+        return names.stream().filter(name -> !name.equals(SqlText.UNKNOWN)).collect(Collectors.joining(" "));
     }
 
     @Override
     void limitLockWaits() {
-        String limit = "concordat.safe_lock_timeout(" + state.terms.lockTimeout() + ")";
+        String limit = "concordat.safe_lock_timeout(" + call.run.terms.lockTimeout() + ")";
         pending.add("SELECT concordat.shorten_timeout('lock_timeout', " + limit + ")");
     }
 
@@ -450,13 +424,8 @@ final class Postgres extends Dialect {
     }
 
     @Override
-    void afterSuccess(SqlText text) {
-        changedRows |= text.has(SqlText.Form.ROW_CHANGE);
-    }
-
-    @Override
     public boolean hasWritten() throws SQLException {
-        return changedRows || savepointHasWritten(0);
+        return effects.changedRows || savepointHasWritten(0);
     }
 
     /** Asks the database about the open savepoint at this nesting depth. Depth 0 is the whole branch. */
@@ -478,7 +447,7 @@ final class Postgres extends Dialect {
 
     @Override
     public boolean canCancelRelease(String name) {
-        return pool.settingsList != SettingsList.SCOPED && pending.equals(List.of(RELEASE + name));
+        return settings.sharesReads() && pending.equals(List.of(RELEASE + name));
     }
 
     @Override
@@ -557,31 +526,29 @@ final class Postgres extends Dialect {
 
     @Override
     public void endLocalSettings() {
-        hasCommit = true;
-        hasUntrackedCommit |= !tracksSettings;
-        if (tracksSettings) {
+        settings.noteCommit();
+        if (settings.isTracking) {
             pendingRestore = RESTORE_SETTINGS;
         }
     }
 
     @Override
     public void endSharedReads() {
-        hasCommit = true;
-        hasUntrackedCommit |= !tracksSettings;
-        if (tracksSettings) {
+        settings.noteCommit();
+        if (settings.isTracking) {
             pendingRestore = END_SHARED_READS;
         }
     }
 
     @Override
     public Runnable suspendLocalSettings() throws SQLException {
-        String state = tracksSettings ? query(SUSPEND_SETTINGS) : "";
-        return state.isEmpty() ? () -> {} : () -> pending.add("CALL concordat.resume_settings('" + state + "')");
+        String saved = settings.isTracking ? query(SUSPEND_SETTINGS) : "";
+        return saved.isEmpty() ? () -> {} : () -> pending.add("CALL concordat.resume_settings('" + saved + "')");
     }
 
     @Override
     public void hideLocalSettings() {
-        if (tracksSettings) {
+        if (settings.isTracking) {
             pending.add(SUSPEND_SETTINGS);
         }
     }
@@ -633,15 +600,15 @@ final class Postgres extends Dialect {
     private <T> T sendBegin(List<String> then, BeginTrip<T> trip) throws SQLException {
         Begin begin = pendingBegin;
         pendingBegin = null;
-        SettingsList assumed = pool.settingsList;
-        tracksSettings |= assumed != SettingsList.NONE;
+        settings.list = pool.settingsList;
+        settings.isTracking |= settings.list != SettingsList.NONE;
 
         List<String> statements = new ArrayList<>();
         if (begin.isolation != Isolation.DEFAULT) {
             statements.add("SET TRANSACTION ISOLATION LEVEL " + IsolationLevels.sql(begin.isolation));
         }
-        if (assumed != SettingsList.NONE) {
-            statements.add("CALL concordat.remember_settings(" + (assumed != SettingsList.SCOPED) + ")");
+        if (settings.list != SettingsList.NONE) {
+            statements.add("CALL concordat.remember_settings(" + settings.sharesReads() + ")");
         }
         statements.add("CALL concordat.begin_branch(?, ?, ?, ?, ?, " + REVISION + ", ?)");
         statements.addAll(then);
@@ -653,7 +620,7 @@ final class Postgres extends Dialect {
             return result;
         } catch (SQLException e) {
             SettingsList reported = SettingsList.of(kindOf(e, Step.BEGIN));
-            if (reported.compareTo(assumed) <= 0) {
+            if (reported.compareTo(settings.list) <= 0) {
                 throw e;
             }
             pool.settingsList = reported;
@@ -679,12 +646,12 @@ final class Postgres extends Dialect {
     }
 
     private void bindBegin(PreparedStatement statement, Begin begin) throws SQLException {
-        statement.setString(1, state.terms.name());
-        statement.setInt(2, Math.toIntExact(state.timeLeft()));
-        statement.setInt(3, (int) Math.min(state.terms.lockTimeout(), Terms.MAX_TIMEOUT));
+        statement.setString(1, call.run.terms.name());
+        statement.setInt(2, Math.toIntExact(call.run.timeLeft()));
+        statement.setInt(3, (int) Math.min(call.run.terms.lockTimeout(), Terms.MAX_TIMEOUT));
         statement.setBoolean(4, begin.independent);
         statement.setString(5, pool.participant);
-        statement.setLong(6, lockKey(state.terms.name()));
+        statement.setLong(6, lockKey(call.run.terms.name()));
     }
 
     private ErrorTable.Kind kindOf(SQLException error, Step step) {

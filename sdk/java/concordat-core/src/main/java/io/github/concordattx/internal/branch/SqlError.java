@@ -146,7 +146,7 @@ public final class SqlError {
                     case CONFLICT, OUTDATED_RECEIPT -> Failure.conflict(row.conflict(), message, error);
                     case EXHAUSTED -> Failure.exhausted(row.name(), message, error);
                     case ROLLBACK_ONLY, NOT_SET_UP -> Failure.rollbackOnly(row.name(), message, error);
-                    case SECOND_CALL -> secondCall(message, dialect.state);
+                    case SECOND_CALL -> secondCall(message, dialect.call.run);
                     case ORDINARY, NOT_READY, LISTED_SETTINGS, SCOPED_SETTINGS -> null;
                 };
                 if (failure != null) {
@@ -173,7 +173,7 @@ public final class SqlError {
 
     /** Maps an error from the library's own SQL to a failure of the run. */
     static Failure explain(SQLException error, Step step, Dialect dialect) {
-        RunState run = dialect.state;
+        RunState run = dialect.call.run;
         if (ErrorTable.classify(error, step, dialect).kind() == Kind.NOT_READY) {
             run.markUnavailable();
         }

@@ -39,7 +39,7 @@ public final class NestedFunctions {
                             + " one database, set it on the route or on the local transaction");
         }
 
-        request.branches.options.requireIsolation(options.isolation());
+        request.branches.scope.requireIsolation(options.isolation());
         try {
             return new Result<>(function.call(), request.run.id, List.of(), false);
         } catch (Throwable e) {

@@ -3,10 +3,10 @@ package io.github.concordattx.internal.localtx;
 import io.github.concordattx.ConcordatException;
 import io.github.concordattx.Isolation;
 import io.github.concordattx.internal.branch.Branch;
-import io.github.concordattx.internal.branch.BranchOptions;
 import io.github.concordattx.internal.branch.OnePhase;
 import io.github.concordattx.internal.branch.Pool;
 import io.github.concordattx.internal.branch.Prepare;
+import io.github.concordattx.internal.branch.Scope;
 import io.github.concordattx.internal.branch.SqlText;
 import io.github.concordattx.internal.support.Log;
 import io.github.concordattx.internal.wire.Receipt;
@@ -46,7 +46,7 @@ public final class LocalBranch {
 
     private final RunState run;
     /** Tells the request that a local transaction or savepoint is beginning; see {@link #beginScope}. */
-    private final Supplier<Scope> scopes;
+    private final Supplier<RollbackScope> scopes;
     /** The session whose connection the branch has borrowed, or null if it has taken one from the pool. */
     private Session lender;
 
@@ -54,11 +54,11 @@ public final class LocalBranch {
     private int savepoints;
 
     /** Creates the underlying branch too. No connection is acquired until the first session opens. */
-    public LocalBranch(RunState run, BranchOptions options, Pool pool, CallBoundary calls, Supplier<Scope> scopes) {
+    public LocalBranch(RunState run, Scope scope, Pool pool, CallBoundary calls, Supplier<RollbackScope> scopes) {
         this.run = run;
         this.calls = calls;
         this.scopes = scopes;
-        branch = new Branch(run, options, pool, new ConnectionReuse());
+        branch = new Branch(run, scope, pool, new ConnectionReuse());
         overlap = new Overlap(this);
         settings = new Settings(branch);
     }
@@ -122,7 +122,7 @@ public final class LocalBranch {
      * Starts tracking the service calls, payloads and callbacks that the application adds during a local transaction or
      * savepoint. The database cannot undo them, so the request must be told of a rollback.
      */
-    Scope beginScope() {
+    RollbackScope beginScope() {
         return scopes.get();
     }
 

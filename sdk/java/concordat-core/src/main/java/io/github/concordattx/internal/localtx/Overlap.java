@@ -55,7 +55,7 @@ final class Overlap {
     /** Detects interference through state that all local transactions share, such as the snapshot and session locks. */
     final SharedState sharedState;
 
-    final CommitLog commits;
+    final Committed commits;
 
     private final LocalBranch local;
     /**
@@ -88,7 +88,7 @@ final class Overlap {
         waiters = new Waiters(branch);
         sharedReads = new SharedReads(branch);
         sharedState = new SharedState(branch);
-        commits = new CommitLog(branch);
+        commits = new Committed(branch);
         lastValues = new LastValues(branch);
     }
 

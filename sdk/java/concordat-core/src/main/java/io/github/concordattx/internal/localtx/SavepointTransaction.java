@@ -37,7 +37,7 @@ final class SavepointTransaction {
     }
 
     /** A savepoint set by the application. The last two components count the statements that survive a rollback to it. */
-    public record Mark(int id, String name, Scope scope, int earlierWrites, CommitLog.Counts earlierCounts)
+    public record Mark(int id, String name, RollbackScope scope, int earlierWrites, Committed.Counts earlierCounts)
             implements Savepoint {
         @Override
         public int getSavepointId() {
@@ -52,7 +52,7 @@ final class SavepointTransaction {
 
     final Kind kind;
     /** Reports a rollback to the request, because service calls and registered callbacks are not undone by SQL. */
-    final Scope scope;
+    final RollbackScope scope;
     /** The application's open savepoints, oldest first. */
     final List<Mark> marks = new ArrayList<>();
     /** The names that the application passed to setSavepoint. The database sees generated names instead. */
@@ -85,7 +85,7 @@ final class SavepointTransaction {
     /** The number of successful statements that may have changed rows and have not been rolled back. */
     int keptWrites;
     /** What a commit would keep. */
-    CommitLog.Counts counts = CommitLog.Counts.NONE;
+    Committed.Counts counts = Committed.Counts.NONE;
 
     private final LocalBranch local;
     /** The enclosing branch. The library runs its queries through {@code branch.own}, which fails the run on error. */

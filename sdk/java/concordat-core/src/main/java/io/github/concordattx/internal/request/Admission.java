@@ -228,7 +228,7 @@ public final class Admission {
             checkSerializable(route, method, path);
         }
 
-        testRun.branches.options.requireIsolation(route.isolation());
+        testRun.branches.scope.requireIsolation(route.isolation());
         return new RequestFromTest(testRun);
     }
 

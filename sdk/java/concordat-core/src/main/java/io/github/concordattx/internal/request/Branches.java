@@ -2,9 +2,9 @@ package io.github.concordattx.internal.request;
 
 import io.github.concordattx.Isolation;
 import io.github.concordattx.internal.branch.Branch;
-import io.github.concordattx.internal.branch.BranchOptions;
 import io.github.concordattx.internal.branch.OnePhase;
 import io.github.concordattx.internal.branch.Pool;
+import io.github.concordattx.internal.branch.Scope;
 import io.github.concordattx.internal.localtx.CallBoundary;
 import io.github.concordattx.internal.localtx.LocalBranch;
 import io.github.concordattx.internal.support.Parallel;
@@ -26,7 +26,7 @@ import javax.sql.DataSource;
  * {@link #settle} commits both. Rows stay locked until then, so both methods work on the branches in parallel.
  *
  * <p>Each entry is a {@link LocalBranch}, which manages the application's local transactions on top of the actual
- * database transaction, a {@link Branch}. Each branch has its own {@link Branch.State}. In the example, a branch is
+ * database transaction, a {@link Branch}. Each branch has its own state. In the example, a branch is
  * NOT_BEGUN when it is added, BEGUN after its first statement, and then PREPARED. If the caller had only read the stock
  * database, that branch would have nothing to commit, and would become COMPLETED instead.
  *
@@ -34,7 +34,7 @@ import javax.sql.DataSource;
  */
 public final class Branches {
     /** The options shared by all branches, including branches that are added later. */
-    public final BranchOptions options;
+    public final Scope scope;
 
     /** The state of the run, in which branches record their failures. */
     private final RunState run;
@@ -49,7 +49,7 @@ public final class Branches {
     Branches(RunState run, Isolation isolation, Effects effects) {
         this.run = run;
         this.effects = effects;
-        options = new BranchOptions(isolation);
+        scope = new Scope(isolation);
     }
 
     /** Returns the request's branch for a pool, or null if the request has not used that pool. */
@@ -63,7 +63,7 @@ public final class Branches {
      * @param calls separates each call's work from that of earlier calls, if the branch is in a hold
      */
     synchronized LocalBranch add(Pool pool, CallBoundary calls) {
-        LocalBranch added = new LocalBranch(run, options, pool, calls, effects::beginScope);
+        LocalBranch added = new LocalBranch(run, scope, pool, calls, effects::beginScope);
         byPool.put(pool.dataSource, added);
         return added;
     }
@@ -80,9 +80,7 @@ public final class Branches {
 
     /** Returns the branches that have begun a database transaction. Merely acquiring a connection does not count. */
     List<LocalBranch> begun() {
-        return localBranches().stream()
-                .filter(local -> local.branch.state() != Branch.State.NOT_BEGUN)
-                .toList();
+        return localBranches().stream().filter(local -> local.branch.hasBegun()).toList();
     }
 
     /** Returns whether any branch may have written, even in a hold's earlier call. This may query the databases. */

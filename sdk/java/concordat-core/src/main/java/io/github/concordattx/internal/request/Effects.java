@@ -1,7 +1,7 @@
 package io.github.concordattx.internal.request;
 
 import io.github.concordattx.Outcome;
-import io.github.concordattx.internal.localtx.Scope;
+import io.github.concordattx.internal.localtx.RollbackScope;
 import java.util.ArrayList;
 import java.util.HashMap;
 import java.util.LinkedHashMap;
@@ -99,7 +99,7 @@ public final class Effects {
      * Marks the start of a local transaction or savepoint on this thread. The returned scope must be notified if that
      * transaction or savepoint rolls back.
      */
-    public synchronized Scope beginScope() {
+    public synchronized RollbackScope beginScope() {
         int start = history.size();
         Thread thread = Thread.currentThread();
         return () -> rollBack(start, thread);

@@ -225,13 +225,13 @@ public final class Request {
             if (run.terms.serializable()) {
                 throw run.fail(Failure.independentInSerializable());
             }
-            if (!branches.options.isIndependent() && branches.all().stream().anyMatch(Branch::beganInThisRequest)) {
+            if (!branches.scope.isIndependent() && branches.all().stream().anyMatch(Branch::beganInThisRequest)) {
                 throw new IllegalStateException(ErrorNames.message(
                         "wrong-context",
                         "the request has already used a database; call Concordat.independentCalls() before the first"
                                 + " statement"));
             }
-            branches.options.declareIndependent();
+            branches.scope.declareIndependent();
         }
     }
 

@@ -32,7 +32,7 @@ class BranchLifeTest {
         Terms terms = new Terms("id", "Run45678", 60_000, 60_000, System.currentTimeMillis() + 60_000, false);
         return new Branch(
                 new RunState(RunState.Role.SERVICE, terms, Holding.ON),
-                new BranchOptions(Isolation.DEFAULT),
+                new Scope(Isolation.DEFAULT),
                 new Pool(database.pool, participant, true),
                 new NoUsers());
     }

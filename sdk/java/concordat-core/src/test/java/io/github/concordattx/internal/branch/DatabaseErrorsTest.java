@@ -44,7 +44,7 @@ class DatabaseErrorsTest {
         }
 
         Dialect dialect() {
-            return has("number") ? new Mysql(connection(), null, RUN) : new Postgres(connection(), null, RUN);
+            return dialectFor(has("number"));
         }
 
         SQLException error() {
@@ -68,9 +68,12 @@ class DatabaseErrorsTest {
         }
     }
 
-    private static Connection connection() {
+    private static Dialect dialectFor(boolean isMysql) {
         try {
-            return new FakePostgres().pool.getConnection();
+            Connection connection = new FakePostgres().pool.getConnection();
+            return isMysql
+                    ? new Mysql(connection, null, new Call(RUN), new Effects())
+                    : new Postgres(connection, null, new Call(RUN), new Effects());
         } catch (SQLException e) {
             throw new AssertionError(e);
         }
@@ -120,7 +123,7 @@ class DatabaseErrorsTest {
 
     @Test
     void aMysqlErrorWithoutANumberComesFromTheDriverAndMayHideACommit() {
-        assertThat(SqlError.canFollowCommit(new SQLException("interrupted", "S1000"), new Mysql(null, null, RUN)))
+        assertThat(SqlError.canFollowCommit(new SQLException("interrupted", "S1000"), dialectFor(/* isMysql= */ true)))
                 .isTrue();
     }
 }

@@ -4,7 +4,6 @@ import io.github.concordattx.Isolation;
 import io.github.concordattx.Work;
 import io.github.concordattx.internal.support.ErrorNames;
 import io.github.concordattx.internal.wire.Receipt;
-import io.github.concordattx.internal.wire.RunState;
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.sql.Savepoint;
@@ -17,7 +16,7 @@ import java.util.Map;
  * infers writes from the SQL text instead of asking the database. It also cannot revert a SET LOCAL when a local
  * transaction commits, so the setting stays in effect until the run ends.
  */
-final class TestModeDialect extends Dialect {
+final class TestMode extends Dialect {
     private final boolean inTestTransaction;
     private final Map<String, Savepoint> savepoints = new HashMap<>();
     /** The savepoint at which the branch began inside the test's transaction, or null. */
@@ -26,8 +25,9 @@ final class TestModeDialect extends Dialect {
     private Integer isolationToRestore;
     private int writes;
 
-    TestModeDialect(Connection connection, Pool pool, RunState state, Product product, boolean inTestTransaction) {
-        super(product, connection, pool, state);
+    TestMode(Connection connection, Pool pool, Call call, Effects effects, Product product, boolean inTestTransaction)
+            throws SQLException {
+        super(product, connection, pool, call, effects);
         this.inTestTransaction = inTestTransaction;
     }
 
@@ -48,7 +48,7 @@ final class TestModeDialect extends Dialect {
     /** Issues a dummy receipt and always returns true, so that the branch stays open until {@link #settle}. */
     @Override
     boolean needsPrepare(boolean watched) {
-        receipt = new Receipt("test", state.id, state.terms.run(), "test");
+        receipt = new Receipt("test", call.run.id, call.run.terms.run(), "test");
         return true;
     }
 
@@ -100,7 +100,7 @@ final class TestModeDialect extends Dialect {
         try {
             connection.commit();
         } catch (SQLException e) {
-            state.failUnlessFailed("cannot-prepare", "the commit failed: " + e.getMessage(), e);
+            call.run.failUnlessFailed("cannot-prepare", "the commit failed: " + e.getMessage(), e);
             throw e;
         }
     }

@@ -2,12 +2,12 @@ package io.github.concordattx.internal.branch;
 
 import io.github.concordattx.Isolation;
 
-/** The options that apply to all branches of a request. The application may add to them during the request. */
-public final class BranchOptions {
+/** What a request asks of all its branches. The application may add to it during the request. */
+public final class Scope {
     private volatile Isolation isolation;
     private volatile boolean independent;
 
-    public BranchOptions(Isolation isolation) {
+    public Scope(Isolation isolation) {
         this.isolation = isolation;
     }
 

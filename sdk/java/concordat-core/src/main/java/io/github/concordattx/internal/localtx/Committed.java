@@ -17,7 +17,7 @@ import java.util.stream.Stream;
  * and writes that were rolled back. This class therefore follows each statement until its local transaction commits.
  * All methods except {@link #hasWrite} require the branch's lock.
  */
-final class CommitLog {
+final class Committed {
     /**
      * Counts the statements that may have written, and that have not been rolled back.
      *
@@ -46,7 +46,7 @@ final class CommitLog {
     /** Whether a statement has failed, so that the database may refuse further queries. */
     private boolean failed;
 
-    CommitLog(Branch branch) {
+    Committed(Branch branch) {
         this.branch = branch;
     }
 
