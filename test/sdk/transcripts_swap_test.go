@@ -10,20 +10,19 @@ import (
 )
 
 const (
-	endOfRead  = `"CALL concordat.end_read_only_branch()", "COMMIT"`
-	swappedEnd = `"COMMIT", "CALL concordat.end_read_only_branch()"`
+	onePhaseEnd = `"CALL concordat.allow_one_phase_commit()", "COMMIT"`
+	swappedEnd  = `"COMMIT", "CALL concordat.allow_one_phase_commit()"`
 )
 
-var swappedInGo = fault{name: "a branch that only read commits before its check",
-	edits: before(postgresFile, "return p.keep(ctx, closing, "+endOfRead, "return p.keep(ctx, closing, "+swappedEnd+")")}
+var swappedInGo = fault{name: "a one-phase commit precedes its check",
+	edits: before(postgresFile, "return p.keep(ctx, closing, "+onePhaseEnd, "return p.keep(ctx, closing, "+swappedEnd+")")}
 
 var swappedElsewhere = map[string]seededBug{
-	"java":       {"sdk/java/concordat-core/src/main/java/io/github/concordattx/internal/branch/Postgres.java", endOfRead, swappedEnd},
-	"python":     {"packages/concordat/_internal/branch/postgres.py", endOfRead, swappedEnd},
-	"typescript": {"node_modules/concordat/dist/branch/postgres.js", endOfRead, swappedEnd},
+	"java":       {"sdk/java/concordat-core/src/main/java/io/github/concordattx/internal/branch/Postgres.java", onePhaseEnd, swappedEnd},
+	"python":     {"packages/concordat/_internal/branch/postgres.py", onePhaseEnd, swappedEnd},
+	"typescript": {"node_modules/concordat/dist/branch/postgres.js", onePhaseEnd, swappedEnd},
 }
 
-// The swap changes neither the number of round trips nor the statements in each.
 func TestSwappedStatementsAreFound(t *testing.T) {
 	if !selected(Postgres) {
 		t.Skip("runs on PostgreSQL")
@@ -40,13 +39,13 @@ func TestSwappedStatementsAreFound(t *testing.T) {
 
 	s := readTranscripts(t)
 	s.install(t, Postgres)
-	f := s.files[slices.IndexFunc(s.files, func(f *transcript.File) bool { return f.Name == "read-only-branch" })]
+	f := s.files[slices.IndexFunc(s.files, func(f *transcript.File) bool { return f.Name == "one-phase-commit" })]
 	for _, language := range languageNames() {
 		t.Run(language, func(t *testing.T) {
 			st := s.newStage(t, faulty[language], plainVariants[language], Postgres, "SEEDED_FAULT="+swappedInGo.name)
 			r := &recorder{T: t}
 			Concurrently(1, func(int) { s.compare(r, f, language, Postgres, st.record(r, f)) })
-			if symptom := "COMMIT; CALL concordat.end_read_only_branch()"; !strings.Contains(r.messages(), symptom) {
+			if symptom := "COMMIT; CALL concordat.allow_one_phase_commit()"; !strings.Contains(r.messages(), symptom) {
 				t.Errorf("the transcript does not report %q, but:\n%s", symptom, r.messages())
 			}
 		})
