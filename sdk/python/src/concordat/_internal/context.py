@@ -8,18 +8,13 @@ from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from typing import Final
 
-from .wire.problem import Problem
-
 # If threads inherited their context, a pool's worker would belong forever to the request that happened to start it, and
 # the writes of other requests would roll back with that one. Avoid ImportError, which applications often catch.
 if sys.flags.thread_inherit_context:
     raise RuntimeError(
-        Problem(
-            "unsupported-runtime",
-            "concordat cannot run while threads inherit their creator's context, because requests that share a thread "
-            "pool could lose writes: set the environment variable PYTHON_THREAD_INHERIT_CONTEXT=0, or start Python "
-            "with -X thread_inherit_context=0",
-        )
+        "concordat cannot run while threads inherit their creator's context, because requests that share a thread pool "
+        "could lose writes: set the environment variable PYTHON_THREAD_INHERIT_CONTEXT=0, or start Python with "
+        "-X thread_inherit_context=0 [unsupported-runtime]"
     )
 
 OUTSIDE: Final = "outside"
