@@ -67,10 +67,7 @@ func TestSetupRespectsARevokeFromPublic(t *testing.T) {
 	a := d.setUpAndServe()
 	d.do(d.root, "CREATE ROLE $DB_tenant", "CREATE ROLE $DB_stranger", "GRANT USAGE ON SCHEMA concordat TO $DB_tenant",
 		"REVOKE ALL ON SCHEMA concordat FROM PUBLIC", "REVOKE ALL ON ALL TABLES IN SCHEMA concordat FROM PUBLIC")
-	d.mentions(d.finding(a, "grants"), "BROKEN", "lacks SELECT, INSERT, DELETE ON concordat.boundary")
-
-	d.do(d.root, "GRANT SELECT, INSERT, DELETE ON ALL TABLES IN SCHEMA concordat TO $DB_agent")
-	d.mentions(d.finding(a, "grants"), "BROKEN", "$DB lacks USAGE ON SCHEMA concordat")
+	d.mentions(d.finding(a, "grants"), "BROKEN", "$DB lacks USAGE ON SCHEMA concordat", "$DB lacks INSERT ON concordat.boundary", "$DB_agent lacks SELECT ON concordat.setting")
 
 	d.options.AppUsers = nil
 	for _, d.source = range []schema.Source{d.source, d.laterRoutines()} {

@@ -112,8 +112,12 @@ func DiagnoseGrants(ctx context.Context, conn *pgx.Conn, f *sqlbranch.Findings) 
 	find := func(roles string, grantees ...schema.Grantee) (missing []string, err error) {
 		var queries []string
 		for _, grant := range Grants {
-			if slices.Contains(grantees, grant.To) {
-				queries = append(queries, fmt.Sprintf("SELECT role || ' lacks %s' FROM (%s) AS lacking", grant, sqlLackingRoles(roles, grant, false)))
+			if !slices.Contains(grantees, grant.To) {
+				continue
+			}
+			for privilege := range strings.SplitSeq(grant.Privileges, ", ") {
+				one := schema.Grant{Privileges: privilege, On: grant.On}
+				queries = append(queries, fmt.Sprintf("SELECT role || ' lacks %s' FROM (%s) AS lacking", one, sqlLackingRoles(roles, one, false)))
 			}
 		}
 		err = conn.QueryRow(ctx, "SELECT ARRAY("+strings.Join(queries, " UNION ALL ")+")", pgx.QueryExecModeExec).Scan(&missing)
@@ -121,9 +125,18 @@ func DiagnoseGrants(ctx context.Context, conn *pgx.Conn, f *sqlbranch.Findings) 
 	}
 
 	missing, err := find("ARRAY[current_user]", schema.Agent, schema.Applications) // the agent calls the routines too
-	if mayGoOn = err == nil && len(missing) == 0; mayGoOn {
-		missing, err = find("concordat.app_users()", schema.Applications)
+	if err != nil {
+		return false, err
 	}
-	schema.DiagnoseGrants(f, missing)
-	return mayGoOn, err
+
+	var mayList bool
+	if err := conn.QueryRow(ctx, "SELECT has_function_privilege('concordat.app_users()', 'EXECUTE')", pgx.QueryExecModeExec).Scan(&mayList); err != nil {
+		return false, err
+	}
+	var ofApplications []string
+	if mayList {
+		ofApplications, err = find("array_remove(concordat.app_users(), current_user)", schema.Applications)
+	}
+	schema.DiagnoseGrants(f, append(ofApplications, missing...))
+	return len(missing) == 0, err
 }

@@ -117,7 +117,7 @@ DECLARE
 	source CONSTANT text := concordat.source_of_side_effects();
 BEGIN
 	IF source IS NOT NULL THEN
-		RAISE 'concordat: a read has failed, which undid the reads before it, and those may have had a side effect through %. Run the read that can fail in a transaction of its own [read-with-side-effects]', source
+		RAISE 'concordat: a read has failed, which undid the reads before it, and those may have had a side effect through %. Run the read that can fail in a local transaction. Or, if that object changes a setting, declare the scope with ''concordat database setup --setting'' [read-with-side-effects]', source
 			USING ERRCODE = 'YC005';
 	END IF;
 

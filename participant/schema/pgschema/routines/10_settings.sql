@@ -161,7 +161,8 @@ BEGIN
 
 		SELECT min(scope) INTO declared FROM concordat.setting WHERE name = changed HAVING min(scope) = max(scope);
 		IF situation = 'shared' THEN
-			RAISE 'concordat: a view, policy or operator has changed the setting % in a read that shared its savepoint with other reads. Run that read in a transaction of its own [read-with-side-effects]', changed
+			RAISE 'concordat: a view, policy or operator has changed the setting % in a read that shared its savepoint with other reads. Declare its scope: repeat ''concordat database setup'' with --setting %=transaction if the change acts like SET LOCAL, or =session if it acts like SET [read-with-side-effects]',
+				changed, concordat.quote_for_shell(changed)
 				USING ERRCODE = 'YC005';
 		ELSIF changed = 'default_transaction_read_only' AND current_setting(changed) = 'on' AND declared IS DISTINCT FROM 'transaction' THEN
 			-- A savepoint ignores this default. Only a library can apply it, and none has seen the change.
