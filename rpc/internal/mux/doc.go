@@ -1,6 +1,6 @@
 // Package mux multiplexes unary gRPC calls over one stream, Calls.Carry. An HTTP/2 stream per call would be
 // most of the cost of a small call, which takes 44 µs of CPU time on its own stream and about 5 µs when multiplexed.
-// That matters for concurrent submitted transactions: with plain calls, 16 clients of the KV store lose about 30 % of
+// That matters for concurrent submitted transactions: with plain calls, clients of the KV store lose a fifth to a third of
 // their throughput. A multiplexed call returns the same result as a unary call. Package rpc installs both ends, and
 // tests them together.
 //
