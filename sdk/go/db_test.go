@@ -121,7 +121,7 @@ func roundTrips(t *testing.T, script string) (string, error) {
 	got = strings.NewReplacer("ROLLBACK TO SAVEPOINT concordat_", "-", "RELEASE SAVEPOINT concordat_", "!", "SAVEPOINT concordat_", "+",
 		"SELECT concordat.savepoint_has_written(1)::pg_catalog.text", "?", "SET LOCAL transaction_read_only = on", "read-only",
 		"CALL concordat.forbid_writes()", "no-writes", "CALL concordat.check_no_writes()", "check",
-		"CALL concordat.begin_shared_reads(0)", "share", "SELECT concordat.shared_reads_have_written(0)::pg_catalog.text", "wrote?",
+		"CALL concordat.begin_shared_reads(0)", "share", "SELECT concordat.shared_reads_have_written(0, $1)::pg_catalog.text", "wrote?",
 		"CALL concordat.end_shared_reads()", "end-shared").Replace(got)
 	return regexp.MustCompile(`\w+ concordat\.(\w+)_settings\(.*?\)`).ReplaceAllString(got, "$1"), err
 }

@@ -406,7 +406,7 @@ func (c *fakeConn) QueryContext(ctx context.Context, text string, _ []driver.Nam
 	switch {
 	case strings.Contains(text, "name_branch"):
 		return &fakeRows{c.participant + "=" + c.run + ":owner:1:0123456789ab"}, nil
-	case strings.Contains(text, "shared_reads_have_written(2)"): // no test's second call writes before a failing read
+	case strings.Contains(text, "shared_reads_have_written(2,"): // no test's second call writes before a failing read
 		return &fakeRows{"false"}, nil
 	case strings.Contains(text, "savepoint_has_written"), strings.Contains(text, "shared_reads_have_written"):
 		return &fakeRows{fmt.Sprint(c.wrote)}, nil

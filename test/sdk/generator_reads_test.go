@@ -20,10 +20,9 @@ type laneViews struct {
 
 func (l *lane) defineViews(t testing.TB) {
 	l.views = laneViews{credit: Unique("public.crediting"), logIn: Unique("public.logging_in")}
-	l.db.Define(t, fmt.Sprintf("CREATE VIEW %s AS SELECT credit(%d, 7) AS done", l.views.credit, l.firstID+firstRow))
-	if *listing == "b" { // elsewhere, this view would fail every handler that catches the error of a shared read
-		l.db.Define(t, fmt.Sprintf("CREATE VIEW %s AS SELECT set_config('app.login', 'alice', true) AS done", l.views.logIn))
-	}
+	l.db.Define(t,
+		fmt.Sprintf("CREATE VIEW %s AS SELECT credit(%d, 7) AS done", l.views.credit, l.firstID+firstRow),
+		fmt.Sprintf("CREATE VIEW %s AS SELECT set_config('app.login', 'alice', true) AS done", l.views.logIn))
 }
 
 // heldHandler returns a handler that is spread over several calls of a hold.

@@ -187,15 +187,25 @@ var sharedReadCases = []Case{
 			}
 		}
 	}},
+	{Name: "L1/shared reads: long reads end the sharing of their savepoint", Layer: DatabaseRule, Once: true, On: []Engine{Postgres}, Run: func(c *C) {
+		y := c.Row("b")
+		long := Query("b", "SELECT 1 -- "+strings.Repeat("x", 1<<19))
+		c.Transaction(creditThroughView(c, y, 1), long, long, Try(failingReads("b")[0])).OK("other")
+		y.Is(101)
+	}},
 	{Name: "L1/shared reads: a view that has another side effect fails the run if a later read fails", Layer: DatabaseRule, On: onPostgres, BothRoles: true, SharesReads: true, Run: func(c *C) {
 		y := c.Row("b")
 		read, failing := plainRead(y), Try(failingReads("b")[0])
 		for _, effect := range []string{"set_config('app.unlisted', 'on', true)", "pg_notify('a', 'b')::text", "pg_try_advisory_xact_lock(" + Unique("") + ")"} {
-			// The branch creates the view, and never commits, so that no other case sees it. No earlier scan could have found it.
 			name := Unique("effect")
-			c.B.Define(c, fmt.Sprintf("CREATE FUNCTION %s() RETURNS int LANGUAGE plpgsql AS $$ BEGIN CREATE VIEW %[1]s AS SELECT %s AS done; RETURN 1; END $$", name, effect))
-			create, view := Query("b", "SELECT "+name+"()"), Query("b", "SELECT done FROM "+name)
-			c.Request(y.Exec(1), create, read, read, view, failing, Fail(500)).FailsWith("rollback-only", "read-with-side-effects")
+			c.B.Define(c, "CREATE VIEW "+name+" AS SELECT "+effect+" AS done")
+			view := Query("b", "SELECT done FROM "+name)
+			c.Request(view, read, failing).FailsWith("rollback-only", "read-with-side-effects")
+			c.Request(y.Exec(1), read, read, view, failing).FailsWith("rollback-only", "read-with-side-effects")
+
+			// The view harms no read that does not use it, nor one in which its own effect is undone.
+			c.Request(read, read, failing).OK("other")
+			c.Request(read, Try(Query("b", "SELECT nothing FROM "+name))).OK("other")
 		}
 		y.Is(100)
 	}},

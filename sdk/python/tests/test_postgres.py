@@ -22,7 +22,7 @@ READ, FAILING_READ, WRITING_READ, WRITE = "SELECT 1", "SELECT 1 / 0", "TABLE wri
 SAVEPOINT, RELEASE = "SAVEPOINT concordat_0", "RELEASE SAVEPOINT concordat_0"
 RESTORE, END_SHARED = "SELECT concordat.restore_settings()", "CALL concordat.end_shared_reads()"
 BASELINE = "CALL concordat.begin_shared_reads(0)"
-QUESTION = "SELECT concordat.shared_reads_have_written(0)::pg_catalog.text"
+QUESTION = f"SELECT concordat.shared_reads_have_written(0, '{READ.encode().hex()}')::pg_catalog.text"
 REMEMBER = "CALL concordat.remember_settings(true)"
 
 
@@ -192,7 +192,7 @@ def test_a_read_that_writes_is_safe_in_a_local_transaction(service: Service, ser
 
 def test_the_failure_of_the_first_read_in_a_savepoint_undoes_nothing_else(service: Service, server: Server) -> None:
     Call(service, server).send(WRITING_READ, "SHOW timezone", FAILING_READ).end()
-    assert QUESTION not in server.sent
+    assert "shared_reads_have_written" not in server.routines()
 
 
 def test_a_local_transaction_and_a_read_only_connection_get_their_own_savepoints(
@@ -223,7 +223,7 @@ def test_calls_share_no_savepoint(service: Service, server: Server) -> None:
 def test_a_failed_read_asks_only_about_its_own_call(service: Service, server: Server, status: int) -> None:
     tickets = Call(service, server, {}).send(READ).end(status)
     Call(service, server, tickets).send(READ, FAILING_READ).end()
-    assert "SELECT concordat.shared_reads_have_written(2)::pg_catalog.text" in server.sent
+    assert any("shared_reads_have_written(2," in sql for sql in server.sent)
 
 
 def test_many_subtransactions_are_counted_over_calls_and_logged_once(

@@ -352,7 +352,7 @@ for (const status of [200, 404]) {
   test(`a failed read is an ordinary error after a call with status ${status} has written through a view`, async (t) => {
     const { pool } = database((text) => {
       if (text === "TABLE missing") throw Object.assign(new Error("missing"), { severity: "ERROR", code: "42P01" });
-      return text.includes("_written(") && [String(!text.includes("shared_reads_have_written(2)"))];
+      return text.includes("_written(") && [String(!text.includes("shared_reads_have_written(2,"))];
     });
     const handler: express.RequestHandler = async (req, res) => {
       const client = await pool.connect();

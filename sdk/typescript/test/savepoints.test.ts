@@ -7,7 +7,7 @@ import { coordinator, database, serve, signed } from "./support.js";
 const READ = "SELECT 1";
 const FAILING_READ = "SELECT 1 / 0";
 const SLOW_READ = "SELECT * FROM huge";
-const QUESTION = "SELECT concordat.shared_reads_have_written(0)::pg_catalog.text";
+const QUESTION = "SELECT concordat.shared_reads_have_written(0,";
 
 /** Fails as begin_branch does in a database that lists settings. */
 function requireRememberedSettings(text: string): void {
@@ -22,7 +22,7 @@ async function run(t: TestContext, statements: string[], { hasWritten = false, l
     if (listsSettings) requireRememberedSettings(text);
     if (text === FAILING_READ) throw Object.assign(new Error("division by zero"), { severity: "ERROR", code: "22012" });
     if (text === SLOW_READ) throw new Error("Query read timeout");
-    return text.endsWith(QUESTION) && [String(hasWritten)];
+    return text.includes(QUESTION) && [String(hasWritten)];
   });
 
   const work = async () => {

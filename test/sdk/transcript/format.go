@@ -1,6 +1,8 @@
 package transcript
 
 import (
+	"encoding/hex"
+	"fmt"
 	"regexp"
 	"slices"
 	"strings"
@@ -30,6 +32,8 @@ var placeholders = []pattern{
 	{regexp.MustCompile("`concordat_\\w+`"), "`concordat_DB`"},
 }
 
+var undoneReads = regexp.MustCompile(`shared_reads_have_written\(\d+, '((?:[0-9a-f]{2})+)'`)
+
 var settles = regexp.MustCompile(`^(COMMIT PREPARED 'BRANCH'|ROLLBACK PREPARED 'BRANCH'|XA COMMIT XID)$`)
 
 // A Transcript has a line for each round trip, error and result.
@@ -47,6 +51,10 @@ func (t *Transcript) Add(trips []harness.Trip) {
 		line := strings.Join(trip.Statements, "; ")
 		for _, p := range placeholders {
 			line = p.ReplaceAllString(line, p.text)
+		}
+		if match := undoneReads.FindStringSubmatch(line); match != nil {
+			text, _ := hex.DecodeString(match[1]) // the pattern has matched
+			line = strings.Replace(line, "'"+match[1]+"'", fmt.Sprintf("HEX(%q)", text), 1)
 		}
 
 		switch {

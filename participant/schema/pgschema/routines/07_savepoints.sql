@@ -53,68 +53,102 @@ BEGIN
 END
 $$;
 
--- Returns a view, policy, operator or cast through which a plain read can have a side effect other than a write, or NULL.
--- Such an effect is a changed setting, a notification, a logical message or a transaction's lock, and a rollback undoes it
--- without a trace. So only the catalog can tell that it is possible, and only now: an earlier scan may predate a migration.
+-- Returns the tables and views that SQL text may name, in any schema. It takes every word and whatever stands between two
+-- double quotes, so that a string or a comment cannot hide a name. If the text is unknown, or may have escapes in a name,
+-- the result is all of them.
+CREATE OR REPLACE FUNCTION concordat.relations_in(code text)
+RETURNS SETOF oid STABLE SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
+BEGIN
+	IF code IS NULL OR code ~* 'u&"' THEN
+		RETURN QUERY SELECT oid FROM pg_class WHERE relkind = 'v' OR relrowsecurity;
+		RETURN;
+	END IF;
+
+	RETURN QUERY SELECT c.oid FROM (
+		SELECT word::name FROM regexp_split_to_table(lower(code COLLATE "C"), '[\x01-\x23\x25-\x2f\x3a-\x40\x5b-\x5e\x60\x7b-\x7f]+') AS word
+		UNION SELECT piece::name FROM string_to_table(code, '"') AS piece
+	) AS names (name), LATERAL (SELECT oid FROM pg_class WHERE relname = name AND (relkind = 'v' OR relrowsecurity) OFFSET 0) AS c;
+
+	IF strpos(code, '""') > 0 THEN
+		RETURN QUERY SELECT oid FROM pg_class WHERE strpos(relname, '"') > 0;
+	END IF;
+END
+$$;
+
+-- Returns an object through which plain reads with this text can have a side effect other than a write, or NULL. Such an
+-- effect is a changed setting, a notification, a logical message or a transaction's lock, and a rollback undoes it without
+-- a trace. So only the catalog can tell that it is possible, and only now: an earlier scan may predate a migration.
 --
--- The search follows the recorded dependencies, and the names that a function's text calls. Dynamic SQL and code in other
--- procedural languages could do anything, and so count. Functions in C do not, nor do an extension's own views and operators.
+-- The search starts from the views and policies of what the reads name, and from the database's own operators and casts. It
+-- follows the recorded dependencies, and the names in a function's text. Dynamic SQL and code in other procedural languages
+-- could do anything, and so count. Functions in C do not, nor do an extension's own views and operators.
+--
 -- It prints no definition, because that would wait for locked tables. The block is rolled back, so that the prepared branch
 -- keeps no lock on the catalogs.
-CREATE OR REPLACE FUNCTION concordat.source_of_side_effects(OUT source text)
-SET search_path = pg_catalog, pg_temp SET jit = off LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION concordat.source_of_side_effects(reads text, OUT source text)
+SET search_path = pg_catalog, pg_temp SET jit = off SET enable_seqscan = off SET enable_hashjoin = off SET enable_mergejoin = off LANGUAGE plpgsql AS $$
 DECLARE
 	first_user_oid CONSTANT oid := 16384;
-	builtins CONSTANT text := '(set_config|pg_notify|pg_logical_emit_message|pg_(try_)?advisory_xact_lock(_shared)?|query_to_xml(_and_xmlschema)?)';
-	in_text CONSTANT text := '\m' || builtins || '"?\s*\(|\mexecute\M|(^|[;>]|\m(begin|then|else|loop))\s*(set|reset|notify|listen|unlisten|lock)\s';
-	in_tree CONSTANT text := (SELECT ':funcid (' || string_agg(oid::text, '|') || ') ' FROM pg_proc WHERE oid < first_user_oid AND proname ~ ('^' || builtins || '\Z'));
+	builtins CONSTANT name[] := '{set_config, pg_notify, pg_logical_emit_message, query_to_xml, query_to_xml_and_xmlschema,
+		pg_advisory_xact_lock, pg_advisory_xact_lock_shared, pg_try_advisory_xact_lock, pg_try_advisory_xact_lock_shared}';
+	in_text CONSTANT text := '\m(' || array_to_string(builtins, '|') || ')"?\s*\(|\mexecute\M|(^|[;>]|\m(begin|then|else|loop))\s*(set|reset|notify|listen|unlisten|lock)\s';
+	builtin_ids CONSTANT oid[] := ARRAY(SELECT oid FROM pg_proc WHERE proname = ANY (builtins) AND pronamespace = 'pg_catalog'::regnamespace);
+	in_tree CONSTANT text := ':funcid (' || array_to_string(builtin_ids, '|') || ') ';
 BEGIN
-	WITH RECURSIVE entry (catalog, id, tree) AS (
-		SELECT r.tableoid, r.oid, ev_action::text FROM pg_rewrite r JOIN pg_class c ON c.oid = ev_class
-		WHERE r.oid >= first_user_oid AND ev_type = '1' AND relkind = 'v' AND NOT pg_is_other_temp_schema(relnamespace)
-			AND NOT EXISTS (SELECT FROM pg_depend WHERE classid = c.tableoid AND objid = c.oid AND deptype = 'e')
-		UNION ALL SELECT p.tableoid, p.oid, polqual::text FROM pg_policy p JOIN pg_class c ON c.oid = polrelid
-		WHERE polcmd IN ('r', '*') AND relrowsecurity AND NOT pg_is_other_temp_schema(relnamespace)
-		UNION ALL SELECT o.tableoid, o.oid, ':funcid ' || o.code || ' ' FROM (
+	WITH RECURSIVE reached (catalog, id) AS (
+		SELECT 'pg_class'::regclass::oid, id FROM concordat.relations_in(reads) AS id
+		UNION
+		SELECT 'pg_proc'::regclass::oid, code FROM (
 			SELECT tableoid, oid, oprcode::oid FROM pg_operator WHERE oid >= first_user_oid AND NOT pg_is_other_temp_schema(oprnamespace)
 			UNION ALL SELECT tableoid, oid, castfunc FROM pg_cast WHERE oid >= first_user_oid
-		) AS o (tableoid, oid, code)
-		WHERE NOT EXISTS (SELECT FROM pg_depend WHERE classid = o.tableoid AND objid = o.oid AND deptype = 'e')
-	), reached (catalog, id) AS (
-		SELECT catalog, id FROM entry
+		) AS own (catalog, id, code)
+		WHERE NOT EXISTS (SELECT FROM pg_depend WHERE classid = catalog AND objid = id AND deptype = 'e')
 		UNION
-		SELECT 'pg_proc'::regclass::oid, callee FROM reached, LATERAL (
-			SELECT refobjid FROM pg_depend WHERE classid = catalog AND objid = id AND refclassid = 'pg_proc'::regclass
+		SELECT next.* FROM reached, LATERAL (
+			SELECT r.tableoid, r.oid FROM pg_class c JOIN pg_rewrite r ON ev_class = c.oid AND ev_type = '1'
+			WHERE catalog = 'pg_class'::regclass AND c.oid = id AND id >= first_user_oid AND relkind = 'v' AND NOT pg_is_other_temp_schema(relnamespace)
+				AND NOT EXISTS (SELECT FROM pg_depend WHERE classid = catalog AND objid = id AND deptype = 'e')
 			UNION ALL
-			SELECT callee.oid FROM pg_proc caller, regexp_matches(caller.prosrc, '(?:"([^"]+)"|([\w\x24]+))\s*\(', 'g') AS call,
+			SELECT p.tableoid, p.oid FROM pg_class c JOIN pg_policy p ON polrelid = c.oid AND polcmd IN ('r', '*')
+			WHERE catalog = 'pg_class'::regclass AND c.oid = id AND relrowsecurity AND NOT pg_is_other_temp_schema(relnamespace)
+			UNION ALL
+			SELECT refclassid, refobjid FROM pg_depend
+			WHERE catalog <> 'pg_class'::regclass AND classid = catalog AND objid = id AND refclassid IN ('pg_proc'::regclass, 'pg_class'::regclass)
+			UNION ALL
+			SELECT 'pg_class'::regclass, relation FROM pg_proc f, concordat.relations_in(prosrc) AS relation
+			WHERE catalog = 'pg_proc'::regclass AND f.oid = id
+			UNION ALL
+			SELECT 'pg_proc'::regclass, callee.oid FROM pg_proc f, regexp_matches(prosrc, '(?:"([^"]+)"|([\w\x24]+))\s*\(', 'g') AS call,
 				LATERAL (SELECT oid FROM pg_proc WHERE proname = coalesce(call[1], lower(call[2] COLLATE "C"))::name AND oid >= first_user_oid
 					AND NOT pg_is_other_temp_schema(pronamespace) OFFSET 0) AS callee
-			WHERE catalog = 'pg_proc'::regclass AND caller.oid = id
-		) AS calls (callee)
-	), suspect (catalog, id) AS (
-		SELECT catalog, id FROM entry WHERE tree ~ in_tree
-		UNION ALL
-		SELECT catalog, id FROM reached JOIN pg_proc f ON catalog = f.tableoid AND id = f.oid JOIN pg_language l ON l.oid = prolang
-		WHERE CASE WHEN lanname IN ('sql', 'plpgsql')
-			-- Comments are removed, but not from strings.
-			THEN prosqlbody::text ~ in_tree OR regexp_replace(prosrc, '(''[^''\n]*'')|--[^\n]*|/\*([^*]|\*+[^*/])*\*+/', '\1 ', 'g') COLLATE "C" ~* in_text
-			ELSE lanispl
-		END
+			WHERE catalog = 'pg_proc'::regclass AND f.oid = id
+		) AS next
 	)
-	SELECT coalesce(pg_describe_object('pg_class'::regclass, r.ev_class, 0), pg_describe_object(catalog, id, 0)) INTO source
-	FROM (SELECT * FROM suspect LIMIT 1) AS first LEFT JOIN pg_rewrite r ON (r.tableoid, r.oid) = (catalog, id);
+	SELECT coalesce(pg_describe_object('pg_class'::regclass, (SELECT ev_class FROM pg_rewrite WHERE tableoid = catalog AND oid = id), 0), pg_describe_object(catalog, id, 0))
+	INTO source FROM reached
+	WHERE CASE catalog
+		WHEN 'pg_rewrite'::regclass THEN (SELECT ev_action::text ~ in_tree FROM pg_rewrite WHERE oid = id)
+		WHEN 'pg_policy'::regclass THEN (SELECT polqual::text ~ in_tree FROM pg_policy WHERE oid = id)
+		WHEN 'pg_proc'::regclass THEN (
+			SELECT CASE WHEN id < first_user_oid THEN id = ANY (builtin_ids)
+				WHEN lanname IN ('sql', 'plpgsql') -- comments are removed, but not from strings
+				THEN prosqlbody::text ~ in_tree OR regexp_replace(prosrc, '(''[^''\n]*'')|--[^\n]*|/\*([^*]|\*+[^*/])*\*+/', '\1 ', 'g') COLLATE "C" ~* in_text
+				ELSE lanispl
+			END FROM pg_proc f JOIN pg_language l ON l.oid = prolang WHERE f.oid = id)
+	END
+	LIMIT 1;
 	RAISE no_data_found;
 EXCEPTION WHEN no_data_found THEN
 END
 $$;
 
 -- Follows the rollback of a shared savepoint, and returns whether anything in it had written or locked a row. It fails
--- if a read may have had another side effect.
-CREATE OR REPLACE FUNCTION concordat.shared_reads_have_written(depth integer)
+-- if a read may have had another side effect. reads is the text of the undone reads, as UTF-8 in hexadecimal.
+CREATE OR REPLACE FUNCTION concordat.shared_reads_have_written(depth integer, reads text)
 RETURNS boolean SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 DECLARE
 	baseline CONSTANT bigint[] := string_to_array(current_setting('concordat.shared_reads', true), ' ');
-	source CONSTANT text := concordat.source_of_side_effects();
+	source CONSTANT text := concordat.source_of_side_effects(convert_from(decode(reads, 'hex'), 'UTF8'));
 BEGIN
 	IF source IS NOT NULL THEN
 		RAISE 'concordat: a read has failed, which undid the reads before it, and those may have had a side effect through %. Run the read that can fail in a local transaction. Or, if that object changes a setting, declare the scope with ''concordat database setup --setting'' [read-with-side-effects]', source
@@ -126,4 +160,10 @@ BEGIN
 	END IF;
 	RETURN concordat.savepoint_has_written(depth);
 END
+$$;
+
+-- Serves the libraries before revision 7, whose reads may have named anything.
+CREATE OR REPLACE FUNCTION concordat.shared_reads_have_written(depth integer)
+RETURNS boolean LANGUAGE sql AS $$
+	SELECT concordat.shared_reads_have_written(depth, NULL)
 $$;

@@ -47,7 +47,8 @@ type Dialect struct {
 	CachedSubtransactions int
 
 	// BeginSharedReads precedes a savepoint that reads will share. After its rollback, SelectSharedWrites returns
-	// "false" if none of them wrote. Both are formats for the branch's Depth, and empty if reads cannot share.
+	// "false" if none of them wrote, given their text in hexadecimal. Both are formats for the branch's Depth, and
+	// empty if reads cannot share.
 	BeginSharedReads, SelectSharedWrites string
 
 	SetReadOnly           string // makes the current savepoint read-only

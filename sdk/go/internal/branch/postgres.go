@@ -29,7 +29,7 @@ var postgresDialect = Dialect{
 	CachedSubtransactions: 64,
 
 	BeginSharedReads:   "CALL concordat.begin_shared_reads(%d)",
-	SelectSharedWrites: "SELECT concordat.shared_reads_have_written(%d)::pg_catalog.text",
+	SelectSharedWrites: "SELECT concordat.shared_reads_have_written(%d, $1)::pg_catalog.text",
 
 	SetReadOnly:   "SET LOCAL transaction_read_only = on",
 	ForbidWrites:  "CALL concordat.forbid_writes()",

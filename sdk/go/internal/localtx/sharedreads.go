@@ -13,13 +13,18 @@ package localtx
 // not pay for. The third read in a row therefore takes the baseline, and sets the savepoint that later ones share.
 
 import (
+	"encoding/hex"
 	"fmt"
+	"strings"
 
 	"github.com/concordat-tx/concordat/sdk/go/internal/branch"
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
-const readsBeforeBaseline = 2
+const (
+	readsBeforeBaseline = 2
+	maxSharedText       = 1 << 20 // after reads of this length in total, the next one gets a new savepoint
+)
 
 // sharedReads describes the plain reads that have run in the open savepoint.
 type sharedReads struct {
@@ -27,6 +32,9 @@ type sharedReads struct {
 	earlier   int  // the reads in a row before these, each of which had its own savepoint
 	open      bool // the last read succeeded
 	checkable bool // after a rollback, the database can tell whether they wrote
+
+	texts  []string // of the reads that have succeeded, which tell the database what a rollback may have undone
+	length int      // of those texts
 }
 
 // mayShare reports whether the statement is a plain read outside a local transaction, in a database that lets reads
@@ -42,7 +50,7 @@ func (s *Statement) enterSavepoint() ([]string, error) {
 	if !s.mayShare() {
 		return s.tx.becomeCurrent()
 	}
-	followsRead := b.shared.open && b.Settings.SharesReads()
+	followsRead := b.shared.open && b.Settings.SharesReads() && b.shared.length < maxSharedText
 	if followsRead && b.shared.checkable {
 		b.current = s.tx
 		b.shared.count++
@@ -70,16 +78,20 @@ func (s *Statement) endSharedRead() {
 	if !s.tx.aborted {
 		_ = s.tx.commit() // errors are recorded in the branch or the run
 		b.shared.open = s.err == nil
+		for _, statement := range s.batch {
+			b.shared.texts = append(b.shared.texts, statement.Text)
+			b.shared.length += len(statement.Text)
+		}
 		return
 	}
 
 	// The read failed, so roll back. If that undoes earlier reads too, check that none of them wrote.
-	undoesOthers := b.shared.count > 1
+	undoesOthers, undone := b.shared.count > 1, b.shared.texts
 	b.shared = sharedReads{}
 	if s.tx.rollback() != nil || !undoesOthers {
 		return
 	}
-	wrote, err := b.Ask(fmt.Sprintf(b.Dialect.SelectSharedWrites, b.Depth))
+	wrote, err := b.Ask(fmt.Sprintf(b.Dialect.SelectSharedWrites, b.Depth), hex.EncodeToString([]byte(strings.Join(undone, "\n"))))
 	if b.LoseAfter(err) == nil && wrote != "false" {
 		_ = b.Fail(wire.RollbackOnly("read-with-side-effects", "a read had a side effect, such as a write through a view, which was undone "+
 			"when a later read failed; run the read with the side effect in its own local "+

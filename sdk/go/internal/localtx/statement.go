@@ -44,7 +44,8 @@ type Statement struct {
 
 	branch  *Branch
 	tx      *Tx
-	site    string         // in a survey, the application's line that sent the statement
+	site    string // in a survey, the application's line that sent the statement
+	batch   []sqltext.SQL
 	traits  sqltext.Traits // what the statement may do, judging by its SQL text
 	nested  []savepoint    // the application's savepoints in tx, as they will be if the statement succeeds
 	beside  bool           // the statement runs inside another local transaction's savepoint; see overlap.go
@@ -126,7 +127,7 @@ func (scope *Scope) start(s *Statement, from Source, batch []sqltext.SQL) error 
 	}
 	s.branch = b
 	s.Conn = b.Conn
-	s.traits = b.analyze(batch)
+	s.batch, s.traits = batch, b.analyze(batch)
 	s.changesSettings = s.traits.ChangesSettings() && b.Dialect.Settings != nil
 	if !s.traits.Write {
 		for _, statement := range batch {

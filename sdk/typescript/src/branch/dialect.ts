@@ -202,8 +202,8 @@ export interface SharedSavepoints {
   readonly sharesReads: boolean;
   /** Queues the baseline for `readsHaveWritten`, directly before a savepoint that is not the first of its call. */
   beginReads(): void;
-  /** Reports whether the SELECTs in a savepoint that was just rolled back had written or locked a row. */
-  readsHaveWritten(): Promise<boolean>;
+  /** Reports whether the SELECTs in a savepoint that was just rolled back had written, given their text. */
+  readsHaveWritten(reads: string): Promise<boolean>;
   /**
    * Returns the cleanup statements to run after the SELECTs. Cleanup is needed because even a SELECT can change a
    * setting, for example through a view. If a setting has changed, there are two cases:

@@ -35,8 +35,8 @@ export class PostgresSavepoints implements SavepointRoutines, SharedSavepoints {
     this.branch.defer(`CALL concordat.begin_shared_reads(${this.branch.depth})`);
   }
 
-  readsHaveWritten(): Promise<boolean> {
-    return this.#ask(`shared_reads_have_written(${this.branch.depth})`);
+  readsHaveWritten(reads: string): Promise<boolean> {
+    return this.#ask(`shared_reads_have_written(${this.branch.depth}, '${Buffer.from(reads).toString("hex")}')`);
   }
 
   async #ask(call: string): Promise<boolean> {

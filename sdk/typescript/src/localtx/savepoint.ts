@@ -156,7 +156,7 @@ export class Savepoints {
    * function, and the application believes that this write has been committed.
    */
   async #checkUndoneReads(cause: unknown): Promise<void> {
-    if (!(await this.#routines?.shared?.readsHaveWritten())) return;
+    if (!(await this.#sharedReads?.haveWritten())) return;
 
     throw this.turns.failures.fail(
       "rollback-only",

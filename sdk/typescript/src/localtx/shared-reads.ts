@@ -18,11 +18,14 @@ import type { SharedSavepoints } from "../branch/dialect.js";
 import type { Statement } from "./sqltext/sqltext.js";
 
 const READS_BEFORE_BASELINE = 2;
+/** After reads of this length in total, the next one gets a new savepoint. */
+const MAX_TEXT = 1 << 20;
 
 /** Tracks the savepoint shared by a request's most recent plain reads. */
 export class SharedReads {
-  /** The number of plain reads that have used the open savepoint. */
-  #reads = 0;
+  /** The texts of the plain reads that have used the open savepoint, and their total length. */
+  #reads: string[] = [];
+  #length = 0;
   /** The reads in a row before the open savepoint, each of which had its own. */
   #earlierReads = 0;
   /** Cancels the queued release of the savepoint. Returns false if another statement has been issued since. */
@@ -40,7 +43,7 @@ export class SharedReads {
 
   /** Whether the current statement is a plain read outside a local transaction. */
   get isOpen(): boolean {
-    return this.#reads > 0;
+    return this.#reads.length > 0;
   }
 
   /**
@@ -49,12 +52,13 @@ export class SharedReads {
    */
   join(statement: Statement, isAutocommit: boolean): boolean {
     const mayShare = isAutocommit && statement.isPlainRead;
-    const reopen = mayShare && this.database.sharesReads ? this.#reopen : undefined;
+    const reopen = mayShare && this.database.sharesReads && this.#length < MAX_TEXT ? this.#reopen : undefined;
     this.#reopen = undefined;
     this.#hasFailed = false;
 
     if (this.#isCheckable && reopen?.()) {
-      this.#reads++;
+      this.#reads.push(statement.text);
+      this.#length += statement.text.length;
       return true;
     }
 
@@ -63,8 +67,14 @@ export class SharedReads {
     if (takesBaseline) this.database.beginReads();
     this.#isCheckable = this.#isFirst || takesBaseline;
     this.#isFirst = false;
-    this.#reads = mayShare ? 1 : 0;
+    this.#reads = mayShare ? [statement.text] : [];
+    this.#length = statement.text.length;
     return false;
+  }
+
+  /** Follows the rollback of the current read, and reports whether the earlier ones in its savepoint had written. */
+  haveWritten(): Promise<boolean> {
+    return this.database.readsHaveWritten(this.#reads.slice(0, -1).join("\n"));
   }
 
   /** Prevents reuse of the savepoint after a driver error such as a timeout, which may leave the read running. */
@@ -77,7 +87,7 @@ export class SharedReads {
    * setting that the reads changed through a function. The next `join` may cancel these statements.
    */
   leave(): void {
-    const cleanup = this.database.endOfReads(this.#reads > 1);
+    const cleanup = this.database.endOfReads(this.#reads.length > 1);
     const reopen = this.branch.deferRevocably(...cleanup, "RELEASE SAVEPOINT concordat_0");
     if (!this.#hasFailed) this.#reopen = reopen;
   }

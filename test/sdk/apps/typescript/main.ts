@@ -66,7 +66,7 @@ async function startExpress() {
   const [{ default: express }, { middleware }] = [await import("express"), await import("concordat/express")];
   const app = express().set("env", "test"); // does not log panics
   app.use((req, res, next) => (isUnauthorized(req) ? res.sendStatus(401) : next()));
-  app.use(middleware(options), express.json());
+  app.use(middleware(options), express.json({ limit: 64 << 20 }));
   app.get("/pools", (_req, res) => res.json(inUse()));
   app.all(["/headers", "/ignored"], (req, res) => res.set("Cache-Control", "max-age=60").json(headersReport(req)));
 

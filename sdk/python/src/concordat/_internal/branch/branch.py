@@ -573,8 +573,8 @@ class Branch(StateMachine, ABC):
         """Queue the baseline for ``shared_reads_have_written``. Called directly before the savepoint is set."""
         return None
 
-    def shared_reads_have_written(self) -> bool:
-        """Ask the database whether a shared savepoint that was just rolled back contained a write."""
+    def shared_reads_have_written(self, reads: str) -> bool:
+        """Ask the database whether a shared savepoint that was just rolled back contained a write, given its text."""
         return True
 
     def is_read_only_by_default(self) -> bool:

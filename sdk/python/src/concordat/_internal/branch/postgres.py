@@ -196,8 +196,8 @@ class PostgresBranch(Branch):
     def begin_shared_reads(self) -> None:
         self.defer(f"CALL concordat.begin_shared_reads({len(self._steps)})")
 
-    def shared_reads_have_written(self) -> bool:
-        return self._ask(f"shared_reads_have_written({len(self._steps)})")
+    def shared_reads_have_written(self, reads: str) -> bool:
+        return self._ask(f"shared_reads_have_written({len(self._steps)}, '{reads.encode(errors='replace').hex()}')")
 
     def has_written(self, counters: object) -> bool:
         return self._savepoint_has_written(len(self._steps) + 1)

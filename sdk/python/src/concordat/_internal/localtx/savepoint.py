@@ -195,7 +195,7 @@ class Savepoints:
 
     def _resume(self, transaction: LocalTransaction, statement: Statement) -> None:
         """Make a new or suspended transaction current, and set up its savepoints, access mode and settings."""
-        if self._shared.join(self._branch, transaction.shares_savepoint):
+        if self._shared.join(self._branch, statement.text, transaction.shares_savepoint):
             self.current = transaction
             return
         self._settings.before_savepoint(statement)

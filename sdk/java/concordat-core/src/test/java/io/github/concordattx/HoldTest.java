@@ -254,7 +254,7 @@ class HoldTest {
             assertThatThrownBy(() -> execute(source, "TABLE missing")).hasMessage("no such table");
         });
         assertThat(reply.status()).isEqualTo(200);
-        assertThat(database.texts).anyMatch(sql -> sql.contains("shared_reads_have_written(2)"));
+        assertThat(database.texts).anyMatch(sql -> sql.contains("shared_reads_have_written(2,"));
     }
 
     @Test

@@ -416,8 +416,8 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestMode {
     /** Takes the baseline for {@link #sharedReadsHaveWritten}, directly before a savepoint is set. */
     public void beginSharedReads() {}
 
-    /** Returns whether a shared savepoint that was just rolled back contained a write. */
-    public boolean sharedReadsHaveWritten() throws SQLException {
+    /** Returns whether a shared savepoint that was just rolled back contained a write, given its reads' text. */
+    public boolean sharedReadsHaveWritten(String reads) throws SQLException {
         return hasWritten();
     }
 

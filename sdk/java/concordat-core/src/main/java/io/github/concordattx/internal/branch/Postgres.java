@@ -19,6 +19,7 @@ import java.sql.PreparedStatement;
 import java.sql.SQLException;
 import java.sql.Statement;
 import java.util.ArrayList;
+import java.util.HexFormat;
 import java.util.List;
 import java.util.Objects;
 import java.util.Set;
@@ -463,8 +464,9 @@ final class Postgres extends Dialect {
     }
 
     @Override
-    public boolean sharedReadsHaveWritten() throws SQLException {
-        return query("SELECT concordat.shared_reads_have_written(" + callDepth + ")::pg_catalog.text")
+    public boolean sharedReadsHaveWritten(String reads) throws SQLException {
+        String hex = HexFormat.of().formatHex(reads.getBytes(StandardCharsets.UTF_8));
+        return query("SELECT concordat.shared_reads_have_written(" + callDepth + ", '" + hex + "')::pg_catalog.text")
                 .equals("true");
     }
 

@@ -94,8 +94,8 @@ final class SavepointTransaction {
     private final SharedReads sharedReads;
     /** The name of the savepoint that marks the start of this transaction. */
     private String start;
-    /** Whether this is an auto-commit read that may share a savepoint with other reads; see {@link SharedReads}. */
-    private boolean isPlainRead;
+    /** The text of this auto-commit read if it may share a savepoint, and otherwise null; see {@link SharedReads}. */
+    private String plainRead;
     /** Whether this read reuses an earlier read's savepoint. */
     private boolean sharesSavepoint;
 
@@ -173,8 +173,8 @@ final class SavepointTransaction {
         writeProbe = readOnly || (mayNeedProbe && !next.has(SqlText.Trait.WRITE)) ? dialect.watchWrites() : null;
 
         // An auto-commit query without side effects can reuse the previous query's savepoint, which saves a round trip.
-        isPlainRead = kind == Kind.STATEMENT && next.isPlainRead();
-        String shared = sharedReads.take(isPlainRead);
+        plainRead = kind == Kind.STATEMENT && next.isPlainRead() ? next.sql() : null;
+        String shared = sharedReads.take(plainRead != null);
         if (shared != null) {
             start = shared;
             sharesSavepoint = true;
@@ -355,8 +355,8 @@ final class SavepointTransaction {
         } else {
             branch.dialect().endLocalSettings();
         }
-        if (isPlainRead) {
-            sharedReads.offer(start);
+        if (plainRead != null) {
+            sharedReads.offer(start, plainRead);
         }
     }
 

@@ -1,6 +1,8 @@
 package io.github.concordattx.internal.localtx;
 
 import io.github.concordattx.internal.branch.Branch;
+import java.util.ArrayList;
+import java.util.List;
 
 /**
  * Lets consecutive auto-commit queries share one savepoint. In PostgreSQL, an error aborts the whole branch, so each
@@ -17,6 +19,8 @@ import io.github.concordattx.internal.branch.Branch;
  */
 final class SharedReads {
     private static final int READS_BEFORE_BASELINE = 2;
+    /** After reads of this length in total, the next one gets a new savepoint. */
+    private static final int MAX_TEXT = 1 << 20;
 
     private final Branch branch;
     /** The reads in a row before the open savepoint, each of which had its own. */
@@ -31,12 +35,19 @@ final class SharedReads {
      */
     private String savepoint;
 
+    /** The texts of the reads in the open savepoint, which tell the database what a rollback may have undone. */
+    private final List<String> texts = new ArrayList<>();
+
+    private int length;
+
     SharedReads(Branch branch) {
         this.branch = branch;
     }
 
     /** Offers a successful plain read's savepoint, which is about to be released, to the next read. */
-    void offer(String itsSavepoint) {
+    void offer(String itsSavepoint, String text) {
+        texts.add(text);
+        length += text.length();
         savepoint = itsSavepoint;
     }
 
@@ -49,12 +60,17 @@ final class SharedReads {
     String take(boolean isPlainRead) {
         String offered = savepoint;
         savepoint = null;
-        boolean followsRead = isPlainRead && offered != null && branch.dialect().canCancelRelease(offered);
+        boolean followsRead = isPlainRead
+                && offered != null
+                && length < MAX_TEXT
+                && branch.dialect().canCancelRelease(offered);
         if (followsRead && isCheckable) {
             branch.dialect().cancelRelease();
             return offered;
         }
 
+        texts.clear();
+        length = 0;
         earlierReads = followsRead ? earlierReads + 1 : 0;
         boolean takesBaseline = earlierReads == READS_BEFORE_BASELINE;
         if (takesBaseline) {
@@ -67,7 +83,7 @@ final class SharedReads {
 
     /** Called after rolling back to a shared savepoint. Fails the run if the rollback undid a write. */
     void checkRollback() {
-        if (branch.own(() -> branch.dialect().sharedReadsHaveWritten())) {
+        if (branch.own(() -> branch.dialect().sharedReadsHaveWritten(String.join("\n", texts)))) {
             throw branch.run.refuse(
                     "read-with-side-effects",
                     "a read had a side effect, such as a write through a view, which was undone when a"
