@@ -88,6 +88,19 @@ var sqlCases = []Case{
 		c.Request(credit(x, 1)).OK("1")
 		x.Is(101)
 	}},
+	{Name: "SQL/a read-only transaction may use the server's internal temporary tables", Layer: DatabaseRule, On: onInnoDB, Run: func(c *C) {
+		x := c.Row("a")
+		rows := "(" + x.Select() + " UNION " + x.Select() + ") AS united"
+		grouped := Query("a", "SELECT balance FROM "+rows+" GROUP BY balance")
+		readOnly := func(steps ...Step) Step { return Begin("a", steps...).With("read_only", true) }
+
+		c.Script(Outside(readOnly(grouped))).OK("100")
+		c.Transaction(readOnly(grouped)).OK("100")
+		c.Transaction(x.Add(1), readOnly(x.Read(), grouped)).OK("101", "101")
+		c.Serve(readOnly(x.Read())).OK("101").Answers(200, "none")
+		c.Transaction(readOnly(grouped, credit(x, 1))).Fails(Any)
+		x.Is(101)
+	}},
 	{Name: "SQL/sql_select_limit hides no write, and makes no read a write", Layer: DatabaseRule, On: onInnoDB, Run: func(c *C) {
 		SetSession(c, "SET sql_select_limit = 1", "SET sql_select_limit = DEFAULT")
 		for _, limit := range []string{"1", "0"} {

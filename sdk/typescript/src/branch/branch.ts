@@ -457,14 +457,17 @@ export class Branch extends StateMachine implements BranchState {
   }
 
   /** Returns a value that changes whenever the session writes a row, if the dialect has write counters. */
-  async writeCounters(): Promise<string> {
+  async writeCounters(readOnly = false): Promise<string> {
+    const statements = readOnly ? await this.protocol.statementCounters?.() : undefined;
+    if (statements !== undefined) return statements;
+
     const { selectWriteCounters } = this.dialect;
     return selectWriteCounters ? this.step(selectWriteCounters) : "";
   }
 
   /** Compares the write counters with an earlier result of `writeCounters`. Unreadable counters count as a write. */
-  async hasWrittenSince(counters?: string): Promise<boolean> {
-    const current = await this.writeCounters();
+  async hasWrittenSince(counters?: string, readOnly = false): Promise<boolean> {
+    const current = await this.writeCounters(readOnly);
     const isUnreadable = current === "" && this.dialect.selectWriteCounters !== undefined;
     return isUnreadable || current !== counters;
   }

@@ -154,6 +154,8 @@ export interface Protocol {
   endCall?(): Promise<void>;
   /** Asks the database whether the current call has written, even if all its statements looked like reads. */
   callHasWritten?(): Promise<boolean>;
+  /** Returns the counters that replace `Dialect.selectWriteCounters` in a read-only transaction, if there are any. */
+  statementCounters?(): Promise<string | undefined>;
   /**
    * Asks whether an isolation level prevents lost updates in this database. If so, returns the participant names under
    * which the database is registered, joined with "+". `level` is a quoted SQL literal, or NULL for the session's

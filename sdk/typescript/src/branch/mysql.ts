@@ -12,6 +12,12 @@ import type { IsolationLevel } from "./isolation.js";
 /** The name of each pool's database. */
 const databases = new WeakMap<object, string>();
 
+/** Counts the session's write statements, including those inside stored functions and procedures. */
+const STATEMENT_COUNTERS = "SHOW SESSION STATUS WHERE Variable_name REGEXP '^Com_(insert|update|delete|replace|load)'";
+
+/** The number of rows in that result. SHOW accepts no LIMIT, so sql_select_limit may truncate it. */
+const STATEMENT_COUNTER_ROWS = 9;
+
 /** The pools whose server is MariaDB. */
 const mariadbPools = new WeakSet<object>();
 
@@ -133,6 +139,17 @@ class MysqlProtocol implements Protocol {
 
     branch.call.counters = await branch.writeCounters();
     this.#counters ??= branch.call.counters;
+  }
+
+  /**
+   * MySQL's row counters include writes to a query's internal temporary tables, so a pure read can look like a write.
+   * That would wrongly fail a read-only transaction, for which the statements are counted instead.
+   */
+  async statementCounters(): Promise<string | undefined> {
+    if (mariadbPools.has(this.branch.pool)) return undefined;
+
+    const counters = await this.branch.step(STATEMENT_COUNTERS);
+    return counters.split(" ").length >= STATEMENT_COUNTER_ROWS ? counters : undefined;
   }
 
   /**

@@ -118,7 +118,7 @@ export class Savepoints {
       // Reading the counters costs a round trip, so take a baseline only if `hasWritten` may be called for this
       // transaction.
       const needsBaseline = !singleStatement || mode.readOnly || this.#started.size > 1;
-      if (needsBaseline) transaction.counters ??= await branch.writeCounters();
+      if (needsBaseline) transaction.counters ??= await branch.writeCounters(mode.readOnly);
     }
 
     try {
@@ -197,7 +197,7 @@ export class Savepoints {
 
     transaction.written ||= this.#routines
       ? await this.#routines.hasWritten()
-      : await this.branch.hasWrittenSince(transaction.counters);
+      : await this.branch.hasWrittenSince(transaction.counters, transaction.mode.readOnly);
     return transaction.written;
   }
 

@@ -590,12 +590,12 @@ class Branch(StateMachine, ABC):
         with self.breaking_on_error():
             return self.dialect.prevents_lost_updates(self.level(), self.query)
 
-    def write_counters(self) -> object:
+    def write_counters(self, *, read_only: bool = False) -> object:
         """Return the baseline that ``has_written`` compares against. Called at the start of a local transaction."""
         return None
 
     @abstractmethod
-    def has_written(self, counters: object) -> bool:
+    def has_written(self, counters: object, *, read_only: bool = False) -> bool:
         """Ask the database whether the current local transaction has written."""
 
     # Hooks for the database-specific subclasses.

@@ -32,6 +32,9 @@ _COUNTERS = (
     " /*!80000 performance_schema.session_status */"
     " WHERE variable_name IN ('Handler_write', 'Handler_update', 'Handler_delete') HAVING COUNT(*) = 3 LIMIT 1"
 )
+# Counts the session's write statements, including those inside stored functions and procedures.
+_STATEMENT_COUNTERS = "SHOW SESSION STATUS WHERE Variable_name REGEXP '^Com_(insert|update|delete|replace|load)'"
+_STATEMENT_COUNTER_ROWS = 9  # SHOW accepts no LIMIT, so sql_select_limit may truncate the result
 _READ_ONLY_DEFAULT = "SELECT /*M! @@tx_read_only */ /*!80000 @@transaction_read_only */ LIMIT 1"
 
 # Returns "ON" if REPEATABLE READ prevents lost updates, which is possible only in MariaDB. In MySQL, the query selects
@@ -112,12 +115,20 @@ class MySQLBranch(Branch):
         with self.breaking_on_error():
             return bool(self.query(_READ_ONLY_DEFAULT)[0][0])
 
-    def write_counters(self) -> object:
+    def write_counters(self, *, read_only: bool = False) -> object:
+        # MySQL's row counters include writes to a query's internal temporary tables, so a pure read can look like a
+        # write. That would wrongly fail a read-only transaction, for which the statements are counted instead.
+        if read_only and not self.database.is_mariadb:
+            statements = self.query(_STATEMENT_COUNTERS)
+            if len(statements) >= _STATEMENT_COUNTER_ROWS:
+                return statements
+
         self.call.counters = self.call.counters or self.query(_COUNTERS)
         return self.call.counters
 
-    def has_written(self, counters: object) -> bool:
-        return not counters or counters != self.write_counters()  # assume a write if the counters are unreadable
+    def has_written(self, counters: object, *, read_only: bool = False) -> bool:
+        # Assume a write if the counters are unreadable.
+        return not counters or counters != self.write_counters(read_only=read_only)
 
     @property
     def _xid(self) -> str:

@@ -199,7 +199,7 @@ class PostgresBranch(Branch):
     def shared_reads_have_written(self, reads: str) -> bool:
         return self._ask(f"shared_reads_have_written({len(self._steps)}, '{reads.encode(errors='replace').hex()}')")
 
-    def has_written(self, counters: object) -> bool:
+    def has_written(self, counters: object, *, read_only: bool = False) -> bool:
         return self._savepoint_has_written(len(self._steps) + 1)
 
     def call_has_written(self) -> bool:

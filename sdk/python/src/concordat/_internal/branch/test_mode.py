@@ -20,7 +20,7 @@ class OrdinaryBranch(Branch):
                 self._end_prepared("COMMIT")
                 self.is_open = False
 
-    def has_written(self, counters: object) -> bool:
+    def has_written(self, counters: object, *, read_only: bool = False) -> bool:
         return False  # test mode detects writes only from the SQL text
 
     def _begin(self, isolation: Isolation | None, then: list[str]) -> None:

@@ -137,7 +137,7 @@ class Savepoints:
         """
         if not current.wrote:
             with self._branch.breaking_on_error():
-                current.wrote = self._branch.has_written(current.counters)
+                current.wrote = self._branch.has_written(current.counters, read_only=current.read_only)
         return current.wrote
 
     def has_savepoints(self, transaction: LocalTransaction) -> bool:
@@ -204,7 +204,7 @@ class Savepoints:
         # round trip, so take a baseline only if ``has_written`` may be called for this transaction.
         needs_baseline = transaction.scope or transaction.read_only or len(self.open) > 1
         if needs_baseline and not transaction.wrote:
-            transaction.counters = self._branch.write_counters()
+            transaction.counters = self._branch.write_counters(read_only=transaction.read_only)
 
         self.current = transaction
         if self._needs_savepoint(transaction) and not self._has_first_savepoint:

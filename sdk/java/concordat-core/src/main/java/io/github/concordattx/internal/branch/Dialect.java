@@ -441,8 +441,10 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestMode {
      * <p>Set a savepoint immediately after calling this method. In PostgreSQL, the probe is valid only while that
      * savepoint is the outermost one. (In a hold, each call also starts with a savepoint, but those savepoints do not
      * count.)
+     *
+     * @param readOnly whether the probe is for a read-only transaction, which a false alarm would fail
      */
-    public abstract Work<Boolean, SQLException> watchWrites() throws SQLException;
+    public abstract Work<Boolean, SQLException> watchWrites(boolean readOnly) throws SQLException;
 
     /** Makes writes fail until the innermost savepoint ends. Returns false if the database cannot do that. */
     public boolean forbidWrites() {

@@ -34,6 +34,13 @@ final class Mysql extends Dialect {
                     + " /*!80000 performance_schema.session_status */"
                     + " WHERE variable_name IN ('Handler_write', 'Handler_update', 'Handler_delete') HAVING COUNT(*) = 3 LIMIT 1";
 
+    /** Shows the counts of the session's write statements, including those inside stored functions and procedures. */
+    private static final String STATEMENT_COUNTERS =
+            "SHOW SESSION STATUS WHERE Variable_name REGEXP '^Com_(insert|update|delete|replace|load)'";
+
+    /** The size of that result: nine names and values. SHOW accepts no LIMIT, so sql_select_limit may truncate it. */
+    private static final int STATEMENT_COUNTER_CELLS = 18;
+
     /**
      * Reads innodb_snapshot_isolation, which exists only in MariaDB. On MySQL, the query selects a constant instead,
      * because SHOW VARIABLES would change the write counters there.
@@ -445,8 +452,19 @@ final class Mysql extends Dialect {
         return effects.sentWrite || (initialCounters != null && hasWrittenSince(initialCounters));
     }
 
+    /**
+     * MySQL's row counters include writes to a query's internal temporary tables, so a pure read can look like a write.
+     * That would wrongly fail a read-only transaction, so its probe counts statements instead.
+     */
     @Override
-    public Work<Boolean, SQLException> watchWrites() throws SQLException {
+    public Work<Boolean, SQLException> watchWrites(boolean readOnly) throws SQLException {
+        if (readOnly && !isMariadb()) {
+            List<String> statements = run(STATEMENT_COUNTERS);
+            if (statements.size() >= STATEMENT_COUNTER_CELLS) {
+                return () -> !run(STATEMENT_COUNTERS).equals(statements);
+            }
+        }
+
         List<String> before = counters();
         return () -> hasWrittenSince(before);
     }

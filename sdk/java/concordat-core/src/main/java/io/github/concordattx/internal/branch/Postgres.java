@@ -508,7 +508,7 @@ final class Postgres extends Dialect {
     }
 
     @Override
-    public Work<Boolean, SQLException> watchWrites() {
+    public Work<Boolean, SQLException> watchWrites(boolean readOnly) {
         // In a hold, each call adds one savepoint level. The savepoint to watch will be one level deeper.
         int depth = callDepth + 1;
         return () -> savepointHasWritten(depth);

@@ -118,7 +118,7 @@ final class TestMode extends Dialect {
     }
 
     @Override
-    public Work<Boolean, SQLException> watchWrites() {
+    public Work<Boolean, SQLException> watchWrites(boolean readOnly) {
         int before = writes;
         return () -> writes > before;
     }

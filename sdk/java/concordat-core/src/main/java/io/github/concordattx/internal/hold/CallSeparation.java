@@ -150,7 +150,7 @@ final class CallSeparation implements CallBoundary {
         // Create the write probe first, because it monitors the savepoint that is set next. The probe has two uses:
         // - callHasWritten needs it to detect hidden writes, unless a statement already looks like a write.
         // - checkLostLocksAfterCall always needs it if an earlier call has lost its locks.
-        writeProbe = wrote && !followsLostLocks() ? null : dialect.watchWrites();
+        writeProbe = wrote && !followsLostLocks() ? null : dialect.watchWrites(false);
         dialect.setSavepoint(savepoint(step));
     }
 

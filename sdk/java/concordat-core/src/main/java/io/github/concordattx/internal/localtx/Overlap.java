@@ -333,7 +333,7 @@ final class Overlap {
         Dialect dialect = branch.dialect();
         branch.ownRun(() -> dialect.setSavepoint(BESIDE));
         boolean isForbidden = reader.readOnly ? dialect.forbidWrites() : dialect.forbidHiddenWrites();
-        Work<Boolean, SQLException> wrote = isForbidden ? () -> false : branch.own(dialect::watchWrites);
+        Work<Boolean, SQLException> wrote = isForbidden ? () -> false : branch.own(() -> dialect.watchWrites(false));
 
         // Replace the writer's SET LOCAL values with the reader's.
         dialect.hideLocalSettings(); // The rollback below restores the writer's values.

@@ -170,7 +170,8 @@ final class SavepointTransaction {
         // - An auto-commit statement gets a probe only if another open transaction has read data.
         // - Any other transaction gets a probe.
         boolean mayNeedProbe = kind != Kind.STATEMENT || othersHaveRead;
-        writeProbe = readOnly || (mayNeedProbe && !next.has(SqlText.Trait.WRITE)) ? dialect.watchWrites() : null;
+        writeProbe =
+                readOnly || (mayNeedProbe && !next.has(SqlText.Trait.WRITE)) ? dialect.watchWrites(readOnly) : null;
 
         // An auto-commit query without side effects can reuse the previous query's savepoint, which saves a round trip.
         plainRead = kind == Kind.STATEMENT && next.isPlainRead() ? next.sql() : null;
