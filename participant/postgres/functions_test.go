@@ -389,8 +389,15 @@ func TestApplicationRoles(t *testing.T) {
 	b.mustCount("tenant", 1)
 
 	admin.do("REVOKE USAGE ON SCHEMA concordat FROM PUBLIC", "REVOKE EXECUTE ON PROCEDURE concordat.mark_branch FROM PUBLIC")
-	admin.do(strings.TrimPrefix(mustFind(t, b.mustReopen(), "application roles", pb.Finding_ADVICE, "USAGE").GetMend(), "for the applications that are set up, run: "))
+	mustFind(t, s, "grants", pb.Finding_BROKEN, role+" lacks USAGE")
+	must(t, server.Setup(within(t), b.name, schema.Options{AgentUser: b.name}))
 	mustDecide(t, s, abortOf(a.begin("k").prepare(), true), done)
+
+	// Setup has granted the schema to the application's role, which does not help a login that inherits nothing.
+	member, login := b.newApp(false)
+	admin.do("ALTER ROLE "+login+" NOINHERIT", "GRANT "+role+" TO "+login, "GRANT "+login+" TO "+b.name)
+	admin.do(strings.TrimPrefix(mustFind(t, s, "application roles", pb.Finding_ADVICE, "USAGE").GetMend(), "for the applications that are set up, run: "))
+	mustDecide(t, s, abortOf(member.begin("k").prepare(), true), done)
 }
 
 func mustNotGrant(t *testing.T, f *pb.Finding) {

@@ -22,7 +22,7 @@ type roleReport struct {
 	stuckBranches  []string // prepared by roles that the agent may not act as
 	stuckRoles     [][]byte // those roles, in the same order
 	unknownWriters [][]byte
-	missingGrants  [][]byte // statements, for known writers
+	missingGrants  [][]byte // statements, for known writers; setup cannot help a login that does not inherit its role's grants
 	granted        [][]byte // the login roles that the agent has been granted
 }
 
@@ -38,12 +38,7 @@ var sqlRoles = `WITH role AS (
 	SELECT gid, pg_get_userbyid(ownerid) AS rolname FROM pg_catalog.pg_prepared_xact()
 	WHERE gid = ANY($1) AND ownerid NOT IN (SELECT oid FROM role WHERE settleable)
 ), missing AS MATERIALIZED (
-	SELECT r.*, statement FROM role r, LATERAL (VALUES
-		(known, NULL),
-		(has_schema_privilege(r.oid, 'concordat', 'USAGE'), format('GRANT USAGE ON SCHEMA concordat TO %I', rolname)),
-		(has_table_privilege(r.oid, 'concordat.setting', 'SELECT'), format('GRANT SELECT ON concordat.setting TO %I', rolname)),
-		((SELECT bool_and(has_function_privilege(r.oid, p.oid, 'EXECUTE')) FROM pg_catalog.pg_proc p WHERE pronamespace = 'concordat'::regnamespace),
-			format('GRANT EXECUTE ON ALL ROUTINES IN SCHEMA concordat TO %I', rolname))) AS needs(granted, statement)
+	SELECT r.*, statement FROM role r, LATERAL (VALUES (known, NULL), ` + pgschema.SQLApplicationGrants("r.oid", "rolname") + `) AS needs(granted, statement)
 	WHERE candidate AND NOT granted
 ), writer AS (
 	SELECT * FROM missing m WHERE EXISTS (SELECT FROM pg_catalog.pg_class c

@@ -187,7 +187,7 @@ var sharedReadCases = []Case{
 			}
 		}
 	}},
-	{Name: "L1/shared reads: long reads end the sharing of their savepoint", Layer: DatabaseRule, Once: true, On: []Engine{Postgres}, Run: func(c *C) {
+	{Name: "L1/shared reads: long reads end the sharing of their savepoint", Once: true, On: []Engine{Postgres}, Run: func(c *C) {
 		y := c.Row("b")
 		long := Query("b", "SELECT 1 -- "+strings.Repeat("x", 1<<19))
 		c.Transaction(creditThroughView(c, y, 1), long, long, Try(failingReads("b")[0])).OK("other")

@@ -60,6 +60,18 @@ func sqlHolds(role string, grant schema.Grant) string {
 	return strings.Join(conditions, " AND ")
 }
 
+// SQLApplicationGrants returns rows for VALUES, one for each of the applications' grants: whether a role holds it, and the
+// statement that grants it. role and name are SQL expressions.
+func SQLApplicationGrants(role, name string) string {
+	var rows []string
+	for _, grant := range Grants {
+		if grant.To == schema.Applications {
+			rows = append(rows, fmt.Sprintf("(%s, format('GRANT %s TO %%I', %s))", sqlHolds(role, grant), grant, name))
+		}
+	}
+	return strings.Join(rows, ", ")
+}
+
 // sqlLackingRoles returns a query for those of the roles that lack a grant. roles is a SQL expression for an array of names,
 // and ifMissing is the answer for a role that does not exist.
 func sqlLackingRoles(roles string, grant schema.Grant, ifMissing bool) string {
