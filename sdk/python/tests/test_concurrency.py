@@ -195,9 +195,9 @@ def test_a_worker_does_not_wait_for_a_lock_of_the_request(monkeypatch: pytest.Mo
 @pytest.mark.parametrize("fails_on_worker", [False, True])
 def test_a_failed_prepare_rolls_back_every_branch(fails_on_worker: bool) -> None:
     failing, other = Ledger(), Ledger()
-    overlap(PREPARE, {failing: raising(ServerError("23505")), other: int})
+    overlap(PREPARE, {failing: raising(ServerError("23505", "duplicate key")), other: int})
 
-    with pytest.raises(concordat.RollbackOnlyError, match="23505"):
+    with pytest.raises(concordat.RollbackOnlyError, match="duplicate key"):
         client.run(lambda: write(other, failing) if fails_on_worker else write(failing, other))
     assert (failing.events, other.events) == (["ROLLBACK", "release"], ROLLED_BACK)
 
