@@ -15,7 +15,8 @@ import (
 
 // These tests reach checks that an earlier check normally makes unnecessary, or that need a damaged journal.
 
-// P5. Outside a transaction block, PREPARE TRANSACTION reports no error, but prepares nothing.
+// P5. Outside a transaction block, PREPARE TRANSACTION reports no error, but prepares nothing. From PostgreSQL 18
+// on, a pipeline is such a block.
 func TestOnlyTheCommandTagProvesThePrepare(t *testing.T) {
 	t.Parallel()
 	_, s := openStore(t, Options{})
@@ -28,8 +29,16 @@ func TestOnlyTheCommandTagProvesThePrepare(t *testing.T) {
 	p := &pipeline{conn: conn.Conn()}
 	p.queueOwn(ctx, handler{}, sqlSetSeal, []byte("0"), []byte(x.seed)) // so that the check of the seal passes
 	x.queuePrepare(ctx, p)
-	if err := x.sendPrepare(ctx, p); !errors.Is(err, errUndone) {
-		t.Errorf("got %v", err)
+	got := x.sendPrepare(ctx, p)
+
+	var isPrepared bool
+	must(t, conn.QueryRow(ctx, "SELECT EXISTS (SELECT FROM pg_prepared_xacts WHERE database = current_database())").Scan(&isPrepared))
+	want := errUndone
+	if isPrepared {
+		want = nil
+	}
+	if !errors.Is(got, want) {
+		t.Errorf("got %v, want %v", got, want)
 	}
 }
 
