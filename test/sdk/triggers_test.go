@@ -85,7 +85,11 @@ var deferredTriggerCases = []Case{
 			l.saw("", "alice+clerk", "tenant")
 
 			c.Transaction(l.begin(l.post(5), clerk, l.post(-5)), l.entry()).OK()
-			l.saw("clerk", "")
+			if l.db.Column(c, "SELECT 1 WHERE current_setting('server_version_num')::int >= 180000") != nil {
+				l.saw("", "") // the server runs a trigger as the role that queued it
+			} else {
+				l.saw("clerk", "")
+			}
 
 			c.Transaction(l.entry(), l.entry(computed)).OK()
 			l.saw("", "carol")
