@@ -15,8 +15,8 @@ import (
 
 // These tests reach checks that an earlier check normally makes unnecessary, or that need a damaged journal.
 
-// P5. Outside a transaction block, PREPARE TRANSACTION reports no error, but prepares nothing. From PostgreSQL 18
-// on, a pipeline is such a block.
+// P5. Outside a transaction block, PREPARE TRANSACTION reports no error, but prepares nothing. PostgreSQL 18 treats a
+// pipeline as a transaction block, and does prepare it.
 func TestOnlyTheCommandTagProvesThePrepare(t *testing.T) {
 	t.Parallel()
 	_, s := openStore(t, Options{})
@@ -31,10 +31,10 @@ func TestOnlyTheCommandTagProvesThePrepare(t *testing.T) {
 	x.queuePrepare(ctx, p)
 	got := x.sendPrepare(ctx, p)
 
-	var isPrepared bool
-	must(t, conn.QueryRow(ctx, "SELECT EXISTS (SELECT FROM pg_prepared_xacts WHERE database = current_database())").Scan(&isPrepared))
+	var version int
+	must(t, conn.QueryRow(ctx, "SELECT current_setting('server_version_num')::int").Scan(&version))
 	want := errUndone
-	if isPrepared {
+	if version >= 180000 {
 		want = nil
 	}
 	if !errors.Is(got, want) {
