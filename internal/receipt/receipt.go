@@ -45,6 +45,9 @@ func RunHash(run string) uint64 {
 	return binary.BigEndian.Uint64(sum[:])
 }
 
+// RunKey returns the first 48 bits of RunHash, by which the agents and the leader know a run that waits or blocks others.
+func RunKey(run string) uint64 { return RunHash(run) >> 16 }
+
 // RunTag returns the first 16 bits of RunHash. It is all that every database can show about the run of a branch that
 // is not prepared yet.
 func RunTag(run string) uint32 { return TagOf(RunHash(run)) }

@@ -242,9 +242,9 @@ const (
 	Report_FAILURE_UNSPECIFIED Report_Failure = 0
 	// The transaction's function returned an error.
 	Report_APPLICATION_ERROR Report_Failure = 1
-	// A database detected a deadlock.
+	// The run was the victim of a deadlock, in one database or across several.
 	Report_DEADLOCK Report_Failure = 2
-	// A wait for a lock timed out. A deadlock across databases ends in this way too.
+	// A wait for a lock timed out.
 	Report_LOCK_TIMEOUT Report_Failure = 3
 	// A concurrent transaction changed data that this one had read.
 	Report_SERIALIZATION_FAILURE Report_Failure = 4
@@ -275,6 +275,8 @@ const (
 	Report_PANIC Report_Failure = 16
 	// The caller's last statement failed with an SQLSTATE of class 42 other than 42501, as for a missing column.
 	Report_INVALID_SQL Report_Failure = 17
+	// A database was being drained, or the cluster had not admitted its server yet after a restart or a failover.
+	Report_DATABASE_INTERRUPTED Report_Failure = 18
 )
 
 // Enum value maps for Report_Failure.
@@ -298,6 +300,7 @@ var (
 		15: "EXHAUSTED",
 		16: "PANIC",
 		17: "INVALID_SQL",
+		18: "DATABASE_INTERRUPTED",
 	}
 	Report_Failure_value = map[string]int32{
 		"FAILURE_UNSPECIFIED":   0,
@@ -318,6 +321,7 @@ var (
 		"EXHAUSTED":             15,
 		"PANIC":                 16,
 		"INVALID_SQL":           17,
+		"DATABASE_INTERRUPTED":  18,
 	}
 )
 
@@ -812,7 +816,11 @@ type ReleaseResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// ABORT if the run has not committed and never will, COMMIT if it has. Unspecified if it is undecided, or if it
 	// may have committed and been forgotten or lost.
-	Outcome       Outcome `protobuf:"varint,1,opt,name=outcome,proto3,enum=concordat.v1.Outcome" json:"outcome,omitempty"`
+	Outcome Outcome `protobuf:"varint,1,opt,name=outcome,proto3,enum=concordat.v1.Outcome" json:"outcome,omitempty"`
+	// DEADLOCK or LOCK_TIMEOUT, if an agent has ended a waiting branch of the run in the last minute and this leader knows it.
+	Failure Report_Failure `protobuf:"varint,2,opt,name=failure,proto3,enum=concordat.v1.Report_Failure" json:"failure,omitempty"`
+	// The participant at which that branch waited.
+	Participant   string `protobuf:"bytes,3,opt,name=participant,proto3" json:"participant,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -852,6 +860,20 @@ func (x *ReleaseResponse) GetOutcome() Outcome {
 		return x.Outcome
 	}
 	return Outcome_OUTCOME_UNSPECIFIED
+}
+
+func (x *ReleaseResponse) GetFailure() Report_Failure {
+	if x != nil {
+		return x.Failure
+	}
+	return Report_FAILURE_UNSPECIFIED
+}
+
+func (x *ReleaseResponse) GetParticipant() string {
+	if x != nil {
+		return x.Participant
+	}
+	return ""
 }
 
 // Report is what the caller of an interactive transaction says about it. The cluster does not verify it. It drops
@@ -1405,8 +1427,10 @@ func (x *GetRequest) GetStale() bool {
 }
 
 type CheckRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Id            string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Id    string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	// The run that begins if the id is free. It is optional, and lets the leader show the id of that run's open branches.
+	Run           string `protobuf:"bytes,2,opt,name=run,proto3" json:"run,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1444,6 +1468,13 @@ func (*CheckRequest) Descriptor() ([]byte, []int) {
 func (x *CheckRequest) GetId() string {
 	if x != nil {
 		return x.Id
+	}
+	return ""
+}
+
+func (x *CheckRequest) GetRun() string {
+	if x != nil {
+		return x.Run
 	}
 	return ""
 }
@@ -4915,7 +4946,7 @@ var File_concordat_v1_coordinator_proto protoreflect.FileDescriptor
 
 const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\n" +
-	"\x1econcordat/v1/coordinator.proto\x12\fconcordat.v1\x1a\x18concordat/v1/types.proto\x1a\x1econcordat/v1/participant.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"D\n" +
+	"\x1econcordat/v1/coordinator.proto\x12\fconcordat.v1\x1a\x18concordat/v1/types.proto\x1a\x1econcordat/v1/participant.proto\x1a\x18concordat/v1/waits.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"D\n" +
 	"\x06Branch\x12 \n" +
 	"\vparticipant\x18\x01 \x01(\tR\vparticipant\x12\x18\n" +
 	"\apayload\x18\x02 \x01(\fR\apayload\"\x95\x03\n" +
@@ -4941,9 +4972,12 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\x05since\x18\x04 \x01(\x04H\x00R\x05since\x88\x01\x01\x12\x12\n" +
 	"\x04held\x18\x05 \x01(\bR\x04held\x12 \n" +
 	"\vparticipant\x18\x06 \x01(\tR\vparticipantB\b\n" +
-	"\x06_since\"B\n" +
+	"\x06_since\"\x9c\x01\n" +
 	"\x0fReleaseResponse\x12/\n" +
-	"\aoutcome\x18\x01 \x01(\x0e2\x15.concordat.v1.OutcomeR\aoutcome\"\xed\t\n" +
+	"\aoutcome\x18\x01 \x01(\x0e2\x15.concordat.v1.OutcomeR\aoutcome\x126\n" +
+	"\afailure\x18\x02 \x01(\x0e2\x1c.concordat.v1.Report.FailureR\afailure\x12 \n" +
+	"\vparticipant\x18\x03 \x01(\tR\vparticipant\"\x87\n" +
+	"\n" +
 	"\x06Report\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x125\n" +
 	"\bduration\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\bduration\x12\x18\n" +
@@ -4973,7 +5007,7 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\x06Timing\x121\n" +
 	"\x06waited\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\x06waited\x124\n" +
 	"\blast_run\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\alastRun\x124\n" +
-	"\bin_calls\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\ainCalls\"\xcd\x02\n" +
+	"\bin_calls\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\ainCalls\"\xe7\x02\n" +
 	"\aFailure\x12\x17\n" +
 	"\x13FAILURE_UNSPECIFIED\x10\x00\x12\x15\n" +
 	"\x11APPLICATION_ERROR\x10\x01\x12\f\n" +
@@ -4993,7 +5027,8 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\tABANDONED\x10\x0e\x12\r\n" +
 	"\tEXHAUSTED\x10\x0f\x12\t\n" +
 	"\x05PANIC\x10\x10\x12\x0f\n" +
-	"\vINVALID_SQL\x10\x11\"M\n" +
+	"\vINVALID_SQL\x10\x11\x12\x18\n" +
+	"\x14DATABASE_INTERRUPTED\x10\x12\"M\n" +
 	"\rReportRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12,\n" +
 	"\x06report\x18\x02 \x01(\v2\x14.concordat.v1.ReportR\x06report\"\x10\n" +
@@ -5024,9 +5059,10 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\n" +
 	"GetRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x14\n" +
-	"\x05stale\x18\x02 \x01(\bR\x05stale\"\x1e\n" +
+	"\x05stale\x18\x02 \x01(\bR\x05stale\"0\n" +
 	"\fCheckRequest\x12\x0e\n" +
-	"\x02id\x18\x01 \x01(\tR\x02id\"h\n" +
+	"\x02id\x18\x01 \x01(\tR\x02id\x12\x10\n" +
+	"\x03run\x18\x02 \x01(\tR\x03run\"h\n" +
 	"\rCheckResponse\x12\x12\n" +
 	"\x04free\x18\x01 \x01(\bR\x04free\x12C\n" +
 	"\vtransaction\x18\x02 \x01(\v2!.concordat.v1.TransactionResponseR\vtransaction\"]\n" +
@@ -5319,7 +5355,7 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\x05Order\x12\x15\n" +
 	"\x11ORDER_UNSPECIFIED\x10\x00\x12\x10\n" +
 	"\fOLDEST_FIRST\x10\x01\x12\x10\n" +
-	"\fNEWEST_FIRST\x10\x022\xcb\a\n" +
+	"\fNEWEST_FIRST\x10\x022\x9f\b\n" +
 	"\vCoordinator\x12H\n" +
 	"\x06Submit\x12\x1b.concordat.v1.SubmitRequest\x1a!.concordat.v1.TransactionResponse\x12B\n" +
 	"\x03Get\x12\x18.concordat.v1.GetRequest\x1a!.concordat.v1.TransactionResponse\x12@\n" +
@@ -5333,7 +5369,8 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\aResolve\x12\x1c.concordat.v1.ResolveRequest\x1a!.concordat.v1.TransactionResponse\x12@\n" +
 	"\x05Retry\x12\x1a.concordat.v1.RetryRequest\x1a\x1b.concordat.v1.RetryResponse\x12I\n" +
 	"\bOutcomes\x12\x1d.concordat.v1.OutcomesRequest\x1a\x1e.concordat.v1.OutcomesResponse\x12j\n" +
-	"\x13ApplicationOutcomes\x12(.concordat.v1.ApplicationOutcomesRequest\x1a).concordat.v1.ApplicationOutcomesResponse2\x8a\n" +
+	"\x13ApplicationOutcomes\x12(.concordat.v1.ApplicationOutcomesRequest\x1a).concordat.v1.ApplicationOutcomesResponse\x12R\n" +
+	"\vReportWaits\x12 .concordat.v1.ReportWaitsRequest\x1a!.concordat.v1.ReportWaitsResponse2\x8a\n" +
 	"\n" +
 	"\aCluster\x12C\n" +
 	"\x06Status\x12\x1b.concordat.v1.StatusRequest\x1a\x1c.concordat.v1.StatusResponse\x12a\n" +
@@ -5447,8 +5484,10 @@ var file_concordat_v1_coordinator_proto_goTypes = []any{
 	(*Alert)(nil),                         // 76: concordat.v1.Alert
 	(*BranchRef)(nil),                     // 77: concordat.v1.BranchRef
 	(*ApplicationDecision)(nil),           // 78: concordat.v1.ApplicationDecision
-	(*ListPreparedRequest)(nil),           // 79: concordat.v1.ListPreparedRequest
-	(*ListPreparedResponse)(nil),          // 80: concordat.v1.ListPreparedResponse
+	(*ReportWaitsRequest)(nil),            // 79: concordat.v1.ReportWaitsRequest
+	(*ListPreparedRequest)(nil),           // 80: concordat.v1.ListPreparedRequest
+	(*ReportWaitsResponse)(nil),           // 81: concordat.v1.ReportWaitsResponse
+	(*ListPreparedResponse)(nil),          // 82: concordat.v1.ListPreparedResponse
 }
 var file_concordat_v1_coordinator_proto_depIdxs = []int32{
 	8,  // 0: concordat.v1.SubmitRequest.branches:type_name -> concordat.v1.Branch
@@ -5456,127 +5495,130 @@ var file_concordat_v1_coordinator_proto_depIdxs = []int32{
 	68, // 2: concordat.v1.SubmitRequest.timeout:type_name -> google.protobuf.Duration
 	12, // 3: concordat.v1.SubmitRequest.report:type_name -> concordat.v1.Report
 	69, // 4: concordat.v1.ReleaseResponse.outcome:type_name -> concordat.v1.Outcome
-	68, // 5: concordat.v1.Report.duration:type_name -> google.protobuf.Duration
-	4,  // 6: concordat.v1.Report.failure:type_name -> concordat.v1.Report.Failure
-	65, // 7: concordat.v1.Report.calls:type_name -> concordat.v1.Report.Call
-	66, // 8: concordat.v1.Report.rejections:type_name -> concordat.v1.Report.Count
-	66, // 9: concordat.v1.Report.successes:type_name -> concordat.v1.Report.Count
-	67, // 10: concordat.v1.Report.timing:type_name -> concordat.v1.Report.Timing
-	12, // 11: concordat.v1.ReportRequest.report:type_name -> concordat.v1.Report
-	68, // 12: concordat.v1.ListReportsRequest.min_duration:type_name -> google.protobuf.Duration
-	17, // 13: concordat.v1.ListReportsResponse.transactions:type_name -> concordat.v1.ReportedTransaction
-	70, // 14: concordat.v1.ReportedTransaction.ended_at:type_name -> google.protobuf.Timestamp
-	69, // 15: concordat.v1.ReportedTransaction.outcome:type_name -> concordat.v1.Outcome
-	12, // 16: concordat.v1.ReportedTransaction.report:type_name -> concordat.v1.Report
-	71, // 17: concordat.v1.ReportedTransaction.reason:type_name -> concordat.v1.Reason
-	68, // 18: concordat.v1.ReportedTransaction.commit_duration:type_name -> google.protobuf.Duration
-	24, // 19: concordat.v1.CheckResponse.transaction:type_name -> concordat.v1.TransactionResponse
-	69, // 20: concordat.v1.ResolveRequest.decision:type_name -> concordat.v1.Outcome
-	72, // 21: concordat.v1.BranchStatus.vote:type_name -> concordat.v1.Vote
-	71, // 22: concordat.v1.BranchStatus.reason:type_name -> concordat.v1.Reason
-	73, // 23: concordat.v1.BranchStatus.settled:type_name -> concordat.v1.Settled
-	68, // 24: concordat.v1.BranchStatus.next_try:type_name -> google.protobuf.Duration
-	74, // 25: concordat.v1.TransactionResponse.state:type_name -> concordat.v1.State
-	69, // 26: concordat.v1.TransactionResponse.outcome:type_name -> concordat.v1.Outcome
-	71, // 27: concordat.v1.TransactionResponse.reason:type_name -> concordat.v1.Reason
-	23, // 28: concordat.v1.TransactionResponse.branches:type_name -> concordat.v1.BranchStatus
-	1,  // 29: concordat.v1.TransactionResponse.results:type_name -> concordat.v1.Results
-	75, // 30: concordat.v1.TransactionResponse.attempt:type_name -> concordat.v1.Attempt
-	75, // 31: concordat.v1.TransactionResponse.priority:type_name -> concordat.v1.Attempt
-	70, // 32: concordat.v1.TransactionResponse.begun_at:type_name -> google.protobuf.Timestamp
-	70, // 33: concordat.v1.TransactionResponse.decided_at:type_name -> google.protobuf.Timestamp
-	70, // 34: concordat.v1.TransactionResponse.finished_at:type_name -> google.protobuf.Timestamp
-	2,  // 35: concordat.v1.TransactionResponse.heuristic:type_name -> concordat.v1.Heuristic
-	74, // 36: concordat.v1.ListRequest.states:type_name -> concordat.v1.State
-	3,  // 37: concordat.v1.ListRequest.order:type_name -> concordat.v1.Order
-	68, // 38: concordat.v1.ListRequest.min_age:type_name -> google.protobuf.Duration
-	24, // 39: concordat.v1.ListResponse.transactions:type_name -> concordat.v1.TransactionResponse
-	74, // 40: concordat.v1.WatchRequest.states:type_name -> concordat.v1.State
-	6,  // 41: concordat.v1.WatchEvent.kind:type_name -> concordat.v1.WatchEvent.Kind
-	24, // 42: concordat.v1.WatchEvent.transaction:type_name -> concordat.v1.TransactionResponse
-	76, // 43: concordat.v1.ListAlertsResponse.alerts:type_name -> concordat.v1.Alert
-	77, // 44: concordat.v1.OutcomesRequest.branches:type_name -> concordat.v1.BranchRef
-	77, // 45: concordat.v1.BranchOutcome.branch:type_name -> concordat.v1.BranchRef
-	7,  // 46: concordat.v1.BranchOutcome.answer:type_name -> concordat.v1.BranchOutcome.Answer
-	36, // 47: concordat.v1.OutcomesResponse.outcomes:type_name -> concordat.v1.BranchOutcome
-	75, // 48: concordat.v1.OutcomesResponse.floor:type_name -> concordat.v1.Attempt
-	78, // 49: concordat.v1.ApplicationOutcomesResponse.decisions:type_name -> concordat.v1.ApplicationDecision
-	41, // 50: concordat.v1.StatusResponse.nodes:type_name -> concordat.v1.NodeInfo
-	50, // 51: concordat.v1.ParticipantInfo.endpoint_states:type_name -> concordat.v1.EndpointState
-	44, // 52: concordat.v1.ParticipantInfo.database:type_name -> concordat.v1.DatabaseInfo
-	70, // 53: concordat.v1.DatabaseInfo.cannot_tell_since:type_name -> google.protobuf.Timestamp
-	44, // 54: concordat.v1.ListLostCommitsResponse.database:type_name -> concordat.v1.DatabaseInfo
-	47, // 55: concordat.v1.ListLostCommitsResponse.commits:type_name -> concordat.v1.LostCommit
-	70, // 56: concordat.v1.LostCommit.decided_at:type_name -> google.protobuf.Timestamp
-	43, // 57: concordat.v1.ListParticipantsResponse.participants:type_name -> concordat.v1.ParticipantInfo
-	58, // 58: concordat.v1.PauseResponse.databases:type_name -> concordat.v1.PausedDatabase
-	41, // 59: concordat.v1.AnnounceRequest.node:type_name -> concordat.v1.NodeInfo
-	68, // 60: concordat.v1.Report.Call.duration:type_name -> google.protobuf.Duration
-	5,  // 61: concordat.v1.Report.Call.receipt:type_name -> concordat.v1.Report.Call.Receipt
-	68, // 62: concordat.v1.Report.Timing.waited:type_name -> google.protobuf.Duration
-	68, // 63: concordat.v1.Report.Timing.last_run:type_name -> google.protobuf.Duration
-	68, // 64: concordat.v1.Report.Timing.in_calls:type_name -> google.protobuf.Duration
-	9,  // 65: concordat.v1.Coordinator.Submit:input_type -> concordat.v1.SubmitRequest
-	18, // 66: concordat.v1.Coordinator.Get:input_type -> concordat.v1.GetRequest
-	19, // 67: concordat.v1.Coordinator.Check:input_type -> concordat.v1.CheckRequest
-	25, // 68: concordat.v1.Coordinator.List:input_type -> concordat.v1.ListRequest
-	27, // 69: concordat.v1.Coordinator.Watch:input_type -> concordat.v1.WatchRequest
-	21, // 70: concordat.v1.Coordinator.Abort:input_type -> concordat.v1.AbortRequest
-	10, // 71: concordat.v1.Coordinator.Release:input_type -> concordat.v1.ReleaseRequest
-	13, // 72: concordat.v1.Coordinator.Report:input_type -> concordat.v1.ReportRequest
-	15, // 73: concordat.v1.Coordinator.ListReports:input_type -> concordat.v1.ListReportsRequest
-	22, // 74: concordat.v1.Coordinator.Resolve:input_type -> concordat.v1.ResolveRequest
-	29, // 75: concordat.v1.Coordinator.Retry:input_type -> concordat.v1.RetryRequest
-	35, // 76: concordat.v1.Coordinator.Outcomes:input_type -> concordat.v1.OutcomesRequest
-	38, // 77: concordat.v1.Coordinator.ApplicationOutcomes:input_type -> concordat.v1.ApplicationOutcomesRequest
-	40, // 78: concordat.v1.Cluster.Status:input_type -> concordat.v1.StatusRequest
-	51, // 79: concordat.v1.Cluster.ListParticipants:input_type -> concordat.v1.ListParticipantsRequest
-	79, // 80: concordat.v1.Cluster.ListPrepared:input_type -> concordat.v1.ListPreparedRequest
-	53, // 81: concordat.v1.Cluster.AddParticipant:input_type -> concordat.v1.AddParticipantRequest
-	54, // 82: concordat.v1.Cluster.RemoveParticipant:input_type -> concordat.v1.RemoveParticipantRequest
-	55, // 83: concordat.v1.Cluster.AcknowledgeClaim:input_type -> concordat.v1.AcknowledgeClaimRequest
-	45, // 84: concordat.v1.Cluster.ListLostCommits:input_type -> concordat.v1.ListLostCommitsRequest
-	48, // 85: concordat.v1.Cluster.AcceptInstance:input_type -> concordat.v1.AcceptInstanceRequest
-	49, // 86: concordat.v1.Cluster.AcknowledgeLostCommits:input_type -> concordat.v1.AcknowledgeLostCommitsRequest
-	56, // 87: concordat.v1.Cluster.Pause:input_type -> concordat.v1.PauseRequest
-	59, // 88: concordat.v1.Cluster.Resume:input_type -> concordat.v1.ResumeRequest
-	61, // 89: concordat.v1.Cluster.StateHash:input_type -> concordat.v1.StateHashRequest
-	31, // 90: concordat.v1.Cluster.ListAlerts:input_type -> concordat.v1.ListAlertsRequest
-	33, // 91: concordat.v1.Cluster.TransferLeadership:input_type -> concordat.v1.TransferLeadershipRequest
-	63, // 92: concordat.v1.Cluster.Announce:input_type -> concordat.v1.AnnounceRequest
-	24, // 93: concordat.v1.Coordinator.Submit:output_type -> concordat.v1.TransactionResponse
-	24, // 94: concordat.v1.Coordinator.Get:output_type -> concordat.v1.TransactionResponse
-	20, // 95: concordat.v1.Coordinator.Check:output_type -> concordat.v1.CheckResponse
-	26, // 96: concordat.v1.Coordinator.List:output_type -> concordat.v1.ListResponse
-	28, // 97: concordat.v1.Coordinator.Watch:output_type -> concordat.v1.WatchEvent
-	24, // 98: concordat.v1.Coordinator.Abort:output_type -> concordat.v1.TransactionResponse
-	11, // 99: concordat.v1.Coordinator.Release:output_type -> concordat.v1.ReleaseResponse
-	14, // 100: concordat.v1.Coordinator.Report:output_type -> concordat.v1.ReportResponse
-	16, // 101: concordat.v1.Coordinator.ListReports:output_type -> concordat.v1.ListReportsResponse
-	24, // 102: concordat.v1.Coordinator.Resolve:output_type -> concordat.v1.TransactionResponse
-	30, // 103: concordat.v1.Coordinator.Retry:output_type -> concordat.v1.RetryResponse
-	37, // 104: concordat.v1.Coordinator.Outcomes:output_type -> concordat.v1.OutcomesResponse
-	39, // 105: concordat.v1.Coordinator.ApplicationOutcomes:output_type -> concordat.v1.ApplicationOutcomesResponse
-	42, // 106: concordat.v1.Cluster.Status:output_type -> concordat.v1.StatusResponse
-	52, // 107: concordat.v1.Cluster.ListParticipants:output_type -> concordat.v1.ListParticipantsResponse
-	80, // 108: concordat.v1.Cluster.ListPrepared:output_type -> concordat.v1.ListPreparedResponse
-	43, // 109: concordat.v1.Cluster.AddParticipant:output_type -> concordat.v1.ParticipantInfo
-	43, // 110: concordat.v1.Cluster.RemoveParticipant:output_type -> concordat.v1.ParticipantInfo
-	43, // 111: concordat.v1.Cluster.AcknowledgeClaim:output_type -> concordat.v1.ParticipantInfo
-	46, // 112: concordat.v1.Cluster.ListLostCommits:output_type -> concordat.v1.ListLostCommitsResponse
-	43, // 113: concordat.v1.Cluster.AcceptInstance:output_type -> concordat.v1.ParticipantInfo
-	43, // 114: concordat.v1.Cluster.AcknowledgeLostCommits:output_type -> concordat.v1.ParticipantInfo
-	57, // 115: concordat.v1.Cluster.Pause:output_type -> concordat.v1.PauseResponse
-	60, // 116: concordat.v1.Cluster.Resume:output_type -> concordat.v1.ResumeResponse
-	62, // 117: concordat.v1.Cluster.StateHash:output_type -> concordat.v1.StateHashResponse
-	32, // 118: concordat.v1.Cluster.ListAlerts:output_type -> concordat.v1.ListAlertsResponse
-	34, // 119: concordat.v1.Cluster.TransferLeadership:output_type -> concordat.v1.TransferLeadershipResponse
-	64, // 120: concordat.v1.Cluster.Announce:output_type -> concordat.v1.AnnounceResponse
-	93, // [93:121] is the sub-list for method output_type
-	65, // [65:93] is the sub-list for method input_type
-	65, // [65:65] is the sub-list for extension type_name
-	65, // [65:65] is the sub-list for extension extendee
-	0,  // [0:65] is the sub-list for field type_name
+	4,  // 5: concordat.v1.ReleaseResponse.failure:type_name -> concordat.v1.Report.Failure
+	68, // 6: concordat.v1.Report.duration:type_name -> google.protobuf.Duration
+	4,  // 7: concordat.v1.Report.failure:type_name -> concordat.v1.Report.Failure
+	65, // 8: concordat.v1.Report.calls:type_name -> concordat.v1.Report.Call
+	66, // 9: concordat.v1.Report.rejections:type_name -> concordat.v1.Report.Count
+	66, // 10: concordat.v1.Report.successes:type_name -> concordat.v1.Report.Count
+	67, // 11: concordat.v1.Report.timing:type_name -> concordat.v1.Report.Timing
+	12, // 12: concordat.v1.ReportRequest.report:type_name -> concordat.v1.Report
+	68, // 13: concordat.v1.ListReportsRequest.min_duration:type_name -> google.protobuf.Duration
+	17, // 14: concordat.v1.ListReportsResponse.transactions:type_name -> concordat.v1.ReportedTransaction
+	70, // 15: concordat.v1.ReportedTransaction.ended_at:type_name -> google.protobuf.Timestamp
+	69, // 16: concordat.v1.ReportedTransaction.outcome:type_name -> concordat.v1.Outcome
+	12, // 17: concordat.v1.ReportedTransaction.report:type_name -> concordat.v1.Report
+	71, // 18: concordat.v1.ReportedTransaction.reason:type_name -> concordat.v1.Reason
+	68, // 19: concordat.v1.ReportedTransaction.commit_duration:type_name -> google.protobuf.Duration
+	24, // 20: concordat.v1.CheckResponse.transaction:type_name -> concordat.v1.TransactionResponse
+	69, // 21: concordat.v1.ResolveRequest.decision:type_name -> concordat.v1.Outcome
+	72, // 22: concordat.v1.BranchStatus.vote:type_name -> concordat.v1.Vote
+	71, // 23: concordat.v1.BranchStatus.reason:type_name -> concordat.v1.Reason
+	73, // 24: concordat.v1.BranchStatus.settled:type_name -> concordat.v1.Settled
+	68, // 25: concordat.v1.BranchStatus.next_try:type_name -> google.protobuf.Duration
+	74, // 26: concordat.v1.TransactionResponse.state:type_name -> concordat.v1.State
+	69, // 27: concordat.v1.TransactionResponse.outcome:type_name -> concordat.v1.Outcome
+	71, // 28: concordat.v1.TransactionResponse.reason:type_name -> concordat.v1.Reason
+	23, // 29: concordat.v1.TransactionResponse.branches:type_name -> concordat.v1.BranchStatus
+	1,  // 30: concordat.v1.TransactionResponse.results:type_name -> concordat.v1.Results
+	75, // 31: concordat.v1.TransactionResponse.attempt:type_name -> concordat.v1.Attempt
+	75, // 32: concordat.v1.TransactionResponse.priority:type_name -> concordat.v1.Attempt
+	70, // 33: concordat.v1.TransactionResponse.begun_at:type_name -> google.protobuf.Timestamp
+	70, // 34: concordat.v1.TransactionResponse.decided_at:type_name -> google.protobuf.Timestamp
+	70, // 35: concordat.v1.TransactionResponse.finished_at:type_name -> google.protobuf.Timestamp
+	2,  // 36: concordat.v1.TransactionResponse.heuristic:type_name -> concordat.v1.Heuristic
+	74, // 37: concordat.v1.ListRequest.states:type_name -> concordat.v1.State
+	3,  // 38: concordat.v1.ListRequest.order:type_name -> concordat.v1.Order
+	68, // 39: concordat.v1.ListRequest.min_age:type_name -> google.protobuf.Duration
+	24, // 40: concordat.v1.ListResponse.transactions:type_name -> concordat.v1.TransactionResponse
+	74, // 41: concordat.v1.WatchRequest.states:type_name -> concordat.v1.State
+	6,  // 42: concordat.v1.WatchEvent.kind:type_name -> concordat.v1.WatchEvent.Kind
+	24, // 43: concordat.v1.WatchEvent.transaction:type_name -> concordat.v1.TransactionResponse
+	76, // 44: concordat.v1.ListAlertsResponse.alerts:type_name -> concordat.v1.Alert
+	77, // 45: concordat.v1.OutcomesRequest.branches:type_name -> concordat.v1.BranchRef
+	77, // 46: concordat.v1.BranchOutcome.branch:type_name -> concordat.v1.BranchRef
+	7,  // 47: concordat.v1.BranchOutcome.answer:type_name -> concordat.v1.BranchOutcome.Answer
+	36, // 48: concordat.v1.OutcomesResponse.outcomes:type_name -> concordat.v1.BranchOutcome
+	75, // 49: concordat.v1.OutcomesResponse.floor:type_name -> concordat.v1.Attempt
+	78, // 50: concordat.v1.ApplicationOutcomesResponse.decisions:type_name -> concordat.v1.ApplicationDecision
+	41, // 51: concordat.v1.StatusResponse.nodes:type_name -> concordat.v1.NodeInfo
+	50, // 52: concordat.v1.ParticipantInfo.endpoint_states:type_name -> concordat.v1.EndpointState
+	44, // 53: concordat.v1.ParticipantInfo.database:type_name -> concordat.v1.DatabaseInfo
+	70, // 54: concordat.v1.DatabaseInfo.cannot_tell_since:type_name -> google.protobuf.Timestamp
+	44, // 55: concordat.v1.ListLostCommitsResponse.database:type_name -> concordat.v1.DatabaseInfo
+	47, // 56: concordat.v1.ListLostCommitsResponse.commits:type_name -> concordat.v1.LostCommit
+	70, // 57: concordat.v1.LostCommit.decided_at:type_name -> google.protobuf.Timestamp
+	43, // 58: concordat.v1.ListParticipantsResponse.participants:type_name -> concordat.v1.ParticipantInfo
+	58, // 59: concordat.v1.PauseResponse.databases:type_name -> concordat.v1.PausedDatabase
+	41, // 60: concordat.v1.AnnounceRequest.node:type_name -> concordat.v1.NodeInfo
+	68, // 61: concordat.v1.Report.Call.duration:type_name -> google.protobuf.Duration
+	5,  // 62: concordat.v1.Report.Call.receipt:type_name -> concordat.v1.Report.Call.Receipt
+	68, // 63: concordat.v1.Report.Timing.waited:type_name -> google.protobuf.Duration
+	68, // 64: concordat.v1.Report.Timing.last_run:type_name -> google.protobuf.Duration
+	68, // 65: concordat.v1.Report.Timing.in_calls:type_name -> google.protobuf.Duration
+	9,  // 66: concordat.v1.Coordinator.Submit:input_type -> concordat.v1.SubmitRequest
+	18, // 67: concordat.v1.Coordinator.Get:input_type -> concordat.v1.GetRequest
+	19, // 68: concordat.v1.Coordinator.Check:input_type -> concordat.v1.CheckRequest
+	25, // 69: concordat.v1.Coordinator.List:input_type -> concordat.v1.ListRequest
+	27, // 70: concordat.v1.Coordinator.Watch:input_type -> concordat.v1.WatchRequest
+	21, // 71: concordat.v1.Coordinator.Abort:input_type -> concordat.v1.AbortRequest
+	10, // 72: concordat.v1.Coordinator.Release:input_type -> concordat.v1.ReleaseRequest
+	13, // 73: concordat.v1.Coordinator.Report:input_type -> concordat.v1.ReportRequest
+	15, // 74: concordat.v1.Coordinator.ListReports:input_type -> concordat.v1.ListReportsRequest
+	22, // 75: concordat.v1.Coordinator.Resolve:input_type -> concordat.v1.ResolveRequest
+	29, // 76: concordat.v1.Coordinator.Retry:input_type -> concordat.v1.RetryRequest
+	35, // 77: concordat.v1.Coordinator.Outcomes:input_type -> concordat.v1.OutcomesRequest
+	38, // 78: concordat.v1.Coordinator.ApplicationOutcomes:input_type -> concordat.v1.ApplicationOutcomesRequest
+	79, // 79: concordat.v1.Coordinator.ReportWaits:input_type -> concordat.v1.ReportWaitsRequest
+	40, // 80: concordat.v1.Cluster.Status:input_type -> concordat.v1.StatusRequest
+	51, // 81: concordat.v1.Cluster.ListParticipants:input_type -> concordat.v1.ListParticipantsRequest
+	80, // 82: concordat.v1.Cluster.ListPrepared:input_type -> concordat.v1.ListPreparedRequest
+	53, // 83: concordat.v1.Cluster.AddParticipant:input_type -> concordat.v1.AddParticipantRequest
+	54, // 84: concordat.v1.Cluster.RemoveParticipant:input_type -> concordat.v1.RemoveParticipantRequest
+	55, // 85: concordat.v1.Cluster.AcknowledgeClaim:input_type -> concordat.v1.AcknowledgeClaimRequest
+	45, // 86: concordat.v1.Cluster.ListLostCommits:input_type -> concordat.v1.ListLostCommitsRequest
+	48, // 87: concordat.v1.Cluster.AcceptInstance:input_type -> concordat.v1.AcceptInstanceRequest
+	49, // 88: concordat.v1.Cluster.AcknowledgeLostCommits:input_type -> concordat.v1.AcknowledgeLostCommitsRequest
+	56, // 89: concordat.v1.Cluster.Pause:input_type -> concordat.v1.PauseRequest
+	59, // 90: concordat.v1.Cluster.Resume:input_type -> concordat.v1.ResumeRequest
+	61, // 91: concordat.v1.Cluster.StateHash:input_type -> concordat.v1.StateHashRequest
+	31, // 92: concordat.v1.Cluster.ListAlerts:input_type -> concordat.v1.ListAlertsRequest
+	33, // 93: concordat.v1.Cluster.TransferLeadership:input_type -> concordat.v1.TransferLeadershipRequest
+	63, // 94: concordat.v1.Cluster.Announce:input_type -> concordat.v1.AnnounceRequest
+	24, // 95: concordat.v1.Coordinator.Submit:output_type -> concordat.v1.TransactionResponse
+	24, // 96: concordat.v1.Coordinator.Get:output_type -> concordat.v1.TransactionResponse
+	20, // 97: concordat.v1.Coordinator.Check:output_type -> concordat.v1.CheckResponse
+	26, // 98: concordat.v1.Coordinator.List:output_type -> concordat.v1.ListResponse
+	28, // 99: concordat.v1.Coordinator.Watch:output_type -> concordat.v1.WatchEvent
+	24, // 100: concordat.v1.Coordinator.Abort:output_type -> concordat.v1.TransactionResponse
+	11, // 101: concordat.v1.Coordinator.Release:output_type -> concordat.v1.ReleaseResponse
+	14, // 102: concordat.v1.Coordinator.Report:output_type -> concordat.v1.ReportResponse
+	16, // 103: concordat.v1.Coordinator.ListReports:output_type -> concordat.v1.ListReportsResponse
+	24, // 104: concordat.v1.Coordinator.Resolve:output_type -> concordat.v1.TransactionResponse
+	30, // 105: concordat.v1.Coordinator.Retry:output_type -> concordat.v1.RetryResponse
+	37, // 106: concordat.v1.Coordinator.Outcomes:output_type -> concordat.v1.OutcomesResponse
+	39, // 107: concordat.v1.Coordinator.ApplicationOutcomes:output_type -> concordat.v1.ApplicationOutcomesResponse
+	81, // 108: concordat.v1.Coordinator.ReportWaits:output_type -> concordat.v1.ReportWaitsResponse
+	42, // 109: concordat.v1.Cluster.Status:output_type -> concordat.v1.StatusResponse
+	52, // 110: concordat.v1.Cluster.ListParticipants:output_type -> concordat.v1.ListParticipantsResponse
+	82, // 111: concordat.v1.Cluster.ListPrepared:output_type -> concordat.v1.ListPreparedResponse
+	43, // 112: concordat.v1.Cluster.AddParticipant:output_type -> concordat.v1.ParticipantInfo
+	43, // 113: concordat.v1.Cluster.RemoveParticipant:output_type -> concordat.v1.ParticipantInfo
+	43, // 114: concordat.v1.Cluster.AcknowledgeClaim:output_type -> concordat.v1.ParticipantInfo
+	46, // 115: concordat.v1.Cluster.ListLostCommits:output_type -> concordat.v1.ListLostCommitsResponse
+	43, // 116: concordat.v1.Cluster.AcceptInstance:output_type -> concordat.v1.ParticipantInfo
+	43, // 117: concordat.v1.Cluster.AcknowledgeLostCommits:output_type -> concordat.v1.ParticipantInfo
+	57, // 118: concordat.v1.Cluster.Pause:output_type -> concordat.v1.PauseResponse
+	60, // 119: concordat.v1.Cluster.Resume:output_type -> concordat.v1.ResumeResponse
+	62, // 120: concordat.v1.Cluster.StateHash:output_type -> concordat.v1.StateHashResponse
+	32, // 121: concordat.v1.Cluster.ListAlerts:output_type -> concordat.v1.ListAlertsResponse
+	34, // 122: concordat.v1.Cluster.TransferLeadership:output_type -> concordat.v1.TransferLeadershipResponse
+	64, // 123: concordat.v1.Cluster.Announce:output_type -> concordat.v1.AnnounceResponse
+	95, // [95:124] is the sub-list for method output_type
+	66, // [66:95] is the sub-list for method input_type
+	66, // [66:66] is the sub-list for extension type_name
+	66, // [66:66] is the sub-list for extension extendee
+	0,  // [0:66] is the sub-list for field type_name
 }
 
 func init() { file_concordat_v1_coordinator_proto_init() }
@@ -5586,6 +5628,7 @@ func file_concordat_v1_coordinator_proto_init() {
 	}
 	file_concordat_v1_types_proto_init()
 	file_concordat_v1_participant_proto_init()
+	file_concordat_v1_waits_proto_init()
 	file_concordat_v1_coordinator_proto_msgTypes[1].OneofWrappers = []any{}
 	file_concordat_v1_coordinator_proto_msgTypes[2].OneofWrappers = []any{}
 	file_concordat_v1_coordinator_proto_msgTypes[13].OneofWrappers = []any{}

@@ -34,6 +34,7 @@ const (
 	Coordinator_Retry_FullMethodName               = "/concordat.v1.Coordinator/Retry"
 	Coordinator_Outcomes_FullMethodName            = "/concordat.v1.Coordinator/Outcomes"
 	Coordinator_ApplicationOutcomes_FullMethodName = "/concordat.v1.Coordinator/ApplicationOutcomes"
+	Coordinator_ReportWaits_FullMethodName         = "/concordat.v1.Coordinator/ReportWaits"
 )
 
 // CoordinatorClient is the client API for Coordinator service.
@@ -79,6 +80,9 @@ type CoordinatorClient interface {
 	// ApplicationOutcomes does the same for application branches (A4). Any node forwards it to the leader, which may
 	// log refusals.
 	ApplicationOutcomes(ctx context.Context, in *ApplicationOutcomesRequest, opts ...grpc.CallOption) (*ApplicationOutcomesResponse, error)
+	// ReportWaits tells the leader which of a participant's branches wait for others, and returns the victims of deadlocks.
+	// It logs nothing.
+	ReportWaits(ctx context.Context, in *ReportWaitsRequest, opts ...grpc.CallOption) (*ReportWaitsResponse, error)
 }
 
 type coordinatorClient struct {
@@ -228,6 +232,16 @@ func (c *coordinatorClient) ApplicationOutcomes(ctx context.Context, in *Applica
 	return out, nil
 }
 
+func (c *coordinatorClient) ReportWaits(ctx context.Context, in *ReportWaitsRequest, opts ...grpc.CallOption) (*ReportWaitsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ReportWaitsResponse)
+	err := c.cc.Invoke(ctx, Coordinator_ReportWaits_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // CoordinatorServer is the server API for Coordinator service.
 // All implementations must embed UnimplementedCoordinatorServer
 // for forward compatibility.
@@ -271,6 +285,9 @@ type CoordinatorServer interface {
 	// ApplicationOutcomes does the same for application branches (A4). Any node forwards it to the leader, which may
 	// log refusals.
 	ApplicationOutcomes(context.Context, *ApplicationOutcomesRequest) (*ApplicationOutcomesResponse, error)
+	// ReportWaits tells the leader which of a participant's branches wait for others, and returns the victims of deadlocks.
+	// It logs nothing.
+	ReportWaits(context.Context, *ReportWaitsRequest) (*ReportWaitsResponse, error)
 	mustEmbedUnimplementedCoordinatorServer()
 }
 
@@ -319,6 +336,9 @@ func (UnimplementedCoordinatorServer) Outcomes(context.Context, *OutcomesRequest
 }
 func (UnimplementedCoordinatorServer) ApplicationOutcomes(context.Context, *ApplicationOutcomesRequest) (*ApplicationOutcomesResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ApplicationOutcomes not implemented")
+}
+func (UnimplementedCoordinatorServer) ReportWaits(context.Context, *ReportWaitsRequest) (*ReportWaitsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ReportWaits not implemented")
 }
 func (UnimplementedCoordinatorServer) mustEmbedUnimplementedCoordinatorServer() {}
 func (UnimplementedCoordinatorServer) testEmbeddedByValue()                     {}
@@ -568,6 +588,24 @@ func _Coordinator_ApplicationOutcomes_Handler(srv interface{}, ctx context.Conte
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Coordinator_ReportWaits_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ReportWaitsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(CoordinatorServer).ReportWaits(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Coordinator_ReportWaits_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(CoordinatorServer).ReportWaits(ctx, req.(*ReportWaitsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Coordinator_ServiceDesc is the grpc.ServiceDesc for Coordinator service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -622,6 +660,10 @@ var Coordinator_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ApplicationOutcomes",
 			Handler:    _Coordinator_ApplicationOutcomes_Handler,
+		},
+		{
+			MethodName: "ReportWaits",
+			Handler:    _Coordinator_ReportWaits_Handler,
 		},
 	},
 	Streams: []grpc.StreamDesc{
