@@ -213,11 +213,11 @@ func TestBrokenConnectionNeverRepeatsAStatement(t *testing.T) {
 	w.database.fail("BEGIN", driver.ErrBadConn)
 	w.database.fail("UPDATE", driver.ErrBadConn)
 	_, err := w.Transaction(background, func(ctx context.Context) error {
-		is(t, w.write(ctx), ErrRollbackOnly)
-		is(t, w.write(ctx), ErrRollbackOnly)
+		is(t, w.write(ctx), ErrConflict)
+		is(t, w.write(ctx), ErrConflict)
 		return nil
 	})
-	is(t, err, ErrRollbackOnly)
+	is(t, err, ErrConflict)
 	equal(t, "statements", w.matching("BEGIN|UPDATE|PREPARE"), "BEGIN | BEGIN | UPDATE")
 }
 

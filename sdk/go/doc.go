@@ -130,9 +130,9 @@
 // All local transactions in a request share one connection. While one of them has uncommitted writes, statements
 // outside that local transaction are handled as follows:
 //
-//   - A write on another goroutine waits for the local transaction to end. If the run's lock timeout expires first, the
+//   - A write on another goroutine waits for the local transaction to end. If the run's lock wait expires first, the
 //     write fails with [ErrConflict].
-//   - A query on another goroutine also waits. If the timeout expires, the query runs anyway and sees the uncommitted
+//   - A query on another goroutine also waits. If the lock wait expires, the query runs anyway and sees the uncommitted
 //     writes.
 //   - A query on the same goroutine runs immediately and sees the uncommitted writes.
 //
@@ -235,6 +235,6 @@
 //   - The library assumes that pgx and lib/pq errors expose a SQLSTATE, and tests other drivers by provoking one
 //     harmless error.
 //   - Without [WithName], a transaction is named after its function. The name is used only in reports and to break
-//     deadlocks sooner: after one transaction times out on a lock, transactions with the same name temporarily get a
-//     shorter lock timeout.
+//     deadlocks sooner: after one transaction deadlocks or times out on a lock, those with the same name temporarily
+//     get a short lock timeout, if they may be retried.
 package concordat

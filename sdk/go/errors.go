@@ -9,8 +9,8 @@ import "github.com/concordat-tx/concordat/sdk/go/internal/wire"
 // https://github.com/concordat-tx/concordat/blob/main/docs/reference/errors.md.
 var (
 	// ErrConflict indicates a failure that a retry may fix: a lock timeout, a deadlock, a serialization failure, a lost
-	// hold, an exhausted resource such as a connection pool, or a refusal by the cluster, for example after a database
-	// failover. [Client.Transaction] returns it only when it cannot retry any more.
+	// connection or hold, a database that was briefly unavailable, an exhausted resource such as a connection pool, or a
+	// refusal by the cluster. [Client.Transaction] returns it only when it cannot retry any more.
 	ErrConflict = wire.ErrConflict
 	// ErrOverloaded means that the function was never called, because a resource is exhausted and too many transactions
 	// with the same name are waiting for it. A server should respond with status 503. The error does not say whether an

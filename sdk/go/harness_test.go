@@ -307,6 +307,8 @@ type database struct {
 
 	protectedReads string // the result of the protected_reads routine
 	listsSettings  bool
+	refusal        error // the error of every begin, or nil
+	markTakes      time.Duration
 }
 
 // markStatement starts the round trip that prepares a branch.
@@ -364,11 +366,20 @@ func (c *fakeConn) ExecContext(ctx context.Context, text string, _ []driver.Name
 	if _, rest, ok := strings.Cut(text, "begin_branch('"); ok {
 		c.run, _, _ = strings.Cut(rest, "'")
 		c.wrote = false
+		if c.refusal != nil {
+			return nil, c.refusal
+		}
 		if c.listsSettings && !strings.Contains(text, "remember_settings") {
 			return nil, postgresError("YC006 settings to compare")
 		}
 	}
 	c.wrote = c.wrote || text == "TABLE writes"
+	if text == "SLOW" {
+		time.Sleep(100 * time.Millisecond) // longer than any short lock wait
+	}
+	if strings.Contains(text, markStatement) {
+		time.Sleep(c.markTakes)
+	}
 	if text == "SLEEP" {
 		<-ctx.Done()
 		return nil, ctx.Err()

@@ -26,14 +26,14 @@ var keys = wire.Keys{wire.NewSecret(strings.Repeat("k", 32))}
 func newHeader() string { return newHeaderFor(http.MethodGet) }
 
 func newHeaderFor(method string) string {
-	return keys.Sign(method, wire.Run{ID: "a", Run: "12345678", Timeout: time.Minute, LockTimeout: time.Second, Expires: time.Now().Add(time.Minute)}).Value
+	return keys.Sign(method, wire.Run{ID: "a", Run: "12345678", Timeout: time.Minute, LockWait: time.Second, Expires: time.Now().Add(time.Minute)}).Value
 }
 
 // headerOf returns the header of a GET in a run with these options.
 func headerOf(options wire.Run) string {
 	run := options
 	run.ID, run.Run = "a", "12345678"
-	run.Timeout, run.LockTimeout, run.Expires = time.Minute, time.Second, time.Now().Add(time.Minute)
+	run.Timeout, run.LockWait, run.Expires = time.Minute, time.Second, time.Now().Add(time.Minute)
 	return keys.Sign(http.MethodGet, run).Value
 }
 

@@ -31,15 +31,16 @@ func WithTimeout(d time.Duration) Option { return func(o *caller.Options) { o.Ti
 // retry repeats the side effects of the function and of the handlers that it calls. With [math.MaxInt], the transaction
 // retries until the deadline of its context, or for 30 s if there is none.
 //
-// A run that may be retried waits about a second for a lock. In the last run, a lock timeout would fail the whole
-// transaction, so that run waits longer: between 25% and 50% of the run's timeout, or 2.5 to 5 s by default.
+// A run that may be retried waits about a second for a lock, and then frees its connections and starts again. The last
+// run waits until its timeout, unless it is the victim of a deadlock, or has waited for another global transaction for
+// between 25% and 50% of that timeout.
 func WithMaxRetries(n int) Option { return func(o *caller.Options) { o.MaxRetries = n } }
 
 // WithName names this kind of transaction in 'concordat tx list', the console and traces. Do not include user data.
 //
-// After a lock timeout, the client assumes for 10 s that transactions with this name tend to deadlock, and gives them a
-// short lock timeout so that they retry sooner. The name defaults to the function's name, so set it explicitly if a
-// shared wrapper passes the same function literal for different kinds of work.
+// After a deadlock or a lock timeout, the client assumes for 10 s that transactions with this name tend to deadlock, and
+// gives those that may be retried a short lock timeout. The name defaults to the function's name, so set it explicitly
+// if a shared wrapper passes the same function literal for different kinds of work.
 func WithName(name string) Option { return func(o *caller.Options) { o.Name = name } }
 
 // WithIsolation sets the isolation level in the caller's own databases. By default, the first statement or BeginTx

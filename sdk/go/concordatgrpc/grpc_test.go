@@ -59,7 +59,7 @@ func start(t *testing.T, options []grpc.ServerOption, handler func(context.Conte
 }
 
 func run(t *testing.T) *request.Request {
-	run := wire.Run{ID: "a", Run: "12345678", Timeout: time.Minute, LockTimeout: time.Second, Expires: time.Now().Add(time.Minute)}
+	run := wire.Run{ID: "a", Run: "12345678", Timeout: time.Minute, LockWait: time.Second, Expires: time.Now().Add(time.Minute)}
 	r := request.Start(context.Background(), request.Config{Run: run, Keys: keys})
 	t.Cleanup(r.Close)
 	return r
@@ -85,7 +85,7 @@ func TestCalls(t *testing.T) {
 	} {
 		last := start(t, nil, func(ctx context.Context) error {
 			run, signed, err := keys.Verify("POST", metadata.ValueFromIncomingContext(ctx, transactionKey), time.Now())
-			if err != nil || run.LockTimeout != time.Second {
+			if err != nil || run.LockWait != time.Second {
 				t.Errorf("the last server got %+v, %v", run, err)
 			}
 			if c.trailer == "" {

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/concordat-tx/concordat/sdk/go/internal/contexts"
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
@@ -46,9 +47,16 @@ type FirstUse struct {
 	SuitsReadCommitted func(Syntax) bool
 }
 
+const (
+	maintenancePause     = 100 * time.Millisecond // between attempts to begin in a database that is briefly unavailable
+	maxBrokenConnections = 100
+)
+
 // Begin acquires a connection using ctx, and begins a branch on it.
 func Begin(ctx context.Context, scope *Scope, p *Pool, options Options) (*Branch, error) {
-	for tries := 1; ; tries++ {
+	giveUpAt := scope.Remaining() / 4 // leave the run some time for its work
+	broken := 0
+	for {
 		b := &Branch{Pool: p, scope: scope, independent: options.Independent, first: options.First, connectCtx: ctx}
 		b.Settings.list, _ = p.settingsList.Load().(SettingsList)
 		b.chooseIsolation(options.Declared, options.First.Isolation)
@@ -72,11 +80,16 @@ func Begin(ctx context.Context, scope *Scope, p *Pool, options Options) (*Branch
 		b.Rollback(cleanup)
 		cancel()
 
-		// No application statement has run yet, so it is safe to start over after either of the errors below.
+		// No application statement has run yet, so it is safe to start over after any of the errors below.
 		switch {
 		case settingsListOf(err) > b.Settings.list:
 			p.settingsList.Store(settingsListOf(err))
-		case errors.Is(err, driver.ErrBadConn) && tries < 100: // the connection broke while it was idle
+		case errors.Is(err, driver.ErrBadConn) && broken < maxBrokenConnections: // the connection broke while it was idle
+			broken++
+		case classify(err, stepBegin).kind == kindMaintenance:
+			if scope.Remaining() <= giveUpAt || !contexts.Sleep(ctx, maintenancePause) { // the pool has the connection back
+				return nil, b.explain(err, stepBegin)
+			}
 		default:
 			return nil, b.explain(err, stepBegin)
 		}
@@ -132,8 +145,8 @@ func (b *Branch) beginArguments() string {
 		participant = "'" + b.Pool.Participant + "'"
 	}
 	timeout := wire.Millis(b.scope.Remaining())
-	lockTimeout := wire.Millis(b.scope.LockTimeout)
-	return fmt.Sprintf("'%s', %s, %s, %t, %s", b.scope.Run, timeout, lockTimeout, b.independent, participant)
+	lockWait := wire.Millis(b.scope.LockWait)
+	return fmt.Sprintf("'%s', %s, %s, %t, %s", b.scope.Run, timeout, lockWait, b.independent, participant)
 }
 
 // setReceipt validates and stores the branch's receipt, and caches the participant's name in the pool.

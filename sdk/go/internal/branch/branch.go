@@ -14,8 +14,8 @@
 //  4. The service sends the branch's receipt to the caller, which submits it to the cluster. Once the cluster has
 //     decided to commit, the database's agent sends COMMIT PREPARED.
 //
-// A caller commits its own branches with [Branch.Settle] instead of waiting for the agent, and a read-only branch
-// usually ends without a prepare.
+// Except in MySQL, a caller commits its own branches with [Branch.Settle] instead of waiting for the agent. A read-only
+// branch usually ends without a prepare.
 //
 // A request is the work of one handler, or of the caller's function. A branch accesses the state of its request only
 // through a [Scope]. Other packages never check whether the database is PostgreSQL, MariaDB or MySQL; they consult the
@@ -108,9 +108,6 @@ func (b *Branch) Ask(query string, args ...any) (string, error) {
 	return first(b.Conn.Query(b.scope.Ctx, query, args...))
 }
 
-// LimitLockWaits applies the run's lock timeout again, unless the session's is shorter.
-func (b *Branch) LimitLockWaits() error { return b.Send(b.protocol.limitLockWaits()...) }
-
 // RestoreVariables returns the SQL that resets a held branch's user variables between calls. Only MariaDB and MySQL
 // need it, because their variables survive a rollback.
 func (b *Branch) RestoreVariables() []string { return b.protocol.restoreVariables() }
@@ -134,9 +131,12 @@ func (b *Branch) LoseAfter(err error) error {
 		// trigger that had a conflict. Fail the run immediately.
 		b.Call.Lost = b.FailureOf(err)
 		_ = b.Fail(b.Call.Lost)
+	case b.isRetryableLoss(err):
+		b.Call.Lost = wire.Conflict(wire.ConnectionLost, Final(err))
+		_ = b.Fail(b.Call.Lost)
 	case b.HasEarlierCalls && sessionHasEnded(codes(err)):
 		// The work of earlier calls was lost with the connection. This counts as a conflict, so the caller retries.
-		b.Call.Lost = LostConnection(Final(err))
+		b.Call.Lost = LostHold(Final(err))
 	default:
 		b.Call.Lost = wire.RollbackOnly("connection-lost", "the branch was lost with its connection or its transaction", Final(err))
 	}

@@ -3,7 +3,6 @@ package branch
 import (
 	"context"
 	"strings"
-	"time"
 
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
@@ -61,8 +60,7 @@ type Dialect struct {
 	Locks             LockRoutines
 	SessionLockAdvice string // the error text for a session lock that cannot last until the global commit
 
-	lockTimeoutUnit time.Duration // to which the server rounds the lock timeout down; 0 if it does not
-
+	timesShortWaits         bool   // the server has lock timeouts of a few milliseconds; see locktimeout.go
 	batchesStatements       bool   // several statements can share one round trip
 	mayBeMock               bool   // the database may be a test mock that rejects the library's own queries
 	selectIsolation         string // returns the current transaction's level
@@ -130,10 +128,10 @@ type protocol interface {
 	endRead(ctx context.Context, closing []string) error
 	// rollback ends a running branch, even if its begin or prepare failed.
 	rollback(ctx context.Context) error
-	// limitLockWaits returns the SQL that lowers the session's lock timeout to the run's, as begin does.
+	// limitLockWaits returns the SQL that lowers the session's lock timeout as begin does, if that does.
 	limitLockWaits() []string
-	// checkSlowStatement returns the SQL that fails if the database has error handlers.
-	checkSlowStatement() []string
+	// maySettle reports whether the library may call settle. Otherwise only the agent settles prepared branches.
+	maySettle() bool
 	// settle commits or rolls back a prepared branch.
 	settle(ctx context.Context, commit bool) error
 	// outcome looks up what became of a prepared branch. It returns "prepared", "committed", "absent" (rolled back),

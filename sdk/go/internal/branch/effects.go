@@ -9,5 +9,5 @@ type Effects struct {
 	Queried     bool // a statement of any other kind was sent
 
 	namedLockingCode bool        // a read has named a function or view that locks rows; see lockingcode.go
-	hasSlowStatement atomic.Bool // see NoteDuration
+	wasCancelled     atomic.Bool // the last statement's context ended, so the driver may have closed the connection
 }

@@ -29,6 +29,7 @@ const (
 	kindRollbackOnly    kind = "rollback-only"    // the run fails
 	kindSecondCall      kind = "second-call"      // the run already has a branch in this database
 	kindNotReady        kind = "not-ready"        // the database takes no branches at the moment
+	kindMaintenance     kind = "maintenance"      // it will take them soon, so the branch begins again; otherwise a conflict
 	kindNotSetUp        kind = "not-set-up"       // a routine is missing or forbidden
 	kindListedSettings  kind = "listed-settings"  // the branch begins again; see SettingsList
 	kindScopedSettings  kind = "scoped-settings"  // the same
@@ -60,8 +61,11 @@ var errorTable = []class{
 	{state: "YC006", step: stepBegin, words: "settings to compare", kind: kindListedSettings},
 	{state: "YC007", kind: kindRollbackOnly, name: "transactions-overlap", message: "the database rejected a write"},
 	{state: "YC008", step: stepBegin, words: "settings to compare", kind: kindScopedSettings},
+	{state: "YC009", step: stepBegin, kind: kindMaintenance, conflict: wire.Interrupted},
 
-	{state: "40001", step: stepPrepare, words: "outdated information", kind: kindOutdatedReceipt, conflict: wire.Serialization},
+	{state: "40001", step: stepPrepare, words: "outdated information", kind: kindOutdatedReceipt, conflict: wire.Interrupted},
+	{state: "40001", words: "[database-interrupted]", kind: kindConflict, conflict: wire.Interrupted},
+	{state: "40001", words: "[server-not-admitted]", kind: kindConflict, conflict: wire.Interrupted},
 	{state: "40001", kind: kindConflict, conflict: wire.Serialization},
 	{state: "40P01", kind: kindConflict, conflict: wire.Deadlock},
 	{state: "55P03", kind: kindConflict, conflict: wire.LockTimeout},
@@ -78,6 +82,8 @@ var errorTable = []class{
 			"REFRESH MATERIALIZED VIEW CONCURRENTLY uses a temporary table too. Release session locks before the request ends",
 	},
 
+	{number: 1020, words: "[database-interrupted]", kind: kindConflict, conflict: wire.Interrupted},
+	{number: 1020, words: "[server-not-admitted]", kind: kindConflict, conflict: wire.Interrupted},
 	{number: 1020, kind: kindConflict, conflict: wire.Serialization},
 	{number: 1205, kind: kindConflict, conflict: wire.LockTimeout},
 	{number: 3572, kind: kindConflict, conflict: wire.LockTimeout},

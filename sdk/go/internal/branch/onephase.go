@@ -27,9 +27,9 @@ func (o OnePhaseOutcome) MayHaveCommitted() bool { return o.Committed || o.Unkno
 //
 // closing contains cleanup statements to execute before the commit.
 func (b *Branch) CommitOnePhase(ctx context.Context, closing []string) error {
-	needed, err := b.needsPrepare(ctx)
+	needed, err := b.needsPrepare(ctx, stepCommit)
 	if err != nil {
-		return b.explain(err, stepCommit)
+		return err
 	}
 	if !needed { // the branch only read
 		return b.endRead(ctx, closing)

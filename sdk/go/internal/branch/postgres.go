@@ -42,6 +42,7 @@ var postgresDialect = Dialect{
 	SessionLockAdvice: "this SQL takes and releases a session lock, which would end before the global commit; send the " +
 		"lock and the unlock as separate statements, or use pg_advisory_xact_lock",
 
+	timesShortWaits:        true,
 	batchesStatements:      true,
 	selectIsolation:        "SHOW transaction_isolation", // unaffected by later changes to the default
 	selectDefaultIsolation: "SHOW default_transaction_isolation",
@@ -86,7 +87,7 @@ func (postgresLocks) Transfer(kept string) string {
 }
 
 // revision is that of the routines which this library needs.
-const revision = 7
+const revision = 8
 
 // postgresProtocol implements a branch as a PostgreSQL prepared transaction.
 type postgresProtocol struct{ b *Branch }
@@ -103,7 +104,8 @@ func (p postgresProtocol) begin(ctx context.Context, then []string) error {
 	if b.Settings.IsTracking { // the application's stored functions may change settings, so save them to restore later
 		statements = append(statements, fmt.Sprintf("CALL concordat.remember_settings(%t)", b.Settings.SharesReads()))
 	}
-	statements = append(statements, fmt.Sprintf("CALL concordat.begin_branch(%s, %d, %d)", b.beginArguments(), revision, lockKey(b.scope.Run)))
+	statements = append(statements, fmt.Sprintf("CALL concordat.begin_branch(%s, %d, %d, waits => '%s', began => %d)",
+		b.beginArguments(), revision, lockKey(b.scope.Run), b.scope.Waits, b.scope.Began.UnixMilli()))
 	return b.Exec(ctx, append(statements, then...)...)
 }
 
@@ -173,7 +175,7 @@ func (p postgresProtocol) markAndPrepare(ctx context.Context, closing []string) 
 
 	// PREPARE TRANSACTION ends the session's transaction, so the validation runs in a short transaction of its own.
 	if b.scope.Serializable {
-		validate := fmt.Sprintf("CALL concordat.validate_branch('%s', %s)", b.receipt.Branch(), wire.Millis(min(b.scope.LockTimeout, b.scope.Remaining())))
+		validate := fmt.Sprintf("CALL concordat.validate_branch('%s', %s)", b.receipt.Branch(), wire.Millis(min(b.scope.LockWait, b.scope.Remaining())))
 		statements = append(statements, "BEGIN ISOLATION LEVEL SERIALIZABLE READ WRITE", validate, "ROLLBACK")
 	}
 	return p.keep(ctx, closing, statements...)
@@ -224,6 +226,8 @@ func (p postgresProtocol) endTransaction(ctx context.Context) error {
 	return p.b.Exec(ctx, "ROLLBACK")
 }
 
+func (p postgresProtocol) maySettle() bool { return true }
+
 func (p postgresProtocol) settle(ctx context.Context, commit bool) error {
 	if commit {
 		return p.b.Exec(ctx, "COMMIT PREPARED '"+p.b.receipt.Branch()+"'")
@@ -242,11 +246,10 @@ func (p postgresProtocol) protectedReads(ctx context.Context, level string) (str
 }
 
 func (p postgresProtocol) limitLockWaits() []string {
-	return []string{"SELECT concordat.shorten_timeout('lock_timeout', concordat.safe_lock_timeout(" + wire.Millis(p.b.scope.LockTimeout) + "))"}
-}
-
-func (p postgresProtocol) checkSlowStatement() []string {
-	return []string{"CALL concordat.check_slow_statement()"}
+	if !p.b.isTimed() {
+		return nil
+	}
+	return []string{"SELECT concordat.shorten_timeout('lock_timeout', " + wire.Millis(p.b.scope.LockWait) + ")"}
 }
 
 func (p postgresProtocol) restoreVariables() []string { return nil }

@@ -3,6 +3,8 @@ package branch
 import (
 	"context"
 	"time"
+
+	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
 // Preparing is the first phase of two-phase commit: the database stores the branch durably, and keeps its locks until
@@ -12,9 +14,9 @@ import (
 // Prepare prepares the branch, or simply ends it if it has nothing to commit. The statements in the closing argument
 // run first, to clean up after the application's local transactions.
 func (b *Branch) Prepare(ctx context.Context, closing []string) error {
-	needed, err := b.needsPrepare(ctx)
+	needed, err := b.needsPrepare(ctx, stepPrepare)
 	if err != nil {
-		return b.explain(err, stepPrepare)
+		return err
 	}
 	if !needed {
 		return b.endRead(ctx, closing)
@@ -31,6 +33,18 @@ func (b *Branch) Prepare(ctx context.Context, closing []string) error {
 	}
 	b.markPrepared()
 	return nil
+}
+
+// needsPrepare is that of the protocol, but explains its error. Nothing that could end the transaction was sent yet.
+func (b *Branch) needsPrepare(ctx context.Context, step step) (bool, error) {
+	needed, err := b.protocol.needsPrepare(ctx)
+	switch {
+	case b.isRetryableLoss(err):
+		return false, b.Fail(wire.Conflict(wire.ConnectionLost, Final(err)))
+	case err != nil:
+		return false, b.explain(err, step)
+	}
+	return needed, nil
 }
 
 // isPreparedEvenIfOnlyRead reports whether the branch must be prepared even if it wrote nothing. There are two such

@@ -12,7 +12,9 @@ import (
 type Scope struct {
 	Ctx              context.Context // cancelled when the request ends
 	Run              string          // the transaction id and run id, as ID:RUN
-	LockTimeout      time.Duration
+	Waits            wire.WaitPolicy
+	LockWait         time.Duration
+	Began            time.Time            // when the transaction's first run began
 	Remaining        func() time.Duration // returns the time left, which a route or hold may shorten
 	SecondCallAdvice string               // the remedy to suggest if the run already has a branch in this database
 	InCaller         bool                 // the request is the caller's function, not a service's handler
@@ -27,6 +29,9 @@ type Scope struct {
 }
 
 // ConnectionTimeout returns how long to wait for a free connection in the pool, or for another local transaction to
-// finish with the branch's connection. Such waits can deadlock like lock waits, so the lock timeout applies, with a
+// finish with the branch's connection. Such waits can deadlock like lock waits, so the lock wait applies, with a
 // minimum of one second.
-func (s *Scope) ConnectionTimeout() time.Duration { return max(s.LockTimeout, time.Second) }
+func (s *Scope) ConnectionTimeout() time.Duration { return max(s.LockWait, time.Second) }
+
+// hasEnded reports whether the request has expired or was cancelled.
+func (s *Scope) hasEnded() bool { return s.Ctx.Err() != nil || s.Remaining() <= 0 }

@@ -9,8 +9,9 @@ import (
 )
 
 // This file handles the end of a branch's life. An unprepared branch is simply rolled back. A prepared branch is
-// settled, that is, committed or rolled back according to the cluster's decision. A caller settles its own branches. A
-// service leaves that to the database's agent, and polls the database if it needs the outcome for callbacks.
+// settled, that is, committed or rolled back according to the cluster's decision. A caller settles its own branches,
+// except in MySQL. A service leaves that to the database's agent, and polls the database if it needs the outcome for
+// callbacks.
 
 // Rollback rolls back a running branch. If that fails, it closes the connection, which has the same effect.
 func (b *Branch) Rollback(ctx context.Context) {
@@ -43,7 +44,7 @@ func (b *Branch) Rollback(ctx context.Context) {
 	if failed { // the reads must be reported even if the connection was lost
 		if err := b.reportReadsAfterRelease(ctx); err != nil {
 			b.scope.Reads.MarkUnknown()
-			_ = b.Fail(&wire.Failure{Kind: wire.ErrConflict, Name: "connection-lost", Message: "the isolation level of the request's reads is unknown", Cause: Final(err)})
+			_ = b.Fail(&wire.Failure{Kind: wire.ErrConflict, Conflict: wire.ConnectionLost, Name: wire.ConnectionLost, Message: "the isolation level of the request's reads is unknown", Cause: Final(err)})
 		}
 	}
 }
@@ -63,12 +64,19 @@ func (b *Branch) learnParticipant(ctx context.Context) {
 	}
 }
 
-// Settle commits or rolls back a prepared branch. If it fails, the database's agent settles the branch instead.
+// MaySettle reports whether Settle has an effect in this database.
+func (b *Branch) MaySettle() bool { return b.protocol.maySettle() }
+
+// Settle commits or rolls back a prepared branch. If it fails or may not, the database's agent settles the branch instead.
 func (b *Branch) Settle(ctx context.Context, commit bool) (err error) {
 	if b.state != prepared {
 		return nil
 	}
 	b.markCompleted()
+	if !b.MaySettle() {
+		b.Release()
+		return nil
+	}
 
 	if err := b.reconnect(ctx); err != nil {
 		return err

@@ -45,6 +45,8 @@ func (p *recordedEnd) rollback(context.Context) error {
 	return nil
 }
 
+func (*recordedEnd) maySettle() bool { return true }
+
 func (p *recordedEnd) settle(_ context.Context, commit bool) error {
 	p.ends = append(p.ends, fmt.Sprintf("settle(%t)", commit))
 	return nil

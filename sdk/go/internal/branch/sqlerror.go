@@ -19,6 +19,7 @@ import (
 // The SQLSTATEs and error numbers that the library tests for itself, apart from the table in errortable.go.
 const (
 	stateProbe                 = "YC000" // raised on purpose, to check that the driver exposes SQLSTATEs
+	stateProtocolViolation     = "08P01" // also a wrong number of parameters, which leaves the session intact
 	stateNotSupported          = "0A000"
 	stateReadOnly              = "25006"
 	stateInFailedTransaction   = "25P02"
@@ -28,6 +29,8 @@ const (
 
 	numberUnknownXID       = 1397
 	numberConnectionKilled = 1927
+	numberServerGone       = 2006
+	numberServerLost       = 2013
 	numberIdleTimeout      = 4031
 )
 
@@ -87,7 +90,7 @@ func (b *Branch) FailureOf(err error) *wire.Failure {
 // failure returns the failure of the run that an error of this class causes, or nil if it causes none.
 func (b *Branch) failure(c class, err error) *wire.Failure {
 	switch c.kind {
-	case kindConflict, kindOutdatedReceipt:
+	case kindConflict, kindOutdatedReceipt, kindMaintenance:
 		return wire.Conflict(c.conflict, err)
 	case kindExhausted:
 		return wire.Exhaustion(c.name, c.message, err)
@@ -144,8 +147,8 @@ func (b *Branch) explain(err error, step step) error {
 	case f != nil:
 		return b.Fail(f)
 	case b.HasEarlierCalls && sessionHasEnded(state, number):
-		return b.Fail(LostConnection(err))
-	case step != stepBegin && (state == "" || state == stateInFailedTransaction):
+		return b.Fail(wire.HoldLost(wire.ConnectionLost, "the branch was lost before its "+string(step), err))
+	case step != stepBegin && (sessionHasEnded(state, number) || state == stateInFailedTransaction):
 		return b.Fail(wire.RollbackOnly("connection-lost", "the branch was lost before its "+string(step), err))
 	case c.kind == kindNotSetUp:
 		return wire.Errorf(c.name, "concordat: the database is not set up for this user, or not for this release of the library; run 'concordat database setup' with --app-user (for rotating users, see docs/operate/databases.md), or restart 'concordat dev' if you use that: %w", err)
@@ -166,7 +169,7 @@ func sessionHasEnded(state string, number int) bool {
 	)
 
 	return state == "" || state == stateIdleTimeout || strings.HasPrefix(state, connectionException) || strings.HasPrefix(state, operatorIntervention) ||
-		number == numberConnectionKilled || number == numberIdleTimeout
+		slices.Contains([]int{numberConnectionKilled, numberServerGone, numberServerLost, numberIdleTimeout}, number)
 }
 
 // canFollowCommit reports whether the database may have committed despite this error. For example, if a cancellation
@@ -187,11 +190,6 @@ func canFollowCommit(state string, number int) bool {
 func reportsRollback(number int) bool {
 	const deadlock, readOnlyServer, xaRollback, xaTimeout, xaDeadlock = 1213, 1290, 1402, 1613, 1614
 	return slices.Contains([]int{deadlock, readOnlyServer, xaRollback, xaTimeout, xaDeadlock}, number)
-}
-
-// LostConnection returns the failure to report for a held branch that has lost its connection.
-func LostConnection(cause error) *wire.Failure {
-	return wire.HoldLost("hold-lost", "a service lost its hold on the transaction's earlier calls, because its database connection was closed", cause)
 }
 
 // IsBadConn reports whether database/sql would retry a statement after err.

@@ -72,7 +72,7 @@ func TestClassesOfErrors(t *testing.T) {
 		if conflict != v.Conflict {
 			t.Errorf("%s: got the conflict %q, want %q", v.Name, conflict, v.Conflict)
 		}
-		if sessionHasEnded(codes(v.err())) != v.Disconnects {
+		if isDisconnect(v.err()) != v.Disconnects {
 			t.Errorf("%s: want disconnects = %v", v.Name, v.Disconnects)
 		}
 

@@ -56,7 +56,7 @@ func (p *testProtocol) needsPrepare(context.Context) (bool, error) { return true
 func (p *testProtocol) prepare(context.Context, []string) error           { return nil }
 func (p *testProtocol) endRead(context.Context, []string) error           { return p.end(true) }
 func (p *testProtocol) settle(_ context.Context, commit bool) error       { return p.end(commit) }
-func (p *testProtocol) checkSlowStatement() []string                      { return nil }
+func (p *testProtocol) maySettle() bool                                   { return true }
 func (p *testProtocol) limitLockWaits() []string                          { return nil }
 func (p *testProtocol) restoreVariables() []string                        { return nil }
 func (p *testProtocol) beforeRead(context.Context, *Writes) error         { return nil }

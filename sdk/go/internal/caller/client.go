@@ -24,7 +24,7 @@ type Client struct {
 	keys     wire.Keys
 	tracer   wire.Tracer
 	limiter  limiter
-	suspects suspects // the transaction names that recently hit a lock timeout; see locktimeout.go
+	suspects suspects // the transaction names that are likely to deadlock; see waits.go
 	warned   sync.Map // the transaction names for which the subtransaction warning has been logged
 
 	rejections, successes counts // for the next report; see counts.go

@@ -18,19 +18,28 @@ import (
 // rolled back without waiting for their timeout. Once a Submit may have reached the cluster, the caller must not roll
 // back its own branches until the cluster confirms an abort.
 
-// abandon rolls back a run whose Submit was never sent. Here and below, st is the cluster's status from just before the
-// run began.
-func (t *transaction) abandon(ctx context.Context, st *cluster.Status, r *request.Request) {
+// abandon rolls back a run whose Submit was never sent. If the run has failed because an agent terminated one of its
+// sessions, abandon replaces its failure with the cause, and returns that. Here and below, st is the cluster's status
+// from just before the run began.
+func (t *transaction) abandon(ctx context.Context, st *cluster.Status, r *request.Request) (cause *wire.Failure) {
 	r.Close()
-	_ = r.Settle(false)              // false means roll back
-	if r.Effects.Summary().Exposed { // the run made a call or sent a prepare, so branches may remain
+	_ = r.Settle(false) // false means roll back
+
+	f := r.Failures.Failure()
+	switch {
+	case f != nil && f.Name == wire.ConnectionLost:
+		if cause = endedWait(t.ID, t.release(ctx, st, r)); cause != nil {
+			r.Failures.Replace(cause)
+		}
+	case r.Effects.Summary().Exposed: // the run made a call or sent a prepare, so branches may remain
 		t.release(ctx, st, r)
 	}
+	return cause
 }
 
-// release asks the cluster to abandon the run. It returns "ABORT" if the cluster confirms the abort, "COMMIT" if an
-// earlier Submit has already committed the run, or "" if the outcome is uncertain.
-func (t *transaction) release(ctx context.Context, st *cluster.Status, r *request.Request) string {
+// release asks the cluster to abandon the run. The outcome is "ABORT" if the cluster confirms the abort, "COMMIT" if an
+// earlier Submit has already committed the run, or "" if it is uncertain.
+func (t *transaction) release(ctx context.Context, st *cluster.Status, r *request.Request) cluster.Response {
 	sum := r.Effects.Summary()
 	receipts := slices.Concat(sum.Receipts, sum.Own)
 	body := cluster.Submission{Run: r.Run, Since: st.Index, Held: t.Hold, Receipts: receipts[:min(len(receipts), request.MaxReceipts)]}
@@ -87,7 +96,7 @@ func (t *transaction) commit(ctx context.Context, st *cluster.Status, r *request
 	// and has nothing to release.
 	aborted := false
 	if body.Run != "" {
-		switch t.release(ctx, st, r) {
+		switch t.release(ctx, st, r).Outcome {
 		case "COMMIT":
 			result, err := t.complete(ctx, st, r, body, nil)
 			return result, false, err
@@ -116,7 +125,7 @@ func (t *transaction) commit(ctx context.Context, st *cluster.Status, r *request
 		// may be the last, so check now. Otherwise the application might see only a conflict, and wrongly assume that
 		// nothing had committed.
 		r.Close()
-		if used := t.cluster.CheckID(ctx, st, t.ID, t.outwaits); used != nil {
+		if used := t.cluster.CheckID(ctx, st, t.ID, r.Run, t.outwaits); used != nil {
 			return result, false, used
 		}
 	}

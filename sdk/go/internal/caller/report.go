@@ -32,7 +32,7 @@ var (
 	}
 	conflictNames = map[string]string{
 		wire.Deadlock: "DEADLOCK", wire.LockTimeout: "LOCK_TIMEOUT", wire.Serialization: "SERIALIZATION_FAILURE", wire.LostHold: "LOST_HOLD",
-		wire.Exhausted: "EXHAUSTED",
+		wire.Exhausted: "EXHAUSTED", wire.ConnectionLost: "UNAVAILABLE", wire.Interrupted: "DATABASE_INTERRUPTED",
 	}
 )
 
@@ -49,7 +49,7 @@ func classify(ctx context.Context, r *request.Request, own error) string {
 	case f != nil && f.Kind == wire.ErrRollbackOnly && r.Failures.InvalidSQL() != nil:
 		return failureInvalidSQL
 	case f != nil:
-		return cmp.Or(conflictNames[f.Conflict], failureNames[f.Kind])
+		return failureCode(f)
 	case canceled(ctx):
 		return "CANCELED"
 	case r.Remaining() <= 0 || over(ctx):
@@ -62,12 +62,16 @@ func classify(ctx context.Context, r *request.Request, own error) string {
 	return "APPLICATION_ERROR"
 }
 
+func failureCode(f *wire.Failure) string {
+	return cmp.Or(conflictNames[f.Conflict], failureNames[f.Kind])
+}
+
 func canceled(ctx context.Context) bool { return errors.Is(ctx.Err(), context.Canceled) }
 
 // noteRun records that a run begins.
-func (t *transaction) noteRun(r *request.Request) {
+func (t *transaction) noteRun(r *request.Request, now time.Time) {
 	t.lastCalls = &r.Calls.Log
-	t.lastRun = time.Now()
+	t.lastRun = now
 	t.firstRun = cmp.Or(t.firstRun, t.lastRun)
 }
 

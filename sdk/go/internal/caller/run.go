@@ -35,40 +35,45 @@ func (t *transaction) run(ctx context.Context, f func(context.Context) error) (_
 
 	// Each run normally gets a new id. An id from WithID is an idempotency key, so check that it is unused before
 	// running f. Client.Submit needs no check, because repeating it simply returns the original outcome.
+	runID := wire.Random(15)
 	if !t.ChosenID {
 		t.ID = st.IDPrefix + wire.Random(20)
 	} else if !t.submitted {
-		if err := t.cluster.CheckID(ctx, st, t.ID, t.outwaits); err != nil {
+		if err := t.cluster.CheckID(ctx, st, t.ID, runID, t.outwaits); err != nil {
 			t.unlogged = nil // send no report, because the id may belong to another caller's transaction
 			return cluster.Result{ID: t.ID}, false, err
 		}
 	}
 
 	timeout := t.runTimeout(ctx)
-	lockTimeout, suspicious := t.lockTimeout(min(timeout, cmp.Or(t.Timeout, defaultTimeout)))
-	run := wire.Run{ID: t.ID, Run: wire.Random(15), Timeout: timeout, LockTimeout: lockTimeout, Expires: time.Now().Add(timeout), Hold: t.Hold}
+	now := time.Now()
+	run := wire.Run{ID: t.ID, Run: runID, Timeout: timeout, Expires: now.Add(timeout), Began: cmp.Or(t.firstRun, now), Hold: t.Hold}
+	run.Waits = t.waitPolicy()
+	run.LockWait = t.lockWait(run.Waits, min(timeout, cmp.Or(t.Timeout, defaultTimeout)))
 	run.Serializable = t.isSerializable()
 
 	// WithID rules out a one-phase commit, because only the cluster's log can detect a repeated id.
 	onePhase := t.OnePhase && !t.ChosenID
 	r := request.Start(ctx, request.Config{Run: run, Keys: t.keys, Isolation: t.Isolation, OnePhase: onePhase, InjectTrace: t.tracer.Inject})
 	defer r.Close()
-	t.noteRun(r)
+	t.noteRun(r, now)
 
 	// The function literal runs only if f or the prepare fails. Its argument is the error that f returned, if any.
+	var victim *wire.Error // the run's error, if an agent has ended its wait for a lock
 	retry, err = t.work(ctx, r, f, func(own error) {
-		// Reaching the default lock timeout suggests a deadlock across databases. To break such deadlocks sooner,
-		// temporarily shorten the lock timeout for transactions with this name; see locktimeout.go.
-		if failure := r.Failures.Failure(); suspicious && failure != nil && failure.Conflict == wire.LockTimeout {
-			t.suspects.add(t.Name)
-		}
-
 		failure := classify(ctx, r, own) // classify first, since the run could time out during the rollback
-		t.abandon(ctx, st, r)
+		if cause := t.abandon(ctx, st, r); cause != nil {
+			victim = cause.AsError(t.ID).Because(own)
+			failure = classify(ctx, r, own)
+		}
+		t.noteContention(run.Waits, r.Failures.Failure())
 		t.noteFailure(st, r, failure)
 		runCallbacks(r, false)
 	})
 	permit.exhausted = r.Failures.ExhaustedResource()
+	if victim != nil {
+		return cluster.Result{ID: t.ID}, true, victim
+	}
 	if err != nil {
 		return cluster.Result{ID: t.ID}, retry, err
 	}

@@ -48,7 +48,7 @@ func (t *transaction) runInTestMode(ctx context.Context, f func(context.Context)
 	}
 
 	run := wire.Run{ID: t.ID, Run: wire.Random(15), Timeout: request.TestTimeout, Serializable: t.isSerializable()}
-	run.LockTimeout = cmp.Or(t.Timeout, defaultTimeout)
+	run.LockWait = cmp.Or(t.Timeout, defaultTimeout)
 	r := request.Start(ctx, request.Config{Run: run, Isolation: t.Isolation, Test: true})
 	defer r.Close()
 

@@ -34,6 +34,9 @@ type Response struct {
 		Base64      json.RawMessage `json:"result_base64"`
 	}
 
+	// The response to a Release sets these fields if an agent has ended a lock wait of the run.
+	Failure, Participant string
+
 	// The response to a Check sets one of these fields.
 	Free        bool
 	Transaction *Response
@@ -47,7 +50,7 @@ func (r *Response) Result(id string) (Result, error) {
 	result := Result{ID: id}
 	if r.IsHeuristic() {
 		return result, &wire.Error{ID: id, Reason: r.Heuristic, Kind: wire.ErrUnknownOutcome, Name: "unknown-outcome-heuristic", Message: "the decision is " + r.Outcome +
-			", but a branch was lost or settled by hand. Do not repeat the work; an operator must check the data: see 'concordat tx explain " + asArgument(id) + "'"}
+			", but a branch was lost or settled by hand. Do not repeat the work; an operator must check the data: see " + ExplainCommand(id)}
 	}
 
 	switch r.Outcome {
@@ -99,11 +102,11 @@ func (c *Client) Get(ctx context.Context, id string) (Result, error) {
 }
 
 // CheckID returns nil if an id that the application chose is unused. It waits while another transaction with that id is
-// undecided. See Ready for outwait.
-func (c *Client) CheckID(ctx context.Context, st *Status, id string, outwait bool) error {
+// undecided. run is the id of the run that asks. See Ready for outwait.
+func (c *Client) CheckID(ctx context.Context, st *Status, id, run string, outwait bool) error {
 	for tries := 0; ; tries++ {
 		var resp Response
-		err := c.do(ctx, st, &call{path: "/v1/transactions/" + id + ":check", body: struct{}{}, yields: !outwait}, &resp)
+		err := c.do(ctx, st, &call{path: "/v1/transactions/" + id + ":check", body: &Submission{Run: run}, yields: !outwait}, &resp)
 		found := cmp.Or(resp.Transaction, &Response{})
 		seenUndecided := tries > 0 // the loop repeats only after finding an undecided transaction
 
@@ -126,10 +129,10 @@ func (c *Client) CheckID(ctx context.Context, st *Status, id string, outwait boo
 	}
 }
 
-// asArgument keeps a printed command from taking an id for a flag.
-func asArgument(id string) string {
-	if strings.HasPrefix(id, "-") {
-		return "-- " + id
+// ExplainCommand returns the command that explains a transaction, in quotes.
+func ExplainCommand(id string) string {
+	if strings.HasPrefix(id, "-") { // the command must not take the id for a flag
+		id = "-- " + id
 	}
-	return id
+	return "'concordat tx explain " + id + "'"
 }

@@ -15,7 +15,7 @@ import (
 
 const reportTimeout = time.Second
 
-// Submission is the body of a Submit, a Release or a Report.
+// Submission is the body of a Check, a Submit, a Release or a Report.
 type Submission struct {
 	ID  string `json:"id,omitempty"`
 	Run string `json:"run,omitempty"`
@@ -27,7 +27,7 @@ type Submission struct {
 	Wait        string         `json:"wait,omitempty"`         // "COMPLETED" also waits for the branches to settle
 	Timeout     string         `json:"timeout,omitempty"`      // the time limit for voting on payloads
 	ChosenID    bool           `json:"chosen_id,omitempty"`    // the application chose the id
-	Receipts    []string       `json:"receipts,omitempty"`     // the branches that services have prepared
+	Receipts    []string       `json:"receipts,omitempty"`     // the prepared branches that agents commit
 	OwnReceipts []string       `json:"own_receipts,omitempty"` // the caller's branches, which it commits itself
 	Branches    []wire.Payload `json:"branches,omitempty"`
 	Held        bool           `json:"held,omitempty"` // the run used holds, so agents must end any that remain
@@ -123,28 +123,29 @@ func (c *Client) AwaitBranches(ctx context.Context, st *Status, body *Submission
 	return &resp
 }
 
-// Release asks the cluster to abandon a run, and returns the outcome if it is certain. If no answer arrives within
-// ReleaseWait, it returns "" but keeps trying in the background, so that the locks are freed before the run's timeout.
-func (c *Client) Release(ctx context.Context, st *Status, id string, body *Submission) string {
+// Release asks the cluster to abandon a run, and returns a response whose outcome is empty unless it is certain. If no
+// answer arrives within ReleaseWait, it keeps trying in the background, so that the locks are freed before the run's
+// timeout.
+func (c *Client) Release(ctx context.Context, st *Status, id string, body *Submission) Response {
 	release := &call{path: "/v1/transactions/" + id + ":release", body: body}
 
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), 10*ReleaseWait)
-	outcome := make(chan string, 1)
+	answer := make(chan Response, 1)
 	go func() {
 		defer cancel()
 		var resp Response
 		err := c.do(ctx, st, release, &resp)
 		if err != nil {
-			resp.Outcome = ""
+			resp = Response{}
 		}
-		outcome <- resp.Outcome
+		answer <- resp
 	}()
 
 	select {
-	case o := <-outcome:
-		return o
+	case resp := <-answer:
+		return resp
 	case <-time.After(ReleaseWait):
-		return ""
+		return Response{}
 	}
 }
 

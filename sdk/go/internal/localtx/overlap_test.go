@@ -13,7 +13,7 @@ import (
 func newScope() *Scope {
 	ctx := context.Background()
 	failures := wire.NewFailures()
-	return &Scope{Scope: &branch.Scope{Ctx: ctx, LockTimeout: time.Hour, Failures: failures}, Turns: NewTurns(ctx, "id", failures)}
+	return &Scope{Scope: &branch.Scope{Ctx: ctx, LockWait: time.Hour, Failures: failures}, Turns: NewTurns(ctx, "id", failures)}
 }
 
 // A statement releases the request lock while it waits for a writer. In the meantime, its call can fail and the held

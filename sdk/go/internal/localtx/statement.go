@@ -55,7 +55,7 @@ type Statement struct {
 	changedNoRows   bool // see ReportRows
 
 	sent        time.Time
-	lockTimeout time.Duration // the run's
+	lockTimeout time.Duration // that of a timed branch, or 0
 
 	cancel func()
 	err    error
@@ -96,7 +96,7 @@ func (scope *Scope) Do(ctx context.Context, from Source, batch []sqltext.SQL, se
 		// Record a failure in advance, in case send panics. End replaces it with the real result.
 		s.err = errors.New("it panicked")
 		s.unseen.Store(true)
-		s.sent, s.lockTimeout = time.Now(), scope.LockTimeout
+		s.sent, s.lockTimeout = time.Now(), b.LockTimeout()
 		err := send(s)
 		if s.Rows == nil {
 			s.End(err, true)
@@ -312,7 +312,9 @@ func (s *Statement) End(err error, seen bool) {
 	s.unseen.Store(err != nil && !seen)
 
 	b := s.branch
-	b.NoteDuration(time.Since(s.sent), s.lockTimeout)
+	if lost := b.NoteResult(err, s.Ctx.Err() != nil); lost {
+		return
+	}
 	if branch.IsInvalidSQL(err) {
 		b.scope.Failures.SetInvalidSQL(b.Pool)
 	}
@@ -324,6 +326,8 @@ func (s *Statement) End(err error, seen bool) {
 		_ = b.Fail(f)
 	case s.beside && branch.IsWriteInReadOnly(err):
 		_ = b.scope.Failures.Fail(hiddenWrite())
+	default:
+		b.CheckDuration(time.Since(s.sent), s.lockTimeout)
 	}
 }
 

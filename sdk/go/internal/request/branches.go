@@ -205,10 +205,10 @@ func (bs *Branches) prepare() error {
 			b.Rollback(ctx)
 		}
 
-		// A service no longer needs the connection, but a caller keeps it to commit the branch later. If the caller
+		// A service no longer needs the connection, but a caller keeps it if it commits the branch later. If the caller
 		// released it, the pool could be exhausted by requests that are waiting for this branch's locks, leaving no
 		// connection for the commit.
-		if err == nil && bs.inService {
+		if err == nil && (bs.inService || !b.MaySettle()) {
 			b.Release()
 		}
 		return err
@@ -238,7 +238,7 @@ func (bs *Branches) rollback() {
 	if bs.scope.Failures.RunHasFailed() {
 		bs.hold.UndoAll()
 	} else if !bs.hold.UndoCall() {
-		_ = bs.scope.Failures.Fail(branch.LostConnection(nil))
+		_ = bs.scope.Failures.Fail(branch.LostHold(nil))
 	}
 }
 

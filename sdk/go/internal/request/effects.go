@@ -36,8 +36,8 @@ type Effects struct {
 
 // Summary lists the work that a request contributes to the commit.
 type Summary struct {
-	Receipts []string       // the receipts returned by the services that the request called
-	Own      []string       // the receipts of the request's own prepared branches
+	Receipts []string       // the receipts of the branches that agents settle, such as those of the called services
+	Own      []string       // the receipts of the request's own prepared branches, if it can settle them
 	Payloads []wire.Payload // the payloads added with AddBranch
 
 	// Exposed means that the request has called a service or sent a prepare, so the run may have branches that this
@@ -119,8 +119,11 @@ func (es *Effects) addOwnBranch(b *branch.Branch) {
 	// to roll back. This makes the caller notify the cluster, which prompts the leader to run its check.
 	es.sum.Exposed = es.sum.Exposed || b.HasTriedToPrepare() || b.HasFailedToCommit()
 	es.sum.OnePhase = b.OnePhaseOutcome()
-	if receipt, ok := b.Receipt(); ok {
+	switch receipt, ok := b.Receipt(); {
+	case ok && b.MaySettle():
 		es.sum.Own = append(es.sum.Own, receipt)
+	case ok:
+		es.sum.Receipts = append(es.sum.Receipts, receipt)
 	}
 }
 

@@ -124,6 +124,11 @@ func (r *Request) prepare() error {
 		return err
 	}
 
+	// The deferred triggers of a prepare have a lock timeout that ends with the run, and a handler may have caught it.
+	if r.Remaining() <= 0 {
+		return context.DeadlineExceeded
+	}
+
 	// Guard against a lost update. Suppose that this request called a service to read a row, and then updated the row
 	// itself. The database saw two separate transactions, so it could not detect a concurrent change between them. The
 	// library runs this check after each call, but must repeat it here: only now do the request's own receipts show

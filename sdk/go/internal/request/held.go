@@ -89,7 +89,7 @@ func (in *Incoming) keepFailedCall() error {
 	}
 
 	if err := r.Branches.each(branch.StepTimeout, func(b *localtx.Branch, ctx context.Context) error { return b.RollbackCall(ctx) }); err != nil {
-		return r.Failures.Fail(branch.LostConnection(branch.Final(err)))
+		return r.Failures.Fail(branch.LostHold(branch.Final(err)))
 	}
 
 	// The handler may have called other services before it failed. If any of them wrote data, those writes must not

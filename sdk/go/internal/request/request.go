@@ -65,7 +65,8 @@ func Start(ctx context.Context, config Config) *Request {
 	}
 
 	scope := &branch.Scope{
-		Ctx: ctx, Run: config.Run.Name(), LockTimeout: config.Run.LockTimeout, Remaining: r.deadline.remaining,
+		Ctx: ctx, Run: config.Run.Name(), Remaining: r.deadline.remaining,
+		Waits: config.Run.Waits, LockWait: config.Run.LockWait, Began: config.Run.Began,
 		SecondCallAdvice: wire.AdviceHold, InCaller: !config.inService(), Serializable: config.Run.Serializable,
 		Failures: r.Failures, Reads: &branch.ProtectedReads{WriteMayFollow: r.writeMayFollow},
 	}

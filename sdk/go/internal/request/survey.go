@@ -47,7 +47,7 @@ type surveyedRequest struct {
 }
 
 func beginSurvey(ctx context.Context, file string, route Route, method, path string) (context.Context, Joined, *Answer) {
-	run := wire.Run{ID: "survey-" + wire.Random(20), Run: wire.Random(15), Timeout: TestTimeout, LockTimeout: 5 * time.Second}
+	run := wire.Run{ID: "survey-" + wire.Random(20), Run: wire.Random(15), Timeout: TestTimeout, LockWait: 5 * time.Second}
 	r := Start(ctx, Config{Run: run, Isolation: branch.LevelName(route.Isolation), Test: true, Survey: &wire.Survey{File: file, ID: run.ID}})
 	return r.Context(), &surveyedRequest{run: r, mayDiscard: route.DiscardDeclinedWrites, method: method, path: path, releaseGoroutine: r.ClaimGoroutine()}, nil
 }

@@ -20,19 +20,26 @@ var (
 
 // The kinds of conflict, as they appear in headers.
 const (
-	LockTimeout   = "lock-timeout"
-	Deadlock      = "deadlock"
-	Serialization = "serialization"
-	LostHold      = "lost-hold"
-	Exhausted     = "exhausted"
+	LockTimeout    = "lock-timeout"
+	Deadlock       = "deadlock"
+	Serialization  = "serialization"
+	LostHold       = "lost-hold"
+	Exhausted      = "exhausted"
+	ConnectionLost = "connection-lost" // also the name of every failure that a terminated session may have caused
+	Interrupted    = "interrupted"
 )
 
+// SlowStatement is the name of the conflict for a statement that may have hidden a lock timeout.
+const SlowStatement = "slow-statement"
+
 var conflicts = map[string]Failure{
-	LockTimeout:   {Name: "lock-timeout", Message: "a branch waited longer than its lock timeout"},
-	Deadlock:      {Name: "deadlock", Message: "a branch was involved in a deadlock"},
-	Serialization: {Name: "serialization-failure", Message: "a branch had a serialization failure"},
-	LostHold:      {Name: "hold-lost", Message: "a service lost its hold on the transaction's earlier calls"},
-	Exhausted:     {Name: "pool-exhausted", Message: "a resource was exhausted"},
+	LockTimeout:    {Name: "lock-timeout", Message: "a branch waited too long for a lock"},
+	Deadlock:       {Name: "deadlock", Message: "a branch was involved in a deadlock"},
+	Serialization:  {Name: "serialization-failure", Message: "a branch had a serialization failure"},
+	LostHold:       {Name: "hold-lost", Message: "a service lost its hold on the transaction's earlier calls"},
+	Exhausted:      {Name: "pool-exhausted", Message: "a resource was exhausted"},
+	ConnectionLost: {Name: "connection-lost", Message: "a branch lost its database connection, and was rolled back"},
+	Interrupted:    {Name: "database-interrupted", Message: "a database was briefly unavailable"},
 }
 
 // Failure describes why a run cannot commit.
@@ -124,11 +131,14 @@ func (f *Failure) ForLaterWork() *Failure {
 	return &later
 }
 
-// outranks reports whether f should replace other as the request's failure. Among conflicts, a lock timeout wins,
-// because the caller uses it as a sign of a deadlock across databases and adjusts its next lock timeout.
+// IsContention reports whether f is a deadlock or a lock timeout.
+func (f *Failure) IsContention() bool { return f.Conflict == Deadlock || f.Conflict == LockTimeout }
+
+// outranks reports whether f should replace other as the request's failure. Among conflicts, contention wins, because
+// it determines the wait policy of the caller's next runs.
 func (f *Failure) outranks(other *Failure) bool {
 	if f.Kind == other.Kind {
-		return f.Conflict == LockTimeout && other.Conflict != LockTimeout
+		return f.IsContention() && !other.IsContention()
 	}
 	return slices.Index(kinds, f.Kind) > slices.Index(kinds, other.Kind)
 }

@@ -74,6 +74,13 @@ func (fs *Failures) Fail(f *Failure) error {
 	return f
 }
 
+// Replace records the true cause of a request's failure, whatever its precedence.
+func (fs *Failures) Replace(f *Failure) {
+	fs.mu.Lock()
+	defer fs.mu.Unlock()
+	fs.failure = f
+}
+
 // FailIfFirst records f unless the request has already failed, and returns the recorded failure.
 func (fs *Failures) FailIfFirst(f *Failure) error {
 	fs.mu.Lock()

@@ -89,12 +89,24 @@ func verify(key Secret, message, signature string) bool {
 	return hmac.Equal([]byte(sign(key, message)), []byte(signature))
 }
 
+// A WaitPolicy says how long a run's branches wait for locks; see docs/design/deadlocks.md.
+type WaitPolicy string
+
+// The wait policies.
+const (
+	LongWaits    WaitPolicy = "long"    // the run will not be retried
+	LimitedWaits WaitPolicy = "limited" // it may be retried
+	ShortWaits   WaitPolicy = "short"   // it may be retried, and is likely to deadlock
+)
+
 // Run is a parsed Concordat-Transaction header.
 type Run struct {
-	ID, Run     string
-	Timeout     time.Duration // the run's remaining time
-	LockTimeout time.Duration
-	Expires     time.Time // when the run ends, according to the caller's clock
+	ID, Run  string
+	Timeout  time.Duration // the run's remaining time
+	LockWait time.Duration // the parameter lock-timeout
+	Expires  time.Time     // when the run ends, according to the caller's clock
+	Waits    WaitPolicy
+	Began    time.Time // when the transaction's first run began, by the same clock
 
 	// NoRedirect means that the service must not respond with a redirect. The sender's HTTP client might follow it
 	// automatically, and the sender would then miss the receipts in the redirect response. The Go library obeys this
@@ -122,8 +134,8 @@ type Signed struct {
 // Sign returns the header for one call with the given HTTP method. keys must not be empty.
 func (keys Keys) Sign(method string, run Run) Signed {
 	// The "call" parameter is a nonce, which gives every request, and therefore every response, a different signature.
-	text := fmt.Sprintf("%s:%s;timeout=%s;lock-timeout=%s;expires=%d;call=%s",
-		run.ID, run.Run, Millis(run.Timeout), Millis(run.LockTimeout), run.Expires.UnixMilli(), Random(16))
+	text := fmt.Sprintf("%s:%s;timeout=%s;lock-timeout=%s;expires=%d;waits=%s;began=%d;call=%s",
+		run.ID, run.Run, Millis(run.Timeout), Millis(run.LockWait), run.Expires.UnixMilli(), run.Waits, run.Began.UnixMilli(), Random(16))
 	if run.Serializable {
 		text += ";serializable"
 	}
@@ -215,8 +227,18 @@ func parse(text string) (run Run, ok bool) {
 		return int64(n)
 	}
 	run.Timeout = time.Duration(number("timeout", (MaxTimeout+DebugAllowance).Milliseconds())) * time.Millisecond
-	run.LockTimeout = time.Duration(number("lock-timeout", MaxTimeout.Milliseconds())) * time.Millisecond
+	run.LockWait = time.Duration(number("lock-timeout", MaxTimeout.Milliseconds())) * time.Millisecond
 	run.Expires = time.UnixMilli(number("expires", 1<<53))
+
+	// These two parameters only affect how waits end, so a missing or malformed one gets a default.
+	run.Waits = WaitPolicy(strings.Join(parameters["waits"], ","))
+	if run.Waits != LongWaits && run.Waits != ShortWaits {
+		run.Waits = LimitedWaits
+	}
+	run.Began = run.Expires.Add(-run.Timeout)
+	if began, err := strconv.ParseUint(strings.Join(parameters["began"], ","), 10, 53); err == nil && began > 0 {
+		run.Began = time.UnixMilli(int64(began))
+	}
 
 	run.NoRedirect = parameters["no-redirect"] != nil
 	run.Serializable = parameters["serializable"] != nil

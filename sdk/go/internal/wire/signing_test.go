@@ -14,7 +14,8 @@ func TestSharedVectors(t *testing.T) {
 		Keys                []string
 		Requests, Responses []struct {
 			Name, Method, Request, Header string
-			Now                           int64
+			Waits                         WaitPolicy
+			Now, Began                    int64
 			Valid                         bool
 		}
 	}
@@ -35,6 +36,9 @@ func TestSharedVectors(t *testing.T) {
 		run, _, err := keys.Verify(v.Method, []string{v.Header}, now)
 		if (err == nil) != v.Valid {
 			t.Errorf("request %q: got the error %v", v.Name, err)
+		}
+		if v.Waits != "" && (run.Waits != v.Waits || run.Began.UnixMilli() != v.Began) {
+			t.Errorf("request %q: got the policy %q and the beginning %d", v.Name, run.Waits, run.Began.UnixMilli())
 		}
 		if v.Valid && now.Add(run.Timeout).After(run.Expires.Add(clockSkew)) {
 			t.Errorf("request %q outlasts its header", v.Name)
