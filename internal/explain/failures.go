@@ -56,19 +56,23 @@ var failures = map[string]failure{
 	},
 	pb.Report_DEADLOCK.String(): {
 		"a deadlock occurred",
-		"Two transactions waited for each other's locks, and the database aborted this one. A retry usually succeeds. To avoid the deadlock, " +
-			"lock rows in the same order everywhere. PostgreSQL's log, or SHOW ENGINE INNODB STATUS, shows the statements.",
+		"Transactions waited for each other's locks, and this one was ended so that the others could continue. A retry usually succeeds. To avoid the deadlock, " +
+			"call services and lock rows in the same order everywhere. If the deadlock was within one database, PostgreSQL's log or SHOW ENGINE INNODB STATUS shows the statements.",
 	},
 	pb.Report_LOCK_TIMEOUT.String(): {
 		"a lock timeout occurred",
-		"The transaction waited too long for a lock. A deadlock across two databases also appears as a lock timeout. " +
-			"Call services and lock rows in the same order everywhere, and keep transactions short.",
+		"The transaction waited too long for a lock. Such a wait is ended early if it is for another distributed transaction, or if the run can be retried. " +
+			"Keep transactions short, and run 'concordat tx list' during a wait to see who holds the lock.",
 	},
 	pb.Report_SERIALIZATION_FAILURE.String(): {
 		"a serialization failure occurred",
 		"A concurrent transaction changed data that this one had read. That is normal at REPEATABLE READ and SERIALIZABLE, so allow retries. " +
-			"For a frequently updated row, READ COMMITTED with SELECT ... FOR UPDATE waits instead of failing. " +
-			"A database also reports this failure while it is being drained, and briefly after a restart, a failover or a move to another cluster.",
+			"For a frequently updated row, READ COMMITTED with SELECT ... FOR UPDATE waits instead of failing.",
+	},
+	pb.Report_DATABASE_INTERRUPTED.String(): {
+		"a database was briefly unavailable",
+		"The database was being drained, or the cluster had not admitted its server yet after a restart, a failover or a move to another cluster. " +
+			"A retry succeeds once that is over. If it persists, run 'concordat doctor'.",
 	},
 	pb.Report_LOST_HOLD.String(): {
 		"a hold was lost",
@@ -102,7 +106,8 @@ var failures = map[string]failure{
 	},
 	pb.Report_RUN_TIMEOUT.String(): {
 		"the timeout expired",
-		"The transaction's function took longer than its timeout, which is 10 s by default and at most 60 s. Move slow work out of it, or raise the timeout.",
+		"The transaction's function took longer than its timeout, which is 10 s by default and at most 60 s. Move slow work out of it, or raise the timeout. " +
+			"The run may also have waited for a lock: 'concordat tx list' shows such waits while they last.",
 	},
 	pb.Report_CANCELED.String(): {
 		"the run was canceled",

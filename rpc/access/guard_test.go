@@ -130,6 +130,7 @@ func TestConditions(t *testing.T) {
 	check(shop, "KV/Read", &pb.ReadRequest{Participant: "b"}, &pb.ReadRequest{Participant: "a"}, &pb.ReadRequest{})
 	check(a, "Coordinator/Outcomes", &pb.OutcomesRequest{Participant: "a"}, &pb.OutcomesRequest{Participant: "b"})
 	check(a, "Coordinator/ApplicationOutcomes", &pb.ApplicationOutcomesRequest{Participant: "a"}, &pb.ApplicationOutcomesRequest{Participant: "b"})
+	check(a, "Coordinator/ReportWaits", &pb.ReportWaitsRequest{Participant: "a"}, &pb.ReportWaitsRequest{Participant: "b"})
 	check(a, "Cluster/AddParticipant", &pb.AddParticipantRequest{Name: "a"}, &pb.AddParticipantRequest{Name: "b"}, &pb.AddParticipantRequest{Name: "a", AcceptIncarnation: true})
 	check(a, "Cluster/RemoveParticipant", &pb.RemoveParticipantRequest{Name: "a", Endpoints: endpoints}, &pb.RemoveParticipantRequest{Name: "a"},
 		&pb.RemoveParticipantRequest{Name: "b", Endpoints: endpoints}, &pb.RemoveParticipantRequest{Name: "a", Endpoints: endpoints, GiveUp: true})

@@ -44,6 +44,7 @@ var table = []row{
 	{Method: pb.Coordinator_Retry_FullMethodName, Operator: yes, Audited: true},
 	{Method: pb.Coordinator_Outcomes_FullMethodName, Participant: sameParticipant, Operator: yes},
 	{Method: pb.Coordinator_ApplicationOutcomes_FullMethodName, Participant: sameParticipant},
+	{Method: pb.Coordinator_ReportWaits_FullMethodName, Participant: sameParticipant},
 
 	{Method: pb.Cluster_Status_FullMethodName, Node: yes, Participant: yes, Client: yes, Viewer: yes, Operator: yes, Backup: yes, NonMembers: true},
 	{Method: pb.Cluster_StateHash_FullMethodName, Viewer: yes, Operator: yes},

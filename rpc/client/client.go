@@ -119,3 +119,8 @@ func (c *Client) Outcomes(ctx context.Context, node string, req *pb.OutcomesRequ
 func (c *Client) ApplicationOutcomes(ctx context.Context, node string, req *pb.ApplicationOutcomesRequest) (*pb.ApplicationOutcomesResponse, error) {
 	return pb.NewCoordinatorClient(c.onNode(node)).ApplicationOutcomes(ctx, req)
 }
+
+// ReportWaits tells the leader, through one node, which of a participant's branches wait for others. It does not retry.
+func (c *Client) ReportWaits(ctx context.Context, node string, req *pb.ReportWaitsRequest) (*pb.ReportWaitsResponse, error) {
+	return pb.NewCoordinatorClient(c.onNode(node)).ReportWaits(ctx, req)
+}

@@ -30,8 +30,8 @@ const leader = "node/internal/coordinator"
 // leaderParts are the packages in the folder leader, in the order of docs/design/architecture.md. Each may import only
 // those before it.
 var leaderParts = []string{
-	"alert", "metrics", "recent", "byname", "replicated", "retention", "participants", "history", "reports", "interactive", "census", "pause",
-	"dbwatch", "transactions", "registry", "operator",
+	"alert", "metrics", "recent", "byname", "replicated", "retention", "participants", "history", "deadlocks", "reports", "interactive", "census",
+	"pause", "dbwatch", "transactions", "registry", "operator",
 }
 
 // forbiddenToPart is forbidden for a part of the leader that imports another package of the node.

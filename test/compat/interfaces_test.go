@@ -49,7 +49,7 @@ var stableMethods = []string{
 
 // internalMethods are the other methods, or whole services, that nodes and agents call on their own behalf.
 var internalMethods = []string{
-	"Participant", "Calls", "Coordinator.Outcomes", "Coordinator.ApplicationOutcomes",
+	"Participant", "Calls", "Coordinator.Outcomes", "Coordinator.ApplicationOutcomes", "Coordinator.ReportWaits",
 	"Cluster.Announce", "Cluster.AddParticipant", "Cluster.RemoveParticipant", "Cluster.ListParticipants", "Cluster.ListAlerts",
 	"Membership.AddMember", "Membership.RemoveMember", "Access.GetPolicy", "Access.RecordAudit",
 }

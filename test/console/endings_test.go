@@ -95,6 +95,7 @@ func stories() []story {
 		{"deadlock", at(pb.Report_DEADLOCK), "", fault, "DEADLOCK at seats", participant, "same order"},
 		{"lock-timeout", at(pb.Report_LOCK_TIMEOUT), "", fault, "LOCK_TIMEOUT at seats", participant, "waited too long"},
 		{"serialization", at(pb.Report_SERIALIZATION_FAILURE), "", fault, "SERIALIZATION_FAILURE at seats", participant, "allow retries"},
+		{"interrupted", at(pb.Report_DATABASE_INTERRUPTED), "", fault, "DATABASE_INTERRUPTED at seats", participant, "being drained"},
 		{"conflict", at(pb.Report_OTHER_CONFLICT), "", fault, "OTHER_CONFLICT at seats", participant, "retry may succeed"},
 		{"second-call", at(pb.Report_SECOND_CALL), "", fault, "SECOND_CALL at seats", participant, "'hold' option"},
 		{"exhausted", at(pb.Report_EXHAUSTED), "", fault, "EXHAUSTED at seats", participant, "no free connection"},

@@ -41,6 +41,7 @@ var requests = map[string]string{
 	"Coordinator.Abort":               `{"id":"shop-1"}`,
 	"Coordinator.Outcomes":            `{"participant":"seats"}`,
 	"Coordinator.ApplicationOutcomes": `{"participant":"seats"}`,
+	"Coordinator.ReportWaits":         `{"participant":"seats"}`,
 	"Cluster.AddParticipant":          `{"name":"seats"}`,
 	"Cluster.RemoveParticipant":       `{"name":"seats","endpoints":["unused:1"]}`,
 	"Cluster.TransferLeadership":      `{"from":"unknown"}`,

@@ -135,7 +135,12 @@ func (s *Server) Release(ctx context.Context, req *pb.ReleaseRequest) (*pb.Relea
 	ctx, span := tracing.Start(tracing.Incoming(ctx), "release", req.GetId())
 	resp, err := atLeader(tracing.Outgoing(ctx), s, pb.Coordinator_Release_FullMethodName, req, func(l *coordinator.Leadership) (*pb.ReleaseResponse, error) {
 		outcome, err := l.Runs.Release(ctx, req)
-		return &pb.ReleaseResponse{Outcome: outcome}, err
+		resp := &pb.ReleaseResponse{Outcome: outcome}
+		ending := l.Deadlocks.EndingOf(receipt.RunKey(req.GetId() + ":" + req.GetRun()))
+		if resp.Failure = ending.Failure; access.CallerOf(ctx).SeesParticipant(ending.Participant) {
+			resp.Participant = ending.Participant
+		}
+		return resp, err
 	})
 	span.End(err)
 	return resp, err

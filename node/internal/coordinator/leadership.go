@@ -10,6 +10,7 @@ import (
 	"github.com/concordat-tx/concordat/node/internal/coordinator/alert"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/census"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/dbwatch"
+	"github.com/concordat-tx/concordat/node/internal/coordinator/deadlocks"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/history"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/interactive"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/operator"
@@ -30,6 +31,7 @@ const housekeepEvery = time.Second
 type Leadership struct {
 	State        *replicated.State
 	History      *history.Checker
+	Deadlocks    *deadlocks.Detector
 	Reports      *reports.Store
 	Runs         *interactive.Runs
 	Census       *census.Census
@@ -60,6 +62,7 @@ func (c *Coordinator) newLeadership(state *replicated.State, end context.CancelF
 		MaxActive: config.Limits.ActiveAtOne, MaxUndelivered: config.Limits.Undelivered,
 	})
 	l.History = history.New(history.Deps{State: state, Clients: l.clients, End: end})
+	l.Deadlocks = deadlocks.New(c.metrics, c.Log)
 	l.Reports = reports.New(reports.Deps{
 		State: state, Clients: l.clients, Counts: &c.reportCounts, ByName: c.byName, Metrics: c.metrics, Log: c.Log, AlertAfter: config.AlertAfter,
 	})

@@ -26,6 +26,7 @@ type Leader struct {
 	Rejected           *prometheus.CounterVec   // reason
 	Applications       *prometheus.CounterVec   // participant
 	Unlisted           *prometheus.CounterVec   // participant
+	Deadlocks          *prometheus.CounterVec   // participant
 	Refusals           *prometheus.CounterVec   // cause
 	Pauses             *prometheus.CounterVec   // result
 	Paused             *prometheus.HistogramVec // result
@@ -86,6 +87,9 @@ func New(registry prometheus.Registerer) *Leader {
 		Unlisted: counters("unlisted_branches_total",
 			"Number of prepared branches rolled back because the caller committed without their receipts. A receipt goes missing when a call to a service fails, "+
 				"or when the Concordat-Transaction header is copied to a request that the caller does not track.", "participant"),
+		Deadlocks: counters("deadlocks_total",
+			"Number of runs that the leader chose as victims of deadlocks, by the participant at which they waited. "+
+				"Deadlocks that a database resolves by itself are not counted.", "participant"),
 		Refusals: counters("runs_refused_total",
 			"Number of times the leader logged a refusal, which prevents a run from committing later. The cause is released (the caller abandoned the run) or "+
 				"timed_out (a branch was prepared, but the caller did not request a commit in time).", "cause"),
@@ -153,6 +157,7 @@ func ReasonLabel(code fsm.ReasonCode) string {
 func (m *Leader) AddParticipant(name string) {
 	m.Applications.WithLabelValues(name)
 	m.Unlisted.WithLabelValues(name)
+	m.Deadlocks.WithLabelValues(name)
 	label := prometheus.Labels{"participant": name}
 	startAtZero(m.Votes.MustCurryWith(label).WithLabelValues, pb.Vote_VOTE_PREPARED, pb.Vote_VOTE_READ_ONLY, pb.Vote_VOTE_ABORTED)
 	startAtZero(m.Retries.MustCurryWith(label).WithLabelValues, slices.Collect(maps.Values(OpNames))...)
