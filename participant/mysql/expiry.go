@@ -9,6 +9,7 @@ import (
 	"slices"
 
 	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
+	"github.com/concordat-tx/concordat/participant/schema/myschema"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -17,8 +18,6 @@ import (
 // session that runs a branch and an elapsed tick. concordat_begin_branch builds the same name.
 const (
 	sqlDeadlineLock = "CONCAT_WS(':', 'concordat', CRC32(CAST(%s AS BINARY)), %s, %s)"
-	// sqlTick is a time in UTC, in fifths of a second.
-	sqlTick = "TIMESTAMPDIFF(MICROSECOND, '2000-01-01', %s) DIV 200000"
 	// maxTicks is how far the agent looks back after a start or an outage: twice the longest branch timeout.
 	maxTicks = 600
 )
@@ -49,7 +48,7 @@ func (s *tickSearch) finish() { s.tried, s.last = s.last, 0 }
 // lock name to session id, for each session that holds a lock named with its own id, the prefix and one of those ticks.
 func (m *manager) findTickLocks(ctx context.Context, prefix string, search *tickSearch) (holders map[string]uint64, _ error) {
 	if search.last == 0 {
-		if err := m.control.QueryRowContext(ctx, "SELECT "+fmt.Sprintf(sqlTick, "UTC_TIMESTAMP(3)")+" - 2").Scan(&search.last); err != nil {
+		if err := m.control.QueryRowContext(ctx, "SELECT "+myschema.SQLTick+" - 2").Scan(&search.last); err != nil {
 			return nil, err
 		}
 	}

@@ -10,6 +10,7 @@ import (
 
 	"github.com/concordat-tx/concordat/internal/retry"
 	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
+	"github.com/concordat-tx/concordat/participant/schema/myschema"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/eventually"
 )
@@ -21,7 +22,7 @@ func TestEndExpired(t *testing.T) {
 	a.m = open(t, a.options)
 	running, finished, frozen := a.conn(), a.conn(), a.conn()
 	b := a.start(running)
-	deadlineLock := fmt.Sprintf(sqlDeadlineLock, "DATABASE()", "CONNECTION_ID()", fmt.Sprintf(sqlTick, "@concordat_deadline"))
+	deadlineLock := fmt.Sprintf(sqlDeadlineLock, "DATABASE()", "CONNECTION_ID()", strings.Replace(myschema.SQLTick, "UTC_TIMESTAMP(3)", "@concordat_deadline", 1))
 	short := func(c *sql.Conn) {
 		mustExec(t, c, "CALL concordat_begin_branch('"+newRun()+"', 60000, 1, false, NULL, 5)")
 		if text(t, c, "SELECT RELEASE_LOCK("+deadlineLock+") IS TRUE") != "1" {
@@ -35,7 +36,7 @@ func TestEndExpired(t *testing.T) {
 	mustExec(t, finished, "CALL concordat_end_branch(true)")
 	short(frozen)
 	// A session cannot have another one killed.
-	mustExec(t, finished, "DO GET_LOCK("+fmt.Sprintf(sqlDeadlineLock, "DATABASE()", text(t, running, "SELECT CONNECTION_ID()"), fmt.Sprintf(sqlTick, "UTC_TIMESTAMP(3)"))+", 0)")
+	mustExec(t, finished, "DO GET_LOCK("+fmt.Sprintf(sqlDeadlineLock, "DATABASE()", text(t, running, "SELECT CONNECTION_ID()"), myschema.SQLTick)+", 0)")
 	session := text(t, frozen, "SELECT CONNECTION_ID()")
 
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)

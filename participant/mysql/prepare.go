@@ -161,10 +161,8 @@ func (m *manager) callWork(ctx context.Context, s *session, w participant.Work) 
 	}
 	// An error handler in stored code could catch a lock timeout, and skip a write. So limitLockWaits ends the wait,
 	// and the branch then fails even if a handler has caught that error too.
-	if s.hasHandlers {
-		if err := execOn(ctx, s.conn, "SET innodb_lock_wait_timeout = 3600"); err != nil {
-			return nil, err
-		}
+	if err := execOn(ctx, s.conn, "SET innodb_lock_wait_timeout = 3600"); err != nil {
+		return nil, err
 	}
 	ctx, cancel := context.WithCancel(ctx) // closes rows that the Work left open
 	defer cancel()
@@ -175,7 +173,7 @@ func (m *manager) callWork(ctx context.Context, s *session, w participant.Work) 
 	if _, aborted := errors.AsType[*resource.Refusal](err); !aborted && errorNumber(err) == 0 {
 		err = errors.Join(err, failed)
 	}
-	if conflict := stop(); conflict != nil && (err != nil || s.hasHandlers) {
+	if conflict := stop(); conflict != nil {
 		return nil, conflict
 	}
 	_, aborted := errors.AsType[*resource.Refusal](err)
@@ -208,7 +206,7 @@ func (m *manager) lockEntry(ctx context.Context, s *session, w participant.Work)
 		return e, err
 	}
 	// The row is locked now, and the control connection still sees its previous version.
-	seen, unsupported, err := m.readForNewBranch(ctx, w.ID, &s.hasHandlers)
+	seen, unsupported, err := m.readForNewBranch(ctx, w.ID)
 	if err != nil {
 		return e, err
 	}

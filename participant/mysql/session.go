@@ -33,8 +33,6 @@ type session struct {
 	conn      *sql.Conn
 	raw       *conn
 	destroyed bool
-
-	hasHandlers bool // the database has schema.ErrorHandlers; set by lockEntry
 }
 
 // newSession opens a connection, in the journal's role.

@@ -23,13 +23,13 @@ func (m *manager) CheckSupport(ctx context.Context) (problem string, _ error) {
 }
 
 // readForNewBranch combines read and CheckSupport in one round trip.
-func (m *manager) readForNewBranch(ctx context.Context, id string, hasHandlers *bool) (s snapshot, problem string, err error) {
+func (m *manager) readForNewBranch(ctx context.Context, id string) (s snapshot, problem string, err error) {
 	if !m.server.MariaDB {
-		s, err = m.readWith(ctx, id, nil, ", "+myschema.SQLHasHandlers, hasHandlers)
+		s, err = m.readWith(ctx, id, nil, "")
 		return s, "", err
 	}
 
 	var support myschema.Support
-	s, err = m.readWith(ctx, id, nil, ", "+myschema.SQLSupport+", "+myschema.SQLHasHandlers, append(support.Columns(), hasHandlers)...)
+	s, err = m.readWith(ctx, id, nil, ", "+myschema.SQLSupport, support.Columns()...)
 	return s, support.Problem(), err
 }

@@ -191,9 +191,6 @@ func (m *manager) detach(ctx context.Context, branch resource.Ref) error {
 // (P12). stop ends the monitoring and returns a CONFLICT error if a statement was killed.
 func (m *manager) limitLockWaits(ctx context.Context, s *session) (stop func() error) {
 	limit := sqlbranch.LockWait(sqlbranch.Budget(ctx))
-	if limit == sqlbranch.MaxLockWait && !s.hasHandlers { // innodb_lock_wait_timeout applies; its resolution is one second
-		return func() error { return nil }
-	}
 	ctx, cancel := context.WithCancel(ctx)
 	ended := make(chan error, 1)
 	go func() { ended <- m.endLockWait(ctx, s.raw.session, limit) }()

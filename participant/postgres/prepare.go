@@ -87,7 +87,7 @@ type execution struct {
 	conn  pooledConn
 	seed  string // see sqlSeal
 	xid   uint64 // PostgreSQL's transaction id
-	// Whether PREPARE TRANSACTION and the session reset after it succeeded.
+	// Whether PREPARE TRANSACTION has succeeded or may have, and whether the session reset after it has.
 	prepared, clean bool
 }
 
@@ -103,9 +103,9 @@ func (s *store) execute(ctx context.Context, w participant.Work) (resource.Vote,
 	stop := s.limitLockWaits(ctx, w.Ref)
 	vote, err := x.run(ctx)
 	if stop() {
-		x.clean = false // the cancellation may still be on its way
-		if err == nil && vote.Code == pb.Reason_TIMEOUT {
-			vote = resource.Aborted(pb.Reason_CONFLICT, "a lock wait timed out"+retryHint)
+		x.clean = false // the signal may still be on its way
+		if !x.prepared {
+			return resource.Aborted(pb.Reason_CONFLICT, "a lock wait timed out"+retryHint), nil
 		}
 	}
 	return vote, err
@@ -196,7 +196,7 @@ func (x *execution) lockEntry(ctx context.Context, tx pgx.Tx) (vote resource.Vot
 	if entry != nil {
 		batch.Queue(sqlPutEntry, name, x.w.ID, sqlbranch.AfterCommit(v.Entry, x.w.Ref))
 	}
-	batch.Queue(sqlSetSeal, limits.lock, x.seed)
+	batch.Queue(sqlSetSeal, x.seed)
 	if err := tx.SendBatch(ctx, batch).Close(); err != nil {
 		return x.s.voteOn(ctx, err)
 	}
@@ -324,6 +324,7 @@ func (x *execution) recoverVote(ctx context.Context, result []byte, cause error)
 		_, held = list[x.w.Ref]
 		return err
 	})
+	x.prepared = held || err != nil
 	switch {
 	case err != nil:
 		return resource.Vote{}, participant.Transient(fmt.Errorf("the result of PREPARE TRANSACTION is unknown (%w), and checking it failed: %w", cause, err))

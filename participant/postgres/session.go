@@ -139,7 +139,7 @@ func (s *store) setJournalSettings(ctx context.Context, conn *pgx.Conn) error {
 }
 
 // timeouts are the limits of a branch, in milliseconds.
-type timeouts struct{ entry, lock, statement, idle string }
+type timeouts struct{ entry, statement, idle string }
 
 // timeouts returns the limits for the budget of ctx, or the configured ones where those are shorter.
 func (s *store) timeouts(ctx context.Context) timeouts {
@@ -147,7 +147,7 @@ func (s *store) timeouts(ctx context.Context) timeouts {
 	left := sqlbranch.Budget(ctx)
 	shorter := func(configured, own time.Duration) string { return milliseconds(min(cmp.Or(configured, own), own)) }
 	return timeouts{
-		entry: milliseconds(min(entryWait, left)), lock: milliseconds(s.lockWait(left)),
+		entry:     milliseconds(min(entryWait, left)),
 		statement: shorter(c.statement, left), idle: shorter(c.idle, left+sqlbranch.IdleGrace),
 	}
 }

@@ -129,11 +129,3 @@ func (r *Report) Err() error {
 	}
 	return nil
 }
-
-// ErrorHandlers takes the code with a handler that catches lock timeouts, and may continue after one. A database that
-// has such code says so to its branches: see docs/design/libraries/branch.md#error-handlers.
-var ErrorHandlers = Finding{
-	Category: Refused, Subject: "error handlers that catch lock timeouts", Page: Manual(CheckPage + "#error-handlers"),
-	Consequence: "they could hide that a write has timed out. In this database, any statement that outlasts the lock timeout therefore fails its transaction",
-	Fix:         "catch only the errors that the code expects, or raise the error again at the start of the handler. Then repeat the setup",
-}

@@ -115,12 +115,12 @@ func TestDevelopmentSetupOnlyWarns(t *testing.T) {
 	})
 }
 
-// An application must not be able to accept a finding or to change the handler flag, because either disables a protection.
+// An application must not be able to accept a finding, because that disables a protection.
 func TestApplicationsCannotChangeFindings(t *testing.T) {
 	onBoth(t, func(d *database) {
 		must(d, d.setup())
 		statements := either(d,
-			[]string{"INSERT INTO $.acceptance VALUES ('a', 'b')", "CALL $.note_code('{}', true)", "CALL $.set_has_handlers(true)"},
+			[]string{"INSERT INTO $.acceptance VALUES ('a', 'b')", "CALL $.note_code('{}', true)"},
 			[]string{"INSERT INTO $.finding VALUES ('a', 'b', true)", "DELETE FROM $.allowed"})
 		for _, statement := range statements {
 			d.mentions(d.try(d.app, statement), either(d, "42501", "1142"))
@@ -132,12 +132,12 @@ func TestAgentNoticesAMigrationOfPostgreSQL(t *testing.T) {
 	d := newPostgres(t)
 	a := d.setUpAndServe()
 	d.awaitHazards(a, "")
-	d.want(d.root, "SELECT concordat.lists_settings() OR concordat.has_handlers()", "false")
+	d.want(d.root, "SELECT concordat.lists_settings()", "false")
 
 	create, object := d.locking("later")
 	d.do(d.root, "BEGIN", create, function("log_in", "PERFORM set_config('app.tenant', 'a', true)"), function("tolerant", "DELETE FROM item; EXCEPTION WHEN OTHERS THEN NULL"), "COMMIT")
 	d.awaitHazards(a, "session-level advisory locks ("+object+")")
-	d.want(d.root, "SELECT concat_ws(' ', concordat.lists_settings(), concordat.has_handlers(), name, scope) FROM concordat.setting", "t t app.tenant")
+	d.want(d.root, "SELECT concat_ws(' ', concordat.lists_settings(), name, scope) FROM concordat.setting", "t app.tenant")
 
 	d.do(d.root, "DROP FUNCTION later, tolerant")
 	d.awaitHazards(a, "")

@@ -32,7 +32,8 @@ type Admin interface {
 	ReadInstance(ctx context.Context) (Instance, error)
 	// LockForDrain begins a drain. The server releases the lock by itself soon after expiry. The Admin must stay open until
 	// the lock is released, and is of no other use afterwards.
-	LockForDrain(ctx context.Context, expiry time.Time) (DrainLock, error)
+	// If isBrief is set, the libraries wait for the drain during its first 3 s, instead of failing.
+	LockForDrain(ctx context.Context, expiry time.Time, isBrief bool) (DrainLock, error)
 	// CloseInstance makes this instance of the database refuse new branches, until the next setup. Its copies stay open,
 	// and a restart makes another instance.
 	CloseInstance(ctx context.Context) error

@@ -110,7 +110,7 @@ func (d Drain) Run(ctx context.Context, admin Admin) error {
 	// If this machine dies, the server releases the lock by itself. That must not happen while the task can still run.
 	deadline, _ := ctx.Deadline()
 	expiry := deadline.Add(StopTime + time.Second)
-	lock, err := admin.LockForDrain(ctx, expiry)
+	lock, err := admin.LockForDrain(ctx, expiry, !d.KeepClosed && !d.Migration)
 	if err != nil {
 		return err
 	}

@@ -329,7 +329,7 @@ func TestDrainNoticesThatItsLockIsGone(t *testing.T) {
 		d.setUpAndServe()
 		admin := d.admin()
 		defer admin.Close()
-		lock, err := admin.LockForDrain(d.Context(), time.Now().Add(time.Hour))
+		lock, err := admin.LockForDrain(d.Context(), time.Now().Add(time.Hour), true)
 		must(d, err)
 		_, err = lock.EarlierBranches(d.Context())
 		must(d, errors.Join(err, lock.Release(d.Context())))
@@ -350,7 +350,7 @@ func TestServerEndsAnAbandonedDrain(t *testing.T) {
 		for range 2 { // first with the lock granted, and then while a prepared branch keeps the drain waiting
 			admin := d.admin()
 			defer admin.Close()
-			lock, err := admin.LockForDrain(d.Context(), time.Now().Add(time.Second))
+			lock, err := admin.LockForDrain(d.Context(), time.Now().Add(time.Second), true)
 			must(d, err)
 			_, _ = lock.EarlierBranches(d.Context()) // on a slow machine, the lock may have expired already
 

@@ -150,8 +150,8 @@ func (a *failingAdmin) CloseInstance(ctx context.Context) error {
 	return a.Admin.CloseInstance(ctx)
 }
 
-func (a *failingAdmin) LockForDrain(ctx context.Context, expiry time.Time) (_ schema.DrainLock, err error) {
-	a.lock, err = a.Admin.LockForDrain(ctx, expiry)
+func (a *failingAdmin) LockForDrain(ctx context.Context, expiry time.Time, isBrief bool) (_ schema.DrainLock, err error) {
+	a.lock, err = a.Admin.LockForDrain(ctx, expiry, isBrief)
 	return a.lock, err
 }
 
@@ -220,7 +220,7 @@ func TestBranchesThatCannotBeListedAreNotTakenForNone(t *testing.T) {
 		must(d, d.setup())
 		admin := d.admin()
 		defer admin.Close()
-		lock, err := admin.LockForDrain(d.Context(), time.Now().Add(time.Hour))
+		lock, err := admin.LockForDrain(d.Context(), time.Now().Add(time.Hour), true)
 		must(d, err)
 
 		for table, column := range map[string]string{"participant": "cluster_id", "marker": "branch"} {
@@ -241,7 +241,7 @@ func TestMigrationNeedsToReadAndCloseTheDatabase(t *testing.T) {
 	d.setUpAndServe()
 	admin := d.admin()
 	defer admin.Close()
-	_, err := admin.LockForDrain(d.Context(), time.Now().Add(time.Hour))
+	_, err := admin.LockForDrain(d.Context(), time.Now().Add(time.Hour), true)
 	must(d, err)
 
 	restore := d.hideColumn("owner", "instance")
@@ -306,7 +306,7 @@ func TestFailedQueryIsNotTakenForAnEmptyResult(t *testing.T) {
 	d.adminDSN = dsn(d.adminUser)
 	admin := d.admin()
 	defer admin.Close()
-	lock, err := admin.LockForDrain(ctx, time.Now().Add(time.Hour))
+	lock, err := admin.LockForDrain(ctx, time.Now().Add(time.Hour), true)
 	must(d, err)
 	inspect := func() error { _, err := admin.Inspect(ctx); return err }
 	wait := func() error { _, err := lock.EarlierBranches(ctx); return err }

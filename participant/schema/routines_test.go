@@ -60,7 +60,7 @@ func TestOnlyADebugSetupAcceptsLongTimeouts(t *testing.T) {
 func TestLockWaitIsAlwaysLimited(t *testing.T) {
 	d := newPostgres(t)
 	d.setUpAndServe()
-	d.do(d.app, "BEGIN", "CALL $.begin_branch('t:12345678', 60000, 0, false, NULL, 5)")
+	d.do(d.app, "BEGIN", d.beginWith(newRun(), 0, "checked"))
 	d.want(d.app, "SHOW lock_timeout", "1ms")
 }
 

@@ -165,7 +165,7 @@ func (d *database) install(fixture string) {
 var storesRevision = regexp.MustCompile(`^CREATE [A-Z ]+ concordat[._]revision`)
 
 // aboutFindings matches the statements of a setup that use what version 3 has added.
-var aboutFindings = regexp.MustCompile(`^(GRANT SELECT ON concordat.acceptance|CALL concordat.set_has_handlers|(INSERT INTO|DELETE FROM) \S+[._](acceptance|finding) )`)
+var aboutFindings = regexp.MustCompile(`^(GRANT SELECT ON concordat.acceptance|(INSERT INTO|DELETE FROM) \S+[._](acceptance|finding) )`)
 
 // routines returns the names and digests of the routines. The list of applications is data.
 func (d *database) routines() string {

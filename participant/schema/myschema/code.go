@@ -35,9 +35,6 @@ const statement = `(?i)(?:^|;|\b(?:begin|atomic|then|else|do|loop|repeat|sqlexce
 // identifier captures a name whose backquotes have been removed.
 const identifier = `([\pL\pN_$]+(?:-[\pL\pN_$]+)*)`
 
-// condition matches one condition of a handler.
-const condition = `(?:sqlstate\s+(?:value\s+)?['"]\w+['"]|not\s+found|\w+)`
-
 var (
 	// commentOrString takes a string to end on its line, so that a lost escape affects only that line.
 	commentOrString = regexp.MustCompile(`(?m)'[^'\n]*'|"[^"\n]*"|\x60[^\x60\n]*\x60|(--[ \t\r]|--$|\B#).*$|(?s:/\*([^!M].*?)??\*/)`)
@@ -47,12 +44,6 @@ var (
 		`(create|alter|drop|rename)\s+(or\s+replace\s+|unique\s+)?(table|index|view|database|schema)\s)`)
 	errorHandler = regexp.MustCompile(`(?is)\bhandler\s+for\s+[^;]*?\bsqlexception\b\s*(begin\b.*?\bend\s*;|[^;]*;)`)
 	passesError  = regexp.MustCompile(`(?i)\b(rollback|resignal|signal)\b`)
-
-	// anyHandler matches a handler's conditions and the start of its statement. A condition may have been given any name.
-	anyHandler     = regexp.MustCompile(`(?is)\bhandler\s+for\s+((?:` + condition + `\s*,\s*)*` + condition + `)(?:\s*(?:\w+\s*:\s*)?begin\b)?`)
-	ownError       = regexp.MustCompile(`(?i)\b(sqlexception|1205|1792|hy000|25006)\b`)
-	namedCondition = regexp.MustCompile(`(?i)\bdeclare\s+(\w+)\s+condition\s+for\s+([^;]*)`)
-	signalOrBranch = regexp.MustCompile(`(?i)(?:^|;)\s*(?:(resignal|signal|rollback\s*;)|(?:if|case|begin|loop|while|repeat|leave|iterate|return|end)\b)`)
 
 	createsTemporary = regexp.MustCompile(`(?i)\bcreate\s+(or\s+replace\s+)?temporary\s+table\b`)
 	takesUserLock    = regexp.MustCompile(`(?i)\b(get_lock|release_all_locks)\s*\(`)
@@ -188,7 +179,6 @@ func (c checker) checkCode(ctx context.Context, f *schema.Findings) error {
 	inRequests := slices.DeleteFunc(slices.Clone(all), func(c code) bool { return c.kind == "event" })
 	report(innerCommits, inRequests, code.controlsTransaction)
 	report(swallowedErrors, inRequests, code.swallowsRefusal)
-	report(schema.ErrorHandlers, inRequests, code.hidesLockTimeout)
 	report(userLocks, inRequests, func(c code) bool { return takesUserLock.MatchString(c.source) && !c.releasesUserLock() })
 	report(releasedUserLocks, inRequests, code.releasesUserLock)
 	report(schema.DynamicSQL, inRequests, matches(executes))
@@ -219,37 +209,6 @@ func (c code) controlsTransaction() bool {
 func (c code) swallowsRefusal() bool {
 	isSilent := func(handler string) bool { return !passesError.MatchString(handler) }
 	return c.controlsTransaction() && slices.ContainsFunc(errorHandler.FindAllString(c.source, -1), isSilent)
-}
-
-// hidesLockTimeout reports whether a handler catches a lock timeout or a write in a read-only transaction, and does not
-// always raise an error itself. A ROLLBACK does so, because it fails in a branch.
-func (c code) hidesLockTimeout() bool {
-	const maxHandlerLength = 4096 // keeps the time linear in the length of the source
-
-	var ownNames []string
-	for _, match := range namedCondition.FindAllStringSubmatch(c.source, -1) {
-		if ownError.MatchString(match[2]) {
-			ownNames = append(ownNames, strings.ToLower(match[1]))
-		}
-	}
-	isOwn := func(condition string) bool {
-		return ownError.MatchString(condition) || slices.Contains(ownNames, strings.ToLower(strings.TrimSpace(condition)))
-	}
-
-	for _, at := range anyHandler.FindAllStringSubmatchIndex(c.source, -1) {
-		if !slices.ContainsFunc(strings.Split(c.source[at[2]:at[3]], ","), isOwn) {
-			continue
-		}
-
-		body := c.source[at[1]:min(len(c.source), at[1]+maxHandlerLength)]
-		if isOneStatement := at[1] == at[3]; isOneStatement {
-			body = body[:strings.IndexByte(body, ';')+1]
-		}
-		if next := signalOrBranch.FindStringSubmatch(body); next == nil || next[1] == "" {
-			return true
-		}
-	}
-	return false
 }
 
 func (c code) releasesUserLock() bool {

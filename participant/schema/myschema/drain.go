@@ -32,6 +32,9 @@ func (s Server) SQLRunningSessions() string {
 // SQLDrainLock returns an expression for the name of the lock that a drain holds.
 func (s Server) SQLDrainLock() string { return s.SQLSessionLock("'drain'") }
 
+// SQLTick is the server's time in fifths of a second, which the names of some locks contain.
+const SQLTick = "TIMESTAMPDIFF(MICROSECOND, '2000-01-01', UTC_TIMESTAMP(3)) DIV 200000"
+
 // instance returns the name of the database instance that db is connected to.
 func (s Server) instance(ctx context.Context, db Querier) (name string, err error) {
 	err = db.QueryRowContext(ctx, "SELECT SUBSTRING_INDEX(("+s.SQLIdentify()+"), ' ', -1)").Scan(&name)
@@ -69,7 +72,7 @@ type drainLock struct {
 	running map[uint64]string
 }
 
-func (a *admin) LockForDrain(ctx context.Context, expiry time.Time) (schema.DrainLock, error) {
+func (a *admin) LockForDrain(ctx context.Context, expiry time.Time, isBrief bool) (schema.DrainLock, error) {
 	if err := a.checkPrivileges(ctx); err != nil {
 		return nil, err
 	}
@@ -81,6 +84,11 @@ func (a *admin) LockForDrain(ctx context.Context, expiry time.Time) (schema.Drai
 	l := &drainLock{admin: a, expiry: expiry}
 	if err := l.limitIdleTime(ctx); err != nil {
 		return nil, err
+	}
+	if isBrief { // the block refuse_during_drain reads the drain's age from this lock, which is harmless afterwards
+		if err := a.exec(ctx, "DO GET_LOCK(CONCAT("+a.server.SQLDrainLock()+", ':', "+SQLTick+"), 0)"); err != nil {
+			return nil, err
+		}
 	}
 	var locked bool
 	if err := a.conn.QueryRowContext(ctx, "SELECT CONNECTION_ID(), GET_LOCK("+a.server.SQLDrainLock()+", 0) IS TRUE").Scan(&l.session, &locked); err != nil {

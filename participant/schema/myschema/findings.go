@@ -12,14 +12,12 @@ import (
 	"github.com/concordat-tx/concordat/participant/schema"
 )
 
-// handlersRow is in concordat_allowed while the database has schema.ErrorHandlers. Applications may read that table.
+// handlersRow is always in concordat_allowed. It tells the procedures and agents of the previous release that an error
+// handler could hide a lock timeout.
 const handlersRow = "handlers"
 
 // debugRow is in concordat_allowed after a setup with AllowsDebugTimeouts.
 const debugRow = "debug"
-
-// SQLHasHandlers is true if the database has schema.ErrorHandlers. The session must use Concordat's database.
-const SQLHasHandlers = "EXISTS (SELECT 1 FROM concordat_allowed WHERE name = '" + handlersRow + "')"
 
 // codeFindings are the findings of checkCode that have a name.
 var codeFindings = []*schema.Finding{&swallowedErrors, &releasedUserLocks, &nontransactionalElsewhere}
@@ -53,6 +51,7 @@ func (c checker) readStoredFindings(ctx context.Context, f *schema.Findings) err
 
 // planFindings stores the results of the checks. It follows planSchema.
 func (p *planner) planFindings(ctx context.Context) error {
+	p.planRow(handlersRow, true)
 	p.planRow(debugRow, p.options.AllowsDebugTimeouts)
 
 	table := p.server.Table("concordat_finding")
@@ -78,7 +77,6 @@ func (p *planner) planFindings(ctx context.Context) error {
 			store(finding, false)
 		}
 	}
-	p.planRow(handlersRow, slices.ContainsFunc(p.Findings.In(schema.Refused), hasSubject(schema.ErrorHandlers.Subject)))
 	return p.planLockingCode(ctx)
 }
 

@@ -180,9 +180,6 @@ var (
 func (c *code) analyze(source string) {
 	isTruncated := len(source) >= maxSourceLength
 	source = strings.ToLower(source)
-	if hidesLockTimeout(c.language, source) {
-		c.hazards = append(c.hazards, &schema.ErrorHandlers)
-	}
 
 	switch c.language {
 	case "sql", "plpgsql":
@@ -329,7 +326,7 @@ func activeCode(all []*code) (active []*code) {
 	return active
 }
 
-// checkCode adds a finding for each kind of hazard in the active code, and sets c.dormant and c.hasHandlers.
+// checkCode adds a finding for each kind of hazard in the active code, and sets c.dormant.
 func (c *checker) checkCode(ctx context.Context, conn *pgx.Conn, f *schema.Findings) error {
 	all, err := readCode(ctx, conn)
 	if err != nil {
@@ -372,9 +369,8 @@ func (c *checker) checkCode(ctx context.Context, conn *pgx.Conn, f *schema.Findi
 	for _, h := range codeHazards {
 		report(h.finding)
 	}
-	for _, hazard := range []*schema.Finding{&ownTransaction, &schema.ErrorHandlers, &remoteCalls, &schema.DynamicSQL, &otherLanguages} {
+	for _, hazard := range []*schema.Finding{&ownTransaction, &remoteCalls, &schema.DynamicSQL, &otherLanguages} {
 		report(hazard)
 	}
-	c.hasHandlers = len(objects[&schema.ErrorHandlers]) > 0
 	return nil
 }

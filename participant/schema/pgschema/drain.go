@@ -22,6 +22,8 @@ const drainKey = "1668247140" // "cond" in ASCII; the routine drain_lock has it 
 const (
 	// SQLShareDrainLock is what a branch evaluates when it begins. It is false during a drain.
 	SQLShareDrainLock = "pg_catalog.pg_try_advisory_xact_lock_shared(" + drainKey + ", 0)"
+	// sqlNoteStart takes the lock from which the routine refuse_during_drain reads the age of a drain.
+	sqlNoteStart = `SELECT pg_try_advisory_xact_lock_shared(1668247138, (floor(10 * date_part('epoch', clock_timestamp()))::bigint & 2147483647)::integer)`
 	// sqlDrainLocks selects the holders of the drain lock, and those who wait for it.
 	sqlDrainLocks = `SELECT pid, virtualtransaction, mode, granted FROM pg_locks WHERE locktype = 'advisory' AND (classid, objid, objsubid) = (` + drainKey + `, 0, 2)
 	AND database = (SELECT oid FROM pg_database WHERE datname = current_database())`
@@ -87,7 +89,7 @@ func findDrainHolder(ctx context.Context, conn *pgx.Conn) (holder schema.DrainHo
 	return holder, nil
 }
 
-func (a *admin) LockForDrain(ctx context.Context, expiry time.Time) (schema.DrainLock, error) {
+func (a *admin) LockForDrain(ctx context.Context, expiry time.Time, isBrief bool) (schema.DrainLock, error) {
 	holder, err := findDrainHolder(ctx, a.conn)
 	if err != nil {
 		return nil, err
@@ -100,7 +102,7 @@ func (a *admin) LockForDrain(ctx context.Context, expiry time.Time) (schema.Drai
 	if l.request, err = pgx.ConnectConfig(ctx, a.conn.Config()); err != nil {
 		return nil, WithAdvice(err, a.conn.Config())
 	}
-	if err := l.begin(ctx); err != nil {
+	if err := l.begin(ctx, isBrief); err != nil {
 		_ = l.request.Close(ctx)
 		return nil, err
 	}
@@ -120,12 +122,18 @@ SELECT set_config('idle_in_transaction_session_timeout',
 }
 
 // begin starts the transaction that will request the lock.
-func (l *drainLock) begin(ctx context.Context) error {
+func (l *drainLock) begin(ctx context.Context, isBrief bool) error {
 	if _, err := l.request.Exec(ctx, sqlBegin+"; "+sqlLocalSettings+"; SET LOCAL statement_timeout = 0; "+LocalNoTransactionTimeout(l.request)); err != nil {
 		return err
 	}
 	if err := l.request.QueryRow(ctx, "SELECT pg_backend_pid()").Scan(&l.pid); err != nil {
 		return err
+	}
+
+	if isBrief {
+		if _, err := l.request.Exec(ctx, sqlNoteStart); err != nil {
+			return err
+		}
 	}
 
 	// While it waits for a lock, a session notices the death of its client only with this setting. A server on Windows refuses it.

@@ -1,7 +1,6 @@
 package pgschema
 
-// What a database stores about its findings: the acceptances, whether it has error handlers, and the durability settings
-// that were off at the last setup.
+// What a database stores about its findings: the acceptances, and the durability settings that were off at the last setup.
 
 import (
 	"context"
@@ -45,7 +44,7 @@ func (c *checker) readAcceptances(ctx context.Context, conn *pgx.Conn, f *schema
 }
 
 // planFindings stores the results of the checks. It follows runChecks.
-func (p *planner) planFindings(c *checker) {
+func (p *planner) planFindings() {
 	for _, finding := range p.Review(p.options) {
 		for _, object := range finding.Objects {
 			p.Add("INSERT INTO concordat.acceptance VALUES ('%s', decode('%x', 'hex'))", finding.Name, object)
@@ -57,9 +56,6 @@ func (p *planner) planFindings(c *checker) {
 		p.Add("INSERT INTO concordat.acceptance VALUES ('%s', '')", debug)
 	}
 	p.Add("INSERT INTO concordat.acceptance SELECT '%s', * FROM (%s) AS settings", durability, sqlNotDurable)
-	if c.dormant != nil { // the code was checked
-		p.Add("CALL concordat.set_has_handlers(%t)", c.hasHandlers)
-	}
 }
 
 // sqlCatalogChanges returns a value that changes soon after the code, the foreign tables or our own lists have. It reads
@@ -76,7 +72,7 @@ type Watch struct {
 }
 
 // Look returns the findings that need an alert. If the catalog has changed, it scans that again, and tells the branches
-// about new settings and handlers.
+// about new settings.
 func (w *Watch) Look(ctx context.Context, session Session) (schema.Findings, error) {
 	var changes *string
 	var lowered []string
@@ -112,12 +108,11 @@ func (w *Watch) scan(ctx context.Context, session Session) error {
 	w.inCatalog = report.Findings.Unaccepted()
 
 	// note_code locks a table, so call it only if the scan has found something new.
+	if len(c.unlisted) == 0 {
+		return nil
+	}
 	return session(ctx, func(conn *pgx.Conn) error {
-		var hadHandlers bool
-		err := conn.QueryRow(ctx, "SELECT concordat.has_handlers()").Scan(&hadHandlers)
-		if err == nil && (c.hasHandlers && !hadHandlers || len(c.unlisted) > 0) {
-			_, err = conn.Exec(ctx, "CALL concordat.note_code($1, $2)", c.unlisted, c.hasHandlers)
-		}
+		_, err := conn.Exec(ctx, "CALL concordat.note_code($1, false)", c.unlisted)
 		return err
 	})
 }

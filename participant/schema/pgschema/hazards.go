@@ -30,9 +30,8 @@ type checker struct {
 	listsSettings  bool // a setup will list the settings of the source code before any branch runs
 	changesTables  bool // a setup will create or alter Concordat's tables
 
-	dormant     map[string]bool // the objects that are not activeCode; set by checkCode
-	hasHandlers bool            // set by checkCode
-	unlisted    []string        // the settings of the source code that the table lacks, and has room for; set by checkSettings
+	dormant  map[string]bool // the objects that are not activeCode; set by checkCode
+	unlisted []string        // the settings of the source code that the table lacks, and has room for; set by checkSettings
 }
 
 // checks returns the list. The later checks take longer the more objects the database has.

@@ -384,7 +384,7 @@ func (p *planner) runChecks(ctx context.Context) {
 	var report schema.Report
 	report.Run(ctx, c.checks())
 	p.Note(report)
-	p.planFindings(c)
+	p.planFindings()
 }
 
 func (a *admin) Apply(ctx context.Context, plan *schema.Plan) error {

@@ -58,7 +58,7 @@ RETURNS bigint LANGUAGE sql AS $$
 	SELECT pg_catalog.textcat('x', pg_catalog.encode(pg_catalog.sha256(pg_catalog.textsend(run)), 'hex'))::bit(64)::bigint
 $$;
 
--- The first halves of the keys of a branch's two other advisory locks: "cont" and "cond" in ASCII.
+-- The first halves of the keys of two more advisory locks of a branch: "cont" and "cond" in ASCII. See also 02_waits.sql.
 CREATE OR REPLACE FUNCTION concordat.timeout_lock()
 RETURNS integer IMMUTABLE LANGUAGE sql AS 'SELECT 1668247156';
 
@@ -111,9 +111,9 @@ $$;
 
 -- Makes the current transaction a branch of the run ID:RUN. The participant may be NULL if the database has only one.
 -- version is the revision of the routines that the library needs. key is lock_key(run): a library passes it, to save the
--- server the hash.
+-- server the hash. lock_timeout is the run's lock wait. It, waits and began say how the branch's waits end: see wait_tag.
 CREATE OR REPLACE PROCEDURE concordat.begin_branch(run text, timeout integer, lock_timeout integer, independent boolean, participant text, version integer,
-	key bigint DEFAULT NULL, caller_path text DEFAULT pg_catalog.current_setting('search_path'))
+	key bigint, waits text, began bigint, caller_path text DEFAULT pg_catalog.current_setting('search_path'))
 SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 DECLARE
 	oldest_library CONSTANT integer := 5;
@@ -129,23 +129,25 @@ BEGIN
 	-- Every branch shares this lock until it commits or rolls back. 'concordat database drain' requests it exclusively, and
 	-- so waits for the earlier branches, while PostgreSQL refuses it to the later ones.
 	IF NOT pg_try_advisory_xact_lock_shared(concordat.drain_lock(), 0) THEN
-		RAISE 'concordat: the database is being drained for maintenance, and takes no new branches for a few seconds. Run the transaction again [database-interrupted]'
-			USING ERRCODE = 'serialization_failure';
+		CALL concordat.refuse_during_drain(waits IS NOT NULL);
+	END IF;
+	IF transaction_timestamp() - pg_postmaster_start_time() < interval '15 s' THEN
+		CALL concordat.check_restart(participant, waits IS NOT NULL);
 	END IF;
 
 	-- A second branch of the same run would not see the writes of the first. The first still holds this lock, even when
 	-- it is prepared. Branches that were declared independent of each other share it.
-	IF key IS NULL THEN
-		key := concordat.lock_key(run);
-	END IF;
 	IF NOT (CASE WHEN independent THEN pg_try_advisory_xact_lock_shared(key) ELSE pg_try_advisory_xact_lock(key) END) THEN
 		-- Libraries read the participant's name from this message.
 		RAISE 'concordat: second call to participant %: run % already has a branch in this database, whose work this call could not see. Use a hold, or declare that the calls are independent [second-call]',
 			coalesce(participant, concordat.participant_name()), run USING ERRCODE = 'YC001';
 	END IF;
 
-	IF concordat.has_handlers() THEN
-		lock_timeout := concordat.safe_lock_timeout(lock_timeout);
+	IF (waits IN ('long', 'limited')) IS NOT TRUE THEN
+		CALL concordat.set_lock_timeout(lock_timeout);
+	END IF;
+	IF participant IS NOT NULL THEN
+		PERFORM pg_try_advisory_xact_lock_shared(concordat.participant_lock(), (concordat.lock_key(participant) >> 32)::integer);
 	END IF;
 
 	-- num_nulls only serves to make these calls one expression.
@@ -157,8 +159,10 @@ BEGIN
 		set_config('concordat.expected_path', caller_path, true),
 		-- The agent reads the timeout from pg_locks, and ends a session whose branch outlives it.
 		pg_try_advisory_xact_lock_shared(concordat.timeout_lock(), timeout),
+		-- These show the agent whose branch it is, and when it may end a wait.
+		pg_try_advisory_xact_lock_shared(concordat.run_lock(), (key >> 32)::integer),
+		pg_try_advisory_xact_lock_shared(concordat.wait_lock(), concordat.wait_tag(waits, lock_timeout, began)),
 		-- These free the locks of a stuck application even while no agent runs.
-		concordat.shorten_timeout('lock_timeout', greatest(lock_timeout, 1)),
 		concordat.shorten_timeout('statement_timeout', timeout),
 		concordat.shorten_timeout('idle_in_transaction_session_timeout', timeout));
 

@@ -19,7 +19,8 @@ BEGIN
 			SELECT CASE objsubid WHEN 1 THEN (classid::bigint << 32 | objid::bigint)::text ELSE concat(classid::integer, ':', objid::integer) END
 		) AS k (key)
 		WHERE locktype = 'advisory' AND pid = pg_backend_pid()
-			AND key IS DISTINCT FROM own_key AND (classid::integer, objsubid) NOT IN ((concordat.timeout_lock(), 2), (concordat.drain_lock(), 2))
+			AND key IS DISTINCT FROM own_key AND NOT (objsubid = 2 AND classid::integer IN (
+				concordat.timeout_lock(), concordat.drain_lock(), concordat.run_lock(), concordat.wait_lock(), concordat.participant_lock()))
 			AND mode || ':' || key <> ALL (string_to_array(exempt, ' '))
 	);
 END

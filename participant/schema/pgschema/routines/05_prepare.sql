@@ -87,6 +87,8 @@ $$;
 -- the application will ask for the outcome, in milliseconds since 1970, or 0.
 -- The INSERT may wait while another session extends the table. That is not a conflict between transactions, so the
 -- branch's own lock timeout, which may be very short, does not apply.
+-- No statement timeout limits the deferred triggers that the prepare runs. They get the rest of the run as their lock
+-- timeout. If a handler hides that, the run has expired, and the library does not send the receipt.
 CREATE OR REPLACE PROCEDURE concordat.mark_branch(receipt text, watched_until bigint, caller_path text DEFAULT pg_catalog.current_setting('search_path'))
 SECURITY DEFINER SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 DECLARE
@@ -116,7 +118,7 @@ BEGIN
 	END IF;
 
 	-- Other databases will commit because this one has prepared.
-	unused := concat(concordat.require_synchronous_commit(), set_config('lock_timeout', later_timeout, true));
+	unused := concat(concordat.require_synchronous_commit(), set_config('lock_timeout', coalesce(nullif(later_timeout, '0'), split_part(receipt, ':', 4)), true));
 	CLOSE guard;
 END
 $$;
@@ -190,6 +192,8 @@ $$;
 
 -- Allows COMMIT in the only branch of a run, whose caller has asked for one-phase commit. It checks all that
 -- mark_branch does, except the receipt. It writes no marker, because one without a logged commit would raise the alert "split".
+-- The commit cannot be taken back, so its deferred triggers get no lock timeout from Concordat. And its outcome would be
+-- unknown if the agent ended their wait early, which the wait_tag 0 forbids.
 CREATE OR REPLACE PROCEDURE concordat.allow_one_phase_commit(caller_path text DEFAULT pg_catalog.current_setting('search_path'))
 SECURITY DEFINER SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 DECLARE
@@ -201,7 +205,8 @@ BEGIN
 	END IF;
 	unused := (concordat.check_branch()).participant;
 
-	unused := concat(concordat.require_synchronous_commit(), set_config('lock_timeout', concordat.lock_timeout_of_triggers(), true));
+	unused := concat(concordat.require_synchronous_commit(), set_config('lock_timeout', concordat.lock_timeout_of_triggers(), true),
+		pg_try_advisory_xact_lock_shared(concordat.wait_lock(), 0));
 	CLOSE guard;
 END
 $$;

@@ -167,3 +167,27 @@ CREATE OR REPLACE FUNCTION concordat.shared_reads_have_written(depth integer)
 RETURNS boolean LANGUAGE sql AS $$
 	SELECT concordat.shared_reads_have_written(depth, NULL)
 $$;
+
+-- Precedes a query that must not write in the current savepoint, which the library will roll back. A handler could hide
+-- the error of a read-only savepoint, so this only notes how many savepoints have written, for check_no_writes.
+CREATE OR REPLACE PROCEDURE concordat.forbid_writes()
+SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
+BEGIN
+	PERFORM set_config('concordat.writers', count(*)::text, true) FROM pg_locks WHERE pid = pg_backend_pid() AND locktype = 'transactionid';
+END
+$$;
+
+-- Follows that query, if it has succeeded.
+CREATE OR REPLACE PROCEDURE concordat.check_no_writes()
+SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
+DECLARE
+	writers CONSTANT integer := nullif(current_setting('concordat.writers', true), '');
+BEGIN
+	IF writers IS NOT NULL THEN
+		IF concordat.has_foreign_writes() OR (SELECT count(*) > writers FROM pg_locks WHERE pid = pg_backend_pid() AND locktype = 'transactionid') THEN
+			RAISE 'concordat: local transactions overlap: one is still open with uncommitted writes, and a query in another also writes. Run them one after the other, or combine them [transactions-overlap]'
+				USING ERRCODE = 'YC007';
+		END IF;
+	END IF;
+END
+$$;

@@ -93,7 +93,7 @@ DECLARE
 BEGIN
 	PERFORM set_config('lock_timeout', concordat.lock_timeout_of_triggers(), true), set_config('search_path', caller_path, true);
 	EXECUTE command;
-	PERFORM pg_catalog.set_config('lock_timeout', own_timeout, true) WHERE concordat.has_handlers();
+	PERFORM pg_catalog.set_config('lock_timeout', own_timeout, true) WHERE pg_catalog.current_setting('concordat.own_lock_timeout', true) OPERATOR(pg_catalog.<>) '';
 END
 $$;
 

@@ -19,8 +19,8 @@ BEGIN
 END
 $$;
 
--- Records what the agent has found in the database's code after a migration: settings that are not listed yet, and
--- whether there are handlers. It only adds protections, because its scan may be older than that of a setup.
+-- Records what the agent has found in the database's code after a migration: settings that are not listed yet. It only
+-- adds protections, because its scan may be older than that of a setup. The second parameter only keeps the signature.
 CREATE OR REPLACE PROCEDURE concordat.note_code(settings text[], has_handlers boolean)
 SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET lock_timeout = '1s' LANGUAGE plpgsql AS $$
 BEGIN
@@ -29,10 +29,6 @@ BEGIN
 	END IF;
 
 	LOCK TABLE concordat.setting IN SHARE ROW EXCLUSIVE MODE;
-	IF has_handlers THEN
-		CALL concordat.set_has_handlers(true);
-	END IF;
-
 	INSERT INTO concordat.setting (name) SELECT unnest(settings) COLLATE "C" EXCEPT SELECT name FROM concordat.setting;
 	IF FOUND THEN
 		CREATE OR REPLACE FUNCTION concordat.lists_settings() RETURNS boolean IMMUTABLE LANGUAGE sql RETURN true;
