@@ -8,6 +8,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"time"
 
 	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/participant/schema"
@@ -89,24 +90,22 @@ var admissionCases = []Case{
 	// This is here because it needs a database whose list of settings no other case uses.
 	{Name: "L6/the first listed setting takes effect under load, without an error or a retry", Layer: DatabaseRule, On: onPostgres, Run: listsFirstSetting},
 
-	// This is here because an error handler changes the branches of a whole database.
-	{Name: "L5/stored code cannot hide an error that the library has caused", Layer: DatabaseRule, Run: meetsHandlers},
-
 	// These are here because they repeat the setup.
 	{Name: "L6/a row lock of stored code lasts until the global commit", Layer: DatabaseRule, Run: locksInStoredCode},
 	{Name: "L9/the variable of dev --debug extends each timeout, where it is accepted", Layer: DatabaseRule, Run: stopsAtABreakpoint},
 
-	// This is here because it stops the branches of a whole database.
-	{Name: "L5/a drain waits for a hold, and is a conflict for later branches", Layer: DatabaseRule, Run: meetsDrain},
+	// These are here because they stop the branches of a whole database.
+	{Name: "L5/a drain waits for a hold, and a long one is a conflict for later branches", Layer: DatabaseRule, Run: meetsDrain},
+	{Name: "L5/a short drain fails no request, and leaves the pool to others", Layer: DatabaseRule, Run: outwaitsDrain},
 
 	{Name: "L5/a server that is not admitted yet is a conflict", Layer: DatabaseRule, Run: func(c *C) {
 		admit := suspendAdmission(c)
 
-		response := c.Serve(c.Row("a").Add(1)).Answers(409, "failed conflict serialization")
+		response := c.Serve(c.Row("a").Add(1)).Answers(409, "failed conflict interrupted")
 		c.Check(!response.HasParameter("unavailable"), "the service reports an outage: %v", response.Message)
 		for _, form := range forms {
 			p := proxy(c, nil)
-			failsWithConflict(c, p, form, "SERIALIZATION_FAILURE")
+			failsWithConflict(c, p, form, "DATABASE_INTERRUPTED")
 
 			// Without this, the leader would need half a minute to notice that the address of an idle database has moved.
 			var released struct{ Participant string }
@@ -284,14 +283,55 @@ func meetsDrain(c *C) {
 	drained.Wait()
 	x.Is(102)
 
+	began := time.Now()
 	for _, form := range forms {
-		failsWithConflict(c, proxy(c, nil), form, "SERIALIZATION_FAILURE").FailsWith("conflict", "database-interrupted")
+		failsWithConflict(c, proxy(c, nil), form, "DATABASE_INTERRUPTED").FailsWith("conflict", "database-interrupted", "briefly unavailable")
 	}
+	c.Check(time.Since(began) < *Free, "the runs have waited for an old drain")
 	c.Script(InOnePhase(x.Exec(1)).With("max_retries", 0)).FailsWith("conflict", "database-interrupted")
 	c.Script(Outside(x.Exec(10))).OK()
 
 	commitsInARetry(c, proxy(c, nil), forms[0], c.InRun(2, c.Then(func() { mayReopen.Set(); reopened() })))
 	x.Is(112)
+}
+
+// outwaitsDrain sends each form of transaction without retries into a drain that ends soon afterwards.
+func outwaitsDrain(c *C) {
+	c.UseStrict()
+	admin, err := c.A.Admin(c.Context())
+	c.Must(err)
+	defer admin.Close()
+
+	var transactions []Step
+	var rows []*Row
+	var arrivals []*Event
+	for i, form := range forms {
+		x, y := c.Rows()
+		work := x.Add(1)
+		if i == 0 { // this pool has a single connection
+			work = Exec("strict", x.Update(1))
+		}
+		arrived := c.Event("the transaction has begun")
+		transactions = append(transactions, form(c, nil, y.Add(1), c.Then(arrived.Set), work).With("max_retries", 0))
+		rows = append(rows, x, y)
+		arrivals = append(arrivals, arrived)
+	}
+
+	var committed func()
+	c.Must(schema.Drain{Timeout: CaseTimeout, Task: func(context.Context, schema.Drained) error {
+		committed = c.Go(func() { Concurrently(len(transactions), func(i int) { c.Script(transactions[i]).OK().Ran(1) }) })
+		for _, arrived := range arrivals {
+			arrived.Wait()
+		}
+		Linger()
+		c.Script(Outside(Query("strict", rows[0].Select()))).OK("100")
+		return nil
+	}}.Run(c.Context(), admin))
+
+	committed()
+	for _, row := range rows {
+		row.Is(101)
+	}
 }
 
 // commitSlowly commits the prepared branch of an id, as an agent would, but waits for a standby while meanwhile runs.
@@ -358,7 +398,7 @@ func commitsInARetry(c *C, p *nodeProxy, form form, first ...Step) {
 	y.Becomes(101)
 
 	// The report names the latest failure. A retry may also meet the first run's locks.
-	conflicts := []string{"SERIALIZATION_FAILURE", "OTHER_CONFLICT", "LOCK_TIMEOUT"}
+	conflicts := []string{"DATABASE_INTERRUPTED", "OTHER_CONFLICT", "LOCK_TIMEOUT"}
 	reported := p.lastReport(submit)
 	c.Check(r.Runs > 1 && slices.Contains(conflicts, reported.Failure), "want a retry after a conflict, got %d runs and %+v", r.Runs, reported)
 	c.Check(len(p.sent(report)) == 0, "a rollback was reported, which counts towards the alert outage: %v", p.sent(report))

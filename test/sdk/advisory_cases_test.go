@@ -38,3 +38,15 @@ func keepsOuterLock(c *C, onOneConnection func(steps ...Step) Result) {
 	).OK(outer, "true")
 	y.Is(119)
 }
+
+// keepsLockedSession lets branches wait on a connection that has a session lock already. Terminating its session would
+// release that lock, so they have a lock timeout, which a handler cannot hide.
+func keepsLockedSession(c *C, onOneConnection func(steps ...Step) Result) {
+	key := Unique("")
+	lock := Query("a", c.Dialect("SELECT pg_advisory_lock("+key+")::text", "SELECT CAST(GET_LOCK('"+key+"', 0) AS CHAR)"))
+	unlock := Query("a", c.Dialect("SELECT pg_advisory_unlock("+key+")::int::text", "SELECT CAST(RELEASE_LOCK('"+key+"') AS CHAR)"))
+	busy, _ := lockedRow(c, "a")
+
+	retried := Transaction(c.Row("a").Exec(1), swallowing(c, busy.Update(1))).With("max_retries", 1).With("timeout", *Short)
+	onOneConnection(lock, Try(retried), unlock).OK("conflict", "1").Ran(2)
+}

@@ -191,7 +191,7 @@ var slowCases = []Case{
 }
 
 var submitCases = []Case{
-	{Name: "cluster/a Submit has the run, its position and both kinds of receipts", Once: true, Run: func(c *C) {
+	{Name: "cluster/a Submit has the run, its position and both kinds of receipts", Once: true, On: whereCallersSettle, Run: func(c *C) {
 		x, y := c.Rows()
 		var last atomic.Pointer[Message]
 		p := proxy(c, on{status: func(_ int, request *Message) *Message { last.Store(c.ToNode(request)); return last.Load() }})
@@ -389,13 +389,39 @@ func commitsPlainly(c *C, p *nodeProxy, x *Row, logged string) {
 	}
 }
 
+// whereCallersSettle lists the engines in which a caller commits its own prepared branches.
+var whereCallersSettle = []Engine{Postgres, Pgbouncer, MariaDB}
+
+// settlements returns how often a session of MySQL has sent XA COMMIT or XA ROLLBACK.
+func settlements(c *C, session string) string {
+	return c.A.Column(c, "SELECT SUM(count_star) FROM performance_schema.events_statements_summary_by_thread_by_event_name JOIN performance_schema.threads USING (thread_id)"+
+		" WHERE event_name IN ('statement/sql/xa_commit', 'statement/sql/xa_rollback') AND processlist_id = "+session)[0]
+}
+
 var endCases = []Case{
+	{Name: "cluster/a caller leaves its prepared branch in MySQL to the agent, and still reads its own writes", Layer: DatabaseRule, On: []Engine{MySQL}, Run: func(c *C) {
+		c.UseStrict()
+		x := c.Row("strict")
+		var id, before string
+		identify := c.Ask(func(_ int, soFar Report) []Step { id = soFar.Last(); before = settlements(c, id); return nil })
+		unchanged := c.Then(func() { c.Check(settlements(c, id) == before, "the session has settled a prepared branch") })
+		work := []Step{x.Exec(1), session(c, "strict"), identify}
+
+		p := proxy(c, nil)
+		c.Script(p.with(Transaction(work...)), unchanged, Outside(Query("strict", x.Select()))).OK("101")
+		m := p.sent(submit)[0]
+		c.Check(strings.Contains(m.Field("receipts"), "=") && !strings.Contains(m.Field("own_receipts"), "="), "the Submit is %s", m.Body)
+
+		rejecting := proxy(c, on{submit: func(int, *Message) *Message { return rejection(400, "EXPIRED", "RETRY") }})
+		c.Script(Try(rejecting.with(WithoutRetries(work...))), unchanged).OK("conflict")
+		x.Becomes(101)
+	}},
 	{Name: "cluster/a caller accepts that the agent has committed its branch", Layer: DatabaseRule, Run: func(c *C) {
 		x := c.Row("a")
 		p := proxy(c, on{submit: func(_ int, request *Message) *Message { defer x.Becomes(101); return c.ToNode(request) }})
 		commitsPlainly(c, p, x, "does not exist")
 	}},
-	{Name: "cluster/a caller hands over a branch that it could not commit", Layer: DatabaseRule, Run: func(c *C) {
+	{Name: "cluster/a caller hands over a branch that it could not commit", Layer: DatabaseRule, On: whereCallersSettle, Run: func(c *C) {
 		x := c.Row("a")
 		p := proxy(c, on{submit: func(n int, request *Message) *Message {
 			if n == 1 {

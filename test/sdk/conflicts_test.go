@@ -2,7 +2,9 @@ package sdk
 
 import (
 	"fmt"
+	"net/http"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 
@@ -14,15 +16,40 @@ func lockTimeout(c *C, pool string) Step {
 	return Query(pool, c.Dialect("SELECT setting FROM pg_settings WHERE name = 'lock_timeout'", "SELECT CAST(@@innodb_lock_wait_timeout * 1000 AS CHAR)"))
 }
 
-const lockTimedOut = "failed conflict lock-timeout"
+const (
+	lockTimedOut   = "failed conflict lock-timeout"
+	connectionLost = "failed conflict connection-lost"
+)
 
-// briefest is the shortest lock timeout that a library chooses.
+// gaveUp is a service's answer after a short wait. Only PostgreSQL has such a lock timeout; elsewhere the agent ends the session.
+func gaveUp(c *C) string { return c.Dialect(lockTimedOut, connectionLost) }
+
+// briefest is the shortest lock wait that a library chooses.
 const briefest = 5 * time.Millisecond
 
-// The three lock timeouts of rule L5, for a transaction that has the suite's Timeout and is at most that old.
-func waitsLong(h Sent) bool    { return between(h.LockTimeout, Timeout/4-time.Second, Timeout/2) }
-func waitsInQueue(h Sent) bool { return between(h.LockTimeout, time.Second, 1500*time.Millisecond) }
-func waitsBriefly(h Sent) bool { return between(h.LockTimeout, briefest, 150*time.Millisecond) }
+// The three wait policies of rule L5, for a transaction that has the suite's Timeout and is at most that old.
+func waitsLong(h Sent) bool {
+	return h.Waits == "long" && between(h.LockWait, Timeout/4-time.Second, Timeout/2)
+}
+func waitsInQueue(h Sent) bool {
+	return h.Waits == "limited" && between(h.LockWait, time.Second, 1500*time.Millisecond)
+}
+func waitsBriefly(h Sent) bool {
+	return h.Waits == "short" && between(h.LockWait, briefest, 150*time.Millisecond)
+}
+
+// hurried returns a run with short waits. Its lock wait ends before the agent would end its session.
+func hurried(c *C) *Run { return c.NewRun().WithWaits("short", 100*time.Millisecond) }
+
+// checkUntimed asserts that the results of lockTimeout are no limit that could end a wait within the suite's Timeout.
+func checkUntimed(c *C, results ...string) {
+	c.Helper()
+	for _, result := range results {
+		ms, err := strconv.Atoi(result)
+		limit := time.Duration(ms) * time.Millisecond
+		c.Check(err == nil && (c.Engine.IsPostgres() && limit == 0 || between(limit, Timeout-*Free, Timeout+2*time.Second)), "the lock timeout is %s ms", result)
+	}
+}
 
 // deadlock returns a step after which the suite holds y and waits for x, so that the application's next change of y is
 // the victim of a deadlock. The suite then rolls back.
@@ -61,17 +88,41 @@ var conflictCases = []Case{
 		c.Transaction(c.Call(c.InRun(1, Try(conflict)), Begin("a", x.Add(1)))).OK()
 		x.Is(101)
 	}},
-	{Name: "L5/all branches and calls of a run have one lock timeout", Layer: DatabaseRule, Run: func(c *C) {
+	{Name: "L5/all calls of a run have one wait policy, and its branches no lock timeout", Layer: DatabaseRule, Run: func(c *C) {
 		spy, sent := c.Spy()
 		r := c.Transaction(lockTimeout(c, "a"), spy, c.Call(lockTimeout(c, "b"), spy), lockTimeout(c, "a")).OK(Any, Any, Any)
-		r.Yields(r.Last(), r.Last(), r.Last())
+		checkUntimed(c, r.Results...)
 
 		h := sent(2)
-		c.Check(waitsInQueue(h[0]) && h[1].LockTimeout == h[0].LockTimeout, "the calls: %v", h)
+		c.Check(waitsInQueue(h[0]) && waitsInQueue(h[1]) && h[1].LockWait == h[0].LockWait && h[1].Began.Equal(h[0].Began), "the calls: %v", h)
 	}},
-	{Name: "L5/a service waits as long as the header says, also after a local rollback", Layer: DatabaseRule, Run: func(c *C) {
-		run := c.NewRun().With(Timeout, 4*time.Second)
-		run.Call(rolledBack("a", lockTimeout(c, "a")), lockTimeout(c, "b"), lockTimeout(c, "a")).OK("4000", "4000", "4000")
+	{Name: "L5/short waits are a lock timeout only in PostgreSQL, also after a local rollback", Layer: DatabaseRule, Run: func(c *C) {
+		r := c.NewRun().WithWaits("short", 4*time.Second).Call(rolledBack("a", lockTimeout(c, "a")), lockTimeout(c, "b"), lockTimeout(c, "a")).OK(Any, Any, Any)
+		if c.Engine.IsPostgres() {
+			r.Yields("4000", "4000", "4000")
+		} else {
+			checkUntimed(c, r.Results...)
+		}
+	}},
+	{Name: "L5/a service passes on the wait policy, and gives an older caller the default", Once: true, Run: func(c *C) {
+		spy, sent := c.Spy()
+		run := hurried(c)
+		run.Call(spy).OK()
+
+		expires := time.UnixMilli(time.Now().Add(Timeout).UnixMilli())
+		older := replaceParameter(replaceParameter(run.UnsignedHeader(expires), "waits", ""), "began", "")
+		c.Post("/run", http.Header{TransactionHeader: {FirstKey.SignRequest(older)}}, spy).OK()
+
+		h := sent(2)
+		c.Check(h[0].Waits == "short" && h[1].Waits == "limited" && h[1].Began.Equal(expires.Add(-Timeout)), "the calls: %v", h)
+	}},
+	{Name: "L5/a deadlock shortens the waits, except after a slow statement, and a retry keeps its age", Once: true, Run: func(c *C) {
+		spy, sent := c.Spy()
+		slow := c.Replies(409, lockTimedOut+";error=slow-statement")
+		c.Transaction(spy, c.InRun(1, c.Replies(409, "failed conflict deadlock")), c.InRun(1, slow)).OK().Ran(3)
+
+		h := sent(3)
+		c.Check(waitsInQueue(h[0]) && waitsBriefly(h[1]) && waitsInQueue(h[2]) && h[2].Began.Equal(h[0].Began), "the runs: %v", h)
 	}},
 	{Name: "L5/a lock timeout shortens the waits only of its own name and client", Once: true, Run: func(c *C) {
 		spy, sent := c.Spy()
@@ -96,7 +147,7 @@ var conflictCases = []Case{
 		distinct := map[time.Duration]bool{}
 		for _, h := range sent(5)[1:] {
 			c.Check(waitsLong(h), "a last run: %v", h)
-			distinct[h.LockTimeout] = true
+			distinct[h.LockWait] = true
 		}
 		c.Check(len(distinct) > 1, "both sides of a deadlock would give up together: %v", distinct)
 	}},
@@ -105,7 +156,7 @@ var conflictCases = []Case{
 		spy, sent := c.Spy()
 		Concurrently(transactions, func(int) { c.Transaction(c.InRun(1, Sleep(*Short), c.Replies(409, lockTimedOut)), spy).OK() })
 
-		longer := func(h Sent) bool { return waitsBriefly(h) && h.LockTimeout > 16*time.Millisecond }
+		longer := func(h Sent) bool { return waitsBriefly(h) && h.LockWait > 16*time.Millisecond }
 		c.Check(slices.ContainsFunc(sent(transactions), longer), "no retry waits longer than that of a new transaction: %v", sent(transactions))
 	}},
 	{Name: "L5/a request that holds locks elsewhere waits in the queue for a row", Layer: DatabaseRule, Run: func(c *C) {
@@ -123,7 +174,7 @@ var conflictCases = []Case{
 		byDefault := func(steps ...Step) Step {
 			return Op("transaction", steps...).With("timeout", Timeout).With("name", Unique("once"))
 		}
-		for _, reason := range []string{"lock-timeout", "deadlock", "serialization", "lost-hold", "exhausted"} {
+		for _, reason := range []string{"lock-timeout", "deadlock", "serialization", "lost-hold", "exhausted", "connection-lost", "interrupted"} {
 			c.Script(byDefault(c.Replies(409, "failed conflict "+reason))).Fails("conflict", "can safely run again", "repeats the side effects").Ran(1)
 		}
 
@@ -162,23 +213,27 @@ var conflictCases = []Case{
 			x.Is(107)
 		}
 	}},
-	{Name: "L5/an application that resets its lock timeout returns to the run's", Layer: DatabaseRule, Run: func(c *C) {
+	{Name: "L5/an application that resets its lock timeout returns to the branch's", Layer: DatabaseRule, Run: func(c *C) {
+		if !c.Engine.IsPostgres() {
+			own, reset := Exec("a", "SET innodb_lock_wait_timeout = 40"), Exec("a", "SET innodb_lock_wait_timeout = DEFAULT")
+			r := c.Serve(Begin("a", own, lockTimeout(c, "a"), reset, lockTimeout(c, "a")), Fail(500)).Yields("40000", Any, Any)
+			checkUntimed(c, r.Last(), c.Serve(OnConnection("a", reset, lockTimeout(c, "a")), Fail(500)).Last())
+			return
+		}
+
 		busy := c.Row("a")
 		_, release := busy.Hold()
 		defer release()
-
-		own, resets := "SET innodb_lock_wait_timeout = 40", []string{"SET innodb_lock_wait_timeout = DEFAULT"}
-		if c.Engine.IsPostgres() {
-			own, resets = "SET LOCAL lock_timeout = '40s'", []string{"SET LOCAL lock_timeout = '0'", "SET LOCAL lock_timeout TO DEFAULT", "RESET lock_timeout"}
-		}
-		for _, reset := range resets {
-			c.NewRun().With(Timeout, 2*time.Second).Call(Begin("a", Exec("a", own), lockTimeout(c, "a"), Exec("a", reset), lockTimeout(c, "a")), Fail(500)).Yields("40000", Any, "2000")
-			c.NewRun().With(Timeout, briefest).Call(Try(Begin("a", Exec("a", own), Exec("a", reset), busy.Add(1)))).Answers(409, lockTimedOut)
+		own := Exec("a", "SET LOCAL lock_timeout = '40s'")
+		for _, reset := range []string{"SET LOCAL lock_timeout = '0'", "SET LOCAL lock_timeout TO DEFAULT", "RESET lock_timeout"} {
+			steps := Begin("a", own, lockTimeout(c, "a"), Exec("a", reset), lockTimeout(c, "a"))
+			c.NewRun().WithWaits("short", 9*time.Second).Call(steps, Fail(500)).Yields("40000", Any, "9000")
+			c.Serve(steps, Fail(500)).Yields("40000", Any, "0")
+			c.NewRun().WithWaits("short", 100*time.Millisecond).Call(Try(Begin("a", own, Exec("a", reset), busy.Add(1)))).Answers(409, lockTimedOut)
 		}
 
 		// The limit also applies to the local transactions that follow.
-		reset := Exec("a", c.Dialect("SET lock_timeout = 0", "SET innodb_lock_wait_timeout = DEFAULT"))
-		c.NewRun().With(Timeout, 2*time.Second).Call(OnConnection("a", reset, lockTimeout(c, "a")), Fail(500)).Yields("2000")
+		c.NewRun().WithWaits("short", 9*time.Second).Call(OnConnection("a", Exec("a", "SET lock_timeout = 0"), lockTimeout(c, "a")), Fail(500)).Yields("9000")
 	}},
 	{Name: "L5/a statement that limits its own wait still has other conflicts", Once: true, On: onPostgres, Run: func(c *C) {
 		x := c.Row("a")
@@ -212,7 +267,7 @@ var conflictCases = []Case{
 		x := c.Row("a")
 		_, release := x.Hold()
 		defer release()
-		c.NewRun().With(Timeout, briefest).Call(Try(Begin("a", x.Read().With("lock", true)))).Answers(409, lockTimedOut)
+		hurried(c).Call(Try(Begin("a", x.Read().With("lock", true)))).Answers(409, gaveUp(c))
 	}},
 	{Name: "L5/a statement that is repeated after a deadlock does not commit alone", Layer: DatabaseRule, Run: func(c *C) {
 		x, y := c.Row("a"), c.Row("a")
@@ -240,7 +295,7 @@ var conflictCases = []Case{
 		_, err = conn.ExecContext(c.Context(), c.Dialect("BEGIN; LOCK TABLE "+table, "LOCK TABLES "+table+" WRITE"))
 		c.Must(err)
 		defer conn.ExecContext(c.Context(), c.Dialect("ROLLBACK", "UNLOCK TABLES"))
-		c.NewRun().With(Timeout, briefest).Call(Exec("a", "INSERT INTO "+table+" VALUES (1)")).Answers(500, lockTimedOut)
+		hurried(c).Call(Exec("a", "INSERT INTO "+table+" VALUES (1)")).Answers(500, gaveUp(c))
 	}},
 	{Name: "L5/a later use that gets no connection has a conflict", Layer: AdapterRule, Run: func(c *C) {
 		c.UseStrict()

@@ -4,54 +4,100 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/concordat-tx/concordat/participant/schema"
 	. "github.com/concordat-tx/concordat/test/sdk/harness"
 )
 
-// meetsHandlers gives the database "a" a routine that ignores errors, and lets it meet each error that only the library causes.
-func meetsHandlers(c *C) {
-	setup := func() { c.Must(c.A.Server.Process.Setup(c.Context(), c.A.Name, schema.Options{AgentUser: c.A.Name})) }
-	total, x := c.Row("a"), c.Row("a")
-	slow := Query("a", c.Dialect("SELECT 1 FROM pg_sleep(1.6)", "SELECT SLEEP(1.6)"))
-	withSecond := func(steps ...Step) Result { return c.NewRun().With(Timeout, time.Second).Call(steps...) }
+// A handler returns a step that runs a statement in code which catches all its errors. The code is new, so that no
+// earlier inspection of the database can know it.
+type handler func(c *C, statement string) Step
 
-	// Without handlers, a statement may outlast the lock timeout.
-	run := c.NewRun().With(Timeout, time.Second)
-	run.Call(slow, x.Exec(1)).OK()
-	run.Commit(1)
-	x.Becomes(101)
+func swallowing(c *C, statement string) Step {
+	return stored(c, statement, c.Dialect("NULL", "BEGIN END"))
+}
 
+// translating raises another error, which the application catches.
+func translating(c *C, statement string) Step {
+	return Try(stored(c, statement, c.Dialect("RAISE 'no points today'", "SIGNAL SQLSTATE '45000'")))
+}
+
+func stored(c *C, statement, reaction string) Step {
 	name := Unique("tolerant")
-	c.A.Define(c, fmt.Sprintf(c.Dialect(
-		"CREATE FUNCTION %s() RETURNS int LANGUAGE plpgsql AS $$ BEGIN %s; RETURN 1; EXCEPTION WHEN OTHERS THEN RETURN 0; END $$",
-		"CREATE PROCEDURE %s() BEGIN DECLARE CONTINUE HANDLER FOR SQLEXCEPTION BEGIN END; %s; END"), name, total.Update(1)))
-	setup()
-	defer func() {
-		c.A.Do(c, c.Dialect("DROP FUNCTION ", "DROP PROCEDURE ")+name)
-		setup()
-	}()
-	addToTotal := Exec("a", "CALL "+name+"()")
 	if c.Engine.IsPostgres() {
-		addToTotal = Query("a", "SELECT "+name+"()")
+		c.A.Define(c, fmt.Sprintf("CREATE FUNCTION %s() RETURNS int LANGUAGE plpgsql AS $$ BEGIN BEGIN %s; EXCEPTION WHEN OTHERS THEN %s; END; RETURN 1; END $$", name, statement, reaction))
+		return Query("a", "SELECT "+name+"()")
 	}
+	c.A.Define(c, fmt.Sprintf("CREATE PROCEDURE %s() BEGIN DECLARE CONTINUE HANDLER FOR SQLEXCEPTION %s; %s; END", name, reaction, statement))
+	return Exec("a", "CALL "+name+"()")
+}
 
-	// A lock timeout fails the run in each way that a branch can end, however short the run wants it to be.
-	_, release := total.Hold()
-	withSecond(x.Exec(1), addToTotal).Answers(409, lockTimedOut)
-	c.NewRun().With(Timeout, briefest).Call(addToTotal).Answers(409, lockTimedOut)
-	c.Script(InOnePhase(x.Exec(1), addToTotal).With("max_retries", 0).With("timeout", 4*time.Second)).FailsWith("conflict", "slow-statement")
-	release()
-	x.Is(101)
+func anonymous(_ *C, statement string) Step {
+	return Exec("a", "DO $$ BEGIN "+statement+"; EXCEPTION WHEN OTHERS THEN NULL; END $$")
+}
 
-	c.Transaction(x.Exec(1), addToTotal).OK()
-	total.Is(101)
+// lockedRow returns a row that an ordinary transaction locks until release, or until the case ends.
+func lockedRow(c *C, pool string) (_ *Row, release func()) {
+	row := c.Row(pool)
+	_, release = row.Hold()
+	c.AtEnd = append(c.AtEnd, release)
+	return row, release
+}
 
-	// A read beside a writer must not write. A read-only savepoint would give the handler an error.
-	if c.Engine.IsPostgres() {
-		c.Transaction(Begin("a", x.Add(1), Try(separate(Begin("a", addToTotal))))).FailsWith("rollback-only", "transactions-overlap")
-		c.Transaction(Begin("a", x.Add(1), separate(Begin("a", total.Read())))).OK("101")
-		x.Is(103)
-	} else {
-		x.Is(102)
-	}
+// inParallel runs functions concurrently.
+func inParallel(functions ...func()) { Concurrently(len(functions), func(i int) { functions[i]() }) }
+
+// A sale must not commit without its points, which stored code adds to a locked row.
+var handlerCases = []Case{
+	{Name: "L5/a handler in stored code cannot hide the end of a wait", Layer: DatabaseRule, Run: func(c *C) {
+		handlers := []handler{swallowing, translating}
+		if c.Engine.IsPostgres() {
+			handlers = append(handlers, anonymous)
+		}
+
+		var attempts []func()
+		for _, handler := range handlers {
+			points, _ := lockedRow(c, "a")
+			add := handler(c, points.Update(1))
+			attempts = append(attempts,
+				func() { hurried(c).Call(add).Answers(409, gaveUp(c)) },
+				func() {
+					c.NewRun().WithWaits("limited", 100*time.Millisecond).Call(c.Row("a").Exec(1), Try(add)).Answers(409, connectionLost)
+				})
+		}
+
+		// MariaDB and MySQL count a lock timeout in whole seconds.
+		const timeout = 1900 * time.Millisecond
+		points, _ := lockedRow(c, "a")
+		add := swallowing(c, points.Update(1))
+		for _, onePhase := range []bool{false, true} {
+			attempts = append(attempts, func() {
+				c.Script(WithoutRetries(c.Row("a").Exec(1), add).With("timeout", timeout).With("one_phase", onePhase)).Fails(Any)
+			})
+		}
+		inParallel(attempts...)
+	}},
+	{Name: "L5/a handler in a deferred trigger cannot hide the end of a wait", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {
+		const timeout = 2 * time.Second
+		addAtCommit := func() Step {
+			points, _ := lockedRow(c, "b")
+			return atCommit(c, "BEGIN "+points.Update(1)+"; EXCEPTION WHEN OTHERS THEN NULL; END")
+		}
+		inCaller := func(onePhase bool) func() {
+			transaction := WithoutRetries(c.Row("b").Exec(1), addAtCommit()).With("timeout", timeout).With("one_phase", onePhase)
+			return func() { c.Script(transaction).Fails(Any) }
+		}
+		inService := func(run *Run) func() {
+			add := addAtCommit()
+			return func() {
+				r := run.Call(add)
+				c.Check(len(run.Receipts) == 0, "a run with %s waits has a receipt: %v", run.Waits, r.Message)
+			}
+		}
+		inParallel(inCaller(false), inCaller(true), inService(c.NewRun().With(timeout, timeout)), inService(c.NewRun().WithWaits("short", 500*time.Millisecond)))
+	}},
+	{Name: "L1/overlap: a handler cannot hide that a read beside a writer must not write", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {
+		x, total := c.Row("a"), c.Row("a")
+		c.Transaction(Begin("a", x.Add(1), Try(separate(Begin("a", swallowing(c, total.Update(1))))))).FailsWith("rollback-only", "transactions-overlap")
+		c.Transaction(Begin("a", x.Add(1), separate(Begin("a", total.Read())))).OK("100")
+		x.Is(101)
+	}},
 }

@@ -144,8 +144,8 @@ var ticketCases = []Case{
 			end()
 			x.Unlocked()
 
-			r := next(run)
-			c.Check(r.Receipts() == lostHold, "want %q, got %v", lostHold, r.Message)
+			r := next(run) // the hold may have noticed the loss before this request
+			c.Check(r.Receipts() == connectionLost || r.Receipts() == lostHold, "want a conflict, got %v", r.Message)
 		}
 	}},
 	{Name: "H3/a call that is cancelled during a statement leaves nothing", Layer: DatabaseRule, Run: func(c *C) {

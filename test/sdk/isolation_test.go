@@ -157,7 +157,7 @@ func serializableRoutes(c *C) {
 		second := c.Then(func() {
 			run := c.NewHoldingRun().With(Timeout, briefest)
 			run.Post("/serializable", y.Read()).OK("100")
-			run.Post("/serializable", Try(x.Add(-100))).Answers(409, lockTimedOut)
+			run.Post("/serializable", Try(x.Add(-100))).Answers(409, connectionLost)
 			y.Unlocked()
 		})
 		c.Holding(call(x.Read()), second, call(y.Add(-100))).OK("100").Ran(1)

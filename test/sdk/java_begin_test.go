@@ -236,7 +236,7 @@ func (f firstStatements) checkAtMostOnce() {
 
 func (f firstStatements) checkLostSession() {
 	terminate := prepared("b", evaluating("pg_terminate_backend(pg_backend_pid()), pg_sleep(20)"), "executeUpdate")
-	got := f.post(Transaction(terminate)).Fails("rollback-only").Last()
+	got := f.post(WithoutRetries(terminate)).FailsWith(Any, "connection-lost").Last()
 	f.Check(strings.HasPrefix(got, "57P01 org.postgresql.util.PSQLException"), "got %q, want the driver's own exception", got)
 }
 

@@ -29,6 +29,9 @@ var javaCases = []Case{
 	{Name: "JDBC/a session lock around the transaction is kept", On: []Engine{Postgres}, Run: func(c *C) {
 		keepsOuterLock(c, func(steps ...Step) Result { return c.Script(Op("connection", steps...).With("db", "b")) })
 	}},
+	{Name: "JDBC/a session with an earlier session lock is not terminated", Layer: DatabaseRule, On: withSessions, Run: func(c *C) {
+		keepsLockedSession(c, func(steps ...Step) Result { return c.Script(OnConnection("a", steps...)) })
+	}},
 	{Name: "JDBC/the error of a replayed transaction is no rollback of its one-phase commit", On: []Engine{MariaDB}, Run: func(c *C) {
 		pools, arm := losesNextCommit(c)
 		app := c.StartApp(pools, "MARIADB_REPLAY=1")

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"strconv"
 	"strings"
+	"time"
 
 	. "github.com/concordat-tx/concordat/test/sdk/harness"
 )
@@ -86,7 +87,7 @@ var onePhaseCases = []Case{
 		y := c.Row("a")
 		_, unlock := y.Hold()
 		defer unlock()
-		c.Script(InOnePhase(x.Add(1), Try(y.Exec(1))).With("max_retries", 0).With("timeout", *Short)).Fails("conflict")
+		c.Script(InOnePhase(x.Add(1), Try(y.Exec(1))).With("max_retries", 0).With("timeout", time.Second)).FailsWith(Any, "transaction-timeout")
 		unlock()
 		x.Becomes(100)
 
@@ -103,7 +104,7 @@ var onePhaseCases = []Case{
 			x.Unlocked()
 			return nil
 		})
-		c.Script(InOnePhase(x.Add(1), session(c, "a"), kill, Try(x.Add(1)), Try(x.Add(1))).With("max_retries", 0)).Fails(Any)
+		c.Script(InOnePhase(x.Add(1), session(c, "a"), kill, Try(x.Add(1)), Try(x.Add(1))).With("max_retries", 0)).FailsWith("conflict", "connection-lost")
 	}},
 	{Name: "L16/a commit that the database refuses is a rollback", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {
 		x := c.Row("b")

@@ -269,6 +269,9 @@ var pythonCases = []Case{
 	{Name: "Django/a session lock around the transaction is kept", On: []Engine{Postgres}, Run: func(c *C) {
 		keepsOuterLock(c, c.Script)
 	}},
+	{Name: "Django/a session with an earlier session lock is not terminated", Layer: DatabaseRule, On: withSessions, Run: func(c *C) {
+		keepsLockedSession(c, c.Script)
+	}},
 	{Name: "Django/a transaction inside an atomic block is refused at once", Run: func(c *C) {
 		x := c.Row("a")
 		c.Script(Begin("a", x.Add(1), Transaction(x.Add(1)))).Fails("rollback-only", "non_atomic_requests").Ran(1)

@@ -21,7 +21,7 @@ var pythonSessionCases = []Case{
 	{Name: "Python/sessions: no statement commits by itself after a ping that may reconnect", On: []Engine{MySQL, MariaDB}, BothRoles: true, Run: func(c *C) {
 		for _, proxy := range []bool{true, false} {
 			x := c.Row("a")
-			c.Request(x.Add(1), Try(pingAfterKill(c, "a", x).With("proxy", proxy)), Try(x.Add(4)), Try(x.Add(8))).Fails(Any)
+			c.Script(WithoutRetries(c.InRole(x.Add(1), Try(pingAfterKill(c, "a", x).With("proxy", proxy)), Try(x.Add(4)), Try(x.Add(8)))...)).Fails(Any)
 			x.Is(100)
 
 			c.Request(x.Add(1), reconnect("a", "ping", true).With("proxy", proxy), x.Add(2)).OK()

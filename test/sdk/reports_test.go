@@ -305,6 +305,7 @@ var reportCases = []Case{
 		for failure, kind := range map[string]string{
 			"conflict": "OTHER_CONFLICT", "conflict deadlock": "DEADLOCK", "conflict lock-timeout": "LOCK_TIMEOUT",
 			"conflict serialization": "SERIALIZATION_FAILURE", "conflict lost-hold": "LOST_HOLD", "conflict exhausted": "EXHAUSTED",
+			"conflict connection-lost": "UNAVAILABLE", "conflict interrupted": "DATABASE_INTERRUPTED",
 			"second-call shop": "SECOND_CALL", "missing-receipt": "MISSING_RECEIPT", "rollback-only": "ROLLBACK_ONLY",
 		} {
 			p := proxy(c, nil)

@@ -137,7 +137,7 @@ var serializableCases = []Case{
 			wantConfirmed(reader.Call(read).OK(strconv.Itoa(100+i)), true)
 
 			hasty := c.NewSerializableRun().With(Timeout, briefest)
-			hasty.Call(Try(x.add(10))).Answers(409, lockTimedOut)
+			hasty.Call(Try(x.add(10))).Answers(409, gaveUp(c))
 			c.Check(hasty.Prepared() == 0, "a branch without a receipt is still prepared")
 
 			writer := c.NewSerializableRun()

@@ -258,13 +258,16 @@ var sqlCases = []Case{
 				}
 				return []Step{Try(x.Add(1)), Try(x.Add(1))}
 			})
-			c.Request(y.Add(1), x.Add(1), session(c, "a"), kill).Fails(Any)
+			r := c.Script(WithoutRetries(c.InRole(y.Add(1), x.Add(1), session(c, "a"), kill)...)).Fails(Any)
+			if more { // otherwise the prepare may be the first to notice
+				r.FailsWith("conflict", "connection-lost")
+			}
 		}
 	}},
 	{Name: "SQL/a statement keeps its error if the rollback after it fails", Layer: DatabaseRule, On: []Engine{Postgres}, Run: func(c *C) {
 		terminate := Query("a", "SELECT pg_terminate_backend(pg_backend_pid())::text || pg_sleep(20)::text")
-		c.Transaction(terminate).Fails(Any, "terminating connection")
-		c.Transaction(c.Row("a").Add(1), terminate).Fails(Any, "terminating connection")
+		c.Script(WithoutRetries(terminate)).Fails(Any, "terminating connection")
+		c.Script(WithoutRetries(c.Row("a").Add(1), terminate)).Fails(Any, "terminating connection")
 	}},
 	{Name: "SQL/a question that the database does not answer is not settled by a guess", Layer: DatabaseRule, Run: doesNotGuess},
 	{Name: "SQL/a database that cannot take part says why", Once: true, Run: func(c *C) {

@@ -31,7 +31,7 @@ func TestMain(m *testing.M) { os.Exit(Main(m)) }
 
 // cases start in this order.
 var cases = slices.Concat(slowCases, outageCases, headerCases, reasonCases, exceptionCases, signingCases, sqlCases, scanningCases, clusterCases, requestCases, snapshotCases, overlapCases, localRollbackCases,
-	sharedReadCases, subtransactionCases, responseCases, declinedCases, secondCallCases, aloneCases, conflictCases, settingCases, tenantCases, deferredTriggerCases, sessionLockCases,
+	sharedReadCases, subtransactionCases, responseCases, declinedCases, secondCallCases, aloneCases, conflictCases, waitCases, handlerCases, settingCases, tenantCases, deferredTriggerCases, sessionLockCases,
 	afterCommitCases, callbackCases, timeoutCases, chosenIDCases, routeCases, gatewayCases, protectedReadCases, reportCases, onePhaseCases, serializableCases,
 	holdCases, replayCases, concurrencyLimitCases, loadCases)
 

@@ -223,10 +223,11 @@ func (g *performance) command(line transcript.Line) {
 		g.pool = rest
 	case "run":
 		g.newRun(line.Options())
-	case "lock_timeout":
-		var err error
-		g.run.LockTimeout, err = time.ParseDuration(rest)
+	case "waits":
+		policy, duration, _ := strings.Cut(rest, " ")
+		lockWait, err := time.ParseDuration(duration)
 		g.Must(err)
+		g.run.WithWaits(policy, lockWait)
 	case "call":
 		path := "/run"
 		if rest != "" {

@@ -242,10 +242,15 @@ func (c *C) Holding(steps ...Step) Result {
 // Request runs steps as the only work of a transaction: in the caller or in a service.
 func (c *C) Request(steps ...Step) Result {
 	c.Helper()
+	return c.Transaction(c.InRole(steps...)...)
+}
+
+// InRole returns the steps of a caller whose only work is to run steps, itself or in a service.
+func (c *C) InRole(steps ...Step) []Step {
 	if c.InService {
-		return c.Transaction(c.Call(steps...))
+		return []Step{c.Call(steps...)}
 	}
-	return c.Transaction(steps...)
+	return steps
 }
 
 // Call returns a step with which the application calls itself.

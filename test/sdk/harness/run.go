@@ -16,8 +16,10 @@ import (
 
 // Run is a run whose caller is the suite, so that a case sees a service's headers and decides when to commit.
 type Run struct {
-	ID, Run              string
-	Timeout, LockTimeout time.Duration
+	ID, Run           string
+	Timeout, LockWait time.Duration
+	// Waits is the wait policy: "long", "limited" or "short".
+	Waits string
 	// Key signs the requests, and must have signed the responses.
 	Key Key
 	// App is the service that the run calls.
@@ -29,6 +31,7 @@ type Run struct {
 
 	c        *C
 	since    string
+	began    time.Time
 	mu       sync.Mutex // guards what follows
 	Receipts []string
 	Ended    bool
@@ -67,7 +70,7 @@ func (c *C) NewSerializableRun() *Run {
 
 // UnregisteredRun returns a run that is never submitted or released. It is for requests that prepare nothing.
 func (c *C) UnregisteredRun() *Run {
-	return &Run{ID: Unique(IDPrefix), Run: "Run45678", Timeout: Timeout, LockTimeout: Timeout, Key: FirstKey, App: c.App, c: c}
+	return &Run{ID: Unique(IDPrefix), Run: "Run45678", Timeout: Timeout, LockWait: Timeout, Waits: "long", Key: FirstKey, App: c.App, c: c, began: time.Now()}
 }
 
 // Serve calls the application in a new run.
@@ -77,9 +80,16 @@ func (c *C) Serve(steps ...Step) Result {
 }
 
 // With sets the parameters of the header.
-func (r *Run) With(timeout, lockTimeout time.Duration) *Run {
+func (r *Run) With(timeout, lockWait time.Duration) *Run {
 	r.Timeout = timeout
-	r.LockTimeout = lockTimeout
+	r.LockWait = lockWait
+	return r
+}
+
+// WithWaits sets the wait policy and the lock wait.
+func (r *Run) WithWaits(policy string, lockWait time.Duration) *Run {
+	r.Waits = policy
+	r.LockWait = lockWait
 	return r
 }
 
@@ -101,8 +111,8 @@ func (r *Run) HeaderWith(method, parameters string) http.Header {
 }
 
 func (r *Run) UnsignedHeader(expires time.Time) string {
-	return fmt.Sprintf("%s:%s;timeout=%d;lock-timeout=%d;expires=%d;call=%s",
-		r.ID, r.Run, r.Timeout.Milliseconds(), r.LockTimeout.Milliseconds(), expires.UnixMilli(), rand.Text()[:16])
+	return fmt.Sprintf("%s:%s;timeout=%d;lock-timeout=%d;expires=%d;waits=%s;began=%d;call=%s",
+		r.ID, r.Run, r.Timeout.Milliseconds(), r.LockWait.Milliseconds(), expires.UnixMilli(), r.Waits, r.began.UnixMilli(), rand.Text()[:16])
 }
 
 // Call calls the route /run, or in a serializable run the route that declares that level.
@@ -210,14 +220,14 @@ func (c *C) ToNode(request *Message) *Message {
 
 // Sent is a transaction header that a library has sent. It is empty if the call had none.
 type Sent struct {
-	ID, Run              string
-	Timeout, LockTimeout time.Duration
-	Expires              time.Time
-	Call                 string
+	ID, Run           string
+	Timeout, LockWait time.Duration
+	Expires, Began    time.Time
+	Waits, Call       string
 }
 
 var transactionHeader = regexp.MustCompile(`^([A-Za-z0-9._-]{1,48}):([A-Za-z0-9]{8,15});timeout=([1-9]\d*);lock-timeout=([1-9]\d*)` +
-	`;expires=([1-9]\d*);call=([A-Za-z0-9]{16})(?:;serializable|;hold=[^;]*|;end=\w+)*;sig=[0-9a-f]{64}$`)
+	`;expires=([1-9]\d*);waits=(long|limited|short);began=([1-9]\d*);call=([A-Za-z0-9]{16})(?:;serializable|;hold=[^;]*|;end=\w+)*;sig=[0-9a-f]{64}$`)
 
 // Sent asserts that a request has at most one transaction header, which is valid, and returns it.
 func (c *C) Sent(request *Message) Sent {
@@ -228,11 +238,12 @@ func (c *C) Sent(request *Message) Sent {
 		return Sent{}
 	}
 	timeout, _ := time.ParseDuration(m[3] + "ms")
-	lockTimeout, _ := time.ParseDuration(m[4] + "ms")
-	c.Check(max(timeout, lockTimeout) <= time.Minute, "more than 60 s: %q", values)
+	lockWait, _ := time.ParseDuration(m[4] + "ms")
+	c.Check(max(timeout, lockWait) <= time.Minute, "more than 60 s: %q", values)
 	c.Check(m[0] == FirstKey.SignRequestFor(request.Method, Unsigned(m[0])), "not signed with the first key: %q", values)
 	expires, _ := strconv.ParseInt(m[5], 10, 64)
-	return Sent{ID: m[1], Run: m[2], Timeout: timeout, LockTimeout: lockTimeout, Expires: time.UnixMilli(expires), Call: m[6]}
+	began, _ := strconv.ParseInt(m[7], 10, 64)
+	return Sent{ID: m[1], Run: m[2], Timeout: timeout, LockWait: lockWait, Expires: time.UnixMilli(expires), Waits: m[6], Began: time.UnixMilli(began), Call: m[8]}
 }
 
 // Spy returns a call of a service that has nothing to commit, and a function that returns the headers of the first n calls.

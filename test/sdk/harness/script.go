@@ -33,10 +33,13 @@ func (s Step) With(field string, value any) Step {
 const Timeout = 30 * time.Second
 
 // Transaction returns a transaction function with a name of its own. A library shortens the lock waits of a name
-// after a lock timeout, which must not affect other cases. The function is retried until its deadline.
+// after a deadlock or a lock timeout, which must not affect other cases. The function is retried until its deadline.
 func Transaction(steps ...Step) Step {
 	return Retrying(steps...).With("timeout", Timeout).With("name", Unique("transaction"))
 }
+
+// WithoutRetries is Transaction with a single run.
+func WithoutRetries(steps ...Step) Step { return Transaction(steps...).With("max_retries", 0) }
 
 // Retrying returns a transaction function that is retried until its deadline, and has no other option.
 func Retrying(steps ...Step) Step {

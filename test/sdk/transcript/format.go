@@ -21,8 +21,10 @@ const runPattern = `[\w.-]+:[A-Za-z0-9]{8,15}`
 
 // placeholders replace what differs from one run or release to the next.
 var placeholders = []pattern{
-	{regexp.MustCompile(`\('` + runPattern + `', \d+, \d+,`), "('ID:RUN', TIMEOUT, LOCK_TIMEOUT,"},
-	{regexp.MustCompile(`(LOCK_TIMEOUT, \w+, [^,)]+), \d+, -?\d+\)`), "$1, REVISION, KEY)"},
+	{regexp.MustCompile(`\('` + runPattern + `', \d+, \d+,`), "('ID:RUN', TIMEOUT, LOCK_WAIT,"},
+	{regexp.MustCompile(`(LOCK_WAIT, \w+, [^,)]+), \d+, -?\d+,`), "$1, REVISION, KEY,"},
+	{regexp.MustCompile(`(LOCK_WAIT, [^)]+ )\d{13}\)`), "${1}BEGAN)"},
+	{regexp.MustCompile(`(LEAST\(@@\w+), \d+\)`), "$1, SECONDS)"},
 	{regexp.MustCompile(`'[\w.-]+=` + runPattern + `:[^']+'`), "'RECEIPT'"},
 	{regexp.MustCompile(`'` + runPattern + `','[^']+'`), "XID"},
 	{regexp.MustCompile(`'` + runPattern + `:[^']+'`), "'BRANCH'"},
