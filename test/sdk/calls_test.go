@@ -71,8 +71,11 @@ var secondCallCases = []Case{
 		})
 		run.Call(independent, y.Add(1), ordinaryCall).Answers(409, "failed second-call "+c.B.Participants[0])
 
-		prepared := strings.Join(c.B.Prepared(c), " ")
-		c.Check(strings.Count(prepared, run.ID+":") == 1, "only the ordinary branch of %s should be left prepared: %s", run.ID, prepared)
+		want := 1 // the ordinary branch
+		if c.Engine == MySQL { // only the agent rolls back the other
+			want++
+		}
+		c.Check(run.Prepared() == want, "%d branches are left prepared, want %d", run.Prepared(), want)
 		run.Release()
 	}},
 	{Name: "L3/a request cannot become independent after its first statement", Once: true, Run: func(c *C) {
