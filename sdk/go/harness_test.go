@@ -375,10 +375,10 @@ func (c *fakeConn) ExecContext(ctx context.Context, text string, _ []driver.Name
 	}
 	c.wrote = c.wrote || text == "TABLE writes"
 	if text == "SLOW" {
-		time.Sleep(100 * time.Millisecond) // longer than any short lock wait
+		time.Sleep(100 * time.Millisecond) // paces: the statement takes longer than any short lock wait
 	}
 	if strings.Contains(text, markStatement) {
-		time.Sleep(c.markTakes)
+		time.Sleep(c.markTakes) // paces: the prepare is slow
 	}
 	if text == "SLEEP" {
 		<-ctx.Done()

@@ -105,7 +105,7 @@ func (p postgresProtocol) begin(ctx context.Context, then []string) error {
 		statements = append(statements, fmt.Sprintf("CALL concordat.remember_settings(%t)", b.Settings.SharesReads()))
 	}
 	statements = append(statements, fmt.Sprintf("CALL concordat.begin_branch(%s, %d, %d, waits => '%s', began => %d)",
-		b.beginArguments(), revision, lockKey(b.scope.Run), b.scope.Waits, b.scope.Began.UnixMilli()))
+		b.beginArguments(), revision, lockKey(b.scope.Run), b.scope.Waits, b.scope.BeganMillis))
 	return b.Exec(ctx, append(statements, then...)...)
 }
 

@@ -14,7 +14,7 @@ type Scope struct {
 	Run              string          // the transaction id and run id, as ID:RUN
 	Waits            wire.WaitPolicy
 	LockWait         time.Duration
-	Began            time.Time            // when the transaction's first run began
+	BeganMillis      int64                // when the transaction's first run began, since 1970
 	Remaining        func() time.Duration // returns the time left, which a route or hold may shorten
 	SecondCallAdvice string               // the remedy to suggest if the run already has a branch in this database
 	InCaller         bool                 // the request is the caller's function, not a service's handler

@@ -66,7 +66,7 @@ func Start(ctx context.Context, config Config) *Request {
 
 	scope := &branch.Scope{
 		Ctx: ctx, Run: config.Run.Name(), Remaining: r.deadline.remaining,
-		Waits: config.Run.Waits, LockWait: config.Run.LockWait, Began: config.Run.Began,
+		Waits: config.Run.Waits, LockWait: config.Run.LockWait, BeganMillis: config.Run.BeganMillis(),
 		SecondCallAdvice: wire.AdviceHold, InCaller: !config.inService(), Serializable: config.Run.Serializable,
 		Failures: r.Failures, Reads: &branch.ProtectedReads{WriteMayFollow: r.writeMayFollow},
 	}

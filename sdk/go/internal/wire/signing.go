@@ -123,6 +123,9 @@ type Run struct {
 // Name returns ID:RUN.
 func (r Run) Name() string { return r.ID + ":" + r.Run }
 
+// BeganMillis returns Began in milliseconds since 1970.
+func (r Run) BeganMillis() int64 { return r.Began.UnixMilli() }
+
 // Signed is a request header with a valid signature. The response's signature covers the request's signature, so a
 // response cannot be replayed for a different request.
 type Signed struct {
@@ -135,7 +138,7 @@ type Signed struct {
 func (keys Keys) Sign(method string, run Run) Signed {
 	// The "call" parameter is a nonce, which gives every request, and therefore every response, a different signature.
 	text := fmt.Sprintf("%s:%s;timeout=%s;lock-timeout=%s;expires=%d;waits=%s;began=%d;call=%s",
-		run.ID, run.Run, Millis(run.Timeout), Millis(run.LockWait), run.Expires.UnixMilli(), run.Waits, run.Began.UnixMilli(), Random(16))
+		run.ID, run.Run, Millis(run.Timeout), Millis(run.LockWait), run.Expires.UnixMilli(), run.Waits, run.BeganMillis(), Random(16))
 	if run.Serializable {
 		text += ";serializable"
 	}
