@@ -8,13 +8,14 @@ import httpx
 
 import concordat.testing
 import concordat.wsgi
-from concordat._internal.wire.signing import TransactionHeader, verify_request
+from concordat._internal.wire.signing import TransactionHeader, Waits, verify_request
 
 KEY = "a-key-for-tests-0123456789abcdefgh"
 
 
 def signed(method: str = "GET", **parameters: Any) -> dict[str, str]:
-    header = TransactionHeader("id", "Run45678", 60_000, 1000, int(time.time() * 1000) + 60_000, **parameters)
+    now = int(time.time() * 1000)
+    header = TransactionHeader("id", "Run45678", 60_000, 1000, now + 60_000, Waits.LONG, now, **parameters)
     return {"Concordat-Transaction": header.sign(KEY, "OPTIONS" if header.end else method)[0]}
 
 

@@ -18,7 +18,7 @@ from concordat._internal.branch.postgres import POSTGRES
 from concordat._internal.request.request import Request
 from concordat._internal.runtime import Threads, drive
 from concordat._internal.wire.problem import Problem
-from concordat._internal.wire.signing import TransactionHeader
+from concordat._internal.wire.signing import TransactionHeader, Waits
 
 
 class Driver:
@@ -72,7 +72,9 @@ class Timeless(Threads):
 def sessions(count: int) -> Iterator[tuple[Request, Driver, list[Connection]]]:
     with closing(sqlite3.connect(":memory:", isolation_level=None)) as connection:
         connection.execute("CREATE TABLE t (n int)")
-        request = Request(Timeless(), TransactionHeader("id", "Run45678", 60_000, 1000, 0), [], None, "its timeout")
+        request = Request(
+            Timeless(), TransactionHeader("id", "Run45678", 60_000, 1000, 0, Waits.LONG, 0), [], None, "its timeout"
+        )
         driver = Driver(connection)
         pool = Pool(driver)
         scheduler = request.join(pool, pool.lease)

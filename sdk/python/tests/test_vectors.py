@@ -18,6 +18,7 @@ from concordat._internal.caller.counts import Unreported
 from concordat._internal.cluster.credentials import verify_node
 from concordat._internal.localtx.sqltext.sqltext import HANDED_OVER_WORDS, PLAIN_WORDS, analyze, only_reads
 from concordat._internal.localtx.sqltext.token import tokenize
+from concordat._internal.wire.failure import conflict
 from concordat._internal.wire.problem import routine_error_name
 from concordat._internal.wire.signing import load_keys, verify_request
 
@@ -84,6 +85,12 @@ def test_counts_are_bounded_and_taken_once(case: dict[str, Any]) -> None:
     assert unreported.take() == {}
 
 
+@pytest.mark.parametrize("case", REPORTS["conflicts"], ids=lambda case: case["conflict"])
+def test_conflict(case: dict[str, Any]) -> None:
+    failure = conflict(case["conflict"], "")
+    assert (failure.problem.name, failure.reported_kind) == (case["error"], case["failure"])
+
+
 @pytest.mark.parametrize("case", REPORTS["sql"], ids=lambda case: case["name"])
 def test_invalid_sql(case: dict[str, Any]) -> None:
     if "number" not in case:
@@ -142,6 +149,7 @@ def test_request(case: dict[str, Any]) -> None:
     if case["valid"]:
         header, _ = verify_request(case["method"], case["header"], HEADERS["keys"], case["now"])
         assert case["header"].startswith(f"{header.id}:{header.run};timeout={header.timeout_ms};")
+        assert "waits" not in case or (header.waits, header.began_ms) == (case["waits"], case["began"])
     else:
         with pytest.raises(ValueError, match="Concordat-Transaction"):
             verify_request(case["method"], case["header"], HEADERS["keys"], case["now"])

@@ -297,7 +297,7 @@ def test_a_procedure_takes_keyword_arguments(call: Call) -> None:
 
 
 def test_a_template_string_is_inspected(call: Call) -> None:
-    cursor = dbapi.Cursor(call.connection, Mock(adapters=psycopg.adapters, connection=None))
+    cursor = dbapi.Cursor(call.connection, Mock(adapters=psycopg.adapters, connection=None), Mock())
     with pytest.raises(concordat.RollbackOnlyError, match=named("transaction-control")):
         cursor.execute(t"SELECT {1}; COMMIT")
 

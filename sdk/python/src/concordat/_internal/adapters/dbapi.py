@@ -114,7 +114,9 @@ class Connection:
         self.request = request
         self.branch = scheduler.branch
         self._scheduler = scheduler
-        self._driver = self.branch.lease.connection
+        self._follow_branch()
+        if not self.branch.has_begun:
+            self.branch.call.after_reconnect.append(self._follow_branch)
         self._transaction: LocalTransaction | None = None
         self._checkout = Checkout(opened_after=scheduler.last_values.statements)
         scheduler.checkouts.add(self._checkout)
@@ -128,6 +130,10 @@ class Connection:
 
         # In MariaDB and MySQL, SET TRANSACTION outside a transaction sets the level of the next one.
         self._next_isolation: Isolation | None = None
+
+    def _follow_branch(self) -> None:
+        """Use the branch's present connection, which changes if its begin has to wait for maintenance."""
+        self._driver = self.branch.lease.connection
 
     def __getattr__(self, name: str) -> Any:
         """Forward other attributes to the driver's connection, but keep their SQL from escaping the branch."""
@@ -144,7 +150,9 @@ class Connection:
             self.lend_driver()
         elif name in _SESSION_METHODS:
             self.lend(Statement({"session"}))
-        return attribute
+        else:
+            return attribute
+        return getattr(self._driver, name)  # the begin may have replaced the connection
 
     @property
     def readonly(self) -> bool:
@@ -181,8 +189,8 @@ class Connection:
             "through the ORM's connection, or make it the last call to this service"
         )
 
-    def for_cursor(self, driver: Any, is_used: bool) -> Any:
-        """Return the value of ``cursor.connection``: the real connection (``driver``) if that is safe, or this proxy.
+    def for_cursor(self, driver: Callable[[], Any], is_used: bool) -> Any:
+        """Return the value of ``cursor.connection``: the real connection (``driver()``) if that is safe, or this proxy.
 
         ``is_used`` says whether the cursor has executed a statement.
         """
@@ -195,7 +203,7 @@ class Connection:
             return self
 
         self._scheduler.note_exposed_driver()
-        return driver
+        return driver()
 
     def cursor(self, *args: Any, **options: Any) -> Cursor:
         if not self.branch.connected:  # another request may be using the driver's connection by now
@@ -203,11 +211,12 @@ class Connection:
 
         # With an asyncio driver, a positional argument can only ask SQLAlchemy for a server-side cursor.
         blocks = self.branch.database.blocks
-        cursor = self._open_cursor(args if blocks else (), options)
+        reopen = functools.partial(self._open_cursor, args if blocks else (), options)
+        cursor = reopen()
 
         psycopg2 = sys.modules.get("psycopg2.extensions")
         kind = _psycopg2_cursor_class(psycopg2.cursor) if psycopg2 and isinstance(cursor, psycopg2.cursor) else Cursor
-        proxy = kind(self, cursor)
+        proxy = kind(self, cursor, reopen)
         if (any(args) and not blocks) or asks_to_stream(
             self._driver, args or (vars(self).get("cursorclass"),), options
         ):
@@ -394,23 +403,38 @@ class Cursor:
     _cursor: Any
     _last: Statement | None
     _should_stream: bool
+    # What is needed to open the cursor again, if the begin replaces its connection.
+    _driver: Any
+    _reopen: Callable[[], Any]
+    _assigned: dict[str, object]
 
-    def __init__(self, connection: Connection, cursor: Any) -> None:
+    def __init__(self, connection: Connection, cursor: Any, reopen: Callable[[], Any]) -> None:
         # Bypass __setattr__, which forwards to the driver's cursor.
         vars(self).update(_connection=connection, _cursor=cursor, _last=None, _should_stream=False)
+        vars(self).update(_driver=connection._driver, _reopen=reopen, _assigned={})
+
+    def _current(self) -> Any:
+        """Return the driver's cursor, after moving it to the branch's present connection."""
+        if self._driver is not self._connection._driver:
+            cursor = self._reopen()
+            for name, value in self._assigned.items():
+                setattr(cursor, name, value)
+            vars(self).update(_cursor=cursor, _driver=self._connection._driver)
+        return self._cursor
 
     def __getattr__(self, name: str) -> Any:
         attribute = getattr(self._cursor, name)
         if name == "connection":
-            return self._connection.for_cursor(attribute, is_used=self._last is not None)
+            return self._connection.for_cursor(lambda: self._current().connection, is_used=self._last is not None)
         if name in _COPY_METHODS:
-            return lambda *args, **options: self._run(_UNSEEN, attribute, *args, **options)
+            return lambda *args, **options: self._run(_UNSEEN, name, *args, **options)
         if name == "callproc":
             return self._call_procedure
         return attribute
 
     def __setattr__(self, name: str, value: object) -> None:
         setattr(self._cursor, name, value)
+        self._assigned[name] = value
 
     def __iter__(self) -> Iterator[Any]:
         yield from self._cursor
@@ -433,24 +457,24 @@ class Cursor:
         if self._connection.control(statement):
             self._connection.branch.database.note_unsent_statement()
             return None
-        return self._run(statement, self._cursor.execute, query, *args, **options)
+        return self._run(statement, "execute", query, *args, **options)
 
     def executemany(self, query: Any, *args: Any, **options: Any) -> Any:
-        return self._run(self._analyze(query), self._cursor.executemany, query, *args, **options)
+        return self._run(self._analyze(query), "executemany", query, *args, **options)
 
     def _call_procedure(self, procname: str, *args: Any, **options: Any) -> Any:
-        return self._run(self._analyze(f"CALL {procname}()"), self._cursor.callproc, procname, *args, **options)
+        return self._run(self._analyze(f"CALL {procname}()"), "callproc", procname, *args, **options)
 
     def stream(self, query: Any, *args: Any, **options: Any) -> Iterator[Any]:
         # Fetch all rows now, because an unfinished stream would block the request's other statements.
         with self._connection.statement(self._analyze(query)):
-            rows = list(self._cursor.stream(query, *args, **options))
+            rows = list(self._current().stream(query, *args, **options))
         note_buffered(len(rows), self._connection.request.id)
         return iter(rows)
 
     @contextmanager
     def copy(self, *args: Any, **options: Any) -> Iterator[Any]:
-        with self._connection.statement(_UNSEEN), self._cursor.copy(*args, **options) as copy:
+        with self._connection.statement(_UNSEEN), self._current().copy(*args, **options) as copy:
             yield copy
 
     def close(self) -> None:
@@ -471,6 +495,7 @@ class Cursor:
                 self._cursor.close()
             except Exception as error:
                 branch.notice(error, "statement")
+                branch.notice_loss(error)
                 raise branch.scope.forbid(
                     Problem("ignored-error", f"a statement failed after its first result: {error}"), error
                 ) from error
@@ -487,15 +512,15 @@ class Cursor:
             return -1
         return getattr(self._cursor, "rowcount", -1)
 
-    def _run(self, statement: Statement, method: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
+    def _run(self, statement: Statement, method: str, /, *args: Any, **options: Any) -> Any:
         vars(self)["_last"] = statement
         with self._connection.statement(statement, rows=self._changed_rows):
-            result = method(*args, **options)
+            result = getattr(self._current(), method)(*args, **options)
 
         if self._should_stream:
             note_buffered(self._changed_rows(), self._connection.request.id)
         if self._connection.on_statement:
-            self._connection.on_statement(statement, (method.__name__, args, options))
+            self._connection.on_statement(statement, (method, args, options))
         return self if result is self._cursor else result
 
 
@@ -509,14 +534,15 @@ def _psycopg2_cursor_class(base: Any) -> type[Cursor]:
     own = {*vars(Cursor), *Cursor.__annotations__, *vars(object)}
 
     class Psycopg2Cursor(Cursor, base):  # type: ignore[misc]
-        def __init__(self, connection: Connection, cursor: Any) -> None:
-            Cursor.__init__(self, connection, cursor)
+        def __init__(self, connection: Connection, cursor: Any, reopen: Callable[[], Any]) -> None:
+            Cursor.__init__(self, connection, cursor, reopen)
             base.__init__(self, cursor.connection)
 
             # register_type adds converters to this object. Share them with the wrapped cursor, which reads the rows.
             if cursor.string_types is None:
                 cursor.string_types = {}
             base.string_types.__set__(self, cursor.string_types)
+            self._assigned["string_types"] = cursor.string_types
 
         def executemany(self, query: Any, *args: Any, **options: Any) -> Any:
             try:

@@ -21,13 +21,25 @@ import re
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Future
 from contextlib import AbstractContextManager, contextmanager, suppress
 from typing import Any
 
 from ..context import OUTSIDE, Bound
 from ..log import logger
 from ..wire.errors import ConflictError, Error, SecondCallError
-from ..wire.failure import EXHAUSTED, LOCK_TIMEOUT, SAME_DATABASE, TWO_ENGINES, Failure, conflict, lost_hold
+from ..wire.failure import (
+    CONNECTION_LOST,
+    EXHAUSTED,
+    INTERRUPTED,
+    LOCK_TIMEOUT,
+    SAME_DATABASE,
+    SLOW_STATEMENT,
+    TWO_ENGINES,
+    Failure,
+    conflict,
+    lost_hold,
+)
 from ..wire.names import PARTICIPANT, milliseconds
 from ..wire.problem import Problem
 from .call import Call
@@ -47,12 +59,14 @@ from .sql_error import (
     error_code,
     is_disconnection,
     is_invalid_sql,
+    is_lost_session,
 )
 from .state import State, StateMachine
 from .statement import Statement
 from .tracked_settings import TrackedSettings
 
 MARKER_LIFE = 60  # a watched branch's commit marker is kept for this many seconds after the run's timeout
+_MAINTENANCE_PAUSE = 0.1  # seconds between attempts to begin
 
 
 def _savepoint_of(step: int) -> str:
@@ -141,42 +155,60 @@ class Branch(StateMachine, ABC):
         """True if the service will poll for the outcome, or if a serializable run must keep its read locks (L17)."""
         return self.watched or self.scope.header.serializable
 
+    @property
+    def may_settle(self) -> bool:
+        """Whether the library may commit or roll back the prepared branch, instead of leaving that to the agent."""
+        return True
+
+    @property
+    def lock_timeout_ms(self) -> int | None:
+        """The lock timeout that the begin sets in the database. Most branches have none that fires within their run."""
+        return None
+
+    @property
+    def _wait_policy(self) -> str:
+        """The run's wait policy, or "checked" if the agent must not end the session because of a lock wait."""
+        return "checked" if self.lease.has_earlier_state else self.scope.header.waits
+
     # Life cycle.
 
     def connect(self, lease: Callable[[float], Lease], holds_no_locks: bool) -> None:
         """Acquire a connection if the branch has none. ``holds_no_locks`` means that the run holds no locks yet."""
-        scope = self.scope
         with self.lock:
-            scope.check()
+            self.scope.check()
             if self.has_earlier_calls and not self.call.has_savepoint:
                 self._resume()
-            if self.connected:
-                return
+            if not self.connected:
+                self.call.reconnect = functools.partial(self._acquire, lease, holds_no_locks=False)
+                self._acquire(lease, holds_no_locks)
 
-            # A run that holds locks could deadlock here: every connection in the pool might be in use by a request that
-            # is waiting for those locks. If the run holds locks, wait only briefly, and then report a conflict so that
-            # it can be retried.
-            wait = scope.remaining() if holds_no_locks else scope.connection_timeout
-            waiting_since = time.monotonic()
-            try:
-                with Bound(OUTSIDE):
-                    self.lease = lease(max(0.001, min(wait, scope.remaining())))
-            except PoolTimeoutError as error:
-                scope.check()
-                if holds_no_locks:
-                    scope.unavailable = True
-                    raise error.__cause__ or error from None
-                message = Problem("pool-exhausted", f"the pool had no free connection for {wait:.1f} s")
-                raise scope.fail(Failure(ConflictError, message, error.__cause__, EXHAUSTED)) from error.__cause__
-            except Exception as error:
-                scope.unavailable |= not isinstance(error, Error)
-                raise
-            finally:
-                scope.slow_pool |= time.monotonic() - waiting_since > 1
+    def _acquire(self, lease: Callable[[float], Lease], holds_no_locks: bool) -> None:
+        scope = self.scope
 
-            self.connected = True
-            with self.breaking_on_error():
-                self._take_connection()
+        # A run that holds locks could deadlock here: every connection in the pool might be in use by a request that
+        # is waiting for those locks. If the run holds locks, wait only briefly, and then report a conflict so that
+        # it can be retried.
+        wait = scope.remaining() if holds_no_locks else scope.connection_timeout
+        waiting_since = time.monotonic()
+        try:
+            with Bound(OUTSIDE):
+                self.lease = lease(max(0.001, min(wait, scope.remaining())))
+        except PoolTimeoutError as error:
+            scope.check()
+            if holds_no_locks:
+                scope.unavailable = True
+                raise error.__cause__ or error from None
+            message = Problem("pool-exhausted", f"the pool had no free connection for {wait:.1f} s")
+            raise scope.fail(Failure(ConflictError, message, error.__cause__, EXHAUSTED)) from error.__cause__
+        except Exception as error:
+            scope.unavailable |= not isinstance(error, Error)
+            raise
+        finally:
+            scope.slow_pool |= time.monotonic() - waiting_since > 1
+
+        self.connected = True
+        with self.breaking_on_error():
+            self._take_connection()
 
     def request_has_written(self, ending_transactions: AbstractContextManager[None]) -> bool:
         """End the request's local transactions, and return whether the request may have written to this database."""
@@ -199,17 +231,17 @@ class Branch(StateMachine, ABC):
         self.close(commit=False)
 
     def close(self, commit: bool | None) -> bool:
-        """End the branch if necessary, and release its connection. Return True if nothing is left to settle."""
+        """End the branch if necessary, and release its connection. Return True if it has nothing left to settle."""
         with self.lock, Bound(OUTSIDE):
             try:
                 self._end(commit)
             finally:
                 self._return_connection()
-            return self.state is State.COMPLETED or not self.receipt
+            return self.state is State.COMPLETED or not (self.receipt and self.may_settle)
 
     def needs_ending(self, commit: bool | None) -> bool:
         """Return whether ``end`` would send a commit or a rollback."""
-        return self.connected and (self.is_open or (bool(self.receipt) and commit is not None))
+        return self.connected and (self.is_open or (bool(self.receipt) and self.may_settle and commit is not None))
 
     def end(self, commit: bool | None) -> None:
         """Roll back an open branch, or settle a prepared one unless ``commit`` is None. Call ``close`` afterwards."""
@@ -228,7 +260,7 @@ class Branch(StateMachine, ABC):
             with suppress(Exception):
                 if self.is_open:
                     self._abort_and_note_reads()
-                elif self.receipt and commit is not None and self._settle(commit):
+                elif self.receipt and self.may_settle and commit is not None and self._settle(commit):
                     self.mark_completed()
                 if self._failure:
                     self._failure.participant = self._participant_name()
@@ -386,13 +418,11 @@ class Branch(StateMachine, ABC):
 
         self.isolation.suits_read_committed = bool(single_statement and single_statement.suits_read_committed)
         try:
-            self._begin(isolation, [*self._call_savepoint(), *then])
+            self._begin_after_maintenance(isolation, [*self._call_savepoint(), *then])
         except Exception as error:
-            if self.is_open:
-                with suppress(Exception):
-                    self._abort()
             kind = classify(error, "begin").kind
-            self.scope.unavailable |= kind not in (Kind.CONFLICT, Kind.SECOND_CALL) and not isinstance(error, Error)
+            is_outage = kind not in (Kind.CONFLICT, Kind.MAINTENANCE, Kind.SECOND_CALL)
+            self.scope.unavailable |= is_outage and not isinstance(error, Error)
             refusal = self.notice(error, "begin")
             if refusal and kind in (Kind.SECOND_CALL, Kind.NOT_SET_UP):
                 raise refusal from error
@@ -402,6 +432,38 @@ class Branch(StateMachine, ABC):
         self.scope.has_begun_branch = True
         self.isolation.level, self._independent = isolation, self.scope.independent
         self._enter_call()
+
+    def _begin_after_maintenance(self, isolation: Isolation | None, then: list[str]) -> None:
+        """Send the begin, and repeat it for as long as the database expects to be available again in a moment."""
+        reserve = self.scope.remaining() / 4  # for the work itself
+        while True:
+            try:
+                self._begin(isolation, then)
+                return
+            except Exception as error:
+                if self.is_open:
+                    with suppress(Exception):
+                        self._abort()
+                may_wait = not self._broken and self.scope.remaining() > reserve
+                if not (may_wait and classify(error, "begin").kind is Kind.MAINTENANCE):
+                    raise
+            with self.breaking_on_error():
+                self._pause()
+
+    def _pause(self) -> None:
+        """Wait between two attempts to begin. Meanwhile, ordinary requests can use the connection."""
+        if self.lease.set_aside and self._restore_connection():
+            self.connected, self._give_back = False, self.lease.set_aside
+            with Bound(OUTSIDE):
+                self._return_connection()
+
+        self.database.wait(Future(), _MAINTENANCE_PAUSE)
+        self.scope.check_failure()
+
+        if not self.connected and self.call.reconnect:
+            self.call.reconnect()
+            for notify in self.call.after_reconnect:
+                notify()
 
     @contextmanager
     def executing(self, statement: Statement) -> Iterator[None]:
@@ -431,8 +493,11 @@ class Branch(StateMachine, ABC):
                 self.scope.invalid_sql = None
 
             # A lock timeout normally fails the run, but not if the application asked for it, as with NOWAIT.
-            expects_timeout = self.call.own_lock_timeout or "own-wait" in statement.traits
-            if not (expects_timeout and classify(error, "statement").conflict == LOCK_TIMEOUT):
+            if classify(error, "statement").conflict != LOCK_TIMEOUT:
+                self.notice(error, "statement")
+                self.notice_loss(error)
+                self._fail_if_slow(sent)
+            elif not (self.call.own_lock_timeout or "own-wait" in statement.traits):
                 self.notice(error, "statement")
             if self.scope.failure:
                 raise self.scope.failure.error(self.scope.id) from error
@@ -441,9 +506,11 @@ class Branch(StateMachine, ABC):
             self._broken = error
             raise
         finally:
-            self._note_duration(time.monotonic() - sent)
             with self.scope.mutex:
                 self._interrupt = None
+        if self._fail_if_slow(sent):
+            assert self.scope.failure
+            raise self.scope.failure.error(self.scope.id)
         self.call.own_lock_timeout |= "own-wait" in statement.traits and statement.changes_settings
         if "default-wait" in statement.traits:
             self.call.own_lock_timeout = False
@@ -452,15 +519,28 @@ class Branch(StateMachine, ABC):
         if not statement.savepoint:  # an ORM rolls back to its savepoint after an error
             self.scope.invalid_sql = None
 
-    def _note_duration(self, seconds: float) -> None:
-        """Remember a statement that has taken a whole lock timeout, which an error handler may have hidden."""
-        if seconds >= 1:
-            limit = self.scope.header.lock_timeout_ms / 1000
-            self.effects.has_slow_statement |= seconds >= (limit if self.dialect.has_postgres_syntax else int(limit))
+    def _fail_if_slow(self, sent: float) -> bool:
+        """Fail the run if a statement has taken a whole lock timeout, whose error a handler may have hidden."""
+        limit = self.lock_timeout_ms
+        if limit is None or (time.monotonic() - sent) * 1000 < limit or not self.scope.may_commit():
+            return False
+        message = (
+            f"a statement took as long as its lock timeout of {limit} ms, which an error handler in stored code may "
+            "have caught"
+        )
+        self.fail(Failure(ConflictError, Problem(SLOW_STATEMENT, message), None, LOCK_TIMEOUT))
+        return self.scope.failure is not None
 
-    def check_slow_statement(self) -> None:
-        """Make the end of the branch fail if a statement was that slow, and the database has such handlers."""
-        return None
+    def notice_loss(self, error: BaseException) -> None:
+        """Fail the run with a conflict if its session is gone. The branch must not have sent a PREPARE or COMMIT.
+
+        The database has then rolled the branch back. This is how an agent ends a lock wait, as nothing can catch it.
+        """
+        if not self.has_begun or isinstance(error, Error) or not is_lost_session(error, self.lease.is_closed):
+            return
+        self._broken = self._broken or error
+        if self.scope.may_commit():
+            self.fail(conflict(CONNECTION_LOST, f"the branch was lost with its connection: {error}", error))
 
     def notice(self, error: Exception, step: Step) -> Error | None:
         """Fail the run if a database error requires it. The application might otherwise catch and hide the error.
@@ -470,8 +550,10 @@ class Branch(StateMachine, ABC):
         row = classify(error, step)
         problem = Problem(row.name, row.message.format(error=error))
         match row.kind:
-            case Kind.CONFLICT | Kind.OUTDATED_RECEIPT:
-                self.fail(conflict(row.conflict, f"the transaction had a conflict: {error}", error))
+            case Kind.CONFLICT | Kind.MAINTENANCE | Kind.OUTDATED_RECEIPT:
+                is_interrupted = row.conflict == INTERRUPTED
+                summary = "a database was briefly unavailable" if is_interrupted else "the transaction had a conflict"
+                self.fail(conflict(row.conflict, f"{summary}: {error}", error))
             case Kind.EXHAUSTED:
                 self.fail(Failure(ConflictError, problem, error, EXHAUSTED))
             case Kind.ROLLBACK_ONLY | Kind.NOT_SET_UP:
@@ -619,7 +701,7 @@ class Branch(StateMachine, ABC):
         return None
 
     def _limit_lock_waits(self) -> None:
-        """Apply the run's lock timeout again, unless the session's is shorter."""
+        """Apply the branch's lock timeout again, unless the session's is shorter."""
         return None
 
     def _end_call(self, wrote: bool) -> None:
@@ -662,6 +744,8 @@ class Branch(StateMachine, ABC):
                 self._broken = error
             elif self.dialect.has_postgres_syntax and classify(error, "statement").kind is Kind.ROLLBACK_ONLY:
                 raise self.notice(error, "statement") or error from error
+            elif self.is_open and not (self.receipt or self.one_phase):
+                self.notice_loss(error)
             raise
 
     def _batch(self, *statements: str) -> None:
@@ -697,7 +781,7 @@ class Branch(StateMachine, ABC):
         In a hold, a lost connection is reported as a conflict, so that a retry can redo the earlier calls.
         """
         message = Problem(
-            "connection-lost", f"the branch was lost with its connection or its transaction: {self._broken!r}"
+            CONNECTION_LOST, f"the branch was lost with its connection or its transaction: {self._broken!r}"
         )
         in_hold = self.step is not None or self.has_earlier_calls
         if in_hold and self._broken and is_disconnection(self._broken):
@@ -729,7 +813,7 @@ class Branch(StateMachine, ABC):
                 participants = self.query(self._routine_query("protected_reads", argument))[0][0]
         except Exception as error:
             raise scope.forbid(
-                Problem("connection-lost", f"the isolation level of the request's reads is unknown: {error}"), error
+                Problem(CONNECTION_LOST, f"the isolation level of the request's reads is unknown: {error}"), error
             ) from error
         scope.protected_reads.update(filter(None, participants.split("+")))
 

@@ -1,6 +1,7 @@
 """The part of a branch that belongs to one call."""
 
-from dataclasses import dataclass
+from collections.abc import Callable
+from dataclasses import dataclass, field
 
 
 @dataclass
@@ -22,3 +23,8 @@ class Call:
     # until the application's next statement.
     first_counters: object = None
     counters: object = None
+
+    # A begin that waits for maintenance returns its connection to the pool. The first takes another one, and the others
+    # then tell the adapters about it.
+    reconnect: Callable[[], None] | None = None
+    after_reconnect: list[Callable[[], None]] = field(default_factory=list)

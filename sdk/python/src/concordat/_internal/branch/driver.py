@@ -38,6 +38,10 @@ class Lease:
     pooled: Any = None  # the pool's own wrapper for the connection, for use by the adapter
     # True if the caller was already using the connection before the run. It may hold session locks, which must be kept.
     borrowed: bool = False
+    # True if such a connection is known to have session locks or settings, which ending its session would destroy.
+    has_earlier_state: bool = False
+    # Returns the connection to its pool while the begin waits. None if the connection belongs to the thread anyway.
+    set_aside: Callable[[], object] | None = None
     # True if the test framework has already opened a transaction on this connection.
     in_transaction: bool = False
     # Called after ``release`` or ``discard``.
@@ -59,6 +63,11 @@ class Lease:
             self.connection.run_async(lambda driver: driver.execute(sql))
             return []
         return query(self.connection, sql)
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether a driver for PostgreSQL knows that its connection is gone."""
+        return bool(self.driver.is_closed() if self._is_asyncpg else getattr(self.driver, "closed", False))
 
     @property
     def _is_asyncpg(self) -> bool:

@@ -12,7 +12,6 @@ class Effects:
     queried: bool = False  # a statement other than INSERT, UPDATE, DELETE or REPLACE was sent
     # A read has named a function or view that locks rows. Such locks last until the global commit only after a prepare.
     named_locking_code: bool = False
-    has_slow_statement: bool = False  # a statement has taken a whole lock timeout, which a handler may have hidden
 
     earlier_call_wrote: bool = False  # in a hold, a call that has ended wrote, perhaps through a function
     lost_locks: bool = False  # in a hold, an earlier call's local rollback released its row locks

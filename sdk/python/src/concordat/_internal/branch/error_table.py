@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final, Literal
 
-from ..wire.failure import LOCK_TIMEOUT
+from ..wire.failure import DEADLOCK, INTERRUPTED, LOCK_TIMEOUT
 from ..wire.problem import routine_error_name
 from .sql_error import error_code
 
@@ -26,6 +26,7 @@ class Kind(StrEnum):
     NOT_SET_UP = "not-set-up"  # a routine is missing or forbidden
     LISTED_SETTINGS = "listed-settings"  # the branch begins again; see SettingsList
     SCOPED_SETTINGS = "scoped-settings"  # the same
+    MAINTENANCE = "maintenance"  # the branch waits and begins again; in the end a conflict
     OUTDATED_RECEIPT = "outdated-receipt"  # the branch asks for a current receipt; otherwise a conflict
 
 
@@ -70,20 +71,25 @@ ERROR_TABLE: Final = (
     Row("YC006", Kind.LISTED_SETTINGS, "begin", "settings to compare"),
     Row("YC007", Kind.ROLLBACK_ONLY, name="transactions-overlap"),
     Row("YC008", Kind.SCOPED_SETTINGS, "begin", "settings to compare"),
-    Row("40001", Kind.OUTDATED_RECEIPT, "prepare", "outdated information", conflict="serialization"),
+    Row("YC009", Kind.MAINTENANCE, "begin", conflict=INTERRUPTED),
+    Row("40001", Kind.OUTDATED_RECEIPT, "prepare", "outdated information", conflict=INTERRUPTED),
+    Row("40001", Kind.CONFLICT, None, "[database-interrupted]", conflict=INTERRUPTED),
+    Row("40001", Kind.CONFLICT, None, "[server-not-admitted]", conflict=INTERRUPTED),
     Row("40001", Kind.CONFLICT, conflict="serialization"),
-    Row("40P01", Kind.CONFLICT, conflict="deadlock"),
+    Row("40P01", Kind.CONFLICT, conflict=DEADLOCK),
     Row("55P03", Kind.CONFLICT, conflict=LOCK_TIMEOUT),
     Row("3F000", Kind.NOT_SET_UP, "begin", name="not-set-up", message=_NOT_SET_UP),
     Row("42883", Kind.NOT_SET_UP, "begin", name="not-set-up", message=_NOT_SET_UP),
     Row("53200", Kind.EXHAUSTED, "prepare", name="too-many-prepared", message=_NO_ROOM),
     Row("0A000", Kind.ROLLBACK_ONLY, "prepare", "NOTIFY", name="cannot-prepare", message=_NOTIFY),
     Row("0A000", Kind.ROLLBACK_ONLY, "prepare", name="cannot-prepare", message=_CANNOT_PREPARE),
+    Row(1020, Kind.CONFLICT, None, "[database-interrupted]", conflict=INTERRUPTED),
+    Row(1020, Kind.CONFLICT, None, "[server-not-admitted]", conflict=INTERRUPTED),
     Row(1020, Kind.CONFLICT, conflict="serialization"),
     Row(1205, Kind.CONFLICT, conflict=LOCK_TIMEOUT),
     Row(3572, Kind.CONFLICT, conflict=LOCK_TIMEOUT),
-    Row(1213, Kind.CONFLICT, conflict="deadlock"),
-    Row(1614, Kind.CONFLICT, conflict="deadlock"),
+    Row(1213, Kind.CONFLICT, conflict=DEADLOCK),
+    Row(1614, Kind.CONFLICT, conflict=DEADLOCK),
     Row(1613, Kind.CONFLICT),
     Row(1305, Kind.NOT_SET_UP, "begin", name="not-set-up", message=_NOT_SET_UP),
     Row(1370, Kind.NOT_SET_UP, "begin", name="not-set-up", message=_NOT_SET_UP),
@@ -94,7 +100,9 @@ _ORDINARY = Row("", Kind.ORDINARY)
 
 # Drivers for MariaDB and MySQL give every SIGNAL this number, and some hide its SQLSTATE. The name then tells it.
 _SIGNAL = 1644
+_AFTER_RESTART = "concordat: not admitted yet"  # its name is also that of a closed server
 _STATE_OF_NAME = {
+    "database-interrupted": "YC009",
     "second-call": "YC001",
     "transaction-control": "YC003",
     "session-lock": "YC004",
@@ -106,7 +114,7 @@ def classify(error: BaseException, step: Step) -> Row:
     """Return the row of an error, or one of the kind ORDINARY."""
     code = error_code(error)
     if code == _SIGNAL and (name := routine_error_name(error)):
-        code = _STATE_OF_NAME.get(name, "YC002")
+        code = "YC009" if _AFTER_RESTART in str(error) else _STATE_OF_NAME.get(name, "YC002")
 
     for row in ERROR_TABLE:
         if row.code == code and row.step in (None, step) and row.words in str(error):

@@ -11,6 +11,7 @@ Where the two products need different SQL, the queries use executable comments: 
 MySQL runs /*!80000 ... */.
 """
 
+import math
 import re
 from collections.abc import Callable
 from contextlib import suppress
@@ -97,16 +98,23 @@ class MySQLBranch(Branch):
 
         self.call.counters = None
 
+    @property
+    def may_settle(self) -> bool:
+        # MySQL can crash after a session that has sent XA START commits or rolls back a prepared branch.
+        return self.database.is_mariadb
+
+    @property
+    def lock_timeout_ms(self) -> int | None:
+        return max(self.scope.header.lock_timeout_ms // 1000, 1) * 1000 if self._wait_policy == "checked" else None
+
     def _limit_lock_waits(self) -> None:
-        seconds = max(self.scope.header.lock_timeout_ms // 1000, 1)  # see ``_note_duration``
+        # Without an agent, nothing else limits a write. So any other branch has a timeout that outlasts its run.
+        limit = self.lock_timeout_ms
+        seconds = limit // 1000 if limit else math.ceil(max(self.scope.remaining(), 0)) + 1
         self.defer(
             f"SET SESSION innodb_lock_wait_timeout = CAST(LEAST(@@innodb_lock_wait_timeout, {seconds}) AS UNSIGNED),"
             f" lock_wait_timeout = CAST(LEAST(@@lock_wait_timeout, {seconds}) AS UNSIGNED)"
         )
-
-    def check_slow_statement(self) -> None:
-        if self.effects.has_slow_statement:
-            self._send(self._call("check_slow_statement()"))
 
     def release_savepoint(self, name: str) -> None:
         """Do nothing. RELEASE would cost a round trip, and the next savepoint with this name replaces the old one."""
@@ -146,7 +154,7 @@ class MySQLBranch(Branch):
         It fails if a session lock is still held. This check is skipped for a *borrowed* connection, which the
         application was already using before the transaction, because its locks may date from that earlier use.
         """
-        return self._call(f"end_branch({str(self.lease.borrowed).lower()})")
+        return self._call(f"end_branch_2({str(self.lease.borrowed).lower()})")
 
     def _routine_query(self, routine: str, argument: str) -> str:
         return self._call(f"{routine}({argument})")
@@ -157,7 +165,8 @@ class MySQLBranch(Branch):
             self.database.is_mariadb = "MariaDB" in version
             self.database.name = name or ""
 
-        receipt = self.query(self._call(f"begin_branch_2({self._begin_arguments()})"))[0][0]
+        arguments = f"{self._begin_arguments()}, '{self._wait_policy}', {self.scope.header.began_ms}"
+        receipt = self.query(self._call(f"begin_branch_3({arguments})"))[0][0]
         receipt, _, self._locking_code = receipt.partition(" ")
         self._participant, self.name = receipt.split("=")
         self.database.reported_participant = self._participant
@@ -225,15 +234,17 @@ class MySQLBranch(Branch):
             self._call(f"mark_branch_2({self.watched_until})"),
             f"XA END {self._xid}",
             f"XA PREPARE {self._xid}",
-            self._end_branch,
         ]
-        if self.database.is_mariadb:
-            statements = [f"BEGIN NOT ATOMIC {'; '.join(statements)}; END"]
 
         # Set the receipt first, because the branch may be prepared even if the batch reports an error.
         self.receipt = f"{self._participant}={self.name}"
-        self._batch(*statements)
-        self.is_open = False
+        if self.database.is_mariadb:
+            self._send(f"BEGIN NOT ATOMIC {'; '.join([*statements, self._end_branch])}; END")
+            self.is_open = False
+        else:
+            self._batch(*statements)
+            self.is_open = False  # if the next statement fails, the agent must do the rollback
+            self._send(self._end_branch)
 
     def send_one_phase_commit(self) -> None:
         self._deferred.clear()  # the deferred statements only set savepoints
@@ -283,12 +294,12 @@ class MySQLBranch(Branch):
         try:
             self.query(f"XA ROLLBACK {self._xid}")
         except Exception as error:
-            if not self.receipt or error_code(error) != NEEDS_AUTOCOMMIT:
+            if not (self.receipt and self.may_settle) or error_code(error) != NEEDS_AUTOCOMMIT:
                 raise
             self._end_prepared("ROLLBACK")  # the prepare succeeded, but end_branch then raised an error
         # Pass true to skip the check for leftover session locks. An error from that check would be mistaken for a
         # failed rollback.
-        self.query(self._call("end_branch(true)"))
+        self.query(self._call("end_branch_2(true)"))
 
     def _end_prepared(self, verb: str) -> None:
         # MariaDB rejects the XA statement with error 1400 if autocommit is off, as it is by default in Python drivers.

@@ -20,6 +20,7 @@ from ..wire.problem import Problem
 from .dialect import Dialect
 from .driver import Lease, query
 from .scope import RunState
+from .sql_error import is_disconnection
 from .tracked_settings import KnownSettings
 
 
@@ -103,8 +104,9 @@ class Database:
             lease = self.lease(1.0)
             try:
                 rows = query(lease.connection, sql)
-            except BaseException:
-                lease.discard()
+            except BaseException as error:
+                is_usable = isinstance(error, Exception) and not is_disconnection(error)
+                (lease.release if is_usable else lease.discard)()
                 raise
             lease.release()
         return rows

@@ -19,6 +19,7 @@ from typing import Any, Final
 
 from ..wire.names import milliseconds
 from ..wire.problem import Problem
+from ..wire.signing import Waits
 from .branch import Branch
 from .dialect import Dialect, Query
 from .driver import Lease
@@ -28,7 +29,7 @@ from .sql_error import NOT_SUPPORTED, error_code
 from .statement import UNKNOWN, Statement
 from .tracked_settings import SettingsList
 
-_REVISION = 7  # of the routines that this library needs
+_REVISION = 8  # of the routines that this library needs
 
 _SETTINGS_LISTS = {Kind.LISTED_SETTINGS: SettingsList.LISTED, Kind.SCOPED_SETTINGS: SettingsList.SCOPED}
 _SUSPEND_SETTINGS = "SELECT concordat.suspend_settings()"
@@ -115,13 +116,13 @@ class PostgresBranch(Branch):
     def _before_statement(self, statement: Statement) -> None:
         self.session_locks.are_used |= statement.names_session_lock
 
-    def _limit_lock_waits(self) -> None:
-        limit = f"concordat.safe_lock_timeout({self.scope.header.lock_timeout_ms})"
-        self.defer(f"SELECT concordat.shorten_timeout('lock_timeout', {limit})")
+    @property
+    def lock_timeout_ms(self) -> int | None:
+        return self.scope.header.lock_timeout_ms if self._wait_policy in ("checked", Waits.SHORT) else None
 
-    def check_slow_statement(self) -> None:
-        if self.effects.has_slow_statement:
-            self.defer("CALL concordat.check_slow_statement()")
+    def _limit_lock_waits(self) -> None:
+        if limit := self.lock_timeout_ms:
+            self.defer(f"SELECT concordat.shorten_timeout('lock_timeout', {limit})")
 
     def keep_locks(self, statement: Statement) -> None:
         """Call the keep_locks routine before and after each statement that acquires or releases a session lock."""
@@ -242,7 +243,7 @@ class PostgresBranch(Branch):
 
     def _participant_name(self) -> str:
         database = self.database
-        if not database.reported_participant:
+        if not database.reported_participant and not self._broken:
             name = self.query("SELECT concordat.participant_name()")[0][0]
             database.reported_participant = name or ""
         return database.reported_participant
@@ -293,8 +294,9 @@ class PostgresBranch(Branch):
         self.settings.is_tracking = settings is not SettingsList.NONE
         shares_reads = str(self.settings.shares_reads).lower()
         remember = [f"CALL concordat.remember_settings({shares_reads})"] if self.settings.is_tracking else []
-        arguments = f"{self._begin_arguments()}, {_REVISION}"
-        statements = begin, *remember, f"CALL concordat.begin_branch({arguments}, {self._lock_key()})"
+        waits = f"waits => '{self._wait_policy}', began => {self.scope.header.began_ms}"
+        arguments = f"{self._begin_arguments()}, {_REVISION}, {self._lock_key()}, {waits}"
+        statements = begin, *remember, f"CALL concordat.begin_branch({arguments})"
 
         self.is_open = True
         self._batch(*statements, *then)

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 
 from ..wire.errors import RollbackOnlyError
-from ..wire.failure import Failure, lost_hold
+from ..wire.failure import CONNECTION_LOST, Failure, lost_hold
 from ..wire.problem import Problem
 from .branch import MARKER_LIFE, Branch
 from .error_table import Step
@@ -32,7 +32,6 @@ def prepare(branch: Branch, ending_transactions: AbstractContextManager[None]) -
             branch.watched_until = int(1000 * (time.time() + branch.scope.remaining() + MARKER_LIFE))
         if branch.is_open:
             branch.mark_resumed()
-            branch.check_slow_statement()
             branch.send_prepare()
             if branch.receipt:
                 branch.mark_prepared()
@@ -56,7 +55,6 @@ def commit_in_one_phase(
     with _recording_failure(branch, "commit"), ending_transactions:
         check()
         if branch.is_open:
-            branch.check_slow_statement()
             branch.send_one_phase_commit()
             branch.mark_completed()
 
@@ -71,10 +69,15 @@ def _recording_failure(branch: Branch, step: Step) -> Iterator[None]:
         if branch.scope.header.serializable and error_code(error) in READ_ONLY_SESSION:
             branch.refuse_read_only()
 
+        if not (branch.receipt or branch.one_phase):
+            branch.notice_loss(error)
+
         # The work of a hold's earlier calls was lost with the connection. A retry of the whole run can redo it.
         if branch.has_earlier_calls and not branch.scope.failure and is_disconnection(error):
-            branch.fail(lost_hold(f"its database connection was closed: {error}", error))
+            failure = lost_hold(f"its database connection was closed: {error}", error)
+            failure.adopt_name(CONNECTION_LOST)
+            branch.fail(failure)
         if not branch.scope.failure:
             goal = "prepared" if step == "prepare" else "committed"
-            name = "connection-lost" if is_disconnection(error) else "cannot-prepare"
+            name = CONNECTION_LOST if is_disconnection(error) else "cannot-prepare"
             branch.fail(Failure(RollbackOnlyError, Problem(name, f"the branch could not be {goal}: {error}"), error))

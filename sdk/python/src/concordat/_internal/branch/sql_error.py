@@ -5,7 +5,14 @@ Strings are PostgreSQL SQLSTATEs, and integers are MariaDB and MySQL error numbe
 
 # The agent has already settled the prepared branch. In the case of 55000, the agent is still settling it.
 SETTLED_BY_AGENT = {"42704", "55000", 1397}
-LOST_SESSION = (1053, 1927, 2006, 2013, 4031)  # a shutdown, a killed session, a lost connection or an idle timeout
+LOST_SESSION = (
+    1053,
+    1927,
+    2006,
+    2013,
+    2055,
+    4031,
+)  # a shutdown, a killed session, a lost connection or an idle timeout
 REPORTS_ROLLBACK = {1213, 1290, 1402, 1613, 1614}  # the server has rolled the transaction back
 NEEDS_AUTOCOMMIT = 1400  # a prepared branch can be settled only in autocommit mode
 READ_ONLY_VIOLATION = "25006"
@@ -56,6 +63,19 @@ def is_disconnection(error: BaseException) -> bool:
 
     # These codes stand for connection errors, server shutdowns, killed sessions and idle timeouts.
     return code.startswith(("08", "57P", "25P03")) if isinstance(code, str) else code in LOST_SESSION
+
+
+def is_lost_session(error: BaseException, is_closed: bool) -> bool:
+    """Return whether the server or the network has ended the session, and not a timeout of the application.
+
+    ``is_closed`` is what the driver says about its connection. The error alone may be about a remote server, as with
+    postgres_fdw, or have no code because the driver has rejected a parameter.
+    """
+    if any(isinstance(each, TimeoutError) for each in (error, error.__context__)):
+        return False
+    code = error_code(error)
+    is_certain = code in LOST_SESSION or (isinstance(code, str) and code.startswith("57P"))
+    return is_certain or (is_closed and is_disconnection(error))
 
 
 def can_follow_commit(error: BaseException) -> bool:

@@ -102,12 +102,13 @@ class Client:
             function: Called without arguments. It must begin and commit its own local transactions.
             id: An idempotency key: at most one transaction with this id commits. It consists of 1 to 48 characters from
                 [A-Za-z0-9._-]. By default, every run gets a random id.
-            name: Groups similar transactions. After a suspected deadlock, transactions with the same name temporarily
-                use a short lock timeout, so that further deadlocks end sooner. Defaults to the function's name, or a
-                lambda's file and line.
+            name: Groups similar transactions. After a deadlock, runs with the same name that may be retried
+                temporarily wait only briefly for locks, so that further ones end sooner. Defaults to the
+                function's name, or a lambda's file and line.
             max_retries: How often the function may run again after a conflict. None retries until the deadline. A retry
                 repeats the side effects of the function and of the handlers that it calls. Without retries, a statement
-                waits for a lock for a quarter to a half of ``timeout``, and then raises ConflictError.
+                may wait for an ordinary transaction until ``timeout``, and for another run for a quarter to a half of
+                that. The victim of a deadlock gets a ConflictError at once.
             hold: Let services keep their database transactions open between calls, so that the function can call a
                 service several times and read its own writes. Concurrent calls are sent one at a time.
             one_phase_commit: If the run used only one SQLAlchemy engine or Django alias, commit directly in that

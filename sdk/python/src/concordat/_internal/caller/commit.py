@@ -1,8 +1,9 @@
 """Ends a run, by asking the cluster to commit its prepared branches (Submit) or to roll them back (Release).
 
 A Submit lists the run's receipts, each of which identifies one prepared branch. The cluster logs its decision and tells
-the agents to commit the services' branches, while the caller commits its own. The hard case is a Submit that fails: it
-may have taken effect anyway, so the caller must not roll back until the cluster confirms an abort.
+the agents to commit the services' branches, while the caller commits its own, except in MySQL. The hard case is a
+Submit that fails: it may have taken effect anyway, so the caller must not roll back until the cluster confirms an
+abort.
 
 ``Attempts.requested_commit`` tracks this uncertainty. It is set just before a commit is requested, and cleared only
 when a rollback is certain.
@@ -16,6 +17,7 @@ from ..cluster.client import TRY_TIMEOUT, Cluster, Tries
 from ..cluster.nodes import Json, Status
 from ..runtime import Backoff
 from ..wire.errors import AbortedError, AlreadyCommittedError, ClusterError, ConflictError, Error, UnknownOutcomeError
+from ..wire.failure import CONNECTION_LOST, ended_wait
 from ..wire.names import participant_of
 from ..wire.problem import Problem, caused, problem_of
 from .counts import Unreported
@@ -81,16 +83,19 @@ class Committer:
         """Describe the exhaustion if the cluster has answered any request with OVERLOADED since then, or return ""."""
         return "the cluster reached one of its quotas" if self._cluster.overloaded_at >= moment else ""
 
-    async def await_unused(self, id: str) -> None:
-        """Return once an application-chosen id is known to be unused.
+    async def await_unused(self, id: str, run: str = "") -> None:
+        """Return once an application-chosen id is known to be unused. ``run`` is the run that will then begin, if any.
 
         If another transaction has used the id, raise the error that describes its outcome.
         """
         deadline = max(self._attempts.deadline, time.monotonic() + 1)
         backoff, seen_undecided = Backoff(self._attempts.runtime, deadline), False
+        body = {"run": run} if run else {}
         while True:
             try:
-                answer = await self._cluster.check(self._attempts.runtime, self._start, id, deadline, self._outwaits)
+                answer = await self._cluster.check(
+                    self._attempts.runtime, self._start, id, body, deadline, self._outwaits
+                )
             except ClusterError as error:
                 # The other transaction with this id may have committed, so the error must not suggest a rollback.
                 if seen_undecided or error.reason == "MAY_HAVE_COMMITTED":
@@ -177,6 +182,15 @@ class Committer:
         self._attempts.requested_commit = None
         await run.close(commit=False)
 
+        # An agent ends a lock wait by terminating the session, so only the cluster can say why a session was lost.
+        failure = run.state.failure
+        if failure and failure.problem.name == CONNECTION_LOST and not run.one_phase:
+            answer = await self._release(run)
+            if cause := ended_wait(run.id, answer.get("failure"), answer.get("participant", "")):
+                cause.cause = failure.cause
+                run.state.failure = cause
+            return
+
         # Also send a Release after a failed one-phase commit, even though there is nothing to roll back. The commit may
         # have failed because of a database failover. In that case, the new primary refuses branches until the leader
         # has checked it for lost commits. The Release tells the leader that this check may be needed (F3).
@@ -203,11 +217,12 @@ class Committer:
             self.report.count_success()
             return Result(None, run.id)
 
-        own, tries = run.own_receipts(), Tries()
+        own, tries = [branch.receipt for branch in run.branches if branch.receipt and branch.may_settle], Tries()
+        left_to_agents = [receipt for receipt in run.all_receipts() if receipt not in own]
         body: Json = {
             **run.identity(),
             "report": self.report.body_to_send(),
-            "receipts": run.receipts,
+            "receipts": left_to_agents,
             "own_receipts": own,
             "branches": run.payloads,
         }
@@ -215,7 +230,7 @@ class Committer:
         try:
             answer, others_awaited = await self._submit(run.id, body, tries, self._attempts.deadline), True
         except ClusterError as error:
-            answer, others_awaited = await self._recover(run, error, tries), False
+            answer, others_awaited = await self._recover(run, left_to_agents, error, tries), False
 
         # The decision is logged, so the caller may settle its own branches without waiting for their agents.
         committed = answer["outcome"] == "COMMIT"
@@ -223,7 +238,7 @@ class Committer:
         if committed and not settled:
             # We could not commit all our own branches, so the agents must. The cluster does not wait for branches in
             # ``own_receipts``, so move ours to ``receipts`` before repeating the Submit below.
-            body |= {"receipts": run.receipts + own, "own_receipts": []}
+            body |= {"receipts": left_to_agents + own, "own_receipts": []}
             answer["pending"] = sorted({*answer.get("pending", ()), *map(participant_of, own)})
 
         # The application's next read must see the commit. Submit is idempotent and waits for the agents to commit their
@@ -236,16 +251,16 @@ class Committer:
                     answer |= {"pending": (), **repeated}
         return self._result(run.id, answer)
 
-    async def _recover(self, run: Run, error: ClusterError, tries: Tries) -> Json:
+    async def _recover(self, run: Run, left_to_agents: list[str], error: ClusterError, tries: Tries) -> Json:
         """Handle a failed Submit. Return a response if the run committed anyway, and raise otherwise."""
         if not tries.sent:
             await run.close(commit=False)
 
         # Even if the cluster rejected our Submit, a proxy may have delivered a second copy that succeeds. Ask the
         # cluster to roll the run back, and act on the outcome that it reports.
-        outcome = await self._release(run)
+        outcome = (await self._release(run)).get("outcome")
         if outcome == "COMMIT":
-            participants = [*map(participant_of, run.receipts), *(branch["participant"] for branch in run.payloads)]
+            participants = [*map(participant_of, left_to_agents), *(branch["participant"] for branch in run.payloads)]
             return {"outcome": outcome, "pending": sorted(set(participants))}
         if outcome == "ABORT":
             await run.close(commit=False)
@@ -290,23 +305,20 @@ class Committer:
             raise ClusterError(Problem("unknown-outcome", "the response has no outcome"), id)
         return answer
 
-    async def _release(self, run: Run) -> str | None:
-        """Ask the cluster to roll back the run. Return "COMMIT" or "ABORT", or None if the outcome is not known."""
+    async def _release(self, run: Run) -> Json:
+        """Ask the cluster to roll back the run. Return its response, which is empty if none has arrived."""
         # Wait at most 1 s for a response, and then keep trying in the background. Giving up would leave rows locked
         # until the run's timeout.
-        return await self._attempts.runtime.wait(self._send_release(run), 1)
+        return await self._attempts.runtime.wait(self._send_release(run), 1) or {}
 
-    async def _send_release(self, run: Run) -> str | None:
+    async def _send_release(self, run: Run) -> Json:
         body = {**run.identity(), "receipts": run.all_receipts()}
         if run.state.failure and run.state.failure.participant:
             body["participant"] = run.state.failure.participant
         try:
-            answer = await self._cluster.release(
-                self._attempts.runtime, self._start, run.id, body, time.monotonic() + 10
-            )
+            return await self._cluster.release(self._attempts.runtime, self._start, run.id, body, time.monotonic() + 10)
         except ClusterError:
-            return None  # the agents roll back at the run's timeout
-        return answer.get("outcome")
+            return {}  # the agents roll back at the run's timeout
 
     def _result(self, id: str, answer: Json) -> Result[None]:
         """Return the Result for a commit, or raise the error for an abort."""

@@ -32,6 +32,7 @@ from ..wire.errors import (
 from ..wire.failure import Failure
 from ..wire.names import participant_of, random_name
 from ..wire.problem import Problem, problem_of
+from ..wire.signing import Waits
 from ..wire.trace import Span
 from .commit import Committer
 from .limiter import SUBMITTED, Limiter, Permit
@@ -100,7 +101,6 @@ class Transaction:
         self._outer_context = context.get()
 
         self._repeated_calls = 0
-        self._last_error: Error | None = None
         self._run: Run | None = None  # the run that has the current permit
 
     def complete[T](self, step: Step[T]) -> T:
@@ -191,7 +191,7 @@ class Transaction:
             try:
                 return await self._attempt(name, once)
             except RetryError as retry:
-                error = self._last_error = retry.error
+                error = self._attempts.last_error = retry.error
 
             # Test mode can force one retry, to check that the function is safe to repeat. Ignore the deadline for that
             # retry, because the test may have paused in a debugger.
@@ -251,14 +251,14 @@ class Transaction:
         try:
             return await self._limiter.acquire(self._attempts.runtime, name, now - arrived, self._max_wait(now))
         except OverloadedError as error:
-            if not self._last_error:
+            if not self._attempts.last_error:
                 self._limiter.unreported.rejections.add(name)
                 error.id = self._chosen_id
                 raise
 
         # The function has already run, so this is not a rejection.
-        _extend_message(self._last_error, "it was not retried, because its concurrency limit was reached")
-        raise self._last_error
+        _extend_message(self._attempts.last_error, "it was not retried, because its concurrency limit was reached")
+        raise self._attempts.last_error
 
     def _max_wait(self, now: float) -> float:
         """Return how long a run may wait for its permit.
@@ -284,16 +284,17 @@ class Transaction:
             yield
         except ClusterError:
             out_of_time = time.monotonic() + MAX_PAUSE >= self._attempts.deadline
-            if self._last_error and out_of_time:
-                raise self._last_error from self._last_error.__cause__
+            if self._attempts.last_error and out_of_time:
+                raise self._attempts.last_error from self._attempts.last_error.__cause__
             raise
 
     async def _run_once(self, function: Callable[[], Any], id: str, since: str) -> Result[Any]:
+        run_id = random_name(15)
         if self._chosen_id:
             with self._starting_run():
-                await self._committer.await_unused(id)
+                await self._committer.await_unused(id, run_id)
 
-        run = self._run = Run(self._attempts, self._keys, self._deadlocks, id, since)
+        run = self._run = Run(self._attempts, self._keys, self._deadlocks, id, run_id, since)
         self._report.note_run(id, run.call_log)
         value, raised = None, None
         try:
@@ -332,8 +333,8 @@ class Transaction:
     def _fail(self, run: Run, failure: Failure, raised: BaseException | None) -> NoReturn:
         """Raise the error of a failed run, or RetryError to ask for another run."""
         # If the deadline cut this run short, the previous run's error is more informative than the timeout.
-        if failure.kind is RunTimeoutError and run.cut_short and self._last_error:
-            raise self._last_error
+        if failure.kind is RunTimeoutError and run.cut_short and self._attempts.last_error:
+            raise self._attempts.last_error
 
         self._record_failure(run, failure)
         error = _error_of(run, failure, raised)
@@ -358,7 +359,7 @@ class Transaction:
         else:
             self._report.note_failure(failure.reported_kind, failure.participant)
 
-        if failure.is_lock_timeout and run.detects_deadlocks:
+        if failure.is_lock_conflict and run.header.waits is Waits.LIMITED:
             self._deadlocks.add(self._attempts.options.name)
         if _is_repeated_call(run, failure):
             self._repeated_calls += 1

@@ -19,11 +19,11 @@ from ..cluster.nodes import Json
 from ..request.request import Request
 from ..runtime import Runtime
 from ..wire.errors import Error
-from ..wire.failure import EXHAUSTED
-from ..wire.names import DEBUG_ALLOWANCE, milliseconds, random_name
+from ..wire.failure import EXHAUSTED, SLOW_STATEMENT
+from ..wire.names import DEBUG_ALLOWANCE, milliseconds
 from ..wire.problem import Problem
 from ..wire.signing import TransactionHeader
-from .lock_timeout import Deadlocks, choose_lock_timeout
+from .lock_timeout import Deadlocks, choose_lock_wait, choose_waits
 from .options import Options
 
 # A run's timeout in test mode, in seconds. It is long so that a developer can pause a test in a debugger.
@@ -47,6 +47,8 @@ class Attempts:
     in_test_mode: bool = False
     started: float = field(default_factory=lambda: time.monotonic())  # looked up late, because tests patch it
     retries: int = 0
+    began_ms: int = 0  # the Unix time at which the first run began, or 0 before that
+    last_error: Error | None = None  # why the previous run failed
     # Set before a commit is requested, and cleared only once a rollback is certain.
     requested_commit: RequestedCommit | None = None
 
@@ -69,10 +71,12 @@ class Run(Request):
 
     is_caller = True
 
-    def __init__(self, attempts: Attempts, keys: Sequence[str], deadlocks: Deadlocks, id: str, since: str) -> None:
+    def __init__(
+        self, attempts: Attempts, keys: Sequence[str], deadlocks: Deadlocks, id: str, run: str, since: str
+    ) -> None:
         """Initialize the run.
 
-        ``deadlocks`` names the transactions that are suspected of deadlocking, and therefore get a short lock timeout.
+        ``deadlocks`` names the transactions that are suspected of deadlocking, and therefore get a short lock wait.
         ``since`` is a position in the cluster's log, noted before the run. It keeps the cluster from mistaking a very
         late retry of the commit request for a new transaction.
         """
@@ -87,18 +91,18 @@ class Run(Request):
         else:
             limit = f"its timeout of {timeout:g} s: raise the timeout option, or do less work in the transaction"
 
-        age = time.monotonic() - attempts.started
-        lock_timeout, self.detects_deadlocks = choose_lock_timeout(
-            min(timeout, options.timeout), age, attempts.may_retry, options.name in deadlocks
-        )
+        was_slow = attempts.last_error is not None and attempts.last_error.error_name == SLOW_STATEMENT
+        waits = choose_waits(attempts.may_retry, options.name in deadlocks, was_slow)
+        lock_wait = choose_lock_wait(waits, min(timeout, options.timeout), time.monotonic() - attempts.started)
+        attempts.began_ms = attempts.began_ms or milliseconds(time.time())
 
         # Build the header that calls to services will carry. Setting ``tickets`` to an empty dictionary, rather than
         # None, asks the services to hold their branches open between calls.
-        times = milliseconds(timeout), milliseconds(lock_timeout), milliseconds(time.time() + timeout)
+        times = milliseconds(timeout), milliseconds(lock_wait), milliseconds(time.time() + timeout)
         self.in_test_mode = attempts.in_test_mode
         holds = options.hold and not self.in_test_mode
         header = TransactionHeader(
-            id, random_name(15), *times, tickets={} if holds else None, serializable=options.serializable
+            id, run, *times, waits, attempts.began_ms, tickets={} if holds else None, serializable=options.serializable
         )
         super().__init__(attempts.runtime, header, keys, options.isolation, limit)
 

@@ -33,13 +33,13 @@ class CommitterInTestMode(Committer):
         """Return an empty id prefix and a dummy log index, without waiting for a leader."""
         return "", "0"
 
-    async def await_unused(self, id: str) -> None:
+    async def await_unused(self, id: str, run: str = "") -> None:
         if id in self._mode._committed_ids:
             raise AlreadyCommittedError(Problem("already-committed", f"another call has already committed {id}"), id)
 
-    async def _release(self, run: Run) -> str | None:
+    async def _release(self, run: Run) -> Json:
         """Do nothing, because there are no prepared branches for a cluster to roll back."""
-        return None
+        return {}
 
     async def _submit(self, id: str, body: Json, tries: Tries, deadline: float) -> Json:
         if id not in self._mode._committed_ids:

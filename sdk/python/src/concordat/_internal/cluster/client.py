@@ -110,9 +110,11 @@ class Cluster:
     async def get(self, runtime: Runtime, start: Status | None, id: str, deadline: float) -> Json:
         return await self._call(runtime, start, id, f"/{id}", None, deadline)
 
-    async def check(self, runtime: Runtime, start: Status | None, id: str, deadline: float, outwait: bool) -> Json:
+    async def check(
+        self, runtime: Runtime, start: Status | None, id: str, body: Json, deadline: float, outwait: bool
+    ) -> Json:
         """Ask whether an id chosen by the application is still unused. See ``admit`` for ``outwait``."""
-        return await self._call(runtime, start, id, f"/{id}:check", {}, deadline, outwait=outwait)
+        return await self._call(runtime, start, id, f"/{id}:check", body, deadline, outwait=outwait)
 
     async def _call(
         self,

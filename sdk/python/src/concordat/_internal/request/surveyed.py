@@ -15,7 +15,7 @@ from ..wire import errors
 from ..wire.names import random_name
 from ..wire.problem import problem_of
 from ..wire.reply import Reply, text_reply
-from ..wire.signing import TransactionHeader
+from ..wire.signing import TransactionHeader, Waits
 from ..wire.survey import Survey, site
 from .context import current
 from .incoming import Headers, IncomingRequest
@@ -50,7 +50,8 @@ class SurveyedRequest(IncomingRequest):
         for prepare in preparations:
             prepare()
 
-        header = TransactionHeader(f"survey-{random_name(20)}", random_name(15), _TIMEOUT_MS, _LOCK_TIMEOUT_MS, 0)
+        id, run = f"survey-{random_name(20)}", random_name(15)
+        header = TransactionHeader(id, run, _TIMEOUT_MS, _LOCK_TIMEOUT_MS, 0, Waits.LONG, 0)
         request = self._request = Request(runtime, header, [], route.get("isolation"), "an hour")
         request.in_test_mode = True
         request.defers_durable_blocks = route.get("defer_durable_blocks", False)

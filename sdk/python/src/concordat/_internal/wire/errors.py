@@ -37,9 +37,10 @@ class Error(Exception):
 class ConflictError(Error):
     """The transaction was rolled back because of a conflict, and may succeed if retried.
 
-    A conflict is a lock timeout, a deadlock, a serialization failure, or an exhausted resource such as a connection
-    pool. It also occurs if a service loses the work that it kept open between calls, or if the cluster refuses the
-    transaction, for example after a database failover. The caller receives this error once it cannot retry any more.
+    A conflict is a lock timeout, a deadlock, a serialization failure, a lost connection, a database under maintenance,
+    or an exhausted resource such as a connection pool. It also occurs if a service loses the work that it kept open
+    between calls, or if the cluster refuses the transaction, for example after a database failover. The caller receives
+    this error once it cannot retry any more.
     """
 
 

@@ -13,7 +13,11 @@ from .problem import Problem, routine_error_name
 from .response import ReceiptsHeader
 
 LOCK_TIMEOUT: Final = "lock-timeout"
+DEADLOCK: Final = "deadlock"
 EXHAUSTED: Final = "exhausted"
+CONNECTION_LOST: Final = "connection-lost"  # a kind of conflict, and the name of any error about a lost session
+INTERRUPTED: Final = "interrupted"
+SLOW_STATEMENT: Final = "slow-statement"  # the name of a lock timeout that an error handler may have hidden
 
 # Advice for SecondCallError, which means that a run tried to open a second branch in the same database. If both calls
 # go to one service, the remedy is a hold, which keeps one branch open across the calls. Otherwise the application can
@@ -64,17 +68,21 @@ _FAILURES: dict[type[Error], tuple[str, str]] = {
 # Maps the name of each kind of conflict in a response header to its name in the report.
 CONFLICT_KINDS: Final = {
     LOCK_TIMEOUT: "LOCK_TIMEOUT",
-    "deadlock": "DEADLOCK",
+    DEADLOCK: "DEADLOCK",
     "serialization": "SERIALIZATION_FAILURE",
     "lost-hold": "LOST_HOLD",
     EXHAUSTED: "EXHAUSTED",
+    CONNECTION_LOST: "UNAVAILABLE",
+    INTERRUPTED: "DATABASE_INTERRUPTED",
 }
 _CONFLICT_NAMES: Final = {
     LOCK_TIMEOUT: "lock-timeout",
-    "deadlock": "deadlock",
+    DEADLOCK: "deadlock",
     "serialization": "serialization-failure",
     "lost-hold": "hold-lost",
     EXHAUSTED: "pool-exhausted",
+    CONNECTION_LOST: "connection-lost",
+    INTERRUPTED: "database-interrupted",
 }
 
 
@@ -102,16 +110,16 @@ class Failure:
         self.problem = self.problem.extended(text)
 
     @property
-    def is_lock_timeout(self) -> bool:
-        return self.conflict == LOCK_TIMEOUT
+    def is_lock_conflict(self) -> bool:
+        return self.conflict in (LOCK_TIMEOUT, DEADLOCK)
 
     @property
     def severity(self) -> tuple[int, bool]:
         """A key that orders failures by severity.
 
-        A lock timeout outranks other conflicts, because the caller uses it to detect deadlocks across databases.
+        A lock timeout or deadlock outranks other conflicts, because it decides the wait policy of later runs.
         """
-        return list(_FAILURES).index(self.kind), self.is_lock_timeout
+        return list(_FAILURES).index(self.kind), self.is_lock_conflict
 
     @property
     def header(self) -> ReceiptsHeader:
@@ -163,3 +171,16 @@ def conflict(kind: str, message: str, cause: BaseException | None = None) -> Fai
 def lost_hold(message: str, cause: BaseException | None = None) -> Failure:
     """Return the retryable failure for a service that no longer has the open transaction from earlier calls."""
     return conflict("lost-hold", f"a service lost its hold on the transaction's earlier calls: {message}", cause)
+
+
+def ended_wait(id: str, reported_kind: object, participant: str) -> Failure | None:
+    """Return the failure of a run whose waiting session an agent has ended, given the cause that the cluster knows."""
+    where = f" in {participant}" if participant else ""
+    if reported_kind == CONFLICT_KINDS[DEADLOCK]:
+        failure = conflict(DEADLOCK, f"the run was the victim of a deadlock{where}: see `concordat tx explain {id}`")
+    elif reported_kind == CONFLICT_KINDS[LOCK_TIMEOUT]:
+        failure = conflict(LOCK_TIMEOUT, f"the run waited too long for a lock{where}")
+    else:
+        return None
+    failure.participant = participant
+    return failure

@@ -6,6 +6,7 @@ Signatures are HMAC-SHA256, with a key that callers and services share. A reques
 an expiry time.
 """
 
+import enum
 import hmac
 import os
 import re
@@ -79,6 +80,14 @@ class Signature:
         return parts[0] if parts and hmac.compare_digest(self.sign_response(parts[0]), header) else None
 
 
+class Waits(enum.StrEnum):
+    """A run's wait policy, which decides what may end its lock waits before its timeout (L5)."""
+
+    LONG = "long"  # the run will not be retried
+    LIMITED = "limited"  # it may be retried
+    SHORT = "short"  # it may be retried, and a run with the same name has just lost a lock conflict
+
+
 @dataclass(frozen=True)
 class TransactionHeader:
     """The contents of a Concordat-Transaction request header."""
@@ -86,8 +95,10 @@ class TransactionHeader:
     id: str
     run: str
     timeout_ms: int
-    lock_timeout_ms: int
+    lock_timeout_ms: int  # the run's lock wait
     expires_ms: int  # Unix time, according to the caller's clock
+    waits: Waits
+    began_ms: int  # when the transaction's first run began, by the same clock
     # One ticket for each hold (a database transaction that a service keeps open between calls). Empty if the run has no
     # holds yet, and None if the caller did not ask for holds.
     tickets: Tickets | None = None
@@ -102,7 +113,7 @@ class TransactionHeader:
         """Return the header value and signature for a new call. They are valid only with the given HTTP method."""
         value = (
             f"{self.id}:{self.run};timeout={self.timeout_ms};lock-timeout={self.lock_timeout_ms}"
-            f";expires={self.expires_ms};call={random_name(16)}"
+            f";expires={self.expires_ms};waits={self.waits};began={self.began_ms};call={random_name(16)}"
         )
         if self.serializable:
             value += ";serializable"
@@ -199,11 +210,15 @@ def _parse(signed: str) -> TransactionHeader:
                 f"the {TRANSACTION_HEADER} header is malformed: send end=prepare or end=drop, with tickets",
             )
         )
+
+    expires, waits, began = int(values["expires"]), values.get("waits", ""), values.get("began", "")
     return TransactionHeader(
         names[1],
         names[2],
         *timeouts,
-        int(values["expires"]),
+        expires,
+        Waits(waits) if waits in Waits else Waits.LIMITED,
+        int(began) if re.fullmatch(_PARAMETERS["expires"], began) else expires - timeouts[0],
         tickets,
         end=values.get("end", ""),
         no_redirect="no-redirect" in values,

@@ -505,6 +505,10 @@ class _Loan:
         # ``borrowed`` means that the caller was already using this connection, so it may have locks and settings that
         # must survive the run.
         self.lease = Lease(connection, self._give_back, self._discard, borrowed=request.is_caller and was_open)
+        changes = self._session_changes
+        self.lease.has_earlier_state = self.lease.borrowed and (bool(changes) or changes.may_hold_locks)
+        if not was_open and database.settings["OPTIONS"].get("pool"):
+            self.lease.set_aside = self._return_to_pool
         if request.hold:
             self.lease.pooled = FirstSession(wrapper, was_open)
             # If the application has run a SET on this connection, it will probably reset the setting when the request
@@ -541,13 +545,17 @@ class _Loan:
         if spare is not None:
             self._database.close(spare)
 
+    def _return_to_pool(self) -> None:
+        self._wrapper._detach()
+        self._database.close(self.lease.connection)
+
     def _discard(self) -> None:
         self._note_loss()
         self._database.discard(self.lease.connection)
 
     def _note_loss(self) -> None:
-        """Disable retries if the caller's connection is lost, because a new one would lack its session settings."""
-        if self.lease.borrowed:
+        """Disable retries if the caller's connection is lost, and a new one would lack its settings or locks."""
+        if self.lease.has_earlier_state:
             self._request.retry_obstacle = "the thread's connection was closed, and its session's settings are lost"
 
 

@@ -181,7 +181,7 @@ class _Engine(Database):
         finally:
             _pool_wait.reset(token)
 
-        lease = Lease(pooled.dbapi_connection, pooled.close, pooled.invalidate, pooled)
+        lease = Lease(pooled.dbapi_connection, pooled.close, pooled.invalidate, pooled, set_aside=pooled.close)
         if self.may_route:
             try:
                 self._check_destination(lease.connection)
@@ -338,7 +338,12 @@ def _check_out_in_hold(pool: Pool, connection: PooledConnection, begins_call: bo
     # With a NullPool, the listeners expect a new connection for every checkout. They cannot reconfigure this connection
     # for another call, so set ``unrestorable_session`` to make the hold's next call fail.
     if begins_call and not branch.has_earlier_calls:
-        states[record] = _ListenerState.of(connection)
+
+        def remember() -> None:
+            states[branch.lease.pooled._connection_record] = _ListenerState.of(connection)
+
+        remember()
+        branch.call.after_reconnect.append(remember)
         if _configures_new_connections(pool):
             branch.unrestorable_session = (
                 "the listeners of its NullPool expect a new connection for each use: set the tenant with SET LOCAL in "
@@ -436,6 +441,8 @@ class PooledConnection(Connection):
         # The transaction that the latest ``rollback`` ended, for ``_close_special``.
         self._rolled_back: LocalTransaction | None = None
 
+    def _follow_branch(self) -> None:
+        super()._follow_branch()
         self._pooled = pooled = self.branch.lease.pooled
         self.info, self.record_info = pooled.info, pooled.record_info
         # SQLAlchemy registers finalize callbacks to reset connection options at checkin. They need not run, because the
