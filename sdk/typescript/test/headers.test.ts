@@ -12,6 +12,14 @@ test("requests are verified as in all libraries", () => {
   }
 });
 
+test("the wait policy and the beginning are read as in all libraries", () => {
+  for (const { name, now, method, header, waits, began } of requests.filter((vector: object) => "waits" in vector)) {
+    const verified = verifyRequest(keys, method, header, now);
+    assert.ok("parameters" in verified, name);
+    assert.deepEqual([verified.parameters.waits, verified.parameters.began], [waits, began], name);
+  }
+});
+
 test("responses are signed and verified as in all libraries", () => {
   for (const { name, request, header, valid } of responses) {
     const verified = verifyRequest(keys, "POST", request, requests[0].now);

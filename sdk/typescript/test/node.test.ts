@@ -349,7 +349,7 @@ test("a short wait ends in a conflict if the pool is exhausted, but not if it op
   await exhausted.pool.connect();
   const call = async (pool: pg.Pool) => {
     const send = await serve(t, (_req, res) => pool.query("UPDATE t", () => res.end()));
-    return (await send({ headers: signed("GET", { lockTimeout: 10 }) }))[1];
+    return (await send({ headers: signed("GET", { lockWait: 10 }) }))[1];
   };
   const slow = call(opening.pool);
   const open = (await opened) as () => void;

@@ -2,6 +2,9 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import { isInvalidSql } from "../dist/branch/sql-error.js";
 import { Unreported } from "../dist/caller/counts.js";
+import { failureOf } from "../dist/caller/report.js";
+import type { Request } from "../dist/request/request.js";
+import { Failures, isConflictKind } from "../dist/wire/failures.js";
 
 const shared = require("../../testdata/reports.json");
 
@@ -27,5 +30,13 @@ test("invalid SQL is told from other errors", () => {
   for (const { name, state, number, invalid } of shared.sql) {
     const error = number ? { errno: number, sqlState: state } : { code: state, severity: "ERROR" };
     assert.equal(isInvalidSql(error), invalid, name);
+  }
+});
+
+test("conflicts are named and reported as in all libraries", () => {
+  for (const { conflict, error, failure } of shared.conflicts) {
+    const failures = new Failures("id", "not asked");
+    const thrown = failures.failConflict(isConflictKind(conflict) ? conflict : "other");
+    assert.deepEqual([thrown.errorName, failureOf({ failures } as Request, thrown)], [error, failure]);
   }
 });

@@ -24,7 +24,8 @@ export const RECEIPT = "shop=id:Run45678:q";
 
 /** Returns the headers of a call in a transaction. */
 export function signed(method = "GET", changes: Partial<RunParameters> = {}) {
-  const run = { id: "id", run: "Run45678", timeout: 60_000, lockTimeout: 60_000, expires: Date.now() + 60_000 };
+  const times = { timeout: 60_000, lockWait: 60_000, began: Date.now(), expires: Date.now() + 60_000 };
+  const run: RunParameters = { id: "id", run: "Run45678", waits: "long", ...times };
   return { "concordat-transaction": signRequest(createSecretKey(KEY, "ascii"), method, { ...run, ...changes }).header };
 }
 

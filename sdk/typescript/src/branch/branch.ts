@@ -26,7 +26,7 @@
 // docs/design/libraries/branch.md, and structure.md beside it.
 
 import type { EventEmitter } from "node:events";
-import { race } from "../support/time.js";
+import { race, sleep } from "../support/time.js";
 import { messageOf, NamedError, named, namedText } from "../wire/errors.js";
 import type { InvalidSql } from "../wire/failures.js";
 import { MAX_TIMEOUT, millis, qualifierOf } from "../wire/names.js";
@@ -38,12 +38,15 @@ import { type IsolationLevel, isolationIn, isStricter, KnownIsolation } from "./
 import type { Pool } from "./pool.js";
 import { type BranchScope, timeLeft } from "./scope.js";
 import { SessionLocks } from "./session-locks.js";
-import { explain, isFromDatabase } from "./sql-error.js";
+import { explain, isFromDatabase, isLostSession, isMaintenance } from "./sql-error.js";
 import { StateMachine } from "./state.js";
 import { TrackedSettings } from "./tracked-settings.js";
 
 /** How long the library's own statements may take before the connection is considered dead, in milliseconds. */
 export const STEP_TIMEOUT = 5000;
+
+/** The time between attempts to begin in a database that is briefly unavailable, in milliseconds. */
+const MAINTENANCE_PAUSE = 100;
 
 const EXHAUSTED = Symbol("exhausted");
 
@@ -98,6 +101,8 @@ export class Branch extends StateMachine implements BranchState {
   hasEarlierCalls = false;
   /** Called once, when the branch releases its connection. */
   onRelease?: () => void;
+  /** Takes a connection again, after the begin has waited for maintenance without one. */
+  reconnect = (): Promise<void> => this.connect(true);
   /** The session may have leftover state, such as a role, that the connection's next user must not inherit. */
   dirtySession = false;
 
@@ -132,11 +137,19 @@ export class Branch extends StateMachine implements BranchState {
     this.hasEarlierCalls = true;
   }
 
-  /** Remembers a statement that has taken a whole lock timeout, which an error handler may have hidden. */
-  noteDuration(milliseconds: number): void {
-    const { lockTimeout } = this.scope;
-    const limit = this.dialect.syntax === "postgres" ? lockTimeout : lockTimeout - (lockTimeout % 1000);
-    this.effects.hasSlowStatement ||= milliseconds >= Math.max(limit, 1000);
+  /** Fails the run if a statement has taken a whole lock timeout, whose error a handler may have hidden. */
+  failIfSlow(milliseconds: number): Error | undefined {
+    const limit = this.protocol.lockTimeout;
+    if (limit === undefined || milliseconds < limit || !this.#mayFail) return undefined;
+
+    this.causedFailure = true;
+    return this.scope.failures.failSlowStatement(limit);
+  }
+
+  /** Whether the request has not failed or ended for another reason. */
+  get #mayFail(): boolean {
+    const { scope } = this;
+    return !scope.failures.failure && !scope.signal.aborted && timeLeft(scope) > 0;
   }
 
   get callSavepoint(): string {
@@ -190,7 +203,7 @@ export class Branch extends StateMachine implements BranchState {
     const acquired = this.pool.acquire();
     try {
       this.connection = await race(giveUp ? Promise.race([acquired, giveUp]) : acquired, signal, timeout);
-      this.connection.on("error", this.disconnect);
+      this.connection.on("error", this.#loseSession);
     } catch (error) {
       // Pools cannot cancel a checkout, so release the connection if it arrives later.
       acquired.then((connection) => this.pool.release(connection, false)).catch(() => {});
@@ -221,7 +234,7 @@ export class Branch extends StateMachine implements BranchState {
     this.dirtySession = false;
     this.#deferred = [];
 
-    if (!discard) connection?.off("error", this.disconnect);
+    if (!discard) connection?.off("error", this.#loseSession);
     if (connection) this.pool.release(connection, discard);
 
     this.onRelease?.();
@@ -235,6 +248,19 @@ export class Branch extends StateMachine implements BranchState {
     });
     this.#rejectQuery?.(cause);
     this.release(true);
+  };
+
+  /**
+   * Handles a session that the server or the network has ended. This is also how an agent ends a lock wait, as nothing
+   * can catch it. Unless a PREPARE or COMMIT was sent, the branch has rolled back, so the run may be retried.
+   */
+  readonly #loseSession = (cause: unknown): void => {
+    const isInUse = this.begin === "confirmed" && this.state === "begun" && !this.rollback;
+    if (isInUse && !this.triedToPrepare && !this.onePhase && this.#mayFail) {
+      this.causedFailure = true;
+      this.lost ??= this.scope.failures.failConflict("connection-lost", cause);
+    }
+    this.disconnect(cause);
   };
 
   /** Closes the connection if an application statement is still running after 100 ms. Safe to call at any time. */
@@ -291,7 +317,11 @@ export class Branch extends StateMachine implements BranchState {
     return new Promise((resolve, reject) => {
       if (!this.connection) throw this.lost;
       this.#rejectQuery = reject;
-      query(this.connection).then(resolve, reject);
+      const { connection } = this;
+      query(connection).then(resolve, (error) => {
+        if (isLostSession(error) && connection === this.connection) this.#loseSession(error);
+        reject(error);
+      });
     });
   }
 
@@ -327,16 +357,43 @@ export class Branch extends StateMachine implements BranchState {
     let batch = [...this.#deferred, ...statements];
     this.#deferred = [];
 
+    let reserve: number | undefined; // the time that a wait for maintenance leaves for the work itself
     for (;;) {
+      const left = timeLeft(this.scope);
       try {
-        return await this.#sendAll(batch);
+        const rows = await this.#sendAll(batch);
+        if (this.begin && batch.length > 0) this.begin = "confirmed";
+        return rows;
       } catch (error) {
+        reserve ??= left / 4;
+        if (this.protocol.renewBegin && isMaintenance(error) && timeLeft(this.scope) > reserve) {
+          await this.#pause();
+          batch = this.protocol.renewBegin(batch);
+          continue;
+        }
+
         // A pool learns from such an error how its database wants a branch to begin: see tracked-settings.ts.
         const corrected = this.protocol.beginAgain?.(error, batch);
         if (!corrected) throw error;
         batch = corrected;
       }
     }
+  }
+
+  /** Waits between two attempts to begin. Meanwhile, ordinary requests can use the connection. */
+  async #pause(): Promise<void> {
+    if (this.dialect.errorAborts) await this.#sendAll(["ROLLBACK"]);
+    this.release();
+
+    try {
+      await sleep(MAINTENANCE_PAUSE, this.scope.signal);
+      this.scope.signal.throwIfAborted();
+      await this.reconnect();
+    } catch (error) {
+      this.lost ??= error as Error;
+      throw error;
+    }
+    for (const notify of this.call.afterReconnect) notify();
   }
 
   async #sendAll(statements: string[]): Promise<string> {
@@ -366,15 +423,17 @@ export class Branch extends StateMachine implements BranchState {
 
   /** Translates an error from one of the library's own statements into an error for the application. */
   explain(cause: unknown, step: Step): Error {
+    if (this.lost && this.lost === this.scope.failures.failure) return this.lost;
+
     this.causedFailure = classify(cause, step)?.kind !== "second-call"; // that error already names the database
     return explain(cause, step, this.scope, this.hasEarlierCalls);
   }
 
   /** The arguments of the routine that begins a branch. */
   beginArguments(): string {
-    const { run, lockTimeout, independent } = this.scope;
+    const { run, lockWait, independent } = this.scope;
     const participant = this.pool.participant ? `'${this.pool.participant}'` : "NULL";
-    return `'${run}', ${millis(timeLeft(this.scope))}, ${millis(lockTimeout)}, ${independent}, ${participant}`;
+    return `'${run}', ${millis(timeLeft(this.scope))}, ${millis(lockWait)}, ${independent}, ${participant}`;
   }
 
   setReceipt(receipt: string): void {
@@ -398,11 +457,13 @@ export class Branch extends StateMachine implements BranchState {
     if (this.state === "not-begun") {
       this.markBegun();
       this.independent = scope.independent;
-      return this.protocol.begin(this.#chooseIsolation(level), suitsReadCommitted).catch((error: Error) => {
+      await this.protocol.begin(this.#chooseIsolation(level), suitsReadCommitted).catch((error: Error) => {
         scope.failures.unavailable ||= !scope.failures.failure && !scope.signal.aborted;
         this.lost ??= error; // with no transaction open, later statements would autocommit
         throw error;
       });
+      this.begin = this.dialect.batchesStatements ? "queued" : "confirmed";
+      return;
     }
 
     // This local transaction expects the session's default level, but an earlier one may have chosen a weaker level.

@@ -8,4 +8,6 @@ export class Call {
   ownLockTimeout = false;
   /** The library has sent SQL since the application's last statement, which overwrites values such as ROW_COUNT(). */
   sentOwnSql = false;
+  /** Called when a begin that has waited for maintenance has taken another connection. */
+  readonly afterReconnect: (() => void)[] = [];
 }

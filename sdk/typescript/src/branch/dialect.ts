@@ -115,12 +115,14 @@ export interface Protocol {
    * returns the batch to send instead.
    */
   beginAgain?(error: unknown, statements: string[]): string[] | undefined;
-  /** Queues the SQL that applies the run's lock timeout again, unless the session's is shorter. */
+  /** Returns a batch that contained the begin, with the time that remains now. */
+  renewBegin?(statements: string[]): string[];
+  /** The lock timeout that the begin sets in the database, in ms. Most branches have none that fires within their run. */
+  readonly lockTimeout?: number;
+  /** Queues the SQL that applies the branch's lock timeout again, unless the session's is shorter. */
   limitLockWaits?(): void;
   /** The SQL around a query that must not write. An error handler could hide the error of a read-only savepoint. */
   readonly writeGuard?: { before: string; after: string };
-  /** Makes the end of the branch fail if the database has error handlers that could hide a lock timeout. */
-  checkSlowStatement?(): Promise<void>;
   /** Called before each statement that does not look like a write. */
   beforeRead?(text: string): Promise<void>;
   /** Called right before each statement, to make the application's session locks last until the global commit. */
@@ -143,6 +145,8 @@ export interface Protocol {
   rollBack(): Promise<void>;
   /** Resets the session for reuse after a one-phase commit or a rollback. If this throws, the connection is closed. */
   cleanUp?(): Promise<void>;
+  /** Whether the library may call `settle`, instead of leaving that to the agent. */
+  readonly maySettle: boolean;
   /** Commits or rolls back the prepared branch. */
   settle(verb: "COMMIT" | "ROLLBACK"): Promise<void>;
   /**

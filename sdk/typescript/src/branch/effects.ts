@@ -8,8 +8,6 @@ export class Effects {
   queried = false;
   /** A read has named a function or view that locks rows. Such locks last until the global commit only after a prepare. */
   namedLockingCode = false;
-  /** A statement has taken a whole lock timeout, which an error handler may have hidden. */
-  hasSlowStatement = false;
 
   get sentWrite(): boolean {
     return this.writeStatements > 0;

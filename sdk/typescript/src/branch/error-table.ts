@@ -26,6 +26,8 @@ export type Step = "begin" | "statement" | "prepare" | "commit";
 export type Reaction =
   /** The run fails, and may be retried. After an outdated receipt, the branch first asks for a current one. */
   | { kind: "conflict" | "outdated-receipt"; conflict: ConflictKind }
+  /** The database will take branches again soon, so the branch waits and begins again. In the end it is a conflict. */
+  | { kind: "maintenance"; conflict: ConflictKind }
   /** The same, for lack of a resource. */
   | { kind: "exhausted"; name: string }
   /** The run fails. `advice` follows the database's message. */
@@ -59,14 +61,17 @@ export const ERROR_TABLE: readonly Row[] = [
   { code: "YC006", step: "begin", words: "settings to compare", kind: "listed-settings" },
   { code: "YC007", ...refuse("transactions-overlap", "the database rejected a write") },
   { code: "YC008", step: "begin", words: "settings to compare", kind: "scoped-settings" },
+  { code: "YC009", step: "begin", kind: "maintenance", conflict: "interrupted" },
 
   {
     code: "40001",
     step: "prepare",
     words: "outdated information",
     kind: "outdated-receipt",
-    conflict: "serialization",
+    conflict: "interrupted",
   },
+  { code: "40001", words: "[database-interrupted]", kind: "conflict", conflict: "interrupted" },
+  { code: "40001", words: "[server-not-admitted]", kind: "conflict", conflict: "interrupted" },
   { code: "40001", kind: "conflict", conflict: "serialization" },
   { code: "40P01", kind: "conflict", conflict: "deadlock" },
   { code: "55P03", kind: "conflict", conflict: "lock-timeout" },
@@ -88,6 +93,8 @@ export const ERROR_TABLE: readonly Row[] = [
       "MATERIALIZED VIEW CONCURRENTLY uses a temporary table too. Release session locks before the request ends",
   },
 
+  { code: 1020, words: "[database-interrupted]", kind: "conflict", conflict: "interrupted" },
+  { code: 1020, words: "[server-not-admitted]", kind: "conflict", conflict: "interrupted" },
   { code: 1020, kind: "conflict", conflict: "serialization" },
   { code: 1205, kind: "conflict", conflict: "lock-timeout" },
   { code: 3572, kind: "conflict", conflict: "lock-timeout" },

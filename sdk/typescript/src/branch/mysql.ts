@@ -8,6 +8,7 @@
 import { participantOf } from "../wire/names.js";
 import type { BranchState, Dialect, Protocol } from "./dialect.js";
 import type { IsolationLevel } from "./isolation.js";
+import { timeLeft } from "./scope.js";
 
 /** The name of each pool's database. */
 const databases = new WeakMap<object, string>();
@@ -72,6 +73,8 @@ class MysqlProtocol implements Protocol {
   #counters?: string;
   /** Matches the names of the functions and views that lock rows. The server does not tell a session what it holds. */
   #lockingCode?: RegExp;
+  /** MySQL has prepared the branch, so this session has no part in it any more. */
+  #isLeftToAgent = false;
 
   constructor(private readonly branch: BranchState) {}
 
@@ -95,7 +98,7 @@ class MysqlProtocol implements Protocol {
     }
 
     try {
-      const result = await branch.step(this.#call(`begin_branch_2(${branch.beginArguments()})`));
+      const result = await branch.step(this.#beginBranch());
       const [receipt = "", ...pattern] = result.split(" ");
       branch.setReceipt(receipt);
       if (pattern.length > 0) this.#lockingCode = new RegExp(pattern.join(" "), "i");
@@ -116,6 +119,15 @@ class MysqlProtocol implements Protocol {
     // this, call the stored procedure hold_branch, which accesses a table, before setting any savepoint.
     if (branch.held || branch.scope.serializable) await branch.step(this.#call("hold_branch()"));
     if (branch.held) branch.setCallSavepoint();
+  }
+
+  #beginBranch(): string {
+    const { waits, began } = this.branch.scope;
+    return this.#call(`begin_branch_3(${this.branch.beginArguments()}, '${waits}', ${began})`);
+  }
+
+  renewBegin(): string[] {
+    return [this.#beginBranch()];
   }
 
   /**
@@ -160,17 +172,14 @@ class MysqlProtocol implements Protocol {
     await this.branch.step(this.#call("end_call()"));
   }
 
+  /** Ends a wait at least a second after the run. Without an agent, nothing else would limit a write. */
   limitLockWaits(): void {
     const { branch } = this;
-    const seconds = Math.max(Math.floor(branch.scope.lockTimeout / 1000), 1); // see Branch.noteDuration
+    const seconds = Math.ceil(Math.max(timeLeft(branch.scope), 0) / 1000) + 1;
     branch.defer(
       `SET SESSION innodb_lock_wait_timeout = CAST(LEAST(@@innodb_lock_wait_timeout, ${seconds}) AS UNSIGNED),` +
         ` lock_wait_timeout = CAST(LEAST(@@lock_wait_timeout, ${seconds}) AS UNSIGNED)`,
     );
-  }
-
-  async checkSlowStatement(): Promise<void> {
-    await this.branch.sql(this.#call("check_slow_statement()"));
   }
 
   async callHasWritten(): Promise<boolean> {
@@ -190,11 +199,13 @@ class MysqlProtocol implements Protocol {
   async prepare(): Promise<void> {
     const { branch } = this;
     branch.triedToPrepare = true;
-    await this.#end(
-      this.#call(`mark_branch_2(${branch.watchedUntil})`),
-      `XA END ${this.#xid}`,
-      `XA PREPARE ${this.#xid}`,
-    );
+    const xid = this.#xid;
+    const statements = [this.#call(`mark_branch_2(${branch.watchedUntil})`), `XA END ${xid}`, `XA PREPARE ${xid}`];
+    if (this.maySettle) return this.#end(...statements);
+
+    await branch.sql(...statements);
+    this.#isLeftToAgent = true;
+    await this.#end();
   }
 
   async commitOnePhase(): Promise<void> {
@@ -206,7 +217,7 @@ class MysqlProtocol implements Protocol {
     const { branch } = this;
 
     // A missing receipt means that begin_branch failed, so XA START was never sent.
-    if (!branch.receipt) return;
+    if (!branch.receipt || this.#isLeftToAgent) return;
 
     await branch.sql(`XA END ${this.#xid}`).catch(() => {}); // fails after a deadlock
     await branch.sql(`XA ROLLBACK ${this.#xid}`);
@@ -219,10 +230,15 @@ class MysqlProtocol implements Protocol {
   /** Runs the statements and resets the session, stopping at the first error. On MariaDB this is one round trip. */
   async #end(...first: string[]): Promise<void> {
     const { branch } = this;
-    const statements = [...first, this.#call("end_branch(false)")];
+    const statements = [...first, this.#call("end_branch_2(false)")];
 
     if (mariadbPools.has(branch.pool)) await branch.sql(`BEGIN NOT ATOMIC ${statements.join("; ")}; END`);
     else await branch.sql(...statements);
+  }
+
+  /** MySQL can crash after a session that has sent XA START commits or rolls back a prepared branch. */
+  get maySettle(): boolean {
+    return mariadbPools.has(this.branch.pool);
   }
 
   async settle(verb: "COMMIT" | "ROLLBACK"): Promise<void> {

@@ -22,6 +22,7 @@ export async function commitOnePhase(branch: Branch, hasChangedState: boolean): 
   signal.throwIfAborted();
 
   try {
+    branch.onePhase = { outcome: "unknown" };
     await branch.protocol.commitOnePhase();
   } catch (cause) {
     return endFailedCommit(branch, cause);

@@ -18,7 +18,7 @@ import { timeLeft } from "./scope.js";
 import { SettingsList, settingsListOf } from "./tracked-settings.js";
 
 /** The revision of the routines that this library needs. */
-const REVISION = 7;
+const REVISION = 8;
 
 const BEGIN_BRANCH = "CALL concordat.begin_branch";
 const REMEMBER_SETTINGS = "CALL concordat.remember_settings";
@@ -82,6 +82,7 @@ class PostgresProtocol implements Protocol {
 
   #hasDerivedReceipt = false;
 
+  readonly maySettle = true;
   readonly writeGuard = { before: "CALL concordat.forbid_writes()", after: "CALL concordat.check_no_writes()" };
 
   constructor(private readonly branch: BranchState) {
@@ -101,8 +102,18 @@ class PostgresProtocol implements Protocol {
     const { branch } = this;
     branch.defer(isolation ? `BEGIN ISOLATION LEVEL ${isolation.toUpperCase()}` : "BEGIN");
     for (const statement of this.#assume(this.#cache.settingsList)) branch.defer(statement);
-    branch.defer(`${BEGIN_BRANCH}(${branch.beginArguments()}, ${REVISION}, ${lockKey(branch.scope.run)})`);
+    branch.defer(this.#beginBranch());
     if (branch.held) branch.setCallSavepoint();
+  }
+
+  #beginBranch(): string {
+    const { run, waits, began } = this.branch.scope;
+    return `${BEGIN_BRANCH}(${this.branch.beginArguments()}, ${REVISION}, ${lockKey(run)}, waits => '${waits}', began => ${began})`;
+  }
+
+  renewBegin(sent: string[]): string[] {
+    const statements = sent.filter((statement) => statement !== "ROLLBACK");
+    return statements.map((statement) => (statement.startsWith(BEGIN_BRANCH) ? this.#beginBranch() : statement));
   }
 
   /** Makes the branch follow a list of settings, and returns the statements that must precede begin_branch. */
@@ -142,13 +153,13 @@ class PostgresProtocol implements Protocol {
     locks.haveChanged = nextChangesLocks;
   }
 
-  limitLockWaits(): void {
-    const limit = `concordat.safe_lock_timeout(${millis(this.branch.scope.lockTimeout)})`;
-    this.branch.defer(`SELECT concordat.shorten_timeout('lock_timeout', ${limit})`);
+  get lockTimeout(): number | undefined {
+    const { waits, lockWait } = this.branch.scope;
+    return waits === "short" ? millis(lockWait) : undefined;
   }
 
-  async checkSlowStatement(): Promise<void> {
-    this.branch.defer("CALL concordat.check_slow_statement()");
+  limitLockWaits(): void {
+    if (this.lockTimeout) this.branch.defer(`SELECT concordat.shorten_timeout('lock_timeout', ${this.lockTimeout})`);
   }
 
   callHasWritten(): Promise<boolean> {
@@ -244,7 +255,7 @@ class PostgresProtocol implements Protocol {
    */
   #validationStatements(): string[] {
     const { scope } = this.branch;
-    const longestWait = millis(Math.min(scope.lockTimeout, timeLeft(scope)));
+    const longestWait = millis(Math.min(scope.lockWait, timeLeft(scope)));
 
     return [
       "BEGIN ISOLATION LEVEL SERIALIZABLE READ WRITE",

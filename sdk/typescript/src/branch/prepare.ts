@@ -49,7 +49,6 @@ export async function endIfOnlyRead(branch: Branch, mustPrepare: boolean, hasCha
   }
 
   try {
-    if (branch.effects.hasSlowStatement) await branch.protocol.checkSlowStatement?.();
     if (!(await branch.protocol.endIfOnlyRead(mustPrepare))) return false;
   } catch (error) {
     throw branch.explain(error, "prepare");

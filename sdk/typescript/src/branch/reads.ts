@@ -28,7 +28,7 @@ export async function noteProtectedReads(branch: Branch): Promise<void> {
     for (const participant of list.split("+").filter(isParticipant)) protectedReads.add(participant);
   } catch (cause) {
     // Without an answer, a later write could lose an update unnoticed, so fail the run and close the connection.
-    if (branch.lost) failures.failConflict("other", branch.lost);
+    if (branch.lost) failures.failConflict("connection-lost", branch.lost);
     else
       failures.fail(
         "rollback-only",

@@ -2,6 +2,7 @@
 // this directory must not import the request layer. The request therefore passes them in through this interface.
 
 import type { Failures } from "../wire/failures.js";
+import type { Waits } from "../wire/signing.js";
 import type { IsolationLevel } from "./isolation.js";
 
 /** What a branch knows about its request. A branch that stays open between calls gets a new scope for each call. */
@@ -10,8 +11,11 @@ export interface BranchScope {
   readonly run: string;
   /** When the request times out, as a `performance.now()` value. */
   readonly deadline: number;
-  /** How long a statement may wait for a lock, in ms. */
-  readonly lockTimeout: number;
+  readonly waits: Waits;
+  /** After how many ms a wait for a lock may be ended, as far as `waits` allows. */
+  readonly lockWait: number;
+  /** When the transaction's first run began, in Unix milliseconds. */
+  readonly began: number;
   /** How long to wait for a pooled connection, or for a branch's connection to become free, in ms. */
   readonly poolTimeout: number;
   /** The isolation level declared by the route or the transaction function. */

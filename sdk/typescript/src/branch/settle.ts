@@ -57,9 +57,10 @@ async function participantName(branch: Branch): Promise<string | undefined> {
   return name && isParticipant(name) ? name : undefined;
 }
 
-/** Commits or rolls back a prepared branch. If this fails, the database's agent settles the branch instead. */
+/** Commits or rolls back a prepared branch. If this fails or is not allowed, the database's agent does it instead. */
 export async function settle(branch: Branch, verb: "COMMIT" | "ROLLBACK"): Promise<void> {
   if (branch.state !== "prepared") return;
+  if (!branch.protocol.maySettle) return branch.release();
   if (!branch.connection) await branch.acquire(1000);
 
   try {

@@ -20,8 +20,19 @@ function endsSession(error: unknown): boolean {
   const { state, errno } = codes(error);
 
   // These codes indicate connection errors, server shutdowns, killed sessions and idle timeouts.
-  return !state || /^(08|57P|25P03)/.test(state) || errno === 1927 || errno === 4031;
+  return !state || /^(08|57P|25P03)/.test(state) || [1927, 2006, 2013, 4031].includes(errno ?? 0);
 }
+
+/**
+ * Reports whether the server or the network has ended the session. An error of the driver may instead be about the
+ * application's own timeout or parameters, and so may a protocol violation.
+ */
+export function isLostSession(error: unknown): boolean {
+  const { state } = codes(error);
+  return state ? state !== "08P01" && endsSession(error) : Object(error).fatal === true;
+}
+
+export const isMaintenance = (error: unknown): boolean => classify(error, "begin")?.kind === "maintenance";
 
 /**
  * Like `endsSession`, but also matches "query interrupted", which MariaDB and MySQL may report for a killed connection.
@@ -112,11 +123,16 @@ export function readOnlyError(): Error {
  */
 export function explain(cause: unknown, step: Step, scope: BranchScope, hasEarlierCalls: boolean): Error {
   const { failures, signal } = scope;
-  if (hasEarlierCalls && isDisconnection(cause) && !signal.aborted) return failures.failConflict("lost-hold", cause);
+  const isEnding = step === "prepare" || step === "commit";
+  if (hasEarlierCalls && isDisconnection(cause) && !signal.aborted) {
+    return failures.failConflict("lost-hold", cause, isEnding ? "connection-lost" : undefined);
+  }
 
-  const reaction = classify(cause, step);
+  // The begin may have been queued until any step.
+  const reaction = classify(cause, isMaintenance(cause) ? "begin" : step);
   switch (reaction?.kind) {
     case "conflict":
+    case "maintenance":
     case "outdated-receipt":
       return failures.failConflict(reaction.conflict, cause);
     case "exhausted":
@@ -139,7 +155,6 @@ export function explain(cause: unknown, step: Step, scope: BranchScope, hasEarli
   // supported"). In a read-only session, preparing it fails. Leave the database's error out of the message, because
   // PostgreSQL's hint would tell the user to weaken the isolation level.
   const { state = "" } = codes(cause);
-  const isEnding = step === "prepare" || step === "commit";
   const isReadOnly = (!isEnding && state === "0A000") || (step === "prepare" && isRefusedWrite(cause));
   if (scope.serializable && isReadOnly) {
     return failures.fail(
@@ -153,7 +168,7 @@ export function explain(cause: unknown, step: Step, scope: BranchScope, hasEarli
   }
 
   // An error aborted the transaction (25P02), or the connection failed.
-  if (isEnding && ["25P02", ""].includes(state)) {
+  if (isEnding && (state === "25P02" || endsSession(cause))) {
     return failures.fail("rollback-only", named("connection-lost", `the branch was lost before its ${step}`), {
       cause,
     });

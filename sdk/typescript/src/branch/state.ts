@@ -12,6 +12,8 @@ export type State = "not-begun" | "begun" | "parked" | "prepared" | "completed";
 /** A branch's state and its transitions. */
 export class StateMachine {
   #state: State = "not-begun";
+  /** Set once the begin is in the queue, or the database has accepted it. */
+  begin?: "queued" | "confirmed";
   /** Set once the rollback of the unprepared branch has started. */
   rollback?: "started" | "confirmed";
 

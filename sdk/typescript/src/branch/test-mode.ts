@@ -22,6 +22,7 @@ export function testDialect(real: Dialect): Dialect {
 /** Runs a branch as an ordinary transaction, or as a savepoint in the test's transaction. */
 class TestProtocol implements Protocol {
   readonly savepoints?: PlainSavepoints;
+  readonly maySettle = true;
   /** Whether the branch is a savepoint inside a transaction that the test has opened. */
   #nested = false;
 

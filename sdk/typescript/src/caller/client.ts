@@ -18,7 +18,7 @@ import { loadSigningKeys } from "../wire/signing.js";
 import { ClusterCoordinator } from "./commit.js";
 import { Unreported } from "./counts.js";
 import { Limiter } from "./limiter.js";
-import { LockTimeouts } from "./lock-timeout.js";
+import { LockWaits } from "./lock-timeout.js";
 import { callSite } from "./report.js";
 import { DEFAULT_DEADLINE, MAX_DEADLINE, Transaction } from "./retry.js";
 import { testMode } from "./test-mode.js";
@@ -45,7 +45,7 @@ export class Client {
   readonly #signingKey?: KeyObject;
   readonly #limiter = new Limiter();
   readonly #unreported = new Unreported();
-  readonly #lockTimeouts = new LockTimeouts();
+  readonly #lockWaits = new LockWaits();
   readonly #warned = new Set<string>();
   #cluster?: ClusterCoordinator;
 
@@ -68,7 +68,7 @@ export class Client {
       coordinator: this.#coordinator(),
       limiter: this.#limiter,
       unreported: this.#unreported,
-      lockTimeouts: this.#lockTimeouts,
+      lockWaits: this.#lockWaits,
       warned: this.#warned,
       signingKey: this.#signingKey,
     };

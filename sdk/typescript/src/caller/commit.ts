@@ -2,13 +2,14 @@
 // are under "Ending a run" in docs/design/libraries/caller.md.
 //
 // A Submit lists the run's receipts, each of which identifies one prepared branch. The cluster logs its decision and
-// commits the services' branches through its agents, while the caller commits its own. The hard case is a Submit that
-// fails: it may have taken effect anyway, so the caller must not roll back until the cluster confirms an abort.
+// commits the services' branches through its agents, while the caller commits its own, except in MySQL. The hard case is
+// a Submit that fails: it may have taken effect anyway, so the caller must not roll back until the cluster confirms an
+// abort.
 
 import type { OnePhase } from "../branch/branch.js";
 import { type Answer, type Cluster, pause, TRY_TIMEOUT, type Tries } from "../cluster/client.js";
 import type { Status } from "../cluster/nodes.js";
-import { release, type Submission, submit } from "../cluster/submit.js";
+import { type Released, release, type Submission, submit } from "../cluster/submit.js";
 import { TryError } from "../cluster/try.js";
 import type { Request } from "../request/request.js";
 import { within } from "../support/time.js";
@@ -51,6 +52,7 @@ export class ClusterCoordinator implements Coordinator {
  */
 class ClusterDecision implements Decision {
   readonly id: string;
+  readonly run = randomName(15);
 
   constructor(
     private readonly cluster: Cluster,
@@ -77,7 +79,7 @@ class ClusterDecision implements Decision {
         this.status,
         signal,
         `/${id}:check`,
-        {},
+        { run: this.run },
         { yields: !this.outwait },
       );
       if (answer instanceof TryError) {
@@ -104,8 +106,17 @@ class ClusterDecision implements Decision {
   }
 
   /** Rolls back a run that has sent no Submit. */
-  async rollBack(request: Request): Promise<void> {
+  async rollBack(request: Request): Promise<boolean> {
+    const hasLostSession = request.failure?.errorName === "connection-lost" && !request.onePhase;
     await request.rollBack();
+
+    // An agent ends a lock wait by terminating the session, so only the cluster can say why a session was lost.
+    if (hasLostSession) {
+      const { failure, participant } = await this.#release(request);
+      if (failure !== "DEADLOCK" && failure !== "LOCK_TIMEOUT") return false;
+      request.failures.failEndedWait(failure === "DEADLOCK" ? "deadlock" : "lock-timeout", participant);
+      return true;
+    }
 
     // A Release is needed if the run may have left prepared branches (`exposed`).
     //
@@ -113,13 +124,14 @@ class ClusterDecision implements Decision {
     // new branches, as it does after a failover, so send a Release to alert the leader (rule F3 in
     // docs/design/failover.md).
     if (request.exposed || request.onePhase) await this.#release(request);
+    return false;
   }
 
   /**
-   * Asks the cluster to roll back the run. Returns the run's outcome if the cluster is certain of it. The outcome can
+   * Asks the cluster to roll back the run. The response has an outcome if the cluster is certain of it. That can
    * be COMMIT if an earlier Submit took effect.
    */
-  #release(request: Request): Promise<string | undefined> {
+  #release(request: Request): Promise<Released> {
     const receipts = [...request.sender.receipts, ...request.ownReceipts].slice(0, MAX_RECEIPTS);
     const participant = request.failure?.participant ?? request.failures.participant;
     const held = this.plan.hold || undefined;
@@ -135,6 +147,7 @@ class ClusterDecision implements Decision {
     const { id, plan } = this;
     if (request.onePhase) return this.#countSuccess(onePhaseResult(id, request.onePhase));
 
+    const own = request.receiptsToSettle;
     const body: Submission = {
       id,
       run: plan.onlyPayloads ? undefined : request.run,
@@ -142,8 +155,8 @@ class ClusterDecision implements Decision {
       wait: "COMPLETED",
       timeout: plan.onlyPayloads && plan.timeout ? `${(plan.timeout / 1000).toFixed(3)}s` : undefined,
       chosen_id: plan.id !== undefined,
-      receipts: [...request.sender.receipts],
-      own_receipts: request.ownReceipts,
+      receipts: [...request.sender.receipts, ...request.ownReceipts.filter((receipt) => !own.includes(receipt))],
+      own_receipts: own,
       branches: request.effects.payloads,
       // If a response was lost, a service may still be holding a branch open. This flag tells the agents to terminate
       // any such branch.
@@ -212,7 +225,7 @@ class ClusterDecision implements Decision {
     // Even if the cluster rejected our Submit, a proxy may have delivered a second copy that succeeds. Ask the cluster
     // to roll the run back, and act on the outcome that it reports. If the cluster reports no outcome and at least one
     // copy of the Submit went unanswered, the outcome is unknown.
-    const outcome = body.run ? await this.#release(request) : undefined;
+    const outcome = body.run && (await this.#release(request)).outcome;
     if (outcome === "COMMIT") return this.#complete(request, body);
     if (outcome === "ABORT") await request.rollBack();
     else if (tries.unanswered) throw failure.as("unknown-outcome", this.id);

@@ -1,41 +1,47 @@
-/** How long transactions with the same name use short lock timeouts after a suspected deadlock, in milliseconds. */
+import type { Waits } from "../wire/signing.js";
+
+/** How long transactions use short waits after one with the same name may have deadlocked, in milliseconds. */
 const SUSPICION_PERIOD = 10_000;
 
 const between = (least: number, most: number) => least + Math.random() * (most - least);
 
-export interface LockTimeout {
-  ms: number;
-  /** Call this if the run failed because it reached this lock timeout. */
-  exceeded?(): void;
+/** What decides a run's waits. `age` is the time since the first run started. Times are in milliseconds. */
+interface Circumstances {
+  name: string;
+  timeout: number;
+  age: number;
+  mayRetry: boolean;
+  followsSlowStatement: boolean;
 }
 
 /**
- * Chooses how long a client's runs wait for locks (L5).
+ * Chooses the wait policy and the lock wait of a client's runs (L5).
  *
- * The timeout must be long enough to get through the lock queue of a contended row. But it is also the only way to
- * break a deadlock across databases, which no single database can detect. Every timeout has jitter, so that one side of
- * a deadlock times out first and the other survives.
+ * The cluster detects deadlocks, so most runs have no lock timeout in the database. Their lock wait only tells the
+ * agents when they may end a wait that could be part of a deadlock. It has jitter, so that one side gives up first.
  *
- * A run that can be retried normally waits for about a second. If that wait times out, a deadlock is likely, and
- * transactions with the same name temporarily wait only about 10 ms. A run that cannot be retried waits much longer.
+ * On a contended row, deadlocks follow each other faster than they can be detected. After a run has lost one,
+ * transactions with the same name therefore wait only about 10 ms for a while.
  */
-export class LockTimeouts {
+export class LockWaits {
   /** The names of transactions suspected of deadlocking, with the timers that expire those entries. */
   readonly #deadlocking = new Map<string, NodeJS.Timeout>();
 
-  /** `timeout` is the run's timeout, and `age` is the time since the first run started. Both are in milliseconds. */
-  choose(run: { name: string; timeout: number; age: number; mayRetry: boolean }): LockTimeout {
-    const { name, timeout, age, mayRetry } = run;
-    if (!mayRetry) return { ms: between(0.25, 0.5) * timeout };
+  choose({ name, timeout, age, mayRetry, followsSlowStatement }: Circumstances): { waits: Waits; lockWait: number } {
+    if (!mayRetry) return { waits: "long", lockWait: between(0.25, 0.5) * timeout };
+
+    // A statement that is slow for another reason than a lock would fail every short run.
+    if (followsSlowStatement || !this.#deadlocking.has(name)) {
+      return { waits: "limited", lockWait: Math.min(between(1000, 1500), timeout / 2) };
+    }
 
     // An older transaction waits longer, and so wins in the end.
-    if (this.#deadlocking.has(name)) return { ms: (10 + 0.003 * age) * between(0.5, 1.5) };
-
-    // Only a long timeout is evidence of a deadlock. Short timeouts also expire under ordinary contention.
-    return { ms: Math.min(between(1000, 1500), timeout / 2), exceeded: () => this.#remember(name) };
+    return { waits: "short", lockWait: (10 + 0.003 * age) * between(0.5, 1.5) };
   }
 
-  #remember(name: string): void {
+  /** Records a run's deadlock or lock timeout. Short waits are no evidence, as they also expire under ordinary contention. */
+  noteConflict(name: string, waits: Waits): void {
+    if (waits !== "limited") return;
     clearTimeout(this.#deadlocking.get(name));
     this.#deadlocking.set(name, setTimeout(() => this.#deadlocking.delete(name), SUSPICION_PERIOD).unref());
   }

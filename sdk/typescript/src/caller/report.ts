@@ -65,6 +65,8 @@ const CONFLICTS: Record<ConflictKind, string> = {
   serialization: "SERIALIZATION_FAILURE",
   "lost-hold": "LOST_HOLD",
   exhausted: "EXHAUSTED",
+  "connection-lost": "UNAVAILABLE",
+  interrupted: "DATABASE_INTERRUPTED",
   other: "OTHER_CONFLICT",
 };
 

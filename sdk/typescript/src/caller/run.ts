@@ -12,10 +12,11 @@ import { enter } from "../support/storage.js";
 import { race } from "../support/time.js";
 import type { LoggedCall } from "../wire/call-log.js";
 import { ConcordatError, named, problemOf } from "../wire/errors.js";
-import { DEFAULT_TIMEOUT, participantOf, randomName, TEST_TIMEOUT } from "../wire/names.js";
+import { isLockConflict, SLOW_STATEMENT } from "../wire/failures.js";
+import { DEFAULT_TIMEOUT, participantOf, TEST_TIMEOUT } from "../wire/names.js";
 import type { Unreported } from "./counts.js";
 import type { Limiter, Permit } from "./limiter.js";
-import type { LockTimeouts } from "./lock-timeout.js";
+import type { LockWaits } from "./lock-timeout.js";
 import { type Failure, failureOf, participantAtFault, type Report } from "./report.js";
 import { type Coordinator, type Decision, type Result, Retry, type RunPlan, type Work } from "./transaction.js";
 
@@ -30,7 +31,7 @@ export interface Shared {
   coordinator: Coordinator;
   limiter: Limiter;
   unreported: Unreported;
-  lockTimeouts: LockTimeouts;
+  lockWaits: LockWaits;
   /**
    * The names of the transactions that have already triggered the warning about too many PostgreSQL subtransactions.
    */
@@ -46,6 +47,10 @@ export interface History {
   repeatedCalls: number;
   /** The calls made by the latest run. */
   calls: readonly LoggedCall[];
+  /** The Unix time at which the first run began. */
+  began?: number;
+  /** The name of the previous run's error. */
+  errorName?: string;
 }
 
 /** A run's position in the sequence of retries. Times are in milliseconds. */
@@ -87,20 +92,27 @@ export class Run<T> {
   /** Executes the run. Throws a {@link Retry} if it was rolled back and a new run may succeed. */
   async execute(decision: Decision, report: () => Report): Promise<Result & { value: T }> {
     const { options, work } = this;
-    const { coordinator, lockTimeouts, signingKey } = this.client;
+    const { coordinator, lockWaits, signingKey } = this.client;
     const { timeout, age, mayRetry } = this.attempt;
 
-    const lockTimeout = lockTimeouts.choose({
-      name: options.name || work.name || String(work),
+    const name = options.name || work.name || String(work);
+    const { waits, lockWait } = lockWaits.choose({
+      name,
       timeout: Math.min(timeout, options.timeout ?? DEFAULT_TIMEOUT),
       age,
       mayRetry,
+      followsSlowStatement: this.history.errorName === SLOW_STATEMENT,
     });
+    this.history.errorName = undefined;
+    this.history.began ??= Date.now();
+
     const request = new Request({
       id: decision.id,
-      run: randomName(15),
+      run: decision.run,
       timeout: coordinator.role === "test" ? TEST_TIMEOUT : timeout,
-      lockTimeout: lockTimeout.ms,
+      lockWait,
+      waits,
+      began: this.history.began,
       expires: Math.ceil(Date.now() + timeout),
       role: coordinator.role,
       holdMode: options.hold ? "holding" : "not asked",
@@ -116,14 +128,18 @@ export class Run<T> {
 
     // Phase one: do the work and prepare it. If this fails, nothing has committed, so a rollback is always safe.
     const value = await this.#prepare(request).catch(async (error: unknown) => {
-      const reported = this.#explain(request, error);
-      const failure = failureOf(request, error);
-      if (failure === "LOCK_TIMEOUT") lockTimeout.exceeded?.();
+      let reported = this.#explain(request, error);
+      let failure = failureOf(request, error);
 
       // Give running statements a moment to finish, because interrupting one closes its connection.
       await request.drainBriefly();
       const hidesRollback = isNextRedirect(reported) && (await hasCommittedWrite(request));
-      await decision.rollBack(request);
+      if (await decision.rollBack(request)) {
+        reported = this.#explain(request, error);
+        failure = failureOf(request, error);
+      }
+      if (reported instanceof Retry && isLockConflict(request.failures.conflict)) lockWaits.noteConflict(name, waits);
+      this.history.errorName = request.failure?.errorName;
       this.attempt.permit.exhausted = request.failures.exhaustedResource;
       this.history.failure = { failure, participant: participantAtFault(request, failure) };
       await request.effects.runCallbacks("rollback");

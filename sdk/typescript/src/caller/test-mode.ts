@@ -31,7 +31,8 @@ export class TestCluster implements Coordinator {
 
     return {
       id,
-      rollBack: (request) => request.rollBack(),
+      run: randomName(15),
+      rollBack: (request) => request.rollBack().then(() => false),
       commit: async (request) => {
         await request.commit();
         this.#committed.add(id);

@@ -47,8 +47,8 @@ export interface TransactionOptions extends SubmitOptions {
    * The transaction's name in the console and in traces. Defaults to the function's name, or else the file and line of
    * the call.
    *
-   * The name also affects lock waits. When a transaction times out waiting for a lock, the library suspects a deadlock.
-   * For the next 10 s, transactions with the same name or function wait only briefly for locks.
+   * The name also affects lock waits. For 10 s after a run that may be retried has ended with a deadlock or a lock
+   * timeout, such runs with the same name or function wait only briefly for locks.
    *
    * Under overload, transactions with the same name also share a concurrency limit.
    */
@@ -137,9 +137,11 @@ export interface Coordinator {
 /** Commits or rolls back one run. */
 export interface Decision {
   readonly id: string;
+  readonly run: string;
   /** Commits a prepared run, or returns the result of its one-phase commit. Throws Retry on a retryable failure. */
   commit(request: Request, report: Report): Promise<Result>;
-  rollBack(request: Request): Promise<void>;
+  /** Resolves to true if it has replaced the request's failure, a lost session, with the cause. */
+  rollBack(request: Request): Promise<boolean>;
   /** Reports a rollback that the cluster has not logged. Never rejects. */
   report?(report: Report): Promise<void>;
 }

@@ -15,8 +15,8 @@ export interface Payload {
 }
 
 /**
- * The body of a Submit. `receipts` identifies the branches that services have prepared, `own_receipts` the branches
- * that the caller has prepared and will commit itself, and `branches` the work that the cluster has yet to prepare.
+ * The body of a Submit. `receipts` identifies the prepared branches that the agents commit, `own_receipts` those
+ * that the caller will commit itself, and `branches` the work that the cluster has yet to prepare.
  */
 export interface Submission {
   [field: string]: unknown;
@@ -49,10 +49,17 @@ export function submit(
   return answer;
 }
 
-/** Asks the cluster to roll back a run. Returns the actual outcome if it becomes known within one second. */
-export async function release(cluster: Cluster, status: Status, id: string, body: object): Promise<string | undefined> {
+/** The response to a Release. `failure` says why an agent has terminated the run's session at `participant`. */
+export interface Released {
+  outcome?: string;
+  failure?: string;
+  participant?: string;
+}
+
+/** Asks the cluster to roll back a run. Returns its response, which is empty unless it arrives within one second. */
+export async function release(cluster: Cluster, status: Status, id: string, body: object): Promise<Released> {
   // Keep trying in the background after the wait ends, or the locks would be held until the run times out.
-  const tries = within(10_000, undefined, (signal) => cluster.call(status, signal, `/${id}:release`, body));
+  const tries = within(10_000, undefined, (signal) => cluster.call<Released>(status, signal, `/${id}:release`, body));
   const answer = await race(tries, undefined, 1000).catch(() => undefined);
-  return answer instanceof TryError ? undefined : answer?.outcome;
+  return answer instanceof TryError ? {} : (answer ?? {});
 }

@@ -153,7 +153,7 @@ export class Exchange<T> {
   /** Signs the request, passes it to the HTTP client, and verifies the signature of the response header. */
   async #sendOnce(closeConnection: boolean): Promise<Answer<T>> {
     const { sender, call, target, hold } = this;
-    const { id, run, lockTimeout, expires, serializable, signingKey } = sender.parameters;
+    const { id, run, lockWait, waits, began, expires, serializable, signingKey } = sender.parameters;
     target.signal.throwIfAborted();
 
     // Reject an application call if the run has failed or ended. A request that ends a hold is still allowed.
@@ -173,7 +173,9 @@ export class Exchange<T> {
       id,
       run,
       timeout: sender.remaining,
-      lockTimeout,
+      lockWait,
+      waits,
+      began,
       expires,
       serializable,
       ...hold,

@@ -150,6 +150,17 @@ export class Hold<Callback> {
       );
     }
 
+    branch.reconnect = () => this.#connect(branch, pool, limit);
+    await this.#connect(branch, pool, limit);
+
+    const held = new HeldBranch(branch, turns);
+    this.branches.set(pool, held);
+    return held;
+  }
+
+  /** Takes a slot and a connection. The branch keeps both until it releases the connection. */
+  async #connect(branch: Branch, pool: LimitedPool, limit: number): Promise<void> {
+    const { scope } = branch;
     await within(scope.poolTimeout, scope.signal, (signal) => pool.slots.take(this, limit, signal)).catch(() => {
       scope.signal.throwIfAborted();
       const cause = `the pool was at its max holds limit (${limit}); raise maxHolds or the pool's size`;
@@ -160,8 +171,6 @@ export class Hold<Callback> {
       pool.slots.free(this);
       throw error;
     });
-    const held = new HeldBranch(branch, turns);
-    this.branches.set(pool, held);
 
     // The OPTIONS request that ends the hold may never arrive. In that case, the database's agent terminates the
     // session after the run has ended, and the driver reports a lost connection. When that happens, roll back the rest
@@ -170,7 +179,6 @@ export class Hold<Callback> {
       pool.slots.free(this);
       if (branch.lost) void this.#mutex.run(async () => this.#isBroken && (await this.#rollBack()));
     };
-    return held;
   }
 
   /**

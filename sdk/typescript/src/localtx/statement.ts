@@ -58,6 +58,9 @@ export class Statements {
     const sent = performance.now();
     try {
       const result = await branch.send(query);
+      const slow = branch.failIfSlow(performance.now() - sent);
+      if (slow) throw slow;
+
       branch.effects.changedRows ||= statement.modifiesRows;
       if (traits.has("default-wait")) {
         branch.call.ownLockTimeout = false;
@@ -87,9 +90,8 @@ export class Statements {
         );
         branch.lost = branch.scope.failures.fail("rollback-only", message, { cause });
       }
+      if (!expected) branch.failIfSlow(performance.now() - sent);
       throw cause;
-    } finally {
-      branch.noteDuration(performance.now() - sent);
     }
   }
 }

@@ -67,7 +67,6 @@ export class Request {
   /** The run's full name, in the form ID:RUN. */
   readonly name: string;
   readonly role: RequestOptions["role"];
-  readonly lockTimeout: number;
   /**
    * Whether redirects are forbidden. Some callers' HTTP clients follow a redirect automatically, and would lose the
    * receipts in the redirect response.
@@ -114,7 +113,6 @@ export class Request {
     this.run = options.run;
     this.name = `${options.id}:${options.run}`;
     this.role = options.role;
-    this.lockTimeout = options.lockTimeout;
     this.noRedirect = options.noRedirect ?? false;
     this.serializable = options.serializable ?? false;
     this.isolation = options.isolation;
@@ -177,7 +175,8 @@ export class Request {
    * used a pool.
    */
   get scope(): BranchScope {
-    const { name, lockTimeout, isolation, serializable, independent, signal, failures } = this;
+    const { name, isolation, serializable, independent, signal, failures } = this;
+    const { lockWait, waits, began } = this.sender.parameters;
 
     // A read-only branch ends with its call. If a later call writes a value based on what the branch read, the database
     // cannot detect a lost update. A service therefore tells its caller which databases it has read (see
@@ -186,8 +185,10 @@ export class Request {
     return {
       run: name,
       deadline: this.#deadline,
-      lockTimeout,
-      poolTimeout: Math.max(millis(lockTimeout), 1000),
+      lockWait,
+      waits,
+      began,
+      poolTimeout: Math.max(millis(lockWait), 1000),
       isolation,
       serializable,
       independent,
@@ -215,6 +216,12 @@ export class Request {
   /** The receipts of the request's own prepared branches. */
   get ownReceipts(): string[] {
     return this.#databaseBranches.filter(({ state }) => state === "prepared").map(({ receipt }) => receipt);
+  }
+
+  /** Those of `ownReceipts` that a caller commits or rolls back itself. The agents settle the others. */
+  get receiptsToSettle(): string[] {
+    const branches = this.#databaseBranches.filter(({ state, protocol }) => state === "prepared" && protocol.maySettle);
+    return branches.map(({ receipt }) => receipt);
   }
 
   #timedOut(): ConcordatError {
@@ -257,7 +264,10 @@ export class Request {
   async branch(pool: LimitedPool): Promise<LocalBranch> {
     this.checkOpen();
     this.usedPool = true;
-    return this.branches.get(pool) ?? this.turns.track(this.turns.inTurn(() => this.#connect(pool)));
+
+    // A branch has no connection while its begin waits for maintenance. That wait ends before the next turn.
+    const known = this.branches.get(pool);
+    return known?.branch.connection ? known : this.turns.track(this.turns.inTurn(() => this.#connect(pool)));
   }
 
   /** Borrows the pool's branch from the hold, or creates one, unless a concurrent checkout has already done so. */
@@ -418,6 +428,11 @@ export class Request {
     if (this.onePhase) return; // the branch may have committed, so it is too late to fail the run
     if (this.failure) throw this.failure;
 
+    // The lock timeout of a deferred trigger ends with the run, and an error handler may have hidden it.
+    if (this.remaining <= 0) {
+      this.cancel(this.#timedOut());
+      this.checkAlive();
+    }
     this.sender.checkProtectedReads(this.ownReceipts);
   }
 

@@ -12,7 +12,7 @@ import { type IncomingRequest, refuseHiddenFailure } from "./incoming.js";
 import { Request } from "./request.js";
 import type { Route } from "./route.js";
 
-const LOCK_TIMEOUT = 5000;
+const LOCK_WAIT = 5000;
 
 /** Returns the file that receives the records of a survey, if one is in progress. */
 export function surveyFile(): string | undefined {
@@ -37,7 +37,9 @@ export class SurveyedRequest implements IncomingRequest {
       id,
       run: randomName(15),
       timeout: TEST_TIMEOUT,
-      lockTimeout: LOCK_TIMEOUT,
+      lockWait: LOCK_WAIT,
+      waits: "long",
+      began: Date.now(),
       expires: Date.now() + TEST_TIMEOUT,
       role: "test",
       holdMode: "not asked",

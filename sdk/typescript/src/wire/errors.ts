@@ -3,9 +3,9 @@
  * `unknown-outcome`. After `missing-receipt` or `rollback-only`, work that bypassed the transaction may have committed
  * separately.
  *
- * - `conflict`: a lock timeout, a deadlock, a serialization failure, a lost hold, an exhausted resource such as a
- *   connection pool, or a run that the cluster refused, for example after a database failover. The library cannot retry
- *   any more.
+ * - `conflict`: a lock timeout, a deadlock, a serialization failure, a lost connection or hold, a database under
+ *   maintenance, an exhausted resource such as a connection pool, or a run that the cluster refused, for example after
+ *   a database failover. The library cannot retry any more.
  * - `overloaded`: the function was never called, because too many transactions with its name are waiting for an
  *   exhausted resource. A server should respond with status 503, as Express does by default. This does not say whether
  *   an earlier call has committed the `id`.

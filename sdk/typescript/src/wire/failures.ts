@@ -8,7 +8,7 @@ import type { Survey } from "./survey.js";
 
 /** Messages for the retryable failures, keyed by their name in the Concordat-Receipts header. `other` is never sent. */
 export const CONFLICTS = {
-  "lock-timeout": named("lock-timeout", "a branch waited longer than its lock timeout"),
+  "lock-timeout": named("lock-timeout", "a branch waited too long for a lock"),
   deadlock: named("deadlock", "a branch was involved in a deadlock"),
   serialization: named("serialization-failure", "a branch had a serialization failure"),
   "lost-hold": named(
@@ -17,11 +17,19 @@ export const CONFLICTS = {
       "maxTimeout",
   ),
   exhausted: named("pool-exhausted", "a resource was exhausted"),
+  "connection-lost": named("connection-lost", "a branch was lost with its connection"),
+  interrupted: named("database-interrupted", "a database was briefly unavailable"),
   other: named("conflict", "the transaction had a conflict"),
 };
 export type ConflictKind = keyof typeof CONFLICTS;
 
 export const isConflictKind = (word: string): word is ConflictKind => Object.hasOwn(CONFLICTS, word);
+
+/** Reports whether a run has lost a conflict over a lock, which decides the wait policy of later runs. */
+export const isLockConflict = (kind?: ConflictKind): boolean => kind === "lock-timeout" || kind === "deadlock";
+
+/** The name of a lock timeout that an error handler may have hidden. */
+export const SLOW_STATEMENT = "slow-statement";
 
 /** A statement that the database rejected as invalid. Its branch fills in the participant after the rollback. */
 export interface InvalidSql {
@@ -35,10 +43,7 @@ export interface InvalidSql {
 export class Failures {
   /** The failure with the highest precedence so far. */
   failure?: ConcordatError<FailureKind>;
-  /**
-   * The kind of the first conflict. A later lock timeout replaces it, because the caller uses lock timeouts to detect
-   * deadlocks across databases.
-   */
+  /** The kind of the first conflict, unless a lock timeout or deadlock has followed it. */
   conflict?: ConflictKind;
   /** The participant in which the failure occurred, if it came from a database. */
   participant?: string;
@@ -83,11 +88,33 @@ export class Failures {
   }
 
   failConflict(kind: ConflictKind, cause?: unknown, name?: string): ConcordatError {
-    if (!this.conflict || kind === "lock-timeout") this.conflict = kind;
+    if (!this.conflict || isLockConflict(kind)) this.conflict = kind;
 
     // A lost hold keeps its name whatever ended it, because the remedy is the same.
     const problem = CONFLICTS[kind];
     return this.fail("conflict", problem, { cause }, name ?? (kind === "lost-hold" ? problem.name : undefined));
+  }
+
+  /** Records a statement that took a whole lock timeout, which is `limit` ms. */
+  failSlowStatement(limit: number): ConcordatError {
+    this.conflict = "lock-timeout";
+    const message = `a statement took as long as its lock timeout of ${limit} ms, which an error handler in stored code may have caught`;
+    return this.fail("conflict", named(SLOW_STATEMENT, message));
+  }
+
+  /** Replaces the failure of a run that has lost a session with the reason why an agent has terminated that. */
+  failEndedWait(kind: "deadlock" | "lock-timeout", participant?: string): ConcordatError {
+    const { id } = this;
+    const where = participant ? ` in ${participant}` : "";
+    const message =
+      kind === "deadlock"
+        ? `the run was the victim of a deadlock${where}; see 'concordat tx explain ${id.replace(/^-/, "-- -")}'`
+        : `the run waited too long for a lock${where}`;
+
+    this.conflict = kind;
+    this.participant = participant ?? this.participant;
+    this.failure = new ConcordatError("conflict", named(kind, message), { id, cause: this.failure?.cause });
+    return this.failure;
   }
 
   /** Records that the run tried to open a second branch in the same database. */

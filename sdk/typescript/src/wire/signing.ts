@@ -18,14 +18,23 @@ export const RUN_HEADER = "concordat-run";
 /** The maximum allowed difference between a caller's and a service's clocks, in milliseconds. */
 const CLOCK_SKEW = 30_000;
 
+/**
+ * A run's wait policy, which decides what may end its lock waits before its timeout (L5). A "long" run will not be
+ * retried, and a "limited" one may be. So may a "short" one, whose name has just lost a lock conflict.
+ */
+export type Waits = "long" | "limited" | "short";
+
 /** The content of a transaction header. Times are in ms. */
 export interface RunParameters {
   id: string;
   run: string;
   timeout: number;
-  lockTimeout: number;
+  lockWait: number;
+  waits: Waits;
   /** When the run times out, as Unix time according to the caller's clock. */
   expires: number;
+  /** When the transaction's first run began, by the same clock. */
+  began: number;
   /** The caller has asked for a transaction that is serializable across databases (see docs/design/serializable.md). */
   serializable?: boolean;
   /**
@@ -90,8 +99,9 @@ export function signRequest(
   method: string,
   parameters: RunParameters,
 ): CallSignature & { header: string } {
-  const { id, run, timeout, lockTimeout, expires, serializable, tickets, end } = parameters;
-  let value = `${id}:${run};timeout=${millis(timeout)};lock-timeout=${millis(lockTimeout)};expires=${expires};call=${randomName(16)}`;
+  const { id, run, timeout, lockWait, expires, waits, began, serializable, tickets, end } = parameters;
+  let value = `${id}:${run};timeout=${millis(timeout)};lock-timeout=${millis(lockWait)};expires=${expires}`;
+  value += `;waits=${waits};began=${began};call=${randomName(16)}`;
   if (serializable) value += ";serializable";
   if (tickets) value += `;hold=${formatTickets(tickets)}`;
   if (end) value += `;end=${end}`;
@@ -168,12 +178,12 @@ function parseRequest(value: string): RunParameters | undefined {
     return !pair || repeated ? undefined : form.exec(pair.slice(key.length + 1))?.[0];
   };
   const timeout = Number(single("timeout", /^\d+$/));
-  const lockTimeout = Number(single("lock-timeout", /^\d+$/));
+  const lockWait = Number(single("lock-timeout", /^\d+$/));
   const expires = Number(single("expires", /^\d+$/));
 
   // `millis` clamps to the allowed range, so a timeout is valid if it comes back unchanged.
   const validNames = isId(id) && single("call", /^[A-Za-z0-9]{16}$/) && parameter("sig").length === 0;
-  const validTimes = millis(timeout) === timeout && millis(lockTimeout) === lockTimeout && expires >= 0;
+  const validTimes = millis(timeout) === timeout && millis(lockWait) === lockWait && expires >= 0;
   if (!validNames || !validTimes) return undefined;
 
   // `hold` and `end` are optional, but must be well-formed if they are present. `end` requires `hold`.
@@ -183,7 +193,11 @@ function parseRequest(value: string): RunParameters | undefined {
   const validHold = (tickets || parameter("hold").length === 0) && ((end && tickets) || parameter("end").length === 0);
   const noRedirect = parameter("no-redirect").length > 0;
   const serializable = parameter("serializable").length > 0;
-  return validHold ? { id, run, timeout, lockTimeout, expires, serializable, tickets, end, noRedirect } : undefined;
+  if (!validHold) return undefined;
+
+  const waits = (single("waits", /^(long|short)$/) ?? "limited") as Waits;
+  const began = Number(single("began", /^\d{1,15}$/) ?? expires - timeout);
+  return { id, run, timeout, lockWait, expires, waits, began, serializable, tickets, end, noRedirect };
 }
 
 export function signResponse(call: CallSignature, value: string): string {

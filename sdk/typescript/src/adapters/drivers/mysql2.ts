@@ -112,13 +112,13 @@ export const mysql2Driver: Driver<mysql.Connection> = {
     const statement =
       (method: "query" | "execute") =>
       (...args: unknown[]) => {
-        const command = commandOf(connection.constructor as unknown as ConnectionClass, args, connection.config);
+        const command = commandOf(connection().constructor as unknown as ConnectionClass, args, connection().config);
         const values = new Values(command._queryOptions.values);
         const options = { ...command._queryOptions, sql: command.sql, values: values.copy };
         const result = session.execute({
           text: command.sql,
           values,
-          send: () => send(connection, method, options),
+          send: () => send(connection(), method, options),
           changedRows: ([rows]) => (rows as Partial<mysql.ResultSetHeader> | undefined)?.affectedRows,
           reply: (): Result => [{ ...OK }],
         });
@@ -132,7 +132,7 @@ export const mysql2Driver: Driver<mysql.Connection> = {
     };
 
     // With resetOnRelease, the application expects the session to be reset whenever it releases a connection.
-    const resets = (connection.config as { pool?: mysql.Pool }).pool?.config.resetOnRelease;
+    const resets = (connection().config as { pool?: mysql.Pool }).pool?.config.resetOnRelease;
 
     return {
       query: statement("query"),

@@ -71,7 +71,7 @@ export const pgDriver: Driver<Client> = {
         const result = session.execute({
           text,
           values,
-          send: () => client.query(copy, values.copy),
+          send: () => client().query(copy, values.copy),
           changedRows: ({ rowCount }) => rowCount,
           reply: (command): QueryResult => ({ command, rowCount: null, oid: 0, rows: [], fields: [] }),
         });

@@ -32,8 +32,8 @@ export interface PoolOptions {
 
 /** The operations that the library needs from a database driver. */
 export interface Driver<Connection extends EventEmitter> extends Pick<Pool<Connection>, "dialect" | "query"> {
-  /** Returns the methods that override a connection's own methods during a run. */
-  methods(session: Session, connection: Connection): object;
+  /** Returns the methods that override a connection's own methods during a run. The branch's begin may still change its connection. */
+  methods(session: Session, connection: () => Connection): object;
 }
 
 /** Hooks to call before a pool's own methods. */
@@ -102,12 +102,22 @@ export function join<Connection extends EventEmitter>(
     }
     checkedOut.add(branch);
 
-    const connection = branch.connection as Connection;
+    let connection = branch.connection as Connection;
     const session = new Session(local, (session) => checkSender(request, session));
     session.checkoutSite = site;
-    const proxy = Object.assign(Object.create(connection), driver.methods(session, connection));
+    const proxy = Object.assign(
+      Object.create(connection),
+      driver.methods(session, () => connection),
+    );
     Reflect.apply(EventEmitter, proxy, []); // give the proxy its own listeners, separate from the connection's
     sessions.set(proxy, session);
+
+    if (branch.begin !== "confirmed") {
+      branch.call.afterReconnect.push(() => {
+        connection = branch.connection as Connection;
+        Object.setPrototypeOf(proxy, connection);
+      });
+    }
     return proxy;
   };
 
