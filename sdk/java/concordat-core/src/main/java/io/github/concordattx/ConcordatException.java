@@ -77,9 +77,9 @@ public abstract sealed class ConcordatException extends RuntimeException {
     }
 
     /**
-     * The run failed in a way that a retry may fix: a lock timeout, a deadlock, a serialization failure, a lost hold,
-     * an exhausted resource such as a connection pool, or a refusal by the cluster, for example after a database
-     * failover. A caller sees this exception only when it cannot retry any more.
+     * The run failed in a way that a retry may fix: a lock timeout, a deadlock, a serialization failure, a lost connection
+     * or hold, a database under maintenance, an exhausted resource such as a connection pool, or a refusal by the
+     * cluster, for example after a database failover. A caller sees this exception only when it cannot retry any more.
      */
     public static final class Conflict extends ConcordatException {
         private final String participant;

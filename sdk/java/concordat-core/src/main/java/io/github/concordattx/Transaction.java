@@ -117,7 +117,7 @@ public final class Transaction {
 
     /**
      * Sets the name under which the transaction appears in the console and in traces. The client also tracks deadlocks
-     * by name, and shortens the lock timeout for transactions that tend to deadlock. The default name is the location
+     * by name, and shortens the lock waits of transactions that tend to deadlock. The default name is the location
      * of the transaction function in the source code.
      */
     public Transaction name(String name) {

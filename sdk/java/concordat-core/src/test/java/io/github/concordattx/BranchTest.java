@@ -56,7 +56,8 @@ class BranchTest {
     void theTextOfTheBeginDoesNotNameTheRun() throws Exception {
         serve(() -> execute(source.getConnection(), "UPDATE 1"));
         assertThat(database.texts)
-                .startsWith("CALL concordat.begin_branch(?, ?, ?, ?, ?, 7, ?); SAVEPOINT concordat_1");
+                .startsWith(
+                        "CALL concordat.begin_branch(?, ?, ?, ?, ?, 8, ?, waits => ?, began => ?); SAVEPOINT concordat_1");
     }
 
     @Test

@@ -8,6 +8,7 @@ import io.github.concordattx.internal.wire.SignedHeader;
 import io.github.concordattx.internal.wire.Signing;
 import io.github.concordattx.internal.wire.Terms;
 import io.github.concordattx.internal.wire.Ticket;
+import io.github.concordattx.internal.wire.Waits;
 import java.io.IOException;
 import java.nio.file.Files;
 import java.nio.file.Path;
@@ -36,7 +37,8 @@ public final class Fixtures {
     }
 
     static Transport.Headers headers(List<Ticket> tickets, SignedHeader.End end) {
-        Terms terms = new Terms("id", "Run45678", 60_000, 60_000, System.currentTimeMillis() + 60_000, false);
+        Terms terms =
+                new Terms("id", "Run45678", 60_000, 60_000, System.currentTimeMillis() + 60_000, Waits.LONG, 0, false);
         String header = Signing.sign(end == null ? "GET" : "OPTIONS", terms, tickets, end, WIRE_KEYS.first())
                 .value();
         return name -> name.equals(OutgoingCall.TRANSACTION) ? List.of(header) : List.of();

@@ -23,7 +23,7 @@ public final class Callers {
     }
 
     public static String header(String method) {
-        return Signing.sign(method, Terms.ofNewRun("id", 60_000, 60_000, false), null, null, KEYS.keys.first())
+        return Signing.sign(method, Terms.ofOnlyRun("id", 60_000, 60_000, false), null, null, KEYS.keys.first())
                 .value();
     }
 }

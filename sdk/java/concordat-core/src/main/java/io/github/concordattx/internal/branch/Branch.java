@@ -96,6 +96,8 @@ public final class Branch {
 
     /** Whether a prepare was attempted. Even a failed attempt may have left a prepared branch in the database. */
     volatile boolean triedToPrepare;
+    /** Whether only the agent may commit or roll back the prepared branch. */
+    volatile boolean isLeftToAgent;
     /** The SQL that asks the database whether the prepared branch has committed, or null before the prepare. */
     String outcomeQuery;
     /** The application statement in progress, or null. Another thread can cancel it without the branch's lock. */
@@ -106,12 +108,26 @@ public final class Branch {
         this.scope = scope;
         this.pool = pool;
         this.users = users;
-        call = new Call(run);
+        call = new Call(run, new Maintenance(this));
     }
 
     /** Returns null while the branch has no connection. */
     public Dialect dialect() {
         return dialect;
+    }
+
+    public Maintenance maintenance() {
+        return call.maintenance;
+    }
+
+    /** Returns whether the begin may still replace the connection. Requires the branch's lock. */
+    public boolean mayChangeConnection() {
+        return dialect != null && (!hasBegun() || dialect.isBeginUnconfirmed());
+    }
+
+    /** Returns whether this branch has the receipt, and {@link #settle} commits it or rolls it back. */
+    public boolean maySettle(Receipt own) {
+        return own.equals(receipt) && !isLeftToAgent;
     }
 
     /** Returns a new condition bound to the branch's lock. */
@@ -236,6 +252,9 @@ public final class Branch {
             call.interruption = error;
         }
         if (dialect != null) {
+            call.wasClosedByClient |= SqlError.hasEndedSession(error)
+                    ? SqlError.isDriverTimeout(error)
+                    : error.getSQLState() != null && dialect.isClosed();
             dialect.afterError(error);
         }
     }
@@ -268,13 +287,47 @@ public final class Branch {
         }
         if (call.interruption != null) {
             return fail(Failure.rollbackOnly(
-                    "connection-lost",
+                    Failure.CONNECTION_LOST,
                     "a virtual thread was interrupted during a statement, as by Future.cancel(true) or a"
                             + " StructuredTaskScope. Java then closes its socket, which was the connection of the whole"
                             + " request. Let that task finish, or run it on a platform thread",
                     call.interruption));
         }
-        return fail(hasLostHold(e) ? Failure.lostHold(e.getMessage(), e) : SqlError.explain(e, step, dialect));
+        if (step != Step.BEGIN && isRetryableLoss(e)) {
+            return fail(Failure.conflict(Failure.Kind.UNAVAILABLE, e.getMessage(), e));
+        }
+        if (hasLostHold(e)) {
+            return fail(Failure.namedConflict(Failure.CONNECTION_LOST, Failure.Kind.LOST_HOLD, e.getMessage(), e));
+        }
+        return fail(SqlError.explain(e, step, dialect));
+    }
+
+    /**
+     * Returns whether the server or the network has ended the session of a healthy run, and so rolled the branch back.
+     * This is also how an agent ends a lock wait, as nothing can catch it.
+     */
+    private boolean isRetryableLoss(SQLException error) {
+        boolean isApplicationsDoing =
+                call.interruption != null || call.wasClosedByClient || SqlError.isDriverTimeout(error);
+        return hasBegun()
+                && !call.hasSentEnding
+                && !isApplicationsDoing
+                && SqlError.isLoss(error, dialect)
+                && mayFail();
+    }
+
+    /** Returns whether the run has neither failed nor timed out. */
+    private boolean mayFail() {
+        run.checkTimeout();
+        return run.failure() == null;
+    }
+
+    /** Fails the run if the latest statement has taken a whole lock timeout, whose error a handler may have hidden. */
+    private void failIfSlow() {
+        long limit = dialect.lockTimeout();
+        if (limit > 0 && System.nanoTime() - call.statementSent >= limit * 1_000_000 && mayFail()) {
+            throw fail(Failure.slowStatement(limit));
+        }
     }
 
     /** Records a failure that has happened in this database, and returns its exception. */
@@ -325,11 +378,11 @@ public final class Branch {
      */
     public <T> T watch(SqlText text, Statement statement, Work<T, SQLException> method) throws SQLException {
         setRunning(statement);
-        long sent = System.nanoTime();
         try {
             T result = method instanceof BeginCarrier<T> carrier
                     ? dialect.execute(carrier, this::setRunning)
                     : method.call();
+            failIfSlow();
             effects.changedRows |= text.has(SqlText.Form.ROW_CHANGE);
             call.hasOwnLockTimeout |= text.has(SqlText.Trait.OWN_WAIT) && text.changesSettings();
             if (text.has(SqlText.Trait.DEFAULT_WAIT)) {
@@ -339,6 +392,10 @@ public final class Branch {
             return result;
         } catch (SQLException e) {
             afterError(e);
+            if (isRetryableLoss(e)) {
+                fail(Failure.conflict(Failure.Kind.UNAVAILABLE, e.getMessage(), e));
+                throw e;
+            }
 
             // The statement may have shared a round trip with the SQL that begins the branch, and that SQL may be what
             // failed.
@@ -366,12 +423,14 @@ public final class Branch {
             if (failure != null && !(expectsTimeout && failure.kind() == Failure.Kind.LOCK_TIMEOUT)) {
                 throw fail(failure);
             }
+            if (failure == null) {
+                failIfSlow();
+            }
             if (run.failure() != null) { // For example, the run timed out and cancelled the statement.
                 throw run.failure().toException(run.id, e);
             }
             throw e;
         } finally {
-            dialect.noteDuration((System.nanoTime() - sent) / 1_000_000);
             setRunning(null);
         }
     }
@@ -381,6 +440,27 @@ public final class Branch {
      * takes a permit from {@code permits}, which limits the number of held connections. Otherwise, pass null.
      */
     public void connect(long poolWait, Semaphore permits) throws SQLException {
+        Connection connection = acquire(poolWait, permits);
+        try {
+            attach(connection, false);
+        } finally {
+            if (dialect == null) {
+                releaseHoldPermit();
+                connection.close();
+            }
+        }
+    }
+
+    /** Returns a connection and its permit to the pool, and takes another after the pause. */
+    Connection exchange(Connection previous, Runnable pause) throws SQLException {
+        Semaphore permits = holdPermits;
+        returnToPool(previous);
+        releaseHoldPermit();
+        pause.run();
+        return acquire(run.connectionTimeout(), permits);
+    }
+
+    private Connection acquire(long poolWait, Semaphore permits) throws SQLException {
         long wait = Math.min(poolWait, run.timeLeft() + 1);
         if (permits != null) {
             acquireHoldPermit(permits, wait);
@@ -390,7 +470,7 @@ public final class Branch {
         Connection connection = null;
         try {
             connection = Timers.within(wait, pool::acquire);
-            attach(connection, false);
+            return connection;
         } catch (TimeoutException e) {
             run.check();
             throw run.fail(
@@ -399,11 +479,8 @@ public final class Branch {
             if (Timers.now() - waitingSince > 1000) {
                 run.markSlowPool();
             }
-            if (dialect == null) {
+            if (connection == null) {
                 releaseHoldPermit();
-                if (connection != null) {
-                    connection.close();
-                }
             }
         }
     }
@@ -411,10 +488,14 @@ public final class Branch {
     /**
      * Uses a connection that the application opened before the run. Except in test mode, it must not have an open
      * transaction.
+     *
+     * @param hasState whether its session may have locks or settings, which terminating it would destroy
      */
-    public void borrow(Connection lent, boolean inTransaction) throws SQLException {
+    public void borrow(Connection lent, boolean inTransaction, boolean hasState) throws SQLException {
         attach(lent, inTransaction);
         dialect.sessionLocks.mayPrecedeBranch = true;
+        dialect.sessionLocks.hasEarlierState = hasState;
+        call.maintenance.keepConnection();
     }
 
     private void attach(Connection connection, boolean inTransaction) throws SQLException {
@@ -582,6 +663,7 @@ public final class Branch {
 
     private synchronized void setRunning(Statement statement) {
         running = statement;
+        call.statementSent = System.nanoTime();
     }
 
     public synchronized void cancelStatement() {
@@ -671,12 +753,12 @@ public final class Branch {
         }
     }
 
-    /** Commits or rolls back a caller's prepared branch. Returns false if the agent must settle it instead. */
+    /** Commits or rolls back a caller's prepared branch. Returns false if that has failed, and the agent must do it. */
     public boolean settle(boolean commit) {
         cancelStatement();
         return locked(() -> {
             try {
-                if (receipt != null && dialect != null) {
+                if (receipt != null && dialect != null && !isLeftToAgent) {
                     dialect.settle(commit);
                 }
                 return true;
@@ -751,7 +833,7 @@ public final class Branch {
             kill = dialect.killStatement();
             if (mayHaveProtectedRead()) {
                 run.failUnlessFailed(
-                        "connection-lost",
+                        Failure.CONNECTION_LOST,
                         "the isolation level of the request's reads is unknown: " + e.getMessage(),
                         e);
             }

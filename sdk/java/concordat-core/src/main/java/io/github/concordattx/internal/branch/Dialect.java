@@ -44,8 +44,8 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestMode {
 
     private final Product product;
 
-    /** The connection as returned by the pool, including the pool's wrapper. */
-    public final Connection connection;
+    /** The connection as returned by the pool, including the pool's wrapper. Only {@link Maintenance} replaces it. */
+    public volatile Connection connection;
 
     final Pool pool;
     final Effects effects;
@@ -250,6 +250,11 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestMode {
      */
     abstract void rollback() throws SQLException;
 
+    /** Returns whether the library may call {@link #settle}, instead of leaving that to the agent. */
+    boolean maySettle() throws SQLException {
+        return true;
+    }
+
     /** Commits or rolls back the prepared branch. */
     abstract void settle(boolean commit) throws SQLException;
 
@@ -342,8 +347,12 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestMode {
 
     /** Returns whether the session is gone after this error. A pool may report that without a SQLSTATE. */
     final boolean hasLostSession(SQLException error) {
+        return SqlError.hasEndedSession(error) || isClosed();
+    }
+
+    final boolean isClosed() {
         try {
-            return SqlError.hasEndedSession(error) || isLost(connection);
+            return isLost(connection);
         } catch (SQLException closed) {
             return true;
         }
@@ -355,17 +364,20 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestMode {
      */
     public void keepSettings(SqlText text) {}
 
-    /**
-     * Remembers a statement that has taken a whole lock timeout, which an error handler may have hidden. If the database
-     * has such handlers, {@link #needsPrepare} then fails.
-     */
-    final void noteDuration(long milliseconds) {
-        long timeout = call.run.terms.lockTimeout();
-        long limit = this instanceof Postgres ? timeout : timeout - timeout % 1000;
-        effects.hasSlowStatement |= milliseconds >= Math.max(limit, 1000);
+    /** Returns the run's wait policy, or "checked" if the agent must not end the session because of a lock wait. */
+    final String waitPolicy() {
+        return sessionLocks.hasEarlierState ? "checked" : call.run.terms.waits().word();
     }
 
-    /** Applies the run's lock timeout again, unless the session's is shorter. */
+    /**
+     * Returns the lock timeout that the begin sets in the database, in milliseconds. It is 0 for most branches, which
+     * have none that fires within their run.
+     */
+    long lockTimeout() {
+        return 0;
+    }
+
+    /** Applies the branch's lock timeout again, unless the session's is shorter. */
     void limitLockWaits() throws SQLException {}
 
     /** Returns whether the branch may have written. */

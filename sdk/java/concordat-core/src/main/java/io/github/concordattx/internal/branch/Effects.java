@@ -18,6 +18,4 @@ final class Effects {
      * global commit only after a prepare.
      */
     boolean namedLockingCode;
-    /** See {@link Dialect#noteDuration}. */
-    boolean hasSlowStatement;
 }

@@ -1,5 +1,6 @@
 package io.github.concordattx.internal.branch;
 
+import static io.github.concordattx.internal.wire.Failure.Kind.DATABASE_INTERRUPTED;
 import static io.github.concordattx.internal.wire.Failure.Kind.DEADLOCK;
 import static io.github.concordattx.internal.wire.Failure.Kind.LOCK_TIMEOUT;
 import static io.github.concordattx.internal.wire.Failure.Kind.OTHER_CONFLICT;
@@ -36,6 +37,8 @@ final class ErrorTable {
         SECOND_CALL,
         /** The database takes no branches at the moment. */
         NOT_READY,
+        /** It will take them again soon, so the branch waits and begins again. In the end, this is a conflict. */
+        MAINTENANCE,
         /** A routine is missing or forbidden. */
         NOT_SET_UP,
         /** The branch begins again, and tracks settings. */
@@ -113,6 +116,7 @@ final class ErrorTable {
             code("YC003").is(Kind.ROLLBACK_ONLY).named("transaction-control").prefaced(TRIED_TO_COMMIT),
             code("YC004").is(Kind.ROLLBACK_ONLY).named("session-lock"),
             code("YC005").is(Kind.ROLLBACK_ONLY).named("setting-changed"),
+            code("YC009").in(Step.BEGIN).is(Kind.MAINTENANCE).orConflict(DATABASE_INTERRUPTED),
             code("YC007").is(Kind.ROLLBACK_ONLY).named("transactions-overlap"),
 
             // An application's function could raise these SQLSTATEs too, and would then run twice.
@@ -124,7 +128,9 @@ final class ErrorTable {
                     .in(Step.PREPARE)
                     .saying("outdated information")
                     .is(Kind.OUTDATED_RECEIPT)
-                    .orConflict(SERIALIZATION_FAILURE),
+                    .orConflict(DATABASE_INTERRUPTED),
+            code("40001").saying("[database-interrupted]").isConflict(DATABASE_INTERRUPTED),
+            code("40001").saying("[server-not-admitted]").isConflict(DATABASE_INTERRUPTED),
             code("40001").isConflict(SERIALIZATION_FAILURE),
             code("40P01").isConflict(DEADLOCK),
             code("55P03").isConflict(LOCK_TIMEOUT),
@@ -146,6 +152,8 @@ final class ErrorTable {
                             + " Release session locks before the request ends"),
 
             // MariaDB and MySQL
+            code("1020").saying("[database-interrupted]").isConflict(DATABASE_INTERRUPTED),
+            code("1020").saying("[server-not-admitted]").isConflict(DATABASE_INTERRUPTED),
             code("1020").isConflict(SERIALIZATION_FAILURE),
             code("1205").isConflict(LOCK_TIMEOUT),
             code("3572").isConflict(LOCK_TIMEOUT),

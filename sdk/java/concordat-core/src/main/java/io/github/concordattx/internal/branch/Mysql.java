@@ -71,6 +71,9 @@ final class Mysql extends Dialect {
     /** Whether the session had auto-commit off before the branch, although the driver reported it as on. */
     private boolean autoCommitWasOffInSql;
 
+    /** Whether MySQL has prepared the branch, so that this session has no part in it any more. */
+    private boolean isLeftToAgent;
+
     Mysql(Connection connection, Pool pool, Call call, Effects effects) throws SQLException {
         super(Product.MYSQL, connection, pool, call, effects);
     }
@@ -81,8 +84,14 @@ final class Mysql extends Dialect {
     }
 
     @Override
+    long lockTimeout() {
+        return sessionLocks.hasEarlierState ? Math.max(call.run.terms.lockWait() / 1000, 1) * 1000 : 0;
+    }
+
+    /** Without an agent, nothing else limits a write. So any other branch has a timeout that outlasts its run. */
+    @Override
     void limitLockWaits() throws SQLException {
-        long seconds = Math.max(call.run.terms.lockTimeout() / 1000, 1); // See noteDuration.
+        long seconds = lockTimeout() > 0 ? lockTimeout() / 1000 : Math.ceilDiv(call.run.timeLeft(), 1000) + 1;
         run("SET SESSION innodb_lock_wait_timeout = CAST(LEAST(@@innodb_lock_wait_timeout, " + seconds
                 + ") AS UNSIGNED)," + " lock_wait_timeout = CAST(LEAST(@@lock_wait_timeout, " + seconds
                 + ") AS UNSIGNED)");
@@ -112,6 +121,20 @@ final class Mysql extends Dialect {
 
     @Override
     void begin(Isolation isolation, boolean independent) throws SQLException {
+        while (true) {
+            try {
+                tryToBegin(isolation, independent);
+                return;
+            } catch (SQLException e) {
+                if (!call.maintenance.mayOutwait(e)) {
+                    throw e;
+                }
+            }
+            call.maintenance.pause();
+        }
+    }
+
+    private void tryToBegin(Isolation isolation, boolean independent) throws SQLException {
         // Unlike MariaDB's driver, Connector/J does not notice if SQL changes the mode.
         autoCommitWasOffInSql = hadAutoCommit
                 && !connection.getMetaData().getDriverName().startsWith("MariaDB")
@@ -129,7 +152,7 @@ final class Mysql extends Dialect {
         String database = database();
         routines = database == null || database.isEmpty() ? "" : "`concordat_" + database.replace("`", "``") + "`.";
 
-        String[] result = run(callOf("begin_branch_2", beginArguments(independent)))
+        String[] result = run(callOf("begin_branch_3", beginArguments(independent)))
                 .get(0)
                 .split(" ", 2);
         setReceipt(result[0]);
@@ -176,8 +199,8 @@ final class Mysql extends Dialect {
 
     private String beginArguments(boolean independent) {
         String participant = pool.participant == null ? "NULL" : "'" + pool.participant + "'";
-        return "'" + call.run.terms.name() + "', " + call.run.timeLeft() + ", " + call.run.terms.lockTimeout() + ", "
-                + independent + ", " + participant;
+        return "'" + call.run.terms.name() + "', " + call.run.timeLeft() + ", " + call.run.terms.lockWait() + ", "
+                + independent + ", " + participant + ", '" + waitPolicy() + "', " + call.run.terms.began();
     }
 
     private String callOf(String routine, Object arguments) {
@@ -186,16 +209,23 @@ final class Mysql extends Dialect {
 
     @Override
     boolean needsPrepare(boolean watched) throws SQLException {
-        if (effects.hasSlowStatement) {
-            run(callOf("check_slow_statement", ""));
-        }
         return isPreparedEvenIfOnlyRead(watched) || effects.namedLockingCode || hasWritten();
     }
 
     /** Writes the marker row that will prove a commit, and prepares the XA transaction. */
     @Override
     void prepare(long watchedUntil) throws SQLException {
-        end(callOf("mark_branch_2", watchedUntil), "XA END " + xid(), "XA PREPARE " + xid());
+        String[] statements = {callOf("mark_branch_2", watchedUntil), "XA END " + xid(), "XA PREPARE " + xid()};
+        if (maySettle()) {
+            end(statements);
+            return;
+        }
+
+        for (String statement : statements) {
+            run(statement);
+        }
+        isLeftToAgent = true;
+        end();
     }
 
     @Override
@@ -245,7 +275,7 @@ final class Mysql extends Dialect {
      */
     private void end(String... first) throws SQLException {
         List<String> statements = new ArrayList<>(List.of(first));
-        statements.add(callOf("end_branch", sessionLocks.mayPrecedeBranch));
+        statements.add(callOf("end_branch_2", sessionLocks.mayPrecedeBranch));
 
         if (isMariadb()) {
             run("BEGIN NOT ATOMIC " + String.join("; ", statements) + "; END");
@@ -263,7 +293,7 @@ final class Mysql extends Dialect {
 
     @Override
     void rollback() throws SQLException {
-        if (receipt != null) {
+        if (receipt != null && !isLeftToAgent) {
             try {
                 run("XA END " + xid());
             } catch (SQLException e) {
@@ -279,9 +309,17 @@ final class Mysql extends Dialect {
                 // Either the prepare succeeded and end_branch then failed, or this is a new session. In a new session,
                 // the application's statements may be pending, and turning auto-commit on would commit them.
                 run("ROLLBACK");
-                settle(false);
+                if (maySettle()) {
+                    settle(false);
+                }
             }
         }
+    }
+
+    /** MySQL can crash after a session that has sent XA START commits or rolls back a prepared branch. */
+    @Override
+    boolean maySettle() throws SQLException {
+        return isMariadb();
     }
 
     @Override
@@ -289,9 +327,7 @@ final class Mysql extends Dialect {
         String statement = (commit ? "XA COMMIT " : "XA ROLLBACK ") + xid();
 
         // MariaDB settles a prepared branch only in auto-commit mode.
-        if (!isMariadb()) {
-            run(statement);
-        } else if (hadAutoCommit) {
+        if (hadAutoCommit) {
             connection.setAutoCommit(true);
             run(statement);
         } else {

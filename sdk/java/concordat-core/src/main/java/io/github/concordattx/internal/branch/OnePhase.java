@@ -54,7 +54,9 @@ public final class OnePhase {
         // docs/design/failover.md). The caller triggers that check by sending the cluster a Release request when a run
         // fails. Nothing is prepared here, but set the flag anyway so that the caller sends that request.
         branch.triedToPrepare = true;
-        if (dialect.needsPrepare(false)) {
+        boolean hasWritten = dialect.needsPrepare(false);
+        dialect.call.hasSentEnding = true;
+        if (hasWritten) {
             return false;
         }
 

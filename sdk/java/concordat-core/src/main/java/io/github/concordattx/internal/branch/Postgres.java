@@ -9,6 +9,7 @@ import io.github.concordattx.internal.support.Log;
 import io.github.concordattx.internal.wire.Receipt;
 import io.github.concordattx.internal.wire.ResponseHeader;
 import io.github.concordattx.internal.wire.Terms;
+import io.github.concordattx.internal.wire.Waits;
 import java.lang.System.Logger.Level;
 import java.nio.ByteBuffer;
 import java.nio.charset.StandardCharsets;
@@ -41,14 +42,14 @@ import java.util.stream.Collectors;
  */
 final class Postgres extends Dialect {
     /** The revision of the routines that this library needs. */
-    private static final int REVISION = 7;
+    private static final int REVISION = 8;
 
     private static final String SUSPEND_SETTINGS = "SELECT concordat.suspend_settings()";
     private static final String RESTORE_SETTINGS = "SELECT concordat.restore_settings()";
     private static final String END_SHARED_READS = "CALL concordat.end_shared_reads()";
     private static final String RELEASE = "RELEASE SAVEPOINT ";
     /** The number of bind parameters in the call to begin_branch. */
-    private static final int BEGIN_PARAMETERS = 6;
+    private static final int BEGIN_PARAMETERS = 8;
 
     private record Begin(Isolation isolation, boolean independent) {}
 
@@ -95,9 +96,6 @@ final class Postgres extends Dialect {
 
     @Override
     boolean needsPrepare(boolean watched) throws SQLException {
-        if (effects.hasSlowStatement) {
-            pending.add("CALL concordat.check_slow_statement()");
-        }
         queueRestore(); // Prepare under the connection's own role, not one left by SET LOCAL.
 
         // If the branch will certainly be prepared, save a round trip by deriving its receipt from the last one issued
@@ -152,7 +150,7 @@ final class Postgres extends Dialect {
         String mark = "CALL concordat.mark_branch('" + receipt + "', " + watchedUntil + ")";
         String prepare = "PREPARE TRANSACTION '" + receipt.branch() + "'";
         if (call.run.terms.serializable()) {
-            long wait = Math.min(call.run.terms.lockTimeout(), call.run.timeLeft());
+            long wait = Math.min(call.run.terms.lockWait(), call.run.timeLeft());
             String validate = "CALL concordat.validate_branch('" + receipt.branch() + "', " + wait + ")";
             awaitsValidation = true;
             end(mark, prepare, "BEGIN ISOLATION LEVEL SERIALIZABLE READ WRITE", validate, "ROLLBACK");
@@ -408,9 +406,16 @@ final class Postgres extends Dialect {
     }
 
     @Override
+    long lockTimeout() {
+        Terms terms = call.run.terms;
+        return sessionLocks.hasEarlierState || terms.waits() == Waits.SHORT ? terms.lockWait() : 0;
+    }
+
+    @Override
     void limitLockWaits() {
-        String limit = "concordat.safe_lock_timeout(" + call.run.terms.lockTimeout() + ")";
-        pending.add("SELECT concordat.shorten_timeout('lock_timeout', " + limit + ")");
+        if (lockTimeout() > 0) {
+            pending.add("SELECT concordat.shorten_timeout('lock_timeout', " + lockTimeout() + ")");
+        }
     }
 
     @Override
@@ -612,9 +617,10 @@ final class Postgres extends Dialect {
         if (settings.list != SettingsList.NONE) {
             statements.add("CALL concordat.remember_settings(" + settings.sharesReads() + ")");
         }
-        statements.add("CALL concordat.begin_branch(?, ?, ?, ?, ?, " + REVISION + ", ?)");
+        statements.add("CALL concordat.begin_branch(?, ?, ?, ?, ?, " + REVISION + ", ?, waits => ?, began => ?)");
         statements.addAll(then);
 
+        boolean waits;
         try {
             T result = trip.send(statements, begin);
             begun = true;
@@ -622,14 +628,20 @@ final class Postgres extends Dialect {
             return result;
         } catch (SQLException e) {
             SettingsList reported = SettingsList.of(kindOf(e, Step.BEGIN));
-            if (reported.compareTo(settings.list) <= 0) {
+            waits = call.maintenance.mayOutwait(e);
+            if (reported.compareTo(settings.list) > 0) {
+                pool.settingsList = reported;
+            } else if (!waits) {
                 throw e;
             }
-            pool.settingsList = reported;
         }
 
         // No application statement has run yet, so the retry is invisible.
         run("ROLLBACK"); // Druid would ignore Connection.rollback, because it has seen no statement.
+        if (waits) {
+            call.maintenance.pause();
+            connection.setAutoCommit(false);
+        }
         pendingBegin = begin;
         return sendBegin(then, trip);
     }
@@ -650,10 +662,12 @@ final class Postgres extends Dialect {
     private void bindBegin(PreparedStatement statement, Begin begin) throws SQLException {
         statement.setString(1, call.run.terms.name());
         statement.setInt(2, Math.toIntExact(call.run.timeLeft()));
-        statement.setInt(3, (int) Math.min(call.run.terms.lockTimeout(), Terms.MAX_TIMEOUT));
+        statement.setInt(3, (int) Math.min(call.run.terms.lockWait(), Terms.MAX_TIMEOUT));
         statement.setBoolean(4, begin.independent);
         statement.setString(5, pool.participant);
         statement.setLong(6, lockKey(call.run.terms.name()));
+        statement.setString(7, waitPolicy());
+        statement.setLong(8, call.run.terms.began());
     }
 
     private ErrorTable.Kind kindOf(SQLException error, Step step) {

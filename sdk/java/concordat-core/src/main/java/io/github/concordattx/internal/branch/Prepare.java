@@ -50,7 +50,10 @@ public final class Prepare {
     private static void finish(Branch branch, boolean watched) throws SQLException {
         Dialect dialect = branch.dialect();
         branch.triedToPrepare = true;
-        if (dialect.needsPrepare(watched)) {
+        boolean isNeeded = dialect.needsPrepare(watched);
+        dialect.call.hasSentEnding = true;
+        if (isNeeded) {
+            branch.isLeftToAgent = !dialect.maySettle();
             long watchedUntil = watched ? System.currentTimeMillis() + branch.run.timeLeft() + MARKER_LIFE : 0;
             dialect.prepare(watchedUntil);
             branch.receipt = dialect.receipt;

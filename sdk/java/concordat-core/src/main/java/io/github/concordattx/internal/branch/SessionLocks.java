@@ -14,6 +14,8 @@ final class SessionLocks {
 
     /** Whether the application opened the connection before the run, and so may have taken locks on it. */
     boolean mayPrecedeBranch;
-    /** In PostgreSQL, those earlier locks. If there may be any, this is null until they are queried. */
+    /** Whether such a connection is known to have locks or settings, which ending its session would destroy. */
+    boolean hasEarlierState;
+    /** In PostgreSQL, the earlier locks. If there may be any, this is null until they are queried. */
     String exempt;
 }

@@ -3,10 +3,13 @@ package io.github.concordattx.internal.branch;
 import io.github.concordattx.internal.branch.ErrorTable.Kind;
 import io.github.concordattx.internal.branch.ErrorTable.Row;
 import io.github.concordattx.internal.branch.ErrorTable.Step;
+import io.github.concordattx.internal.support.ErrorNames;
 import io.github.concordattx.internal.wire.Failure;
 import io.github.concordattx.internal.wire.Holding;
 import io.github.concordattx.internal.wire.RunState;
+import java.net.SocketTimeoutException;
 import java.sql.SQLException;
+import java.sql.SQLTimeoutException;
 import java.util.Arrays;
 import java.util.Objects;
 import java.util.Set;
@@ -27,6 +30,7 @@ public final class SqlError {
     private static final String CONNECTION_EXCEPTION = "08";
     private static final String NO_CONNECTION = "08003";
     private static final String CONNECTION_FAILURE = "08006";
+    private static final String PROTOCOL_VIOLATION = "08P01";
     private static final String NOT_SUPPORTED = "0A000";
     private static final String READ_ONLY = "25006";
     private static final String IN_FAILED_TRANSACTION = "25P02";
@@ -45,8 +49,8 @@ public final class SqlError {
     private static final String OF_ROUTINE = "YC";
 
     private static final int XAER_OUTSIDE = 1400;
-    /** The connection was killed, or was idle for too long. */
-    private static final Set<Integer> ENDS_SESSION = Set.of(1927, 4031);
+    /** The connection was killed, has broken, or was idle for too long. */
+    private static final Set<Integer> ENDS_SESSION = Set.of(1927, 2006, 2013, 4031);
     /** A deadlock, a read-only server, XA_RBROLLBACK, XA_RBTIMEOUT and XA_RBDEADLOCK. */
     private static final Set<Integer> REPORTS_ROLLBACK = Set.of(1213, 1290, 1402, 1613, 1614);
 
@@ -104,6 +108,26 @@ public final class SqlError {
                 || ENDS_SESSION.contains(error.getErrorCode());
     }
 
+    /** Returns whether the session is gone. A wrong number of parameters is a protocol violation that it survives. */
+    static boolean isLoss(SQLException error, Dialect dialect) {
+        return hasState(error, PROTOCOL_VIOLATION) ? dialect.isClosed() : dialect.hasLostSession(error);
+    }
+
+    /** Returns whether the driver has stopped waiting because of a timeout that the application has set. */
+    static boolean isDriverTimeout(SQLException error) {
+        for (Throwable link : error) {
+            if (link instanceof SQLTimeoutException || link instanceof SocketTimeoutException) {
+                return true;
+            }
+        }
+        return false;
+    }
+
+    static SQLException noConnection() {
+        return new SQLException(
+                ErrorNames.message(Failure.CONNECTION_LOST, "the branch has no connection"), NO_CONNECTION);
+    }
+
     /**
      * Returns whether a PostgreSQL branch has failed to begin, even if an application statement shared the round trip.
      * Either begin_branch rejected the branch, or the session was lost.
@@ -112,6 +136,7 @@ public final class SqlError {
         Kind kind = ErrorTable.classify(error, Step.BEGIN, dialect).kind();
         return kind == Kind.SECOND_CALL
                 || kind == Kind.NOT_READY
+                || kind == Kind.MAINTENANCE
                 || hasState(error, NO_CONNECTION, CONNECTION_FAILURE, SESSION_ENDED_BY_SERVER);
     }
 
@@ -143,7 +168,7 @@ public final class SqlError {
                 Row row = ErrorTable.classify(e, step, dialect);
                 String message = row.describe(e);
                 Failure failure = switch (row.kind()) {
-                    case CONFLICT, OUTDATED_RECEIPT -> Failure.conflict(row.conflict(), message, error);
+                    case CONFLICT, MAINTENANCE, OUTDATED_RECEIPT -> Failure.conflict(row.conflict(), message, error);
                     case EXHAUSTED -> Failure.exhausted(row.name(), message, error);
                     case ROLLBACK_ONLY, NOT_SET_UP -> Failure.rollbackOnly(row.name(), message, error);
                     case SECOND_CALL -> secondCall(message, dialect.call.run);
@@ -194,7 +219,7 @@ public final class SqlError {
             return listed;
         }
         return dialect.hasLostSession(error)
-                ? Failure.rollbackOnly("connection-lost", error.getMessage(), error)
+                ? Failure.rollbackOnly(Failure.CONNECTION_LOST, error.getMessage(), error)
                 : Failure.rollbackOnly("cannot-prepare", error.getMessage(), error);
     }
 }

@@ -16,6 +16,7 @@ import io.github.concordattx.internal.wire.RunState;
 import io.github.concordattx.internal.wire.Terms;
 import io.github.concordattx.internal.wire.Trace;
 import io.github.concordattx.internal.wire.UnknownOutcomes;
+import io.github.concordattx.internal.wire.Waits;
 import java.lang.System.Logger.Level;
 import java.util.Optional;
 import java.util.Set;
@@ -37,7 +38,7 @@ final class Retry {
     private final ClusterClient cluster;
     private final Keys keys;
     private final Unreported unreported;
-    private final LockTimeouts lockTimeouts = new LockTimeouts();
+    private final LockWaits lockWaits = new LockWaits();
     private final Limiter limiter = new Limiter(Timers::now);
     /** The warnings already logged, keyed by transaction name and message. */
     private final Set<String> warned = ConcurrentHashMap.newKeySet();
@@ -58,11 +59,13 @@ final class Retry {
         int maxRetries = obstacle.isPresent() ? 0 : options.maxRetries();
         int repeatedCalls = 0;
         ConcordatException last = null;
+        long began = 0;
 
         for (int retries = 0; ; retries++) {
+            String run = Terms.newRun();
             Admitted admitted;
             try {
-                admitted = admit(options, deadline, retries > 0);
+                admitted = admit(options, run, deadline, retries > 0);
             } catch (ConcordatException.Overloaded e) {
                 if (last == null) {
                     throw e;
@@ -88,9 +91,12 @@ final class Retry {
             // Each run starts with fresh state, and with a timeout that does not extend past the deadline.
             boolean mayRetry = retries < maxRetries;
             long timeout = Math.max(1, Math.min(options.timeout() + Terms.DEBUG_ALLOWANCE, deadline - Timers.now()));
-            LockTimeouts.Choice lockTimeout = lockTimeouts.choose(
-                    options.name(), mayRetry, Math.min(timeout, options.timeout()), Timers.now() - start);
-            Terms terms = Terms.ofNewRun(id, timeout, lockTimeout.millis(), options.isSerializable());
+            boolean wasSlow = last != null && last.errorName().equals(Failure.SLOW_STATEMENT);
+            Waits waits = lockWaits.policy(options.name(), mayRetry, wasSlow);
+            long lockWait = LockWaits.lockWait(waits, Math.min(timeout, options.timeout()), Timers.now() - start);
+            long now = System.currentTimeMillis();
+            began = retries == 0 ? now : began;
+            Terms terms = new Terms(id, run, timeout, lockWait, now + timeout, waits, began, options.isSerializable());
             Tickets tickets = new Tickets(options.hold() ? Holding.ON : Holding.NOT_ASKED);
             Request request = new Request(RunState.Role.CALLER, terms, keys, options.isolation(), tickets, trace);
             request.run.sendWarningsTo((errorName, remark) -> warnOnce(id, options.name(), errorName, remark));
@@ -123,10 +129,9 @@ final class Retry {
                 permit.close();
             }
 
-            // The failure is transient. A lock timeout suggests a deadlock across databases, so later runs may be given
-            // a shorter lock timeout to break such deadlocks sooner.
-            if (request.run.failure() != null && request.run.failure().kind() == Failure.Kind.LOCK_TIMEOUT) {
-                lockTimeouts.timedOut(options.name(), lockTimeout);
+            // The failure is transient. After a conflict over a lock, later runs may be given shorter waits.
+            if (request.run.failure() != null && request.run.failure().kind().isLockConflict()) {
+                lockWaits.noteConflict(options.name(), waits);
             }
             if (mayRetry && backOff(retries + 1, deadline)) {
                 continue;
@@ -137,7 +142,7 @@ final class Retry {
             boolean failedAtSubmit = request.run.failure() == null;
             if (failedAtSubmit) {
                 // The cluster may have refused the run because another caller committed the same id.
-                checkFree(options, deadline);
+                checkFree(options, run, deadline);
             }
             if (last instanceof ConcordatException.SecondCall) {
                 throw last; // Do not suggest more retries: this error usually recurs, and includes its own advice.
@@ -158,13 +163,13 @@ final class Retry {
     private record Admitted(Limiter.Permit permit, ClusterClient.Status status, String id) {}
 
     /** Waits for a leader and a permit, so that the run takes no locks while it has little chance to commit. */
-    private Admitted admit(Options options, long deadline, boolean isRetry) {
+    private Admitted admit(Options options, String run, long deadline, boolean isRetry) {
         Limiter.Permit permit = acquirePermit(options.name(), options, deadline, isRetry);
         try {
             // The leader may have failed during the wait for the permit.
             ClusterClient.Status status = cluster.status(options.id(), deadline, true, options.outwaits());
             String id = options.idFor(status);
-            checkFree(options, deadline);
+            checkFree(options, run, deadline);
             return new Admitted(permit, status, id);
         } catch (RuntimeException | Error e) {
             permit.close();
@@ -222,7 +227,7 @@ final class Retry {
      * Throws if the application's chosen id has already been used. If a transaction with that id is still undecided,
      * first waits for its outcome.
      */
-    private void checkFree(Options options, long deadline) {
+    private void checkFree(Options options, String run, long deadline) {
         String chosenId = options.id();
         if (chosenId == null) {
             return;
@@ -232,7 +237,7 @@ final class Retry {
         for (long pause = 10; ; pause = ClusterClient.nextPause(pause)) {
             ClusterClient.Reply reply;
             try {
-                reply = cluster.check(chosenId, deadline, options.outwaits());
+                reply = cluster.check(chosenId, run, deadline, options.outwaits());
             } catch (ConcordatException.ClusterError e) {
                 // ClusterError implies that nothing committed. We cannot promise that if we have seen an undecided
                 // transaction with this id, or if the cluster says that one may have committed.

@@ -17,6 +17,7 @@ import io.github.concordattx.internal.wire.UnknownOutcomes;
 import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
+import java.util.Optional;
 import java.util.concurrent.CancellationException;
 import java.util.stream.Stream;
 
@@ -213,6 +214,16 @@ final class Run {
         settle(false);
         request.sender.dropHolds();
 
+        // An agent ends a lock wait by terminating the session, so only the cluster can say why a session was lost.
+        Failure failure = request.run.failure();
+        if (failure != null && failure.name().equals(Failure.CONNECTION_LOST)) {
+            release()
+                    .map(reply ->
+                            failure.explainedBy(request.run.id, reply.text("/failure"), reply.text("/participant")))
+                    .ifPresent(request.run::replaceFailure);
+            return;
+        }
+
         // If a response was lost, a branch may be prepared although its receipt never arrived. A Release lets the agent
         // roll back that branch and free its locks.
         boolean mayHaveLeftBranches = request.hasCalled() || request.branches.haveTriedToPrepare();
@@ -227,8 +238,8 @@ final class Run {
         return request.branches.settle(commit);
     }
 
-    /** Sends a Release, and returns the outcome that the cluster reports, or UNDECIDED if no answer arrives in time. */
-    private Outcome release() {
+    /** Sends a Release, and returns the cluster's answer if that arrives in time. */
+    private Optional<ClusterClient.Reply> release() {
         List<String> receipts = texts(all());
         Map<String, Object> body = describeRun(receipts.subList(0, Math.min(receipts.size(), Receipts.MAX)));
         if (request.run.failure() != null
@@ -286,7 +297,11 @@ final class Run {
 
         // From here on the run may commit at any moment, so only the cluster can tell this caller to roll back.
         outcome = Outcome.UNDECIDED;
-        ClusterClient.Tries tries = submit(request.run.receipts.all(), own, deadline);
+        List<Receipt> toSettle =
+                own.stream().filter(request.branches::maySettle).toList();
+        List<Receipt> leftToAgents =
+                all().stream().filter(receipt -> !toSettle.contains(receipt)).toList();
+        ClusterClient.Tries tries = submit(leftToAgents, toSettle, deadline);
         ClusterClient.Reply reply = tries.last;
 
         // A branch was lost or settled by hand. The decision stands, but the data may not match it.
@@ -326,7 +341,8 @@ final class Run {
      * conclusive.
      */
     private List<String> resolveError(ClusterClient.Tries tries, ConcordatException error) throws Failed {
-        Outcome released = namesRun() ? release() : Outcome.UNDECIDED;
+        Outcome released =
+                namesRun() ? release().map(ClusterClient.Reply::outcome).orElse(Outcome.UNDECIDED) : Outcome.UNDECIDED;
         if (released == Outcome.COMMIT) {
             settle(true);
             return awaitAll();

@@ -69,7 +69,7 @@ public final class TestModeCoordinator implements Coordinator {
 
     /** Executes the function once. If {@code commit} is false, its work is rolled back even if it succeeds. */
     private <T, E extends Throwable> Result<T> run(Options options, Work<T, E> function, boolean commit) throws E {
-        Terms terms = Terms.ofNewRun(id(options), Terms.TEST_TIMEOUT, options.timeout(), options.isSerializable());
+        Terms terms = Terms.ofOnlyRun(id(options), Terms.TEST_TIMEOUT, options.timeout(), options.isSerializable());
         Request request = new Request(
                 RunState.Role.TEST,
                 terms,

@@ -28,6 +28,7 @@ import java.util.Comparator;
 import java.util.List;
 import java.util.Map;
 import java.util.Objects;
+import java.util.Optional;
 import java.util.Set;
 import java.util.concurrent.BlockingQueue;
 import java.util.concurrent.CancellationException;
@@ -485,10 +486,12 @@ public final class ClusterClient {
     }
 
     /** Asks whether a transaction id is still unused, and throws a ClusterError if there is no answer. */
-    public Reply check(String id, long deadline, boolean outwait) {
+    public Reply check(String id, String run, long deadline, boolean outwait) {
         Status start = status(id, deadline, false, outwait);
         Runnable beforeResend = outwait ? () -> {} : () -> outage.check(id);
-        Reply reply = call(start, message(SUBMIT + "/" + id + ":check", Map.of()), deadline, false, beforeResend).last;
+        Reply reply = call(
+                        start, message(SUBMIT + "/" + id + ":check", Map.of("run", run)), deadline, false, beforeResend)
+                .last;
         if (reply.status != 200) {
             throw reply.toException(id);
         }
@@ -512,17 +515,14 @@ public final class ClusterClient {
      * succeeds, the agents roll back the branches when the run times out.
      */
     @SuppressWarnings("FutureReturnValueIgnored")
-    public Outcome release(Status start, String id, Map<String, Object> body) {
+    public Optional<Reply> release(Status start, String id, Map<String, Object> body) {
         Message message = message(SUBMIT + "/" + id + RELEASE, body);
         long deadline = Timers.now() + RELEASE_TIMEOUT;
 
-        CompletableFuture<Outcome> outcome = new CompletableFuture<>();
-        Timers.after(
-                0,
-                () -> outcome.complete(
-                        call(start, message, deadline, false).last.outcome()));
-        Timers.after(RELEASE_WAIT, () -> outcome.complete(Outcome.UNDECIDED));
-        return outcome.join();
+        CompletableFuture<Optional<Reply>> reply = new CompletableFuture<>();
+        Timers.after(0, () -> reply.complete(Optional.of(call(start, message, deadline, false).last)));
+        Timers.after(RELEASE_WAIT, () -> reply.complete(Optional.empty()));
+        return reply.join();
     }
 
     /**

@@ -34,6 +34,8 @@ public final class Handle {
      * the handle must then keep using the same one.
      */
     volatile boolean hasSettings;
+    /** Whether the application may have taken a session lock outside a run. */
+    volatile boolean mayHoldLocks;
     /** Whether a transaction that began outside a run is still open. */
     boolean inOwnTransaction;
 
@@ -136,6 +138,10 @@ public final class Handle {
         hasSettings = true;
     }
 
+    public void mayHaveTakenLock() {
+        mayHoldLocks = true;
+    }
+
     public boolean isInOwnTransaction() {
         return inOwnTransaction;
     }
@@ -162,7 +168,7 @@ public final class Handle {
         // The application's settings or open transaction are on the physical connection that the branch used. The
         // handle can continue only if it got that connection back. On any other connection, its next statement would
         // silently run with the wrong schema or role.
-        if ((hasSettings || inOwnTransaction) && own != session.connection) {
+        if ((hasSettings || inOwnTransaction) && own != session.connection()) {
             throw new SQLException(
                     ErrorNames.message(
                             "connection-shared",

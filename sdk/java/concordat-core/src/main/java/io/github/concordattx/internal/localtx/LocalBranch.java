@@ -101,7 +101,7 @@ public final class LocalBranch {
             if (lent == null) {
                 branch.connect(poolWait, calls.places(branch));
             } else {
-                branch.borrow(lent, handle.inOwnTransaction);
+                branch.borrow(lent, handle.inOwnTransaction, handle.hasSettings || handle.mayHoldLocks);
             }
         } catch (SQLException e) {
             run.markUnavailable();

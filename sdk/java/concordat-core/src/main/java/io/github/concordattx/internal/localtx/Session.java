@@ -5,6 +5,7 @@ import io.github.concordattx.Work;
 import io.github.concordattx.internal.branch.Branch;
 import io.github.concordattx.internal.branch.Dialect;
 import io.github.concordattx.internal.branch.KnownPools;
+import io.github.concordattx.internal.branch.Maintenance;
 import io.github.concordattx.internal.branch.SqlError;
 import io.github.concordattx.internal.branch.SqlText;
 import io.github.concordattx.internal.branch.SqlText.Trait;
@@ -22,6 +23,7 @@ import java.util.HashSet;
 import java.util.Map;
 import java.util.Objects;
 import java.util.Set;
+import java.util.function.Consumer;
 
 /**
  * Represents one of the application's JDBC connections inside a run.
@@ -55,8 +57,6 @@ public final class Session {
     public final RunState run;
     /** The connection's state that outlives the run, such as its auto-commit mode. */
     final Handle handle;
-    /** The branch's physical connection. */
-    public final Connection connection;
 
     /** The values that another session may have overwritten. */
     final Set<LastValues.Value> lost = EnumSet.noneOf(LastValues.Value.class);
@@ -88,7 +88,6 @@ public final class Session {
         run = branch.run;
         overlap = local.overlap;
         dialect = branch.dialect();
-        connection = dialect.connection;
         handle.pool.inheritAutoCommit(branch.pool);
         if (!handle.autoCommit()) {
             transaction = overlap.begin(Kind.IMPLICIT);
@@ -98,6 +97,22 @@ public final class Session {
                 overlap.setTestTransaction(transaction);
             }
         }
+    }
+
+    /** Returns the branch's physical connection. It changes if the begin has to wait for maintenance. */
+    public Connection connection() {
+        return dialect.connection;
+    }
+
+    /** Does something to the branch's {@link Maintenance} if the begin may still replace the connection. */
+    public boolean beforeBegin(Consumer<Maintenance> action) {
+        return branch.locked(() -> {
+            boolean mayChange = branch.mayChangeConnection();
+            if (mayChange) {
+                action.accept(branch.maintenance());
+            }
+            return mayChange;
+        });
     }
 
     /** Returns whether the application has begun a local transaction, explicitly or by executing a statement. */
@@ -128,7 +143,7 @@ public final class Session {
 
     public boolean isValid(int seconds) throws SQLException {
         return use(() -> {
-            boolean valid = connection.isValid(seconds);
+            boolean valid = connection().isValid(seconds);
             if (!valid) { // The driver has swallowed an exception.
                 branch.afterError(new SQLException("the connection is not valid"));
             }
@@ -144,13 +159,14 @@ public final class Session {
         return use(() -> {
             local.calls.cannotRestoreSession();
             overlap.beforeSetter();
+            branch.maintenance().keepConnection();
             return setter.call();
         });
     }
 
     /** Returns whether the next statement may be sent in the same round trip as the SQL that begins the branch. */
     public boolean mayMergeBegin() throws SQLException {
-        return !branch.hasBegun() && KnownPools.pipelinesStatements(connection);
+        return !branch.hasBegun() && KnownPools.pipelinesStatements(connection());
     }
 
     /** Tracks a statement, so that it is closed with its connection or, in a hold, at the end of the call. */
@@ -462,8 +478,8 @@ public final class Session {
      */
     public String getSchema() throws SQLException {
         return !dialect.queriesSchema() || !branch.hasBegun()
-                ? use(connection::getSchema)
-                : execute(SqlText.of(), null, connection::getSchema);
+                ? use(() -> connection().getSchema())
+                : execute(SqlText.of(), null, () -> connection().getSchema());
     }
 
     public void setSchema(String name) throws SQLException {
@@ -489,8 +505,8 @@ public final class Session {
             return;
         }
         execute(namespaceChange(), null, () -> {
-            String from = switches.containsKey(namespace) ? switches.get(namespace).from : namespace.get(connection);
-            namespace.set(connection, name);
+            String from = switches.containsKey(namespace) ? switches.get(namespace).from : namespace.get(connection());
+            namespace.set(connection(), name);
             return switches.put(namespace, new Switch(from, name));
         });
     }
@@ -501,7 +517,7 @@ public final class Session {
             Switch last = switches.remove(namespace);
             if (last != null && !Objects.equals(last.from, last.to)) {
                 executeAutoCommit(namespaceChange(), null, () -> {
-                    namespace.set(connection, last.from);
+                    namespace.set(connection(), last.from);
                     return null;
                 });
             }

@@ -105,6 +105,11 @@ public final class Branches {
         return all().stream().anyMatch(Branch::hasTriedToPrepare);
     }
 
+    /** Returns whether a caller commits or rolls back this prepared branch itself, instead of its agent. */
+    public boolean maySettle(Receipt own) {
+        return all().stream().anyMatch(branch -> branch.maySettle(own));
+    }
+
     /**
      * Prepares the branches in parallel. Database errors are recorded as failures of the run instead of being thrown.
      *

@@ -281,6 +281,8 @@ public final class Request {
 
         List<Receipt> own = branches.prepare(watched, early);
         timer.cancel(false);
+        // The lock timeout of a deferred trigger ends with the run, and an error handler may have hidden it.
+        run.checkTimeout();
 
         try {
             checkReceipts(own);

@@ -21,7 +21,7 @@ import io.github.concordattx.internal.wire.Trace;
  * commit as soon as the handler has succeeded, as if the caller had committed at once.
  */
 public final class SurveyedRequest implements Joined {
-    private static final long LOCK_TIMEOUT = 5000;
+    private static final long LOCK_WAIT = 5000;
 
     private final Request request;
     private final Survey survey;
@@ -31,7 +31,7 @@ public final class SurveyedRequest implements Joined {
     private volatile Throwable handlerError;
 
     public SurveyedRequest(Route route, String method, String path) {
-        Terms terms = Terms.ofNewRun("survey-" + Names.random(20), Terms.TEST_TIMEOUT, LOCK_TIMEOUT, false);
+        Terms terms = Terms.ofOnlyRun("survey-" + Names.random(20), Terms.TEST_TIMEOUT, LOCK_WAIT, false);
         request = new Request(
                 RunState.Role.TEST,
                 terms,

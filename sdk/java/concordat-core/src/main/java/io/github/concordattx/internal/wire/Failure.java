@@ -23,6 +23,12 @@ public record Failure(Kind kind, String participant, String name, String text, T
     /** Drivers put the severity or the connection's id before a routine's message, and details on further lines. */
     private static final Pattern ROUTINE_ERROR = Pattern.compile("(?:\\p{L}+: |\\(conn=\\d+\\) )?concordat: [^\\n]*");
 
+    /** The name of any error about a lost session. */
+    public static final String CONNECTION_LOST = "connection-lost";
+
+    /** The name of a lock timeout that an error handler may have hidden. */
+    public static final String SLOW_STATEMENT = "slow-statement";
+
     /** Bounds the search, because a chain of causes may have a cycle. */
     private static final int MAX_CAUSES = 20;
 
@@ -34,10 +40,13 @@ public record Failure(Kind kind, String participant, String name, String text, T
      */
     public enum Kind {
         OTHER_CONFLICT("conflict", 0),
-        DEADLOCK("conflict deadlock", 0),
         SERIALIZATION_FAILURE("conflict serialization", 0),
         LOST_HOLD("conflict lost-hold", 0),
         EXHAUSTED("conflict exhausted", 0),
+        /** A branch lost its session before it sent a PREPARE or COMMIT. */
+        UNAVAILABLE("conflict connection-lost", 0),
+        DATABASE_INTERRUPTED("conflict interrupted", 0),
+        DEADLOCK("conflict deadlock", 1),
         LOCK_TIMEOUT("conflict lock-timeout", 1),
         /** The run used one database in two separate database transactions. */
         SECOND_CALL("second-call", 2),
@@ -72,6 +81,11 @@ public record Failure(Kind kind, String participant, String name, String text, T
         /** Returns whether a retry may succeed. */
         public boolean isConflict() {
             return rank <= LOCK_TIMEOUT.rank;
+        }
+
+        /** Returns whether the run has lost a conflict over a lock, which decides the wait policy of later runs. */
+        public boolean isLockConflict() {
+            return this == DEADLOCK || this == LOCK_TIMEOUT;
         }
     }
 
@@ -126,7 +140,9 @@ public record Failure(Kind kind, String participant, String name, String text, T
             case SERIALIZATION_FAILURE -> "a branch had a serialization failure";
             case LOST_HOLD -> "a service lost its hold on the transaction's earlier calls";
             case EXHAUSTED -> "a resource was exhausted";
-            case LOCK_TIMEOUT -> "a branch waited longer than its lock timeout, perhaps in a deadlock across databases";
+            case UNAVAILABLE -> "a branch was lost with its connection";
+            case DATABASE_INTERRUPTED -> "a database was briefly unavailable";
+            case LOCK_TIMEOUT -> "a branch waited too long for a lock";
             default -> "the transaction had a conflict";
         };
         return new Failure(kind, "", name, what + ": " + text, cause);
@@ -139,6 +155,8 @@ public record Failure(Kind kind, String participant, String name, String text, T
             case SERIALIZATION_FAILURE -> "serialization-failure";
             case LOST_HOLD -> "hold-lost";
             case EXHAUSTED -> "pool-exhausted";
+            case UNAVAILABLE -> CONNECTION_LOST;
+            case DATABASE_INTERRUPTED -> "database-interrupted";
             case LOCK_TIMEOUT -> "lock-timeout";
             case SECOND_CALL -> "second-call";
             case MISSING_RECEIPT -> "missing-receipt";
@@ -148,6 +166,38 @@ public record Failure(Kind kind, String participant, String name, String text, T
 
     public static Failure exhausted(String name, String text, Throwable cause) {
         return namedConflict(name, Kind.EXHAUSTED, text, cause);
+    }
+
+    /** Returns the failure for a statement that took a whole lock timeout, which is {@code limit} ms. */
+    public static Failure slowStatement(long limit) {
+        String text = "a statement took as long as its lock timeout of " + limit
+                + " ms, which an error handler in stored code may have caught";
+        return new Failure(Kind.LOCK_TIMEOUT, "", SLOW_STATEMENT, text, null);
+    }
+
+    /**
+     * Returns the failure to report in place of this one, which is a lost session. If the cluster knows that an agent
+     * has terminated the session in order to end a lock wait, {@code reported} is DEADLOCK or LOCK_TIMEOUT.
+     */
+    public Failure explainedBy(String id, String reported, String where) {
+        String place = where.isEmpty() ? "" : " in " + where;
+        return switch (reported) {
+            case "DEADLOCK" ->
+                new Failure(
+                        Kind.DEADLOCK,
+                        where,
+                        nameFor(Kind.DEADLOCK),
+                        "the run was the victim of a deadlock" + place + "; see 'concordat tx explain " + id + "'",
+                        cause);
+            case "LOCK_TIMEOUT" ->
+                new Failure(
+                        Kind.LOCK_TIMEOUT,
+                        where,
+                        nameFor(Kind.LOCK_TIMEOUT),
+                        "the run waited too long for a lock" + place,
+                        cause);
+            default -> this;
+        };
     }
 
     public static Failure lostHold(String text, Throwable cause) {

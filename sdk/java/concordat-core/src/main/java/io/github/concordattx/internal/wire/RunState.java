@@ -151,7 +151,7 @@ public final class RunState {
      * free.
      */
     public long connectionTimeout() {
-        return Math.max(MIN_POOL_WAIT, terms.lockTimeout());
+        return Math.max(MIN_POOL_WAIT, terms.lockWait());
     }
 
     /** Records a failure if the run has timed out. This method does not throw. */
@@ -203,6 +203,11 @@ public final class RunState {
         if (which.equals(failure)) {
             failure = which.at(participant);
         }
+    }
+
+    /** Replaces the failure of a run that has lost a session with the reason why an agent has terminated that. */
+    public synchronized void replaceFailure(Failure cause) {
+        failure = cause;
     }
 
     /** Throws the recorded failure, if there is one. */

@@ -22,6 +22,8 @@ public final class Signing {
             "timeout",
             "lock-timeout",
             "expires",
+            "waits",
+            "began",
             "call",
             "hold",
             "end",
@@ -52,8 +54,9 @@ public final class Signing {
      * signature. See {@link SignedHeader} for the arguments.
      */
     public static SignedHeader sign(String method, Terms terms, List<Ticket> tickets, End end, Keys.Key key) {
-        String content = terms.name() + ";timeout=" + terms.timeout() + ";lock-timeout=" + terms.lockTimeout()
-                + ";expires=" + terms.expires() + ";call=" + Names.random(16)
+        String content = terms.name() + ";timeout=" + terms.timeout() + ";lock-timeout=" + terms.lockWait()
+                + ";expires=" + terms.expires() + ";waits=" + terms.waits().word() + ";began=" + terms.began()
+                + ";call=" + Names.random(16)
                 + (terms.serializable() ? ";serializable" : "")
                 + (tickets == null ? "" : ";hold=" + Ticket.join(tickets))
                 + (end == null ? "" : ";end=" + end.name().toLowerCase(Locale.ROOT));
@@ -135,12 +138,16 @@ public final class Signing {
                         + " service may differ by at most 30 s."
                         + " If the caller has CONCORDAT_DEBUG_TIMEOUTS, the service needs it too");
 
+        long timeout = millis(parts, "timeout");
+        String began = parts.getOrDefault("began", "");
         return new Terms(
                         name.group(1),
                         name.group(2),
-                        millis(parts, "timeout"),
+                        timeout,
                         millis(parts, "lock-timeout"),
                         expires,
+                        Waits.parse(parts.get("waits")),
+                        NUMBER.matcher(began).matches() ? Long.parseLong(began) : expires - timeout,
                         parts.containsKey("serializable"))
                 .limit(validUntil - now);
     }

@@ -8,6 +8,7 @@ import io.github.concordattx.Isolation;
 import io.github.concordattx.internal.wire.Holding;
 import io.github.concordattx.internal.wire.RunState;
 import io.github.concordattx.internal.wire.Terms;
+import io.github.concordattx.internal.wire.Waits;
 import java.sql.Connection;
 import java.sql.SQLException;
 import org.junit.jupiter.api.Test;
@@ -29,7 +30,8 @@ class BranchLifeTest {
     }
 
     private Branch newBranch(String participant) {
-        Terms terms = new Terms("id", "Run45678", 60_000, 60_000, System.currentTimeMillis() + 60_000, false);
+        Terms terms =
+                new Terms("id", "Run45678", 60_000, 60_000, System.currentTimeMillis() + 60_000, Waits.LONG, 0, false);
         return new Branch(
                 new RunState(RunState.Role.SERVICE, terms, Holding.ON),
                 new Scope(Isolation.DEFAULT),

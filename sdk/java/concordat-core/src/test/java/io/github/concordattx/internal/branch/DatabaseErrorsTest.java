@@ -10,6 +10,7 @@ import io.github.concordattx.internal.wire.Failure;
 import io.github.concordattx.internal.wire.Holding;
 import io.github.concordattx.internal.wire.RunState;
 import io.github.concordattx.internal.wire.Terms;
+import io.github.concordattx.internal.wire.Waits;
 import java.io.IOException;
 import java.sql.Connection;
 import java.sql.SQLException;
@@ -26,11 +27,12 @@ class DatabaseErrorsTest {
             "lock-timeout", Failure.Kind.LOCK_TIMEOUT,
             "deadlock", Failure.Kind.DEADLOCK,
             "serialization", Failure.Kind.SERIALIZATION_FAILURE,
+            "interrupted", Failure.Kind.DATABASE_INTERRUPTED,
             "other", Failure.Kind.OTHER_CONFLICT);
 
     private static final RunState RUN = new RunState(
             RunState.Role.SERVICE,
-            new Terms("id", "Run45678", 60_000, 60_000, System.currentTimeMillis() + 60_000, false),
+            new Terms("id", "Run45678", 60_000, 60_000, System.currentTimeMillis() + 60_000, Waits.LONG, 0, false),
             Holding.ON);
 
     /** An error in the test vectors that all libraries share. */
@@ -72,8 +74,8 @@ class DatabaseErrorsTest {
         try {
             Connection connection = new FakePostgres().pool.getConnection();
             return isMysql
-                    ? new Mysql(connection, null, new Call(RUN), new Effects())
-                    : new Postgres(connection, null, new Call(RUN), new Effects());
+                    ? new Mysql(connection, null, new Call(RUN, null), new Effects())
+                    : new Postgres(connection, null, new Call(RUN, null), new Effects());
         } catch (SQLException e) {
             throw new AssertionError(e);
         }

@@ -22,7 +22,14 @@ class SigningTest {
             String method = vector.at("/method").text();
             long now = Long.parseLong(vector.at("/now").text());
             if (vector.at("/valid").value().equals(true)) {
-                assertThat(Signing.verify(method, header, keys, now).value()).isEqualTo(header);
+                SignedHeader verified = Signing.verify(method, header, keys, now);
+                assertThat(verified.value()).isEqualTo(header);
+                if (vector.at("/waits").value() != null) {
+                    assertThat(verified.terms().waits().word())
+                            .isEqualTo(vector.at("/waits").text());
+                    assertThat(verified.terms().began())
+                            .isEqualTo(Long.parseLong(vector.at("/began").text()));
+                }
             } else {
                 assertThatThrownBy(() -> Signing.verify(method, header, keys, now))
                         .isInstanceOf(IllegalArgumentException.class);

@@ -24,6 +24,7 @@ import java.sql.SQLException;
 import java.sql.Savepoint;
 import java.sql.Statement;
 import java.sql.Wrapper;
+import java.util.Locale;
 import java.util.regex.Pattern;
 
 /**
@@ -219,6 +220,7 @@ public final class ConnectionHandle implements InvocationHandler {
     private Object outside(Method method, Object[] args) throws SQLException {
         if (method.getName().equals("unwrap")) {
             LostContext.checkWork(); // The library would not see what the driver's own interface writes.
+            handle.mayHaveTakenLock();
         }
         Object result = Proxies.call(handle.own(), method, args);
         switch (method.getName()) {
@@ -247,6 +249,11 @@ public final class ConnectionHandle implements InvocationHandler {
         handle.setInOwnTransaction(!handle.autoCommit());
         if (SETTING.matcher(sql).lookingAt() || SqlTextScanner.callsSetConfigForSession(sql)) {
             handle.changedSettings();
+        }
+
+        String lowerCase = sql.toLowerCase(Locale.ROOT);
+        if (lowerCase.contains("advisory_lock") || lowerCase.contains("get_lock")) {
+            handle.mayHaveTakenLock();
         }
     }
 
@@ -280,7 +287,7 @@ public final class ConnectionHandle implements InvocationHandler {
 
     /** Handles the remaining methods inside a run. Getters report the emulated state, not the physical connection's. */
     private Object ask(Session current, Method method, Object[] args) throws SQLException {
-        Work<Object, SQLException> driver = () -> Proxies.call(current.connection, method, args);
+        Work<Object, SQLException> driver = () -> Proxies.call(current.connection(), method, args);
         return switch (method.getName()) {
             case "getAutoCommit" -> handle.autoCommit();
             case "isReadOnly" -> handle.readOnly();
@@ -290,7 +297,10 @@ public final class ConnectionHandle implements InvocationHandler {
             case "setSavepoint" -> current.setSavepoint(args == null ? null : (String) args[0]);
             // The application may write through the driver's own interface, so the branch must begin first.
             case "unwrap" -> current.execute(SqlText.of(SqlText.Trait.WRITE), null, driver);
-            default -> method.getName().startsWith("set") ? current.configure(driver) : current.use(driver);
+            default ->
+                method.getName().startsWith("set")
+                        ? current.configure(driver)
+                        : current.use(() -> MovableStatement.create(current, method, args));
         };
     }
 

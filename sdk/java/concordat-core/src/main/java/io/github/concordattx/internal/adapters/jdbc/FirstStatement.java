@@ -132,7 +132,7 @@ final class FirstStatement {
         return binds && Arrays.stream(args).allMatch(FirstStatement::isImmutable);
     }
 
-    private static boolean isImmutable(Object value) {
+    static boolean isImmutable(Object value) {
         return value == null
                 || value instanceof Constable // strings, boxed primitives and enums
                 || value instanceof BigDecimal
@@ -200,7 +200,7 @@ final class FirstStatement {
     private PreparedStatement prepareSubstitute(String prefix, int prefixParameters) throws SQLException {
         onlyBound = false;
         closeSubstitute();
-        PreparedStatement combined = session.connection.prepareStatement(prefix + sql);
+        PreparedStatement combined = session.connection().prepareStatement(prefix + sql);
         session.opened(combined);
         substitute = combined;
 
