@@ -68,7 +68,7 @@ func (m *manager) queryTransactions(ctx context.Context, query string) (values [
 	l := &m.transactions
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if err := retry.Sleep(ctx, listAge-time.Since(l.read)); err != nil {
+	if err := retry.Sleep(ctx, listEvery-time.Since(l.read)); err != nil {
 		return nil, err
 	}
 	defer func() { l.read = time.Now() }()
@@ -87,7 +87,7 @@ const sqlIdleTransactions = "SELECT trx_id FROM information_schema.innodb_trx" +
 	" WHERE trx_mysql_thread_id = 0 OR trx_rows_modified > 0 AND trx_query IS NULL"
 
 // idleCheckEvery is the shortest interval between two reads of sqlIdleTransactions. It is long because a server may have
-// hundreds of agents, and frequent reads keep it from refreshing that table (listAge).
+// hundreds of agents, and frequent reads keep it from refreshing that table (innodb.go).
 const idleCheckEvery = 30 * time.Second
 
 // idleTransactions is the state of censusForMetrics, which is never called concurrently.

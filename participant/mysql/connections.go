@@ -146,6 +146,16 @@ func (p *poolConnector) attempt(result chan<- attempt, left <-chan struct{}) {
 	_ = c.Close()
 }
 
+// onControl calls f with a control connection, for statements that need one session.
+func (m *manager) onControl(ctx context.Context, f func(*sql.Conn) error) error {
+	c, err := m.control.Conn(ctx)
+	if err != nil {
+		return err
+	}
+	defer c.Close()
+	return f(c)
+}
+
 var _ sqldb.LoginReporter = (*manager)(nil)
 
 // Logins implements sqldb.LoginReporter.

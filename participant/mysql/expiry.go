@@ -72,13 +72,13 @@ var errOtherUser = errors.New("belongs to another user")
 // killHolders kills the sessions in holders, which is keyed by lock name. It spares one that has released its lock since.
 func (m *manager) killHolders(ctx context.Context, holders map[string]uint64) (ended []uint64, denied error) {
 	for lock, session := range holders {
-		switch err := execOn(ctx, m.control, "KILL CONNECTION IS_USED_LOCK('"+lock+"')"); {
-		case err == nil:
+		switch wasFound, err := m.kill(ctx, session, "IS_USED_LOCK('"+lock+"')"); {
+		case wasFound:
 			ended = append(ended, session)
 		case errorNumber(err) == errKillDenied:
 			m.killDenied.Store(true)
 			denied = errors.Join(denied, fmt.Errorf("session %d %w: %s", session, errOtherUser, m.server.killAdvice()))
-		case errorNumber(err) != errNoSuchThread:
+		case err != nil:
 			return ended, wrap("kill a session", err)
 		}
 	}

@@ -117,6 +117,7 @@ type manager struct {
 	limiter      *sqlbranch.Limiter
 	known        sqlbranch.PreparedSet // under their current attempts
 	transactions transactionList
+	waits        waitReader
 	unsafe       unsafeCache
 	target       sqlbranch.Target
 	finished     sqlbranch.Cursor

@@ -94,6 +94,7 @@ func (m *manager) Diagnose(ctx context.Context) ([]*pb.Finding, error) {
 
 	run("connections and privileges", m.diagnoseServer)
 	run("sessions of expired branches", m.diagnoseKill)
+	run("deadlock detection", m.diagnoseWaits)
 	m.diagnoseFormats(&d.Findings)
 	m.server.Diagnose(ctx, m.control, &d)
 	run("privileges of submitted SQL", m.diagnoseWork)
@@ -122,9 +123,11 @@ func (m *manager) diagnoseServer(ctx context.Context, findings *sqlbranch.Findin
 	}{
 		{pb.Finding_BROKEN, "transactions", "SELECT COUNT(*) FROM information_schema.innodb_trx"},
 		{pb.Finding_BROKEN, "prepared branches", "XA RECOVER"},
-		{pb.Finding_ADVICE, "lock waits", m.server.lockWaits()}, // for the census
+		{pb.Finding_ADVICE, "lock waits", m.server.lockWaits()},
 	} {
-		err := execOn(ctx, m.control, p.query)
+		err := m.onControl(ctx, func(c *sql.Conn) error {
+			return m.server.WithoutKills(ctx, c, func() error { return execOn(ctx, c, p.query) })
+		})
 		if myschema.IsUnprintableStatement(err) {
 			err = nil
 		}

@@ -5,14 +5,14 @@ import (
 	"database/sql"
 	"errors"
 	"fmt"
-	"math/rand/v2"
-	"sync"
+	"strconv"
 	"time"
 
 	"github.com/concordat-tx/concordat/internal/retry"
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/internal/abort"
 	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
+	"github.com/concordat-tx/concordat/participant/internal/sqldb"
 	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/participant/schema/myschema"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -21,8 +21,6 @@ import (
 const (
 	// pollEvery is the interval at which awaitEnd reads the process list.
 	pollEvery = 2 * time.Millisecond
-	// listAge spaces reads of innodb_trx. The server refreshes that table only after 100 ms without a read.
-	listAge = 105 * time.Millisecond
 	// detachGrace is an extra wait after a session has disappeared. MariaDB offers its branch to other sessions
 	// just before detaching it, and an XA COMMIT in that window succeeds without committing.
 	detachGrace = 20 * time.Millisecond
@@ -30,90 +28,37 @@ const (
 	endedWait = time.Second
 )
 
-// transactionList caches which sessions have an InnoDB transaction.
-type transactionList struct {
-	mu      sync.Mutex      // guards the fields below; concurrent callers share one read
-	started time.Time       // start of the read that produced waiting
-	read    time.Time       // end of the last read
-	waiting map[uint64]bool // by session, whether it waits for a lock
-}
-
-// runningSessions maps each session that now has an InnoDB transaction to whether it is waiting for a lock. It may
-// include other sessions.
+// runningSessions returns the sessions that now have an InnoDB transaction. It may include others.
 func (m *manager) runningSessions(ctx context.Context) (map[uint64]bool, error) {
-	l := &m.transactions
-	now := time.Now()
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	if l.started.After(now) {
-		return l.waiting, nil
-	}
-	for wait := listAge; ; wait = listAge + rand.N(2*listAge) { // jitter: two processes in lockstep would prevent the refresh
-		if err := retry.Sleep(ctx, wait-time.Since(l.read)); err != nil {
-			return nil, participant.Transient(err)
+	for {
+		all, err := m.listTransactions(ctx)
+		switch {
+		case errors.Is(err, sqldb.ErrWaitsHidden):
+			continue
+		case myschema.IsUnprintableStatement(err): // a session stays in the process list until after it has left InnoDB
+			sessions, err := mapping[bool](ctx, m.control, "SELECT id, TRUE FROM "+m.server.SQLProcesslist())
+			running := map[uint64]bool{}
+			for id := range sessions {
+				session, _ := strconv.ParseUint(id, 10, 64)
+				running[session] = true
+			}
+			return running, participant.Transient(err)
+		case ctx.Err() != nil:
+			return nil, participant.Transient(ctx.Err())
 		}
-		started := time.Now()
-		sessions, fresh, err := m.readTransactions(ctx)
-		l.read = time.Now()
-		if err != nil {
-			return nil, err
-		}
-		if fresh {
-			l.started = started
-			l.waiting = sessions
-			return sessions, nil
-		}
-	}
-}
 
-// readTransactions reads innodb_trx. The result is fresh if it contains this query itself.
-func (m *manager) readTransactions(ctx context.Context) (waiting map[uint64]bool, fresh bool, err error) {
-	query := fmt.Sprintf("SELECT /* concordat %d */ trx_mysql_thread_id, trx_state = 'LOCK WAIT', trx_query FROM information_schema.innodb_trx", rand.Uint64())
-	waiting = map[uint64]bool{}
-	err = transact(ctx, m.control, sql.LevelDefault, func(tx *sql.Tx) error {
-		if err := execOn(ctx, tx, "START TRANSACTION WITH CONSISTENT SNAPSHOT"); err != nil { // so that InnoDB lists it
-			return err
+		running := map[uint64]bool{}
+		for _, t := range all {
+			running[t.session] = true
 		}
-		var session uint64
-		var waits bool
-		var text sql.NullString
-		return each(ctx, tx, query, []any{&session, &waits, &text}, func() error {
-			waiting[session] = waits
-			fresh = fresh || text.String == query
-			return nil
-		})
-	})
-	if myschema.IsUnprintableStatement(err) {
-		waiting, err = m.readSessions(ctx)
-		return waiting, true, err
+		return running, err
 	}
-	return waiting, fresh, err
-}
-
-// readSessions stands in for innodb_trx while MySQL cannot show that table. It reads the performance schema, which has
-// no cache. The result has every session, even those without a transaction. A session stays there until after it has
-// left InnoDB. If that schema is off, the error lasts only as long as the statement that hides innodb_trx.
-func (m *manager) readSessions(ctx context.Context) (waiting map[uint64]bool, _ error) {
-	query := "SELECT id, PS_THREAD_ID(id) IN (SELECT requesting_thread_id FROM performance_schema.data_lock_waits) IS TRUE" +
-		" FROM " + m.server.SQLProcesslist()
-	waiting = map[uint64]bool{}
-
-	var session uint64
-	var waits bool
-	err := each(ctx, m.control, query, []any{&session, &waits}, func() error {
-		waiting[session] = waits
-		return nil
-	})
-	if err != nil {
-		return nil, participant.Transient(err)
-	}
-	return waiting, nil
 }
 
 // endSession kills a session and waits until it is gone.
 func (m *manager) endSession(ctx context.Context, session uint64) error {
-	switch err := execOn(ctx, m.control, fmt.Sprintf("KILL CONNECTION %d", session)); {
-	case errorNumber(err) == errNoSuchThread:
+	switch wasFound, err := m.kill(ctx, session, fmt.Sprint(session)); {
+	case err == nil && !wasFound:
 		return nil
 	case errorNumber(err) == errKillDenied:
 		return fmt.Errorf("session %d belongs to another user and cannot be killed: give every process of the participant "+
@@ -122,6 +67,15 @@ func (m *manager) endSession(ctx context.Context, session uint64) error {
 		return err
 	}
 	return m.awaitEnd(ctx, session)
+}
+
+// kill is myschema.Server.Kill on a control connection.
+func (m *manager) kill(ctx context.Context, id uint64, session string) (wasFound bool, err error) {
+	err = m.onControl(ctx, func(c *sql.Conn) (err error) {
+		wasFound, err = m.server.Kill(ctx, c, id, session)
+		return err
+	})
+	return wasFound, err
 }
 
 // awaitEnd waits until neither the server nor InnoDB lists the session.
@@ -141,7 +95,7 @@ func (m *manager) awaitEnd(ctx context.Context, session uint64) error {
 	}
 	for {
 		running, err := m.runningSessions(ctx)
-		if _, listed := running[session]; err != nil || !listed {
+		if err != nil || !running[session] {
 			return err
 		}
 	}
@@ -203,20 +157,19 @@ func (m *manager) limitLockWaits(ctx context.Context, s *session) (stop func() e
 // endLockWait kills the session's statement if two consecutive polls find it waiting for a lock.
 func (m *manager) endLockWait(ctx context.Context, session uint64, limit time.Duration) error {
 	for waited := false; retry.Sleep(ctx, limit/2) == nil; {
-		waitsForLock, err := m.runningSessions(ctx)
+		waiting, err := m.readMonitor(ctx)
 		if err != nil {
-			return nil
+			continue
 		}
-		if waited && waitsForLock[session] {
+		_, waits := waiting[session]
+		if waited && waits {
 			// Not canceled by stop: a KILL that comes late would end the next statement.
 			within, cancel := context.WithTimeout(context.WithoutCancel(ctx), sqlbranch.MaxLockWait)
 			defer cancel()
-			if _, err := m.control.ExecContext(within, fmt.Sprintf("KILL QUERY %d", session)); err != nil {
-				return nil
-			}
+			_ = execOn(within, m.control, fmt.Sprintf("KILL QUERY %d", session)) // even after an error, it may have arrived
 			return abort.Errorf(pb.Reason_CONFLICT, "a lock wait exceeded %s, a quarter of the budget; %s", limit.Round(time.Millisecond), mayRetry)
 		}
-		waited = waitsForLock[session]
+		waited = waits
 	}
 	return nil
 }

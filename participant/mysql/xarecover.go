@@ -39,7 +39,7 @@ func (m *manager) xaRecover(ctx context.Context, owner *sqlbranch.Owner) (list [
 	var format int64
 	var global, branch int
 	var data []byte
-	err = each(ctx, m.control, "XA RECOVER", []any{&format, &global, &branch, &data}, func() error {
+	add := func() error {
 		if global < 0 || branch < 0 || global+branch != len(data) {
 			return fmt.Errorf("XA RECOVER returned an XID of %d bytes with part lengths %d and %d", len(data), global, branch)
 		}
@@ -53,6 +53,10 @@ func (m *manager) xaRecover(ctx context.Context, owner *sqlbranch.Owner) (list [
 		m.checkFormat(p.name, format)
 		list = append(list, p)
 		return nil
+	}
+
+	err = m.onControl(ctx, func(c *sql.Conn) error {
+		return m.server.WithoutKills(ctx, c, func() error { return each(ctx, c, "XA RECOVER", []any{&format, &global, &branch, &data}, add) })
 	})
 	if err == nil {
 		m.firstSeen.fill(list)

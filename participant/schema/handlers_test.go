@@ -15,7 +15,11 @@ import (
 
 // beginWith returns the statement that begins a branch with a timeout of 20 s, as the present libraries do.
 func (d *database) beginWith(run string, lockWait int, waits string) string {
-	arguments := fmt.Sprintf("'%s', 20000, %d, false, NULL", run, lockWait)
+	return d.beginAt("NULL", run, lockWait, waits)
+}
+
+func (d *database) beginAt(participant, run string, lockWait int, waits string) string {
+	arguments := fmt.Sprintf("'%s', 20000, %d, false, %s", run, lockWait, participant)
 	return either(d, fmt.Sprintf("CALL $.begin_branch(%s, 8, %d, '%s', 1800000000000)", arguments, int64(receipt.RunHash(run)), waits),
 		fmt.Sprintf("CALL $.begin_branch_3(%s, '%s', 1800000000000)", arguments, waits))
 }

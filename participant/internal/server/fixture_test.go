@@ -80,6 +80,7 @@ type fakeNode struct {
 	epoch             atomic.Uint32           // named by the latest such inquiry
 	calls, largest    atomic.Int64            // of all inquiries
 	applications      func(*pb.ApplicationOutcomesRequest) *pb.ApplicationOutcomesResponse
+	victims           func(*pb.ReportWaitsRequest) []string
 }
 
 // fakeCluster is a cluster of at most three nodes without sockets.
@@ -127,6 +128,13 @@ func (c fakeCluster) ApplicationOutcomes(ctx context.Context, node string, req *
 	resp := n.applications(req)
 	resp.Watermark = n.watermark.Load()
 	return resp, nil
+}
+
+func (c fakeCluster) ReportWaits(ctx context.Context, node string, req *pb.ReportWaitsRequest) (*pb.ReportWaitsResponse, error) {
+	if _, err := c.Outcomes(ctx, node, &pb.OutcomesRequest{ClusterId: req.GetClusterId(), Participant: req.GetParticipant()}); err != nil {
+		return nil, err
+	}
+	return &pb.ReportWaitsResponse{Victims: c[node[0]-'0'].victims(req)}, nil
 }
 
 // fixture is a Server over a counter. A test may change cfg, rm and leader before it calls open.

@@ -120,6 +120,18 @@ func (a *activity) awaitRound(ctx context.Context, urgent <-chan struct{}) error
 	return ctx.Err()
 }
 
+// awaitBusy is like awaitRound, for a loop that has nothing to do in an idle database.
+func (a *activity) awaitBusy(ctx context.Context) error {
+	if resumed, idle := a.idle(); idle {
+		select {
+		case <-resumed:
+			a.stagger(ctx)
+		case <-ctx.Done():
+		}
+	}
+	return ctx.Err()
+}
+
 // pause waits between two rounds of a loop: for d, or longer while the database is idle. It fails only if ctx ends.
 func (a *activity) pause(ctx context.Context, d time.Duration) error {
 	if err := retry.Sleep(ctx, d); err != nil {

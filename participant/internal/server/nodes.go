@@ -21,6 +21,8 @@ type Cluster interface {
 	Outcomes(ctx context.Context, node string, req *pb.OutcomesRequest) (*pb.OutcomesResponse, error)
 	// ApplicationOutcomes is like Outcomes. Only the Server of an ApplicationDatabase calls it.
 	ApplicationOutcomes(ctx context.Context, node string, req *pb.ApplicationOutcomesRequest) (*pb.ApplicationOutcomesResponse, error)
+	// ReportWaits is like ApplicationOutcomes.
+	ReportWaits(ctx context.Context, node string, req *pb.ReportWaitsRequest) (*pb.ReportWaitsResponse, error)
 }
 
 // askAll asks all nodes concurrently, so that a hanging node causes no delay. It passes the responses to handle, one at a
@@ -63,8 +65,18 @@ func (s *Server) clusterID(ctx context.Context) (string, error) {
 	return id.Binding.ClusterID, err
 }
 
-// askLeader sends req to one node, which forwards it to the leader. After a failure, the next call uses the next node.
+// askLeader sends req to the leader.
 func (s *Server) askLeader(ctx context.Context, timeout time.Duration, req *pb.ApplicationOutcomesRequest) (*pb.ApplicationOutcomesResponse, error) {
+	return atLeader(ctx, s, timeout, func(ctx context.Context, node, cluster string) (*pb.ApplicationOutcomesResponse, error) {
+		req.ClusterId = cluster
+		req.Participant = s.cfg.Name
+		req.Epoch = s.fence.epoch.now().number
+		return s.cfg.Cluster.ApplicationOutcomes(ctx, node, req)
+	})
+}
+
+// atLeader makes a call to one node, which forwards it to the leader. After a failure, the next call uses the next node.
+func atLeader[R any](ctx context.Context, s *Server, timeout time.Duration, call func(ctx context.Context, node, cluster string) (*R, error)) (*R, error) {
 	reading, done := s.timeouts.identity.Start(ctx, cleanupTimeout)
 	cluster, err := s.clusterID(reading)
 	done()
@@ -74,15 +86,12 @@ func (s *Server) askLeader(ctx context.Context, timeout time.Duration, req *pb.A
 
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	req.ClusterId = cluster
-	req.Participant = s.cfg.Name
-	req.Epoch = s.fence.epoch.now().number
 	nodes := s.cfg.Cluster.Nodes()
 	n := s.nextNode.Load()
 	if len(nodes) == 0 {
 		return nil, errors.New("no node is known")
 	}
-	resp, err := s.cfg.Cluster.ApplicationOutcomes(ctx, nodes[n%uint64(len(nodes))], req)
+	resp, err := call(ctx, nodes[n%uint64(len(nodes))], cluster)
 	if err != nil {
 		s.nextNode.CompareAndSwap(n, n+1)
 	}

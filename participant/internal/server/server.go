@@ -145,6 +145,9 @@ func (s *Server) startLoops() {
 	if db, ok := s.rm.(sqldb.HoldEnder); ok {
 		s.spawn(func(ctx context.Context) { s.lostHoldLoop(ctx, db) })
 	}
+	if db, ok := s.rm.(sqldb.WaitEnder); ok {
+		s.spawn((&waitWatcher{Server: s, db: db}).waitLoop)
+	}
 	if db, ok := s.rm.(sqldb.BlockerFinder); ok {
 		s.spawn(func(ctx context.Context) { s.blockerLoop(ctx, db) })
 	}

@@ -171,6 +171,16 @@ func (c clusterServer) AddParticipant(_ context.Context, req *pb.AddParticipantR
 	return &pb.ParticipantInfo{Name: req.GetName(), Endpoints: req.GetEndpoints(), State: "active", Reachable: true}, nil
 }
 
+// ReportWaits chooses no victims.
+func (c *fakeCluster) ReportWaits(context.Context, string, *pb.ReportWaitsRequest) (*pb.ReportWaitsResponse, error) {
+	return &pb.ReportWaitsResponse{}, nil
+}
+
+// ReportWaits implements pb.CoordinatorServer.
+func (c clusterServer) ReportWaits(ctx context.Context, req *pb.ReportWaitsRequest) (*pb.ReportWaitsResponse, error) {
+	return c.fakeCluster.ReportWaits(ctx, "", req)
+}
+
 // ApplicationOutcomes implements pb.CoordinatorServer.
 func (c clusterServer) ApplicationOutcomes(ctx context.Context, req *pb.ApplicationOutcomesRequest) (*pb.ApplicationOutcomesResponse, error) {
 	return c.fakeCluster.ApplicationOutcomes(ctx, "", req)

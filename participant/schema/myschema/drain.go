@@ -7,6 +7,7 @@ import (
 	"maps"
 	"math"
 	"slices"
+	"strconv"
 	"time"
 
 	"github.com/concordat-tx/concordat/internal/retry"
@@ -197,10 +198,9 @@ func (l *drainLock) Release(ctx context.Context) error {
 func (a *admin) EndRunningBranches(ctx context.Context) error {
 	sessions, err := column(ctx, a.conn, "SELECT id FROM "+a.server.SQLRunningSessions())
 	for _, session := range sessions {
-		// If the session has ended its branch since, the id is NULL.
-		if failure := a.exec(ctx, "KILL CONNECTION IS_USED_LOCK("+a.server.SQLSessionLock(session)+")"); errorNumber(failure) != errNoSuchThread {
-			err = errors.Join(err, failure)
-		}
+		id, _ := strconv.ParseUint(session, 10, 64)
+		_, failure := a.server.Kill(ctx, a.conn, id, "IS_USED_LOCK("+a.server.SQLSessionLock(session)+")")
+		err = errors.Join(err, failure)
 	}
 	return err
 }

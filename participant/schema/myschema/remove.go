@@ -62,7 +62,7 @@ func (a *admin) branches(ctx context.Context) (prepared []preparedBranch, marker
 
 	var length int
 	var name []byte
-	err = each(ctx, a.conn, "XA RECOVER", []any{new(any), &length, new(any), &name}, func() {
+	add := func() {
 		gtrid, bqual := name[:length], name[length:]
 		xid := fmt.Sprintf("X'%x',X'%x'", gtrid, bqual)
 		if slices.Contains(marked, fmt.Sprintf("%s:%s", gtrid, bqual)) {
@@ -77,7 +77,8 @@ func (a *admin) branches(ctx context.Context) (prepared []preparedBranch, marker
 				prepared = append(prepared, preparedBranch{xid, ref.ID})
 			}
 		}
-	})
+	}
+	err = s.WithoutKills(ctx, a.conn, func() error { return each(ctx, a.conn, "XA RECOVER", []any{new(any), &length, new(any), &name}, add) })
 	return prepared, len(marked), err
 }
 

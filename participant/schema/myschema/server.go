@@ -74,7 +74,7 @@ func (s Server) SQLIdentify() string {
 		" LEFT(SHA2(CONCAT_WS(' ', @@hostname, @@port, @@datadir%s), 256), 12)) FROM %s WHERE variable_name = 'Uptime' LIMIT 1", s.Database, id, status)
 }
 
-// SQLProcesslist returns a table of the server's sessions, with the columns id, user, host, db, command, time and info.
+// SQLProcesslist returns a table of the server's sessions, with the columns id, user, host, db, command, time, state and info.
 //
 // In MySQL 9.7, the table in information_schema fails while any session runs a statement that has an emoji. The one in
 // the performance schema does not, but it is complete only if that schema is on, and may grow.
@@ -82,7 +82,7 @@ func (s Server) SQLProcesslist() string {
 	if s.MariaDB || !s.atLeast(9) {
 		return "information_schema.processlist"
 	}
-	const from, isComplete = "SELECT id, user, host, db, command, time, info FROM ", "@@performance_schema AND @@performance_schema_max_thread_instances = -1"
+	const from, isComplete = "SELECT id, user, host, db, command, time, state, info FROM ", "@@performance_schema AND @@performance_schema_max_thread_instances = -1"
 	return "(" + from + "performance_schema.processlist WHERE " + isComplete +
 		" UNION ALL " + from + "information_schema.processlist WHERE NOT (" + isComplete + ")) AS processlist"
 }
