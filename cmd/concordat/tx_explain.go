@@ -23,6 +23,9 @@ commands that an operator can run.
 For a recent interactive transaction, it also says why it rolled back or was retried,
 and how to avoid it. If it took a second or more, it shows where the time went.
 'concordat tx list --failed' and 'concordat tx list --slower-than 1s' show the ids.
+After a deadlock across databases, it names the other transaction and both databases.
+
+If the application has chosen the id, it also describes a transaction that is still running.
 
 Exit status: 1 if the id is unknown or may have committed in a lost history.`,
 		Example: `  concordat tx explain booking-42
@@ -79,6 +82,9 @@ func explanationText(e *explain.Explanation) *text {
 		for _, call := range i.Calls {
 			t.row("  "+call.Service, call.Result(), explain.SecondsText(call.Seconds))
 		}
+	}
+	if heading("Its sessions, and those that wait for them", len(e.Sessions)); len(e.Sessions) > 0 {
+		appendSessions(t, e.Sessions)
 	}
 	heading("What happened", len(e.Timeline))
 	for _, m := range e.Timeline {

@@ -29,7 +29,14 @@ func newTxListCommand(a *app) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "list",
 		Short: "List transactions",
-		Long: `List the transactions in the cluster's log, followed by the latest interactive transactions.
+		Long: `List the transactions in the cluster's log, followed by what is running in the databases,
+and by the latest interactive transactions.
+
+The table of what is running has the open branches, the sessions that wait for a lock, and
+their blockers. It has no SQL text. A branch shows its transaction's id if the application
+chose it, and otherwise a key that is the same for all branches of a run. A client sees only
+its own runs, and only operators see sessions that are not branches. In JSON this table
+appears only with --unfinished.
 
 To learn why a transaction rolled back, use --failed. It lists the recent interactive
 transactions that rolled back or were retried, for example after a deadlock. A run whose
@@ -111,16 +118,52 @@ acknowledged. A ! after the state marks a transaction that needs an operator: se
 		if *all {
 			return nil, a.printAllPages(cmd.Context(), c, req)
 		}
-		page, err := c.List(ctx, req)
-		out := pageOutput(page)
-		if err == nil && !onlyLog && a.format == formatTable {
-			appendLatestInteractive(ctx, c, out.text, req.GetParticipant(), page)
+
+		isUnfinished := req.GetUnfinished() || slices.ContainsFunc(named, func(name string) bool { return strings.EqualFold(name, "unfinished") })
+		switch {
+		case !onlyLog && a.format == formatTable:
+			return a.listPage(ctx, c, req, withRunningAndLatest)
+		case isUnfinished && req.GetAfter() == "" && !req.GetNeedsOperator() && a.format != formatLines:
+			return a.listPage(ctx, c, req, withRunning)
 		}
-		if page.GetMore() && a.format != formatJSON {
-			out.note = line("Next page: --after %s", shell.Quote(page.GetNext()))
-		}
-		return out, err
+		return a.listPage(ctx, c, req, alone)
 	})
+}
+
+// extras says which tables follow a page of the log.
+type extras int
+
+const (
+	alone extras = iota
+	withRunning
+	withRunningAndLatest
+)
+
+// listPage returns a page of the log. The sessions are fetched meanwhile, so that the waits for a missing leader overlap.
+func (a *app) listPage(ctx context.Context, c *client.Client, req *pb.ListRequest, extras extras) (*output, error) {
+	addRunning := func(*output) {}
+	if extras != alone {
+		addRunning = startListingSessions(ctx, c, &pb.SessionsRequest{Participant: req.GetParticipant(), Limit: req.GetLimit()})
+	}
+	page, err := c.List(ctx, req)
+	if err != nil {
+		return nil, err
+	}
+	var latest []explain.Interactive
+	if extras == withRunningAndLatest {
+		latest = latestInteractive(ctx, c, req.GetParticipant(), page)
+	}
+
+	out := pageOutput(page)
+	out.note = new(text)
+	addRunning(out)
+	if len(latest) > 0 {
+		appendInteractive(out.text.line("\nThe latest interactive transactions (more with --interactive or --failed)"), latest)
+	}
+	if page.GetMore() && a.format != formatJSON {
+		out.note.line("Next page: --after %s", shell.Quote(page.GetNext()))
+	}
+	return out, nil
 }
 
 // warnOfSplits names the transactions in the split alert. They need an operator too, but most have no record to list.
@@ -160,16 +203,14 @@ func listInteractive(ctx context.Context, c *client.Client, req *pb.ListReportsR
 	return out, err
 }
 
-// appendLatestInteractive adds a second table to a list, because a transaction that rolled back is not in the log. It
-// gives up quickly and silently: the first table must work without a leader.
-func appendLatestInteractive(ctx context.Context, c *client.Client, t *text, participant string, first *pb.ListResponse) {
+// latestInteractive complements a page of the log, because a transaction that rolled back is not in the log. It gives up
+// quickly and silently: the page must be shown without a leader.
+func latestInteractive(ctx context.Context, c *client.Client, participant string, page *pb.ListResponse) []explain.Interactive {
 	ctx, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
 
 	list, _, _ := explain.ListInteractive(ctx, c, &pb.ListReportsRequest{Participant: participant, Limit: 10})
-	if list = withoutUnfinished(list, first); len(list) > 0 {
-		appendInteractive(t.line("\nThe latest interactive transactions (more with --interactive or --failed)"), list)
-	}
+	return withoutUnfinished(list, page)
 }
 
 // withoutUnfinished removes the transactions that page shows as unfinished. A report has only the outcome, so one id

@@ -18,7 +18,7 @@ import (
 // Explanation is the output of 'tx explain'. The field comments here and below appear in docs/reference/cli.md.
 type Explanation struct {
 	ID       string          `json:"id"`
-	State    string          `json:"state"`   // The state of the transaction, or UNKNOWN, ROLLED_BACK or SPLIT.
+	State    string          `json:"state"`   // The state of the transaction, or UNKNOWN, RUNNING, ROLLED_BACK or SPLIT.
 	Summary  string          `json:"summary"` // The current state in one sentence.
 	Timeline []Moment        `json:"timeline"`
 	Waiting  []PendingBranch `json:"waiting"` // The branches that have yet to vote or to acknowledge.
@@ -34,6 +34,11 @@ type Explanation struct {
 
 	BlockedBy string    `json:"blocked_by,omitempty"` // The transaction that holds a lock which this one needs.
 	Blocks    []Blocked `json:"blocks,omitempty"`     // What waits for the locks of this transaction.
+
+	Sessions []Session `json:"sessions,omitempty"` // If it is RUNNING: its branches, and the sessions that wait for them.
+
+	WaitedFor *OtherRun `json:"waited_for,omitempty"` // After a deadlock or a lock timeout: the run whose lock it wanted, if the leader knows it.
+	HeldUp    *OtherRun `json:"held_up,omitempty"`    // After a deadlock: the run that wanted one of its locks.
 
 	Transaction *pb.TransactionResponse `json:"-"` // nil if the state is UNKNOWN or MAY_HAVE_COMMITTED
 

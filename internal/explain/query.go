@@ -44,6 +44,9 @@ func Transaction(ctx context.Context, c *client.Client, id string, census bool) 
 	case unknown:
 		orphans, _ := Orphans(ctx, c)
 		e = explainUnknown(id, orphans)
+		if sessions, _ := ListSessions(ctx, c, &pb.SessionsRequest{IfRunning: id, Limit: rpc.MaxSessions}); e.describeRunning(sessions) {
+			return e, nil // any report is of an earlier use of the id
+		}
 	default:
 		e = explain(t, collectFacts(ctx, c, t, details, census), time.Now())
 	}

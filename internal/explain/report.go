@@ -205,5 +205,6 @@ func (e *Explanation) describeReport(t *pb.ReportedTransaction) {
 	default:
 		return
 	}
+	e.describeEndedWait(t.GetEndedWait())
 	e.Advice = append(e.Advice, Advice{Text: failure.advice})
 }

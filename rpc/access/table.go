@@ -69,6 +69,7 @@ var table = []row{
 	{Method: pb.Inspection_Statistics_FullMethodName, Viewer: yes, Operator: yes},
 	{Method: pb.Inspection_Details_FullMethodName, Viewer: yes, Operator: yes},
 	{Method: pb.Inspection_NameStatistics_FullMethodName, Viewer: yes, Operator: yes},
+	{Method: pb.Inspection_Sessions_FullMethodName, Client: filtered, Viewer: filtered, Operator: yes},
 	{Method: pb.Dev_CheckRollback_FullMethodName, Operator: yes, Audited: true},
 
 	{Method: pb.Access_GetPolicy_FullMethodName, Node: yes, Participant: yes, Operator: yes},
@@ -88,6 +89,7 @@ var table = []row{
 	{Method: pb.Participant_Describe_FullMethodName, Node: yes, Participant: sameParticipant, Viewer: yes, Operator: yes, NonMembers: true},
 	{Method: pb.Participant_ListPrepared_FullMethodName, Node: yes},
 	{Method: pb.Participant_ListMarkers_FullMethodName, Node: yes},
+	{Method: pb.Participant_ListSessions_FullMethodName, Node: yes},
 	{Method: pb.Participant_Census_FullMethodName, Operator: yes},
 	{Method: pb.Participant_Diagnose_FullMethodName, Operator: yes},
 	{Method: pb.Participant_ListInstances_FullMethodName, Node: yes},

@@ -222,6 +222,11 @@ func (c *Client) NameStatistics(ctx context.Context) (*pb.NameStatisticsResponse
 	return pb.NewInspectionClient(via(c.onAnyNode)).NameStatistics(ctx, &pb.NameStatisticsRequest{})
 }
 
+// Sessions returns what is running in the databases.
+func (c *Client) Sessions(ctx context.Context, req *pb.SessionsRequest) (*pb.SessionsResponse, error) {
+	return pb.NewInspectionClient(via(c.onAnyNode)).Sessions(ctx, req)
+}
+
 // Evidence returns what the participants know about a transaction whose decision the cluster has lost.
 func (c *Client) Evidence(ctx context.Context, id string) (*pb.Evidence, error) {
 	details, err := pb.NewInspectionClient(via(c.onAnyNode)).Details(ctx, &pb.DetailsRequest{Id: id, Evidence: true})

@@ -244,7 +244,7 @@ const (
 	Report_APPLICATION_ERROR Report_Failure = 1
 	// The run was the victim of a deadlock, in one database or across several.
 	Report_DEADLOCK Report_Failure = 2
-	// A wait for a lock timed out.
+	// A wait for a lock was ended early, because it was for another branch or the run could be retried.
 	Report_LOCK_TIMEOUT Report_Failure = 3
 	// A concurrent transaction changed data that this one had read.
 	Report_SERIALIZATION_FAILURE Report_Failure = 4
@@ -456,7 +456,7 @@ func (x WatchEvent_Kind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use WatchEvent_Kind.Descriptor instead.
 func (WatchEvent_Kind) EnumDescriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{20, 0}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{21, 0}
 }
 
 type BranchOutcome_Answer int32
@@ -522,7 +522,7 @@ func (x BranchOutcome_Answer) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use BranchOutcome_Answer.Descriptor instead.
 func (BranchOutcome_Answer) EnumDescriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{28, 0}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{29, 0}
 }
 
 type Branch struct {
@@ -818,9 +818,9 @@ type ReleaseResponse struct {
 	// may have committed and been forgotten or lost.
 	Outcome Outcome `protobuf:"varint,1,opt,name=outcome,proto3,enum=concordat.v1.Outcome" json:"outcome,omitempty"`
 	// DEADLOCK or LOCK_TIMEOUT, if an agent has ended a waiting branch of the run in the last minute and this leader knows it.
-	Failure Report_Failure `protobuf:"varint,2,opt,name=failure,proto3,enum=concordat.v1.Report_Failure" json:"failure,omitempty"`
-	// The participant at which that branch waited.
-	Participant   string `protobuf:"bytes,3,opt,name=participant,proto3" json:"participant,omitempty"`
+	Failure *Report_Failure `protobuf:"varint,2,opt,name=failure,proto3,enum=concordat.v1.Report_Failure,oneof" json:"failure,omitempty"`
+	// The participant at which that branch waited, if the caller may see it.
+	Participant   *string `protobuf:"bytes,3,opt,name=participant,proto3,oneof" json:"participant,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -863,15 +863,15 @@ func (x *ReleaseResponse) GetOutcome() Outcome {
 }
 
 func (x *ReleaseResponse) GetFailure() Report_Failure {
-	if x != nil {
-		return x.Failure
+	if x != nil && x.Failure != nil {
+		return *x.Failure
 	}
 	return Report_FAILURE_UNSPECIFIED
 }
 
 func (x *ReleaseResponse) GetParticipant() string {
-	if x != nil {
-		return x.Participant
+	if x != nil && x.Participant != nil {
+		return *x.Participant
 	}
 	return ""
 }
@@ -1268,7 +1268,9 @@ type ReportedTransaction struct {
 	// The time from the arrival of the Submit to the decision, if there was one.
 	CommitDuration *durationpb.Duration `protobuf:"bytes,9,opt,name=commit_duration,json=commitDuration,proto3" json:"commit_duration,omitempty"`
 	// The participants that may not have applied the decision, because a branch was given up, lost or settled by hand.
-	Doubtful      []string `protobuf:"bytes,10,rep,name=doubtful,proto3" json:"doubtful,omitempty"`
+	Doubtful []string `protobuf:"bytes,10,rep,name=doubtful,proto3" json:"doubtful,omitempty"`
+	// Only in a list for one id: the wait that caused the report's failure, if an agent has ended it.
+	EndedWait     *EndedWait `protobuf:"bytes,11,opt,name=ended_wait,json=endedWait,proto3" json:"ended_wait,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1373,6 +1375,68 @@ func (x *ReportedTransaction) GetDoubtful() []string {
 	return nil
 }
 
+func (x *ReportedTransaction) GetEndedWait() *EndedWait {
+	if x != nil {
+		return x.EndedWait
+	}
+	return nil
+}
+
+// EndedWait names the other runs in a deadlock, or in a wait that took too long.
+type EndedWait struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The run whose lock this one wanted. Unset if it waited for no run.
+	Holder *EndedWait_Other `protobuf:"bytes,1,opt,name=holder,proto3" json:"holder,omitempty"`
+	// Only in a deadlock: the run that wanted a lock of this one.
+	Waiter        *EndedWait_Other `protobuf:"bytes,2,opt,name=waiter,proto3" json:"waiter,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *EndedWait) Reset() {
+	*x = EndedWait{}
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *EndedWait) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*EndedWait) ProtoMessage() {}
+
+func (x *EndedWait) ProtoReflect() protoreflect.Message {
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use EndedWait.ProtoReflect.Descriptor instead.
+func (*EndedWait) Descriptor() ([]byte, []int) {
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *EndedWait) GetHolder() *EndedWait_Other {
+	if x != nil {
+		return x.Holder
+	}
+	return nil
+}
+
+func (x *EndedWait) GetWaiter() *EndedWait_Other {
+	if x != nil {
+		return x.Waiter
+	}
+	return nil
+}
+
 type GetRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Id    string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
@@ -1384,7 +1448,7 @@ type GetRequest struct {
 
 func (x *GetRequest) Reset() {
 	*x = GetRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[10]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1396,7 +1460,7 @@ func (x *GetRequest) String() string {
 func (*GetRequest) ProtoMessage() {}
 
 func (x *GetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[10]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1409,7 +1473,7 @@ func (x *GetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetRequest.ProtoReflect.Descriptor instead.
 func (*GetRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{10}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *GetRequest) GetId() string {
@@ -1437,7 +1501,7 @@ type CheckRequest struct {
 
 func (x *CheckRequest) Reset() {
 	*x = CheckRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[11]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1449,7 +1513,7 @@ func (x *CheckRequest) String() string {
 func (*CheckRequest) ProtoMessage() {}
 
 func (x *CheckRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[11]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1462,7 +1526,7 @@ func (x *CheckRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckRequest.ProtoReflect.Descriptor instead.
 func (*CheckRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{11}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *CheckRequest) GetId() string {
@@ -1492,7 +1556,7 @@ type CheckResponse struct {
 
 func (x *CheckResponse) Reset() {
 	*x = CheckResponse{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[12]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1504,7 +1568,7 @@ func (x *CheckResponse) String() string {
 func (*CheckResponse) ProtoMessage() {}
 
 func (x *CheckResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[12]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1517,7 +1581,7 @@ func (x *CheckResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckResponse.ProtoReflect.Descriptor instead.
 func (*CheckResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{12}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *CheckResponse) GetFree() bool {
@@ -1547,7 +1611,7 @@ type AbortRequest struct {
 
 func (x *AbortRequest) Reset() {
 	*x = AbortRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[13]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1559,7 +1623,7 @@ func (x *AbortRequest) String() string {
 func (*AbortRequest) ProtoMessage() {}
 
 func (x *AbortRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[13]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1572,7 +1636,7 @@ func (x *AbortRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AbortRequest.ProtoReflect.Descriptor instead.
 func (*AbortRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{13}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *AbortRequest) GetId() string {
@@ -1618,7 +1682,7 @@ type ResolveRequest struct {
 
 func (x *ResolveRequest) Reset() {
 	*x = ResolveRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[14]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1630,7 +1694,7 @@ func (x *ResolveRequest) String() string {
 func (*ResolveRequest) ProtoMessage() {}
 
 func (x *ResolveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[14]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1643,7 +1707,7 @@ func (x *ResolveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveRequest.ProtoReflect.Descriptor instead.
 func (*ResolveRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{14}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ResolveRequest) GetId() string {
@@ -1712,7 +1776,7 @@ type BranchStatus struct {
 
 func (x *BranchStatus) Reset() {
 	*x = BranchStatus{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[15]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1724,7 +1788,7 @@ func (x *BranchStatus) String() string {
 func (*BranchStatus) ProtoMessage() {}
 
 func (x *BranchStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[15]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1737,7 +1801,7 @@ func (x *BranchStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BranchStatus.ProtoReflect.Descriptor instead.
 func (*BranchStatus) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{15}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *BranchStatus) GetParticipant() string {
@@ -1851,7 +1915,7 @@ type TransactionResponse struct {
 
 func (x *TransactionResponse) Reset() {
 	*x = TransactionResponse{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[16]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1863,7 +1927,7 @@ func (x *TransactionResponse) String() string {
 func (*TransactionResponse) ProtoMessage() {}
 
 func (x *TransactionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[16]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1876,7 +1940,7 @@ func (x *TransactionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransactionResponse.ProtoReflect.Descriptor instead.
 func (*TransactionResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{16}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *TransactionResponse) GetId() string {
@@ -2045,7 +2109,7 @@ type ListRequest struct {
 
 func (x *ListRequest) Reset() {
 	*x = ListRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[17]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2057,7 +2121,7 @@ func (x *ListRequest) String() string {
 func (*ListRequest) ProtoMessage() {}
 
 func (x *ListRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[17]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2070,7 +2134,7 @@ func (x *ListRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListRequest.ProtoReflect.Descriptor instead.
 func (*ListRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{17}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *ListRequest) GetStates() []State {
@@ -2156,7 +2220,7 @@ type ListResponse struct {
 
 func (x *ListResponse) Reset() {
 	*x = ListResponse{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[18]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2168,7 +2232,7 @@ func (x *ListResponse) String() string {
 func (*ListResponse) ProtoMessage() {}
 
 func (x *ListResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[18]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2181,7 +2245,7 @@ func (x *ListResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListResponse.ProtoReflect.Descriptor instead.
 func (*ListResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{18}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ListResponse) GetTransactions() []*TransactionResponse {
@@ -2230,7 +2294,7 @@ type WatchRequest struct {
 
 func (x *WatchRequest) Reset() {
 	*x = WatchRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[19]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2242,7 +2306,7 @@ func (x *WatchRequest) String() string {
 func (*WatchRequest) ProtoMessage() {}
 
 func (x *WatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[19]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2255,7 +2319,7 @@ func (x *WatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchRequest.ProtoReflect.Descriptor instead.
 func (*WatchRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{19}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *WatchRequest) GetId() string {
@@ -2306,7 +2370,7 @@ type WatchEvent struct {
 
 func (x *WatchEvent) Reset() {
 	*x = WatchEvent{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[20]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2318,7 +2382,7 @@ func (x *WatchEvent) String() string {
 func (*WatchEvent) ProtoMessage() {}
 
 func (x *WatchEvent) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[20]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2331,7 +2395,7 @@ func (x *WatchEvent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchEvent.ProtoReflect.Descriptor instead.
 func (*WatchEvent) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{20}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *WatchEvent) GetKind() WatchEvent_Kind {
@@ -2367,7 +2431,7 @@ type RetryRequest struct {
 
 func (x *RetryRequest) Reset() {
 	*x = RetryRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[21]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2379,7 +2443,7 @@ func (x *RetryRequest) String() string {
 func (*RetryRequest) ProtoMessage() {}
 
 func (x *RetryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[21]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2392,7 +2456,7 @@ func (x *RetryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetryRequest.ProtoReflect.Descriptor instead.
 func (*RetryRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{21}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *RetryRequest) GetId() string {
@@ -2419,7 +2483,7 @@ type RetryResponse struct {
 
 func (x *RetryResponse) Reset() {
 	*x = RetryResponse{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[22]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2431,7 +2495,7 @@ func (x *RetryResponse) String() string {
 func (*RetryResponse) ProtoMessage() {}
 
 func (x *RetryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[22]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2444,7 +2508,7 @@ func (x *RetryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetryResponse.ProtoReflect.Descriptor instead.
 func (*RetryResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{22}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *RetryResponse) GetTransactions() uint32 {
@@ -2464,7 +2528,7 @@ type ListAlertsRequest struct {
 
 func (x *ListAlertsRequest) Reset() {
 	*x = ListAlertsRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[23]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2476,7 +2540,7 @@ func (x *ListAlertsRequest) String() string {
 func (*ListAlertsRequest) ProtoMessage() {}
 
 func (x *ListAlertsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[23]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2489,7 +2553,7 @@ func (x *ListAlertsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListAlertsRequest.ProtoReflect.Descriptor instead.
 func (*ListAlertsRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{23}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ListAlertsRequest) GetLocal() bool {
@@ -2510,7 +2574,7 @@ type ListAlertsResponse struct {
 
 func (x *ListAlertsResponse) Reset() {
 	*x = ListAlertsResponse{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[24]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2522,7 +2586,7 @@ func (x *ListAlertsResponse) String() string {
 func (*ListAlertsResponse) ProtoMessage() {}
 
 func (x *ListAlertsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[24]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2535,7 +2599,7 @@ func (x *ListAlertsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListAlertsResponse.ProtoReflect.Descriptor instead.
 func (*ListAlertsResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{24}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *ListAlertsResponse) GetAlerts() []*Alert {
@@ -2564,7 +2628,7 @@ type TransferLeadershipRequest struct {
 
 func (x *TransferLeadershipRequest) Reset() {
 	*x = TransferLeadershipRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[25]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2576,7 +2640,7 @@ func (x *TransferLeadershipRequest) String() string {
 func (*TransferLeadershipRequest) ProtoMessage() {}
 
 func (x *TransferLeadershipRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[25]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2589,7 +2653,7 @@ func (x *TransferLeadershipRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeadershipRequest.ProtoReflect.Descriptor instead.
 func (*TransferLeadershipRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{25}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *TransferLeadershipRequest) GetNode() string {
@@ -2618,7 +2682,7 @@ type TransferLeadershipResponse struct {
 
 func (x *TransferLeadershipResponse) Reset() {
 	*x = TransferLeadershipResponse{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[26]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2630,7 +2694,7 @@ func (x *TransferLeadershipResponse) String() string {
 func (*TransferLeadershipResponse) ProtoMessage() {}
 
 func (x *TransferLeadershipResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[26]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2643,7 +2707,7 @@ func (x *TransferLeadershipResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeadershipResponse.ProtoReflect.Descriptor instead.
 func (*TransferLeadershipResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{26}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *TransferLeadershipResponse) GetLeader() string {
@@ -2676,7 +2740,7 @@ type OutcomesRequest struct {
 
 func (x *OutcomesRequest) Reset() {
 	*x = OutcomesRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[27]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2688,7 +2752,7 @@ func (x *OutcomesRequest) String() string {
 func (*OutcomesRequest) ProtoMessage() {}
 
 func (x *OutcomesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[27]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2701,7 +2765,7 @@ func (x *OutcomesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OutcomesRequest.ProtoReflect.Descriptor instead.
 func (*OutcomesRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{27}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *OutcomesRequest) GetClusterId() string {
@@ -2751,7 +2815,7 @@ type BranchOutcome struct {
 
 func (x *BranchOutcome) Reset() {
 	*x = BranchOutcome{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[28]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2763,7 +2827,7 @@ func (x *BranchOutcome) String() string {
 func (*BranchOutcome) ProtoMessage() {}
 
 func (x *BranchOutcome) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[28]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2776,7 +2840,7 @@ func (x *BranchOutcome) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BranchOutcome.ProtoReflect.Descriptor instead.
 func (*BranchOutcome) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{28}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *BranchOutcome) GetBranch() *BranchRef {
@@ -2815,7 +2879,7 @@ type OutcomesResponse struct {
 
 func (x *OutcomesResponse) Reset() {
 	*x = OutcomesResponse{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[29]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2827,7 +2891,7 @@ func (x *OutcomesResponse) String() string {
 func (*OutcomesResponse) ProtoMessage() {}
 
 func (x *OutcomesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[29]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2840,7 +2904,7 @@ func (x *OutcomesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OutcomesResponse.ProtoReflect.Descriptor instead.
 func (*OutcomesResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{29}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *OutcomesResponse) GetOutcomes() []*BranchOutcome {
@@ -2902,7 +2966,7 @@ type ApplicationOutcomesRequest struct {
 
 func (x *ApplicationOutcomesRequest) Reset() {
 	*x = ApplicationOutcomesRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[30]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2914,7 +2978,7 @@ func (x *ApplicationOutcomesRequest) String() string {
 func (*ApplicationOutcomesRequest) ProtoMessage() {}
 
 func (x *ApplicationOutcomesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[30]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2927,7 +2991,7 @@ func (x *ApplicationOutcomesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplicationOutcomesRequest.ProtoReflect.Descriptor instead.
 func (*ApplicationOutcomesRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{30}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *ApplicationOutcomesRequest) GetClusterId() string {
@@ -3004,7 +3068,7 @@ type ApplicationOutcomesResponse struct {
 
 func (x *ApplicationOutcomesResponse) Reset() {
 	*x = ApplicationOutcomesResponse{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[31]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3016,7 +3080,7 @@ func (x *ApplicationOutcomesResponse) String() string {
 func (*ApplicationOutcomesResponse) ProtoMessage() {}
 
 func (x *ApplicationOutcomesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[31]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3029,7 +3093,7 @@ func (x *ApplicationOutcomesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplicationOutcomesResponse.ProtoReflect.Descriptor instead.
 func (*ApplicationOutcomesResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{31}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *ApplicationOutcomesResponse) GetDecisions() []*ApplicationDecision {
@@ -3075,7 +3139,7 @@ type StatusRequest struct {
 
 func (x *StatusRequest) Reset() {
 	*x = StatusRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[32]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3087,7 +3151,7 @@ func (x *StatusRequest) String() string {
 func (*StatusRequest) ProtoMessage() {}
 
 func (x *StatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[32]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3100,7 +3164,7 @@ func (x *StatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusRequest.ProtoReflect.Descriptor instead.
 func (*StatusRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{32}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{33}
 }
 
 type NodeInfo struct {
@@ -3117,7 +3181,7 @@ type NodeInfo struct {
 
 func (x *NodeInfo) Reset() {
 	*x = NodeInfo{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[33]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3129,7 +3193,7 @@ func (x *NodeInfo) String() string {
 func (*NodeInfo) ProtoMessage() {}
 
 func (x *NodeInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[33]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3142,7 +3206,7 @@ func (x *NodeInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeInfo.ProtoReflect.Descriptor instead.
 func (*NodeInfo) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{33}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *NodeInfo) GetId() string {
@@ -3232,7 +3296,7 @@ type StatusResponse struct {
 
 func (x *StatusResponse) Reset() {
 	*x = StatusResponse{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[34]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3244,7 +3308,7 @@ func (x *StatusResponse) String() string {
 func (*StatusResponse) ProtoMessage() {}
 
 func (x *StatusResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[34]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3257,7 +3321,7 @@ func (x *StatusResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse.ProtoReflect.Descriptor instead.
 func (*StatusResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{34}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *StatusResponse) GetClusterId() string {
@@ -3481,7 +3545,7 @@ type ParticipantInfo struct {
 
 func (x *ParticipantInfo) Reset() {
 	*x = ParticipantInfo{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[35]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3493,7 +3557,7 @@ func (x *ParticipantInfo) String() string {
 func (*ParticipantInfo) ProtoMessage() {}
 
 func (x *ParticipantInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[35]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3506,7 +3570,7 @@ func (x *ParticipantInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ParticipantInfo.ProtoReflect.Descriptor instead.
 func (*ParticipantInfo) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{35}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *ParticipantInfo) GetName() string {
@@ -3607,7 +3671,7 @@ type DatabaseInfo struct {
 
 func (x *DatabaseInfo) Reset() {
 	*x = DatabaseInfo{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[36]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3619,7 +3683,7 @@ func (x *DatabaseInfo) String() string {
 func (*DatabaseInfo) ProtoMessage() {}
 
 func (x *DatabaseInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[36]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3632,7 +3696,7 @@ func (x *DatabaseInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DatabaseInfo.ProtoReflect.Descriptor instead.
 func (*DatabaseInfo) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{36}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *DatabaseInfo) GetInstance() string {
@@ -3688,7 +3752,7 @@ type ListLostCommitsRequest struct {
 
 func (x *ListLostCommitsRequest) Reset() {
 	*x = ListLostCommitsRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[37]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3700,7 +3764,7 @@ func (x *ListLostCommitsRequest) String() string {
 func (*ListLostCommitsRequest) ProtoMessage() {}
 
 func (x *ListLostCommitsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[37]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3713,7 +3777,7 @@ func (x *ListLostCommitsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListLostCommitsRequest.ProtoReflect.Descriptor instead.
 func (*ListLostCommitsRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{37}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *ListLostCommitsRequest) GetParticipant() string {
@@ -3743,7 +3807,7 @@ type ListLostCommitsResponse struct {
 
 func (x *ListLostCommitsResponse) Reset() {
 	*x = ListLostCommitsResponse{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[38]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3755,7 +3819,7 @@ func (x *ListLostCommitsResponse) String() string {
 func (*ListLostCommitsResponse) ProtoMessage() {}
 
 func (x *ListLostCommitsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[38]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3768,7 +3832,7 @@ func (x *ListLostCommitsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListLostCommitsResponse.ProtoReflect.Descriptor instead.
 func (*ListLostCommitsResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{38}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *ListLostCommitsResponse) GetDatabase() *DatabaseInfo {
@@ -3810,7 +3874,7 @@ type LostCommit struct {
 
 func (x *LostCommit) Reset() {
 	*x = LostCommit{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[39]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3822,7 +3886,7 @@ func (x *LostCommit) String() string {
 func (*LostCommit) ProtoMessage() {}
 
 func (x *LostCommit) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[39]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3835,7 +3899,7 @@ func (x *LostCommit) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LostCommit.ProtoReflect.Descriptor instead.
 func (*LostCommit) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{39}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *LostCommit) GetId() string {
@@ -3888,7 +3952,7 @@ type AcceptInstanceRequest struct {
 
 func (x *AcceptInstanceRequest) Reset() {
 	*x = AcceptInstanceRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[40]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3900,7 +3964,7 @@ func (x *AcceptInstanceRequest) String() string {
 func (*AcceptInstanceRequest) ProtoMessage() {}
 
 func (x *AcceptInstanceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[40]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3913,7 +3977,7 @@ func (x *AcceptInstanceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AcceptInstanceRequest.ProtoReflect.Descriptor instead.
 func (*AcceptInstanceRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{40}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *AcceptInstanceRequest) GetName() string {
@@ -3949,7 +4013,7 @@ type AcknowledgeLostCommitsRequest struct {
 
 func (x *AcknowledgeLostCommitsRequest) Reset() {
 	*x = AcknowledgeLostCommitsRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[41]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3961,7 +4025,7 @@ func (x *AcknowledgeLostCommitsRequest) String() string {
 func (*AcknowledgeLostCommitsRequest) ProtoMessage() {}
 
 func (x *AcknowledgeLostCommitsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[41]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3974,7 +4038,7 @@ func (x *AcknowledgeLostCommitsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AcknowledgeLostCommitsRequest.ProtoReflect.Descriptor instead.
 func (*AcknowledgeLostCommitsRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{41}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *AcknowledgeLostCommitsRequest) GetName() string {
@@ -4006,7 +4070,7 @@ type EndpointState struct {
 
 func (x *EndpointState) Reset() {
 	*x = EndpointState{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[42]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4018,7 +4082,7 @@ func (x *EndpointState) String() string {
 func (*EndpointState) ProtoMessage() {}
 
 func (x *EndpointState) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[42]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4031,7 +4095,7 @@ func (x *EndpointState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EndpointState.ProtoReflect.Descriptor instead.
 func (*EndpointState) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{42}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *EndpointState) GetAddress() string {
@@ -4063,7 +4127,7 @@ type ListParticipantsRequest struct {
 
 func (x *ListParticipantsRequest) Reset() {
 	*x = ListParticipantsRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[43]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4075,7 +4139,7 @@ func (x *ListParticipantsRequest) String() string {
 func (*ListParticipantsRequest) ProtoMessage() {}
 
 func (x *ListParticipantsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[43]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4088,7 +4152,7 @@ func (x *ListParticipantsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListParticipantsRequest.ProtoReflect.Descriptor instead.
 func (*ListParticipantsRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{43}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{44}
 }
 
 type ListParticipantsResponse struct {
@@ -4100,7 +4164,7 @@ type ListParticipantsResponse struct {
 
 func (x *ListParticipantsResponse) Reset() {
 	*x = ListParticipantsResponse{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[44]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4112,7 +4176,7 @@ func (x *ListParticipantsResponse) String() string {
 func (*ListParticipantsResponse) ProtoMessage() {}
 
 func (x *ListParticipantsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[44]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4125,7 +4189,7 @@ func (x *ListParticipantsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListParticipantsResponse.ProtoReflect.Descriptor instead.
 func (*ListParticipantsResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{44}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *ListParticipantsResponse) GetParticipants() []*ParticipantInfo {
@@ -4149,7 +4213,7 @@ type AddParticipantRequest struct {
 
 func (x *AddParticipantRequest) Reset() {
 	*x = AddParticipantRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[45]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4161,7 +4225,7 @@ func (x *AddParticipantRequest) String() string {
 func (*AddParticipantRequest) ProtoMessage() {}
 
 func (x *AddParticipantRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[45]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4174,7 +4238,7 @@ func (x *AddParticipantRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddParticipantRequest.ProtoReflect.Descriptor instead.
 func (*AddParticipantRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{45}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *AddParticipantRequest) GetName() string {
@@ -4219,7 +4283,7 @@ type RemoveParticipantRequest struct {
 
 func (x *RemoveParticipantRequest) Reset() {
 	*x = RemoveParticipantRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[46]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4231,7 +4295,7 @@ func (x *RemoveParticipantRequest) String() string {
 func (*RemoveParticipantRequest) ProtoMessage() {}
 
 func (x *RemoveParticipantRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[46]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4244,7 +4308,7 @@ func (x *RemoveParticipantRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveParticipantRequest.ProtoReflect.Descriptor instead.
 func (*RemoveParticipantRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{46}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *RemoveParticipantRequest) GetName() string {
@@ -4281,7 +4345,7 @@ type AcknowledgeClaimRequest struct {
 
 func (x *AcknowledgeClaimRequest) Reset() {
 	*x = AcknowledgeClaimRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[47]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4293,7 +4357,7 @@ func (x *AcknowledgeClaimRequest) String() string {
 func (*AcknowledgeClaimRequest) ProtoMessage() {}
 
 func (x *AcknowledgeClaimRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[47]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4306,7 +4370,7 @@ func (x *AcknowledgeClaimRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AcknowledgeClaimRequest.ProtoReflect.Descriptor instead.
 func (*AcknowledgeClaimRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{47}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *AcknowledgeClaimRequest) GetName() string {
@@ -4336,7 +4400,7 @@ type PauseRequest struct {
 
 func (x *PauseRequest) Reset() {
 	*x = PauseRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[48]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4348,7 +4412,7 @@ func (x *PauseRequest) String() string {
 func (*PauseRequest) ProtoMessage() {}
 
 func (x *PauseRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[48]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4361,7 +4425,7 @@ func (x *PauseRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PauseRequest.ProtoReflect.Descriptor instead.
 func (*PauseRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{48}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *PauseRequest) GetParticipants() []string {
@@ -4390,7 +4454,7 @@ type PauseResponse struct {
 
 func (x *PauseResponse) Reset() {
 	*x = PauseResponse{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[49]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4402,7 +4466,7 @@ func (x *PauseResponse) String() string {
 func (*PauseResponse) ProtoMessage() {}
 
 func (x *PauseResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[49]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4415,7 +4479,7 @@ func (x *PauseResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PauseResponse.ProtoReflect.Descriptor instead.
 func (*PauseResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{49}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *PauseResponse) GetToken() string {
@@ -4444,7 +4508,7 @@ type PausedDatabase struct {
 
 func (x *PausedDatabase) Reset() {
 	*x = PausedDatabase{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[50]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4456,7 +4520,7 @@ func (x *PausedDatabase) String() string {
 func (*PausedDatabase) ProtoMessage() {}
 
 func (x *PausedDatabase) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[50]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4469,7 +4533,7 @@ func (x *PausedDatabase) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PausedDatabase.ProtoReflect.Descriptor instead.
 func (*PausedDatabase) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{50}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *PausedDatabase) GetParticipant() string {
@@ -4496,7 +4560,7 @@ type ResumeRequest struct {
 
 func (x *ResumeRequest) Reset() {
 	*x = ResumeRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[51]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4508,7 +4572,7 @@ func (x *ResumeRequest) String() string {
 func (*ResumeRequest) ProtoMessage() {}
 
 func (x *ResumeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[51]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4521,7 +4585,7 @@ func (x *ResumeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResumeRequest.ProtoReflect.Descriptor instead.
 func (*ResumeRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{51}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *ResumeRequest) GetToken() string {
@@ -4541,7 +4605,7 @@ type ResumeResponse struct {
 
 func (x *ResumeResponse) Reset() {
 	*x = ResumeResponse{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[52]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4553,7 +4617,7 @@ func (x *ResumeResponse) String() string {
 func (*ResumeResponse) ProtoMessage() {}
 
 func (x *ResumeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[52]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4566,7 +4630,7 @@ func (x *ResumeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResumeResponse.ProtoReflect.Descriptor instead.
 func (*ResumeResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{52}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *ResumeResponse) GetHeldSeconds() float64 {
@@ -4584,7 +4648,7 @@ type StateHashRequest struct {
 
 func (x *StateHashRequest) Reset() {
 	*x = StateHashRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[53]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4596,7 +4660,7 @@ func (x *StateHashRequest) String() string {
 func (*StateHashRequest) ProtoMessage() {}
 
 func (x *StateHashRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[53]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4609,7 +4673,7 @@ func (x *StateHashRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StateHashRequest.ProtoReflect.Descriptor instead.
 func (*StateHashRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{53}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{54}
 }
 
 type StateHashResponse struct {
@@ -4622,7 +4686,7 @@ type StateHashResponse struct {
 
 func (x *StateHashResponse) Reset() {
 	*x = StateHashResponse{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[54]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4634,7 +4698,7 @@ func (x *StateHashResponse) String() string {
 func (*StateHashResponse) ProtoMessage() {}
 
 func (x *StateHashResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[54]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4647,7 +4711,7 @@ func (x *StateHashResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StateHashResponse.ProtoReflect.Descriptor instead.
 func (*StateHashResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{54}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *StateHashResponse) GetIndex() uint64 {
@@ -4674,7 +4738,7 @@ type AnnounceRequest struct {
 
 func (x *AnnounceRequest) Reset() {
 	*x = AnnounceRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[55]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4686,7 +4750,7 @@ func (x *AnnounceRequest) String() string {
 func (*AnnounceRequest) ProtoMessage() {}
 
 func (x *AnnounceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[55]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4699,7 +4763,7 @@ func (x *AnnounceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AnnounceRequest.ProtoReflect.Descriptor instead.
 func (*AnnounceRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{55}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *AnnounceRequest) GetNode() *NodeInfo {
@@ -4724,7 +4788,7 @@ type AnnounceResponse struct {
 
 func (x *AnnounceResponse) Reset() {
 	*x = AnnounceResponse{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[56]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4736,7 +4800,7 @@ func (x *AnnounceResponse) String() string {
 func (*AnnounceResponse) ProtoMessage() {}
 
 func (x *AnnounceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[56]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4749,7 +4813,7 @@ func (x *AnnounceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AnnounceResponse.ProtoReflect.Descriptor instead.
 func (*AnnounceResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{56}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{57}
 }
 
 // Call is a request of the caller to a service. It has no path, body or error text, which may be personal data.
@@ -4768,7 +4832,7 @@ type Report_Call struct {
 
 func (x *Report_Call) Reset() {
 	*x = Report_Call{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[57]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4780,7 +4844,7 @@ func (x *Report_Call) String() string {
 func (*Report_Call) ProtoMessage() {}
 
 func (x *Report_Call) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[57]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4836,7 +4900,7 @@ type Report_Count struct {
 
 func (x *Report_Count) Reset() {
 	*x = Report_Count{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[58]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4848,7 +4912,7 @@ func (x *Report_Count) String() string {
 func (*Report_Count) ProtoMessage() {}
 
 func (x *Report_Count) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[58]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4893,7 +4957,7 @@ type Report_Timing struct {
 
 func (x *Report_Timing) Reset() {
 	*x = Report_Timing{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[59]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4905,7 +4969,7 @@ func (x *Report_Timing) String() string {
 func (*Report_Timing) ProtoMessage() {}
 
 func (x *Report_Timing) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[59]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4942,6 +5006,70 @@ func (x *Report_Timing) GetInCalls() *durationpb.Duration {
 	return nil
 }
 
+// Other is such a run. The fields that the caller may not see are empty.
+type EndedWait_Other struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The database of the lock.
+	Participant string `protobuf:"bytes,1,opt,name=participant,proto3" json:"participant,omitempty"`
+	// The first 48 bits of the SHA-256 of ID:RUN.
+	RunKey uint64 `protobuf:"varint,2,opt,name=run_key,json=runKey,proto3" json:"run_key,omitempty"`
+	// Empty until the leader has seen a Check, Submit or Release of that run.
+	Id            string `protobuf:"bytes,3,opt,name=id,proto3" json:"id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *EndedWait_Other) Reset() {
+	*x = EndedWait_Other{}
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[61]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *EndedWait_Other) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*EndedWait_Other) ProtoMessage() {}
+
+func (x *EndedWait_Other) ProtoReflect() protoreflect.Message {
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[61]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use EndedWait_Other.ProtoReflect.Descriptor instead.
+func (*EndedWait_Other) Descriptor() ([]byte, []int) {
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{10, 0}
+}
+
+func (x *EndedWait_Other) GetParticipant() string {
+	if x != nil {
+		return x.Participant
+	}
+	return ""
+}
+
+func (x *EndedWait_Other) GetRunKey() uint64 {
+	if x != nil {
+		return x.RunKey
+	}
+	return 0
+}
+
+func (x *EndedWait_Other) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
 var File_concordat_v1_coordinator_proto protoreflect.FileDescriptor
 
 const file_concordat_v1_coordinator_proto_rawDesc = "" +
@@ -4972,11 +5100,14 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\x05since\x18\x04 \x01(\x04H\x00R\x05since\x88\x01\x01\x12\x12\n" +
 	"\x04held\x18\x05 \x01(\bR\x04held\x12 \n" +
 	"\vparticipant\x18\x06 \x01(\tR\vparticipantB\b\n" +
-	"\x06_since\"\x9c\x01\n" +
+	"\x06_since\"\xc2\x01\n" +
 	"\x0fReleaseResponse\x12/\n" +
-	"\aoutcome\x18\x01 \x01(\x0e2\x15.concordat.v1.OutcomeR\aoutcome\x126\n" +
-	"\afailure\x18\x02 \x01(\x0e2\x1c.concordat.v1.Report.FailureR\afailure\x12 \n" +
-	"\vparticipant\x18\x03 \x01(\tR\vparticipant\"\x87\n" +
+	"\aoutcome\x18\x01 \x01(\x0e2\x15.concordat.v1.OutcomeR\aoutcome\x12;\n" +
+	"\afailure\x18\x02 \x01(\x0e2\x1c.concordat.v1.Report.FailureH\x00R\afailure\x88\x01\x01\x12%\n" +
+	"\vparticipant\x18\x03 \x01(\tH\x01R\vparticipant\x88\x01\x01B\n" +
+	"\n" +
+	"\b_failureB\x0e\n" +
+	"\f_participant\"\x87\n" +
 	"\n" +
 	"\x06Report\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x125\n" +
@@ -5043,7 +5174,7 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\fmin_duration\x18\a \x01(\v2\x19.google.protobuf.DurationR\vminDuration\"p\n" +
 	"\x13ListReportsResponse\x12E\n" +
 	"\ftransactions\x18\x01 \x03(\v2!.concordat.v1.ReportedTransactionR\ftransactions\x12\x12\n" +
-	"\x04more\x18\x02 \x01(\bR\x04more\"\x9d\x03\n" +
+	"\x04more\x18\x02 \x01(\bR\x04more\"\xd5\x03\n" +
 	"\x13ReportedTransaction\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x16\n" +
 	"\x06caller\x18\x02 \x01(\tR\x06caller\x125\n" +
@@ -5055,7 +5186,16 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\fparticipants\x18\b \x03(\tR\fparticipants\x12B\n" +
 	"\x0fcommit_duration\x18\t \x01(\v2\x19.google.protobuf.DurationR\x0ecommitDuration\x12\x1a\n" +
 	"\bdoubtful\x18\n" +
-	" \x03(\tR\bdoubtful\"2\n" +
+	" \x03(\tR\bdoubtful\x126\n" +
+	"\n" +
+	"ended_wait\x18\v \x01(\v2\x17.concordat.v1.EndedWaitR\tendedWait\"\xcd\x01\n" +
+	"\tEndedWait\x125\n" +
+	"\x06holder\x18\x01 \x01(\v2\x1d.concordat.v1.EndedWait.OtherR\x06holder\x125\n" +
+	"\x06waiter\x18\x02 \x01(\v2\x1d.concordat.v1.EndedWait.OtherR\x06waiter\x1aR\n" +
+	"\x05Other\x12 \n" +
+	"\vparticipant\x18\x01 \x01(\tR\vparticipant\x12\x17\n" +
+	"\arun_key\x18\x02 \x01(\x04R\x06runKey\x12\x0e\n" +
+	"\x02id\x18\x03 \x01(\tR\x02id\"2\n" +
 	"\n" +
 	"GetRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x14\n" +
@@ -5403,7 +5543,7 @@ func file_concordat_v1_coordinator_proto_rawDescGZIP() []byte {
 }
 
 var file_concordat_v1_coordinator_proto_enumTypes = make([]protoimpl.EnumInfo, 8)
-var file_concordat_v1_coordinator_proto_msgTypes = make([]protoimpl.MessageInfo, 60)
+var file_concordat_v1_coordinator_proto_msgTypes = make([]protoimpl.MessageInfo, 62)
 var file_concordat_v1_coordinator_proto_goTypes = []any{
 	(Wait)(0),                             // 0: concordat.v1.Wait
 	(Results)(0),                          // 1: concordat.v1.Results
@@ -5423,202 +5563,207 @@ var file_concordat_v1_coordinator_proto_goTypes = []any{
 	(*ListReportsRequest)(nil),            // 15: concordat.v1.ListReportsRequest
 	(*ListReportsResponse)(nil),           // 16: concordat.v1.ListReportsResponse
 	(*ReportedTransaction)(nil),           // 17: concordat.v1.ReportedTransaction
-	(*GetRequest)(nil),                    // 18: concordat.v1.GetRequest
-	(*CheckRequest)(nil),                  // 19: concordat.v1.CheckRequest
-	(*CheckResponse)(nil),                 // 20: concordat.v1.CheckResponse
-	(*AbortRequest)(nil),                  // 21: concordat.v1.AbortRequest
-	(*ResolveRequest)(nil),                // 22: concordat.v1.ResolveRequest
-	(*BranchStatus)(nil),                  // 23: concordat.v1.BranchStatus
-	(*TransactionResponse)(nil),           // 24: concordat.v1.TransactionResponse
-	(*ListRequest)(nil),                   // 25: concordat.v1.ListRequest
-	(*ListResponse)(nil),                  // 26: concordat.v1.ListResponse
-	(*WatchRequest)(nil),                  // 27: concordat.v1.WatchRequest
-	(*WatchEvent)(nil),                    // 28: concordat.v1.WatchEvent
-	(*RetryRequest)(nil),                  // 29: concordat.v1.RetryRequest
-	(*RetryResponse)(nil),                 // 30: concordat.v1.RetryResponse
-	(*ListAlertsRequest)(nil),             // 31: concordat.v1.ListAlertsRequest
-	(*ListAlertsResponse)(nil),            // 32: concordat.v1.ListAlertsResponse
-	(*TransferLeadershipRequest)(nil),     // 33: concordat.v1.TransferLeadershipRequest
-	(*TransferLeadershipResponse)(nil),    // 34: concordat.v1.TransferLeadershipResponse
-	(*OutcomesRequest)(nil),               // 35: concordat.v1.OutcomesRequest
-	(*BranchOutcome)(nil),                 // 36: concordat.v1.BranchOutcome
-	(*OutcomesResponse)(nil),              // 37: concordat.v1.OutcomesResponse
-	(*ApplicationOutcomesRequest)(nil),    // 38: concordat.v1.ApplicationOutcomesRequest
-	(*ApplicationOutcomesResponse)(nil),   // 39: concordat.v1.ApplicationOutcomesResponse
-	(*StatusRequest)(nil),                 // 40: concordat.v1.StatusRequest
-	(*NodeInfo)(nil),                      // 41: concordat.v1.NodeInfo
-	(*StatusResponse)(nil),                // 42: concordat.v1.StatusResponse
-	(*ParticipantInfo)(nil),               // 43: concordat.v1.ParticipantInfo
-	(*DatabaseInfo)(nil),                  // 44: concordat.v1.DatabaseInfo
-	(*ListLostCommitsRequest)(nil),        // 45: concordat.v1.ListLostCommitsRequest
-	(*ListLostCommitsResponse)(nil),       // 46: concordat.v1.ListLostCommitsResponse
-	(*LostCommit)(nil),                    // 47: concordat.v1.LostCommit
-	(*AcceptInstanceRequest)(nil),         // 48: concordat.v1.AcceptInstanceRequest
-	(*AcknowledgeLostCommitsRequest)(nil), // 49: concordat.v1.AcknowledgeLostCommitsRequest
-	(*EndpointState)(nil),                 // 50: concordat.v1.EndpointState
-	(*ListParticipantsRequest)(nil),       // 51: concordat.v1.ListParticipantsRequest
-	(*ListParticipantsResponse)(nil),      // 52: concordat.v1.ListParticipantsResponse
-	(*AddParticipantRequest)(nil),         // 53: concordat.v1.AddParticipantRequest
-	(*RemoveParticipantRequest)(nil),      // 54: concordat.v1.RemoveParticipantRequest
-	(*AcknowledgeClaimRequest)(nil),       // 55: concordat.v1.AcknowledgeClaimRequest
-	(*PauseRequest)(nil),                  // 56: concordat.v1.PauseRequest
-	(*PauseResponse)(nil),                 // 57: concordat.v1.PauseResponse
-	(*PausedDatabase)(nil),                // 58: concordat.v1.PausedDatabase
-	(*ResumeRequest)(nil),                 // 59: concordat.v1.ResumeRequest
-	(*ResumeResponse)(nil),                // 60: concordat.v1.ResumeResponse
-	(*StateHashRequest)(nil),              // 61: concordat.v1.StateHashRequest
-	(*StateHashResponse)(nil),             // 62: concordat.v1.StateHashResponse
-	(*AnnounceRequest)(nil),               // 63: concordat.v1.AnnounceRequest
-	(*AnnounceResponse)(nil),              // 64: concordat.v1.AnnounceResponse
-	(*Report_Call)(nil),                   // 65: concordat.v1.Report.Call
-	(*Report_Count)(nil),                  // 66: concordat.v1.Report.Count
-	(*Report_Timing)(nil),                 // 67: concordat.v1.Report.Timing
-	(*durationpb.Duration)(nil),           // 68: google.protobuf.Duration
-	(Outcome)(0),                          // 69: concordat.v1.Outcome
-	(*timestamppb.Timestamp)(nil),         // 70: google.protobuf.Timestamp
-	(*Reason)(nil),                        // 71: concordat.v1.Reason
-	(Vote)(0),                             // 72: concordat.v1.Vote
-	(Settled)(0),                          // 73: concordat.v1.Settled
-	(State)(0),                            // 74: concordat.v1.State
-	(*Attempt)(nil),                       // 75: concordat.v1.Attempt
-	(*Alert)(nil),                         // 76: concordat.v1.Alert
-	(*BranchRef)(nil),                     // 77: concordat.v1.BranchRef
-	(*ApplicationDecision)(nil),           // 78: concordat.v1.ApplicationDecision
-	(*ReportWaitsRequest)(nil),            // 79: concordat.v1.ReportWaitsRequest
-	(*ListPreparedRequest)(nil),           // 80: concordat.v1.ListPreparedRequest
-	(*ReportWaitsResponse)(nil),           // 81: concordat.v1.ReportWaitsResponse
-	(*ListPreparedResponse)(nil),          // 82: concordat.v1.ListPreparedResponse
+	(*EndedWait)(nil),                     // 18: concordat.v1.EndedWait
+	(*GetRequest)(nil),                    // 19: concordat.v1.GetRequest
+	(*CheckRequest)(nil),                  // 20: concordat.v1.CheckRequest
+	(*CheckResponse)(nil),                 // 21: concordat.v1.CheckResponse
+	(*AbortRequest)(nil),                  // 22: concordat.v1.AbortRequest
+	(*ResolveRequest)(nil),                // 23: concordat.v1.ResolveRequest
+	(*BranchStatus)(nil),                  // 24: concordat.v1.BranchStatus
+	(*TransactionResponse)(nil),           // 25: concordat.v1.TransactionResponse
+	(*ListRequest)(nil),                   // 26: concordat.v1.ListRequest
+	(*ListResponse)(nil),                  // 27: concordat.v1.ListResponse
+	(*WatchRequest)(nil),                  // 28: concordat.v1.WatchRequest
+	(*WatchEvent)(nil),                    // 29: concordat.v1.WatchEvent
+	(*RetryRequest)(nil),                  // 30: concordat.v1.RetryRequest
+	(*RetryResponse)(nil),                 // 31: concordat.v1.RetryResponse
+	(*ListAlertsRequest)(nil),             // 32: concordat.v1.ListAlertsRequest
+	(*ListAlertsResponse)(nil),            // 33: concordat.v1.ListAlertsResponse
+	(*TransferLeadershipRequest)(nil),     // 34: concordat.v1.TransferLeadershipRequest
+	(*TransferLeadershipResponse)(nil),    // 35: concordat.v1.TransferLeadershipResponse
+	(*OutcomesRequest)(nil),               // 36: concordat.v1.OutcomesRequest
+	(*BranchOutcome)(nil),                 // 37: concordat.v1.BranchOutcome
+	(*OutcomesResponse)(nil),              // 38: concordat.v1.OutcomesResponse
+	(*ApplicationOutcomesRequest)(nil),    // 39: concordat.v1.ApplicationOutcomesRequest
+	(*ApplicationOutcomesResponse)(nil),   // 40: concordat.v1.ApplicationOutcomesResponse
+	(*StatusRequest)(nil),                 // 41: concordat.v1.StatusRequest
+	(*NodeInfo)(nil),                      // 42: concordat.v1.NodeInfo
+	(*StatusResponse)(nil),                // 43: concordat.v1.StatusResponse
+	(*ParticipantInfo)(nil),               // 44: concordat.v1.ParticipantInfo
+	(*DatabaseInfo)(nil),                  // 45: concordat.v1.DatabaseInfo
+	(*ListLostCommitsRequest)(nil),        // 46: concordat.v1.ListLostCommitsRequest
+	(*ListLostCommitsResponse)(nil),       // 47: concordat.v1.ListLostCommitsResponse
+	(*LostCommit)(nil),                    // 48: concordat.v1.LostCommit
+	(*AcceptInstanceRequest)(nil),         // 49: concordat.v1.AcceptInstanceRequest
+	(*AcknowledgeLostCommitsRequest)(nil), // 50: concordat.v1.AcknowledgeLostCommitsRequest
+	(*EndpointState)(nil),                 // 51: concordat.v1.EndpointState
+	(*ListParticipantsRequest)(nil),       // 52: concordat.v1.ListParticipantsRequest
+	(*ListParticipantsResponse)(nil),      // 53: concordat.v1.ListParticipantsResponse
+	(*AddParticipantRequest)(nil),         // 54: concordat.v1.AddParticipantRequest
+	(*RemoveParticipantRequest)(nil),      // 55: concordat.v1.RemoveParticipantRequest
+	(*AcknowledgeClaimRequest)(nil),       // 56: concordat.v1.AcknowledgeClaimRequest
+	(*PauseRequest)(nil),                  // 57: concordat.v1.PauseRequest
+	(*PauseResponse)(nil),                 // 58: concordat.v1.PauseResponse
+	(*PausedDatabase)(nil),                // 59: concordat.v1.PausedDatabase
+	(*ResumeRequest)(nil),                 // 60: concordat.v1.ResumeRequest
+	(*ResumeResponse)(nil),                // 61: concordat.v1.ResumeResponse
+	(*StateHashRequest)(nil),              // 62: concordat.v1.StateHashRequest
+	(*StateHashResponse)(nil),             // 63: concordat.v1.StateHashResponse
+	(*AnnounceRequest)(nil),               // 64: concordat.v1.AnnounceRequest
+	(*AnnounceResponse)(nil),              // 65: concordat.v1.AnnounceResponse
+	(*Report_Call)(nil),                   // 66: concordat.v1.Report.Call
+	(*Report_Count)(nil),                  // 67: concordat.v1.Report.Count
+	(*Report_Timing)(nil),                 // 68: concordat.v1.Report.Timing
+	(*EndedWait_Other)(nil),               // 69: concordat.v1.EndedWait.Other
+	(*durationpb.Duration)(nil),           // 70: google.protobuf.Duration
+	(Outcome)(0),                          // 71: concordat.v1.Outcome
+	(*timestamppb.Timestamp)(nil),         // 72: google.protobuf.Timestamp
+	(*Reason)(nil),                        // 73: concordat.v1.Reason
+	(Vote)(0),                             // 74: concordat.v1.Vote
+	(Settled)(0),                          // 75: concordat.v1.Settled
+	(State)(0),                            // 76: concordat.v1.State
+	(*Attempt)(nil),                       // 77: concordat.v1.Attempt
+	(*Alert)(nil),                         // 78: concordat.v1.Alert
+	(*BranchRef)(nil),                     // 79: concordat.v1.BranchRef
+	(*ApplicationDecision)(nil),           // 80: concordat.v1.ApplicationDecision
+	(*ReportWaitsRequest)(nil),            // 81: concordat.v1.ReportWaitsRequest
+	(*ListPreparedRequest)(nil),           // 82: concordat.v1.ListPreparedRequest
+	(*ReportWaitsResponse)(nil),           // 83: concordat.v1.ReportWaitsResponse
+	(*ListPreparedResponse)(nil),          // 84: concordat.v1.ListPreparedResponse
 }
 var file_concordat_v1_coordinator_proto_depIdxs = []int32{
 	8,  // 0: concordat.v1.SubmitRequest.branches:type_name -> concordat.v1.Branch
 	0,  // 1: concordat.v1.SubmitRequest.wait:type_name -> concordat.v1.Wait
-	68, // 2: concordat.v1.SubmitRequest.timeout:type_name -> google.protobuf.Duration
+	70, // 2: concordat.v1.SubmitRequest.timeout:type_name -> google.protobuf.Duration
 	12, // 3: concordat.v1.SubmitRequest.report:type_name -> concordat.v1.Report
-	69, // 4: concordat.v1.ReleaseResponse.outcome:type_name -> concordat.v1.Outcome
+	71, // 4: concordat.v1.ReleaseResponse.outcome:type_name -> concordat.v1.Outcome
 	4,  // 5: concordat.v1.ReleaseResponse.failure:type_name -> concordat.v1.Report.Failure
-	68, // 6: concordat.v1.Report.duration:type_name -> google.protobuf.Duration
+	70, // 6: concordat.v1.Report.duration:type_name -> google.protobuf.Duration
 	4,  // 7: concordat.v1.Report.failure:type_name -> concordat.v1.Report.Failure
-	65, // 8: concordat.v1.Report.calls:type_name -> concordat.v1.Report.Call
-	66, // 9: concordat.v1.Report.rejections:type_name -> concordat.v1.Report.Count
-	66, // 10: concordat.v1.Report.successes:type_name -> concordat.v1.Report.Count
-	67, // 11: concordat.v1.Report.timing:type_name -> concordat.v1.Report.Timing
+	66, // 8: concordat.v1.Report.calls:type_name -> concordat.v1.Report.Call
+	67, // 9: concordat.v1.Report.rejections:type_name -> concordat.v1.Report.Count
+	67, // 10: concordat.v1.Report.successes:type_name -> concordat.v1.Report.Count
+	68, // 11: concordat.v1.Report.timing:type_name -> concordat.v1.Report.Timing
 	12, // 12: concordat.v1.ReportRequest.report:type_name -> concordat.v1.Report
-	68, // 13: concordat.v1.ListReportsRequest.min_duration:type_name -> google.protobuf.Duration
+	70, // 13: concordat.v1.ListReportsRequest.min_duration:type_name -> google.protobuf.Duration
 	17, // 14: concordat.v1.ListReportsResponse.transactions:type_name -> concordat.v1.ReportedTransaction
-	70, // 15: concordat.v1.ReportedTransaction.ended_at:type_name -> google.protobuf.Timestamp
-	69, // 16: concordat.v1.ReportedTransaction.outcome:type_name -> concordat.v1.Outcome
+	72, // 15: concordat.v1.ReportedTransaction.ended_at:type_name -> google.protobuf.Timestamp
+	71, // 16: concordat.v1.ReportedTransaction.outcome:type_name -> concordat.v1.Outcome
 	12, // 17: concordat.v1.ReportedTransaction.report:type_name -> concordat.v1.Report
-	71, // 18: concordat.v1.ReportedTransaction.reason:type_name -> concordat.v1.Reason
-	68, // 19: concordat.v1.ReportedTransaction.commit_duration:type_name -> google.protobuf.Duration
-	24, // 20: concordat.v1.CheckResponse.transaction:type_name -> concordat.v1.TransactionResponse
-	69, // 21: concordat.v1.ResolveRequest.decision:type_name -> concordat.v1.Outcome
-	72, // 22: concordat.v1.BranchStatus.vote:type_name -> concordat.v1.Vote
-	71, // 23: concordat.v1.BranchStatus.reason:type_name -> concordat.v1.Reason
-	73, // 24: concordat.v1.BranchStatus.settled:type_name -> concordat.v1.Settled
-	68, // 25: concordat.v1.BranchStatus.next_try:type_name -> google.protobuf.Duration
-	74, // 26: concordat.v1.TransactionResponse.state:type_name -> concordat.v1.State
-	69, // 27: concordat.v1.TransactionResponse.outcome:type_name -> concordat.v1.Outcome
-	71, // 28: concordat.v1.TransactionResponse.reason:type_name -> concordat.v1.Reason
-	23, // 29: concordat.v1.TransactionResponse.branches:type_name -> concordat.v1.BranchStatus
-	1,  // 30: concordat.v1.TransactionResponse.results:type_name -> concordat.v1.Results
-	75, // 31: concordat.v1.TransactionResponse.attempt:type_name -> concordat.v1.Attempt
-	75, // 32: concordat.v1.TransactionResponse.priority:type_name -> concordat.v1.Attempt
-	70, // 33: concordat.v1.TransactionResponse.begun_at:type_name -> google.protobuf.Timestamp
-	70, // 34: concordat.v1.TransactionResponse.decided_at:type_name -> google.protobuf.Timestamp
-	70, // 35: concordat.v1.TransactionResponse.finished_at:type_name -> google.protobuf.Timestamp
-	2,  // 36: concordat.v1.TransactionResponse.heuristic:type_name -> concordat.v1.Heuristic
-	74, // 37: concordat.v1.ListRequest.states:type_name -> concordat.v1.State
-	3,  // 38: concordat.v1.ListRequest.order:type_name -> concordat.v1.Order
-	68, // 39: concordat.v1.ListRequest.min_age:type_name -> google.protobuf.Duration
-	24, // 40: concordat.v1.ListResponse.transactions:type_name -> concordat.v1.TransactionResponse
-	74, // 41: concordat.v1.WatchRequest.states:type_name -> concordat.v1.State
-	6,  // 42: concordat.v1.WatchEvent.kind:type_name -> concordat.v1.WatchEvent.Kind
-	24, // 43: concordat.v1.WatchEvent.transaction:type_name -> concordat.v1.TransactionResponse
-	76, // 44: concordat.v1.ListAlertsResponse.alerts:type_name -> concordat.v1.Alert
-	77, // 45: concordat.v1.OutcomesRequest.branches:type_name -> concordat.v1.BranchRef
-	77, // 46: concordat.v1.BranchOutcome.branch:type_name -> concordat.v1.BranchRef
-	7,  // 47: concordat.v1.BranchOutcome.answer:type_name -> concordat.v1.BranchOutcome.Answer
-	36, // 48: concordat.v1.OutcomesResponse.outcomes:type_name -> concordat.v1.BranchOutcome
-	75, // 49: concordat.v1.OutcomesResponse.floor:type_name -> concordat.v1.Attempt
-	78, // 50: concordat.v1.ApplicationOutcomesResponse.decisions:type_name -> concordat.v1.ApplicationDecision
-	41, // 51: concordat.v1.StatusResponse.nodes:type_name -> concordat.v1.NodeInfo
-	50, // 52: concordat.v1.ParticipantInfo.endpoint_states:type_name -> concordat.v1.EndpointState
-	44, // 53: concordat.v1.ParticipantInfo.database:type_name -> concordat.v1.DatabaseInfo
-	70, // 54: concordat.v1.DatabaseInfo.cannot_tell_since:type_name -> google.protobuf.Timestamp
-	44, // 55: concordat.v1.ListLostCommitsResponse.database:type_name -> concordat.v1.DatabaseInfo
-	47, // 56: concordat.v1.ListLostCommitsResponse.commits:type_name -> concordat.v1.LostCommit
-	70, // 57: concordat.v1.LostCommit.decided_at:type_name -> google.protobuf.Timestamp
-	43, // 58: concordat.v1.ListParticipantsResponse.participants:type_name -> concordat.v1.ParticipantInfo
-	58, // 59: concordat.v1.PauseResponse.databases:type_name -> concordat.v1.PausedDatabase
-	41, // 60: concordat.v1.AnnounceRequest.node:type_name -> concordat.v1.NodeInfo
-	68, // 61: concordat.v1.Report.Call.duration:type_name -> google.protobuf.Duration
-	5,  // 62: concordat.v1.Report.Call.receipt:type_name -> concordat.v1.Report.Call.Receipt
-	68, // 63: concordat.v1.Report.Timing.waited:type_name -> google.protobuf.Duration
-	68, // 64: concordat.v1.Report.Timing.last_run:type_name -> google.protobuf.Duration
-	68, // 65: concordat.v1.Report.Timing.in_calls:type_name -> google.protobuf.Duration
-	9,  // 66: concordat.v1.Coordinator.Submit:input_type -> concordat.v1.SubmitRequest
-	18, // 67: concordat.v1.Coordinator.Get:input_type -> concordat.v1.GetRequest
-	19, // 68: concordat.v1.Coordinator.Check:input_type -> concordat.v1.CheckRequest
-	25, // 69: concordat.v1.Coordinator.List:input_type -> concordat.v1.ListRequest
-	27, // 70: concordat.v1.Coordinator.Watch:input_type -> concordat.v1.WatchRequest
-	21, // 71: concordat.v1.Coordinator.Abort:input_type -> concordat.v1.AbortRequest
-	10, // 72: concordat.v1.Coordinator.Release:input_type -> concordat.v1.ReleaseRequest
-	13, // 73: concordat.v1.Coordinator.Report:input_type -> concordat.v1.ReportRequest
-	15, // 74: concordat.v1.Coordinator.ListReports:input_type -> concordat.v1.ListReportsRequest
-	22, // 75: concordat.v1.Coordinator.Resolve:input_type -> concordat.v1.ResolveRequest
-	29, // 76: concordat.v1.Coordinator.Retry:input_type -> concordat.v1.RetryRequest
-	35, // 77: concordat.v1.Coordinator.Outcomes:input_type -> concordat.v1.OutcomesRequest
-	38, // 78: concordat.v1.Coordinator.ApplicationOutcomes:input_type -> concordat.v1.ApplicationOutcomesRequest
-	79, // 79: concordat.v1.Coordinator.ReportWaits:input_type -> concordat.v1.ReportWaitsRequest
-	40, // 80: concordat.v1.Cluster.Status:input_type -> concordat.v1.StatusRequest
-	51, // 81: concordat.v1.Cluster.ListParticipants:input_type -> concordat.v1.ListParticipantsRequest
-	80, // 82: concordat.v1.Cluster.ListPrepared:input_type -> concordat.v1.ListPreparedRequest
-	53, // 83: concordat.v1.Cluster.AddParticipant:input_type -> concordat.v1.AddParticipantRequest
-	54, // 84: concordat.v1.Cluster.RemoveParticipant:input_type -> concordat.v1.RemoveParticipantRequest
-	55, // 85: concordat.v1.Cluster.AcknowledgeClaim:input_type -> concordat.v1.AcknowledgeClaimRequest
-	45, // 86: concordat.v1.Cluster.ListLostCommits:input_type -> concordat.v1.ListLostCommitsRequest
-	48, // 87: concordat.v1.Cluster.AcceptInstance:input_type -> concordat.v1.AcceptInstanceRequest
-	49, // 88: concordat.v1.Cluster.AcknowledgeLostCommits:input_type -> concordat.v1.AcknowledgeLostCommitsRequest
-	56, // 89: concordat.v1.Cluster.Pause:input_type -> concordat.v1.PauseRequest
-	59, // 90: concordat.v1.Cluster.Resume:input_type -> concordat.v1.ResumeRequest
-	61, // 91: concordat.v1.Cluster.StateHash:input_type -> concordat.v1.StateHashRequest
-	31, // 92: concordat.v1.Cluster.ListAlerts:input_type -> concordat.v1.ListAlertsRequest
-	33, // 93: concordat.v1.Cluster.TransferLeadership:input_type -> concordat.v1.TransferLeadershipRequest
-	63, // 94: concordat.v1.Cluster.Announce:input_type -> concordat.v1.AnnounceRequest
-	24, // 95: concordat.v1.Coordinator.Submit:output_type -> concordat.v1.TransactionResponse
-	24, // 96: concordat.v1.Coordinator.Get:output_type -> concordat.v1.TransactionResponse
-	20, // 97: concordat.v1.Coordinator.Check:output_type -> concordat.v1.CheckResponse
-	26, // 98: concordat.v1.Coordinator.List:output_type -> concordat.v1.ListResponse
-	28, // 99: concordat.v1.Coordinator.Watch:output_type -> concordat.v1.WatchEvent
-	24, // 100: concordat.v1.Coordinator.Abort:output_type -> concordat.v1.TransactionResponse
-	11, // 101: concordat.v1.Coordinator.Release:output_type -> concordat.v1.ReleaseResponse
-	14, // 102: concordat.v1.Coordinator.Report:output_type -> concordat.v1.ReportResponse
-	16, // 103: concordat.v1.Coordinator.ListReports:output_type -> concordat.v1.ListReportsResponse
-	24, // 104: concordat.v1.Coordinator.Resolve:output_type -> concordat.v1.TransactionResponse
-	30, // 105: concordat.v1.Coordinator.Retry:output_type -> concordat.v1.RetryResponse
-	37, // 106: concordat.v1.Coordinator.Outcomes:output_type -> concordat.v1.OutcomesResponse
-	39, // 107: concordat.v1.Coordinator.ApplicationOutcomes:output_type -> concordat.v1.ApplicationOutcomesResponse
-	81, // 108: concordat.v1.Coordinator.ReportWaits:output_type -> concordat.v1.ReportWaitsResponse
-	42, // 109: concordat.v1.Cluster.Status:output_type -> concordat.v1.StatusResponse
-	52, // 110: concordat.v1.Cluster.ListParticipants:output_type -> concordat.v1.ListParticipantsResponse
-	82, // 111: concordat.v1.Cluster.ListPrepared:output_type -> concordat.v1.ListPreparedResponse
-	43, // 112: concordat.v1.Cluster.AddParticipant:output_type -> concordat.v1.ParticipantInfo
-	43, // 113: concordat.v1.Cluster.RemoveParticipant:output_type -> concordat.v1.ParticipantInfo
-	43, // 114: concordat.v1.Cluster.AcknowledgeClaim:output_type -> concordat.v1.ParticipantInfo
-	46, // 115: concordat.v1.Cluster.ListLostCommits:output_type -> concordat.v1.ListLostCommitsResponse
-	43, // 116: concordat.v1.Cluster.AcceptInstance:output_type -> concordat.v1.ParticipantInfo
-	43, // 117: concordat.v1.Cluster.AcknowledgeLostCommits:output_type -> concordat.v1.ParticipantInfo
-	57, // 118: concordat.v1.Cluster.Pause:output_type -> concordat.v1.PauseResponse
-	60, // 119: concordat.v1.Cluster.Resume:output_type -> concordat.v1.ResumeResponse
-	62, // 120: concordat.v1.Cluster.StateHash:output_type -> concordat.v1.StateHashResponse
-	32, // 121: concordat.v1.Cluster.ListAlerts:output_type -> concordat.v1.ListAlertsResponse
-	34, // 122: concordat.v1.Cluster.TransferLeadership:output_type -> concordat.v1.TransferLeadershipResponse
-	64, // 123: concordat.v1.Cluster.Announce:output_type -> concordat.v1.AnnounceResponse
-	95, // [95:124] is the sub-list for method output_type
-	66, // [66:95] is the sub-list for method input_type
-	66, // [66:66] is the sub-list for extension type_name
-	66, // [66:66] is the sub-list for extension extendee
-	0,  // [0:66] is the sub-list for field type_name
+	73, // 18: concordat.v1.ReportedTransaction.reason:type_name -> concordat.v1.Reason
+	70, // 19: concordat.v1.ReportedTransaction.commit_duration:type_name -> google.protobuf.Duration
+	18, // 20: concordat.v1.ReportedTransaction.ended_wait:type_name -> concordat.v1.EndedWait
+	69, // 21: concordat.v1.EndedWait.holder:type_name -> concordat.v1.EndedWait.Other
+	69, // 22: concordat.v1.EndedWait.waiter:type_name -> concordat.v1.EndedWait.Other
+	25, // 23: concordat.v1.CheckResponse.transaction:type_name -> concordat.v1.TransactionResponse
+	71, // 24: concordat.v1.ResolveRequest.decision:type_name -> concordat.v1.Outcome
+	74, // 25: concordat.v1.BranchStatus.vote:type_name -> concordat.v1.Vote
+	73, // 26: concordat.v1.BranchStatus.reason:type_name -> concordat.v1.Reason
+	75, // 27: concordat.v1.BranchStatus.settled:type_name -> concordat.v1.Settled
+	70, // 28: concordat.v1.BranchStatus.next_try:type_name -> google.protobuf.Duration
+	76, // 29: concordat.v1.TransactionResponse.state:type_name -> concordat.v1.State
+	71, // 30: concordat.v1.TransactionResponse.outcome:type_name -> concordat.v1.Outcome
+	73, // 31: concordat.v1.TransactionResponse.reason:type_name -> concordat.v1.Reason
+	24, // 32: concordat.v1.TransactionResponse.branches:type_name -> concordat.v1.BranchStatus
+	1,  // 33: concordat.v1.TransactionResponse.results:type_name -> concordat.v1.Results
+	77, // 34: concordat.v1.TransactionResponse.attempt:type_name -> concordat.v1.Attempt
+	77, // 35: concordat.v1.TransactionResponse.priority:type_name -> concordat.v1.Attempt
+	72, // 36: concordat.v1.TransactionResponse.begun_at:type_name -> google.protobuf.Timestamp
+	72, // 37: concordat.v1.TransactionResponse.decided_at:type_name -> google.protobuf.Timestamp
+	72, // 38: concordat.v1.TransactionResponse.finished_at:type_name -> google.protobuf.Timestamp
+	2,  // 39: concordat.v1.TransactionResponse.heuristic:type_name -> concordat.v1.Heuristic
+	76, // 40: concordat.v1.ListRequest.states:type_name -> concordat.v1.State
+	3,  // 41: concordat.v1.ListRequest.order:type_name -> concordat.v1.Order
+	70, // 42: concordat.v1.ListRequest.min_age:type_name -> google.protobuf.Duration
+	25, // 43: concordat.v1.ListResponse.transactions:type_name -> concordat.v1.TransactionResponse
+	76, // 44: concordat.v1.WatchRequest.states:type_name -> concordat.v1.State
+	6,  // 45: concordat.v1.WatchEvent.kind:type_name -> concordat.v1.WatchEvent.Kind
+	25, // 46: concordat.v1.WatchEvent.transaction:type_name -> concordat.v1.TransactionResponse
+	78, // 47: concordat.v1.ListAlertsResponse.alerts:type_name -> concordat.v1.Alert
+	79, // 48: concordat.v1.OutcomesRequest.branches:type_name -> concordat.v1.BranchRef
+	79, // 49: concordat.v1.BranchOutcome.branch:type_name -> concordat.v1.BranchRef
+	7,  // 50: concordat.v1.BranchOutcome.answer:type_name -> concordat.v1.BranchOutcome.Answer
+	37, // 51: concordat.v1.OutcomesResponse.outcomes:type_name -> concordat.v1.BranchOutcome
+	77, // 52: concordat.v1.OutcomesResponse.floor:type_name -> concordat.v1.Attempt
+	80, // 53: concordat.v1.ApplicationOutcomesResponse.decisions:type_name -> concordat.v1.ApplicationDecision
+	42, // 54: concordat.v1.StatusResponse.nodes:type_name -> concordat.v1.NodeInfo
+	51, // 55: concordat.v1.ParticipantInfo.endpoint_states:type_name -> concordat.v1.EndpointState
+	45, // 56: concordat.v1.ParticipantInfo.database:type_name -> concordat.v1.DatabaseInfo
+	72, // 57: concordat.v1.DatabaseInfo.cannot_tell_since:type_name -> google.protobuf.Timestamp
+	45, // 58: concordat.v1.ListLostCommitsResponse.database:type_name -> concordat.v1.DatabaseInfo
+	48, // 59: concordat.v1.ListLostCommitsResponse.commits:type_name -> concordat.v1.LostCommit
+	72, // 60: concordat.v1.LostCommit.decided_at:type_name -> google.protobuf.Timestamp
+	44, // 61: concordat.v1.ListParticipantsResponse.participants:type_name -> concordat.v1.ParticipantInfo
+	59, // 62: concordat.v1.PauseResponse.databases:type_name -> concordat.v1.PausedDatabase
+	42, // 63: concordat.v1.AnnounceRequest.node:type_name -> concordat.v1.NodeInfo
+	70, // 64: concordat.v1.Report.Call.duration:type_name -> google.protobuf.Duration
+	5,  // 65: concordat.v1.Report.Call.receipt:type_name -> concordat.v1.Report.Call.Receipt
+	70, // 66: concordat.v1.Report.Timing.waited:type_name -> google.protobuf.Duration
+	70, // 67: concordat.v1.Report.Timing.last_run:type_name -> google.protobuf.Duration
+	70, // 68: concordat.v1.Report.Timing.in_calls:type_name -> google.protobuf.Duration
+	9,  // 69: concordat.v1.Coordinator.Submit:input_type -> concordat.v1.SubmitRequest
+	19, // 70: concordat.v1.Coordinator.Get:input_type -> concordat.v1.GetRequest
+	20, // 71: concordat.v1.Coordinator.Check:input_type -> concordat.v1.CheckRequest
+	26, // 72: concordat.v1.Coordinator.List:input_type -> concordat.v1.ListRequest
+	28, // 73: concordat.v1.Coordinator.Watch:input_type -> concordat.v1.WatchRequest
+	22, // 74: concordat.v1.Coordinator.Abort:input_type -> concordat.v1.AbortRequest
+	10, // 75: concordat.v1.Coordinator.Release:input_type -> concordat.v1.ReleaseRequest
+	13, // 76: concordat.v1.Coordinator.Report:input_type -> concordat.v1.ReportRequest
+	15, // 77: concordat.v1.Coordinator.ListReports:input_type -> concordat.v1.ListReportsRequest
+	23, // 78: concordat.v1.Coordinator.Resolve:input_type -> concordat.v1.ResolveRequest
+	30, // 79: concordat.v1.Coordinator.Retry:input_type -> concordat.v1.RetryRequest
+	36, // 80: concordat.v1.Coordinator.Outcomes:input_type -> concordat.v1.OutcomesRequest
+	39, // 81: concordat.v1.Coordinator.ApplicationOutcomes:input_type -> concordat.v1.ApplicationOutcomesRequest
+	81, // 82: concordat.v1.Coordinator.ReportWaits:input_type -> concordat.v1.ReportWaitsRequest
+	41, // 83: concordat.v1.Cluster.Status:input_type -> concordat.v1.StatusRequest
+	52, // 84: concordat.v1.Cluster.ListParticipants:input_type -> concordat.v1.ListParticipantsRequest
+	82, // 85: concordat.v1.Cluster.ListPrepared:input_type -> concordat.v1.ListPreparedRequest
+	54, // 86: concordat.v1.Cluster.AddParticipant:input_type -> concordat.v1.AddParticipantRequest
+	55, // 87: concordat.v1.Cluster.RemoveParticipant:input_type -> concordat.v1.RemoveParticipantRequest
+	56, // 88: concordat.v1.Cluster.AcknowledgeClaim:input_type -> concordat.v1.AcknowledgeClaimRequest
+	46, // 89: concordat.v1.Cluster.ListLostCommits:input_type -> concordat.v1.ListLostCommitsRequest
+	49, // 90: concordat.v1.Cluster.AcceptInstance:input_type -> concordat.v1.AcceptInstanceRequest
+	50, // 91: concordat.v1.Cluster.AcknowledgeLostCommits:input_type -> concordat.v1.AcknowledgeLostCommitsRequest
+	57, // 92: concordat.v1.Cluster.Pause:input_type -> concordat.v1.PauseRequest
+	60, // 93: concordat.v1.Cluster.Resume:input_type -> concordat.v1.ResumeRequest
+	62, // 94: concordat.v1.Cluster.StateHash:input_type -> concordat.v1.StateHashRequest
+	32, // 95: concordat.v1.Cluster.ListAlerts:input_type -> concordat.v1.ListAlertsRequest
+	34, // 96: concordat.v1.Cluster.TransferLeadership:input_type -> concordat.v1.TransferLeadershipRequest
+	64, // 97: concordat.v1.Cluster.Announce:input_type -> concordat.v1.AnnounceRequest
+	25, // 98: concordat.v1.Coordinator.Submit:output_type -> concordat.v1.TransactionResponse
+	25, // 99: concordat.v1.Coordinator.Get:output_type -> concordat.v1.TransactionResponse
+	21, // 100: concordat.v1.Coordinator.Check:output_type -> concordat.v1.CheckResponse
+	27, // 101: concordat.v1.Coordinator.List:output_type -> concordat.v1.ListResponse
+	29, // 102: concordat.v1.Coordinator.Watch:output_type -> concordat.v1.WatchEvent
+	25, // 103: concordat.v1.Coordinator.Abort:output_type -> concordat.v1.TransactionResponse
+	11, // 104: concordat.v1.Coordinator.Release:output_type -> concordat.v1.ReleaseResponse
+	14, // 105: concordat.v1.Coordinator.Report:output_type -> concordat.v1.ReportResponse
+	16, // 106: concordat.v1.Coordinator.ListReports:output_type -> concordat.v1.ListReportsResponse
+	25, // 107: concordat.v1.Coordinator.Resolve:output_type -> concordat.v1.TransactionResponse
+	31, // 108: concordat.v1.Coordinator.Retry:output_type -> concordat.v1.RetryResponse
+	38, // 109: concordat.v1.Coordinator.Outcomes:output_type -> concordat.v1.OutcomesResponse
+	40, // 110: concordat.v1.Coordinator.ApplicationOutcomes:output_type -> concordat.v1.ApplicationOutcomesResponse
+	83, // 111: concordat.v1.Coordinator.ReportWaits:output_type -> concordat.v1.ReportWaitsResponse
+	43, // 112: concordat.v1.Cluster.Status:output_type -> concordat.v1.StatusResponse
+	53, // 113: concordat.v1.Cluster.ListParticipants:output_type -> concordat.v1.ListParticipantsResponse
+	84, // 114: concordat.v1.Cluster.ListPrepared:output_type -> concordat.v1.ListPreparedResponse
+	44, // 115: concordat.v1.Cluster.AddParticipant:output_type -> concordat.v1.ParticipantInfo
+	44, // 116: concordat.v1.Cluster.RemoveParticipant:output_type -> concordat.v1.ParticipantInfo
+	44, // 117: concordat.v1.Cluster.AcknowledgeClaim:output_type -> concordat.v1.ParticipantInfo
+	47, // 118: concordat.v1.Cluster.ListLostCommits:output_type -> concordat.v1.ListLostCommitsResponse
+	44, // 119: concordat.v1.Cluster.AcceptInstance:output_type -> concordat.v1.ParticipantInfo
+	44, // 120: concordat.v1.Cluster.AcknowledgeLostCommits:output_type -> concordat.v1.ParticipantInfo
+	58, // 121: concordat.v1.Cluster.Pause:output_type -> concordat.v1.PauseResponse
+	61, // 122: concordat.v1.Cluster.Resume:output_type -> concordat.v1.ResumeResponse
+	63, // 123: concordat.v1.Cluster.StateHash:output_type -> concordat.v1.StateHashResponse
+	33, // 124: concordat.v1.Cluster.ListAlerts:output_type -> concordat.v1.ListAlertsResponse
+	35, // 125: concordat.v1.Cluster.TransferLeadership:output_type -> concordat.v1.TransferLeadershipResponse
+	65, // 126: concordat.v1.Cluster.Announce:output_type -> concordat.v1.AnnounceResponse
+	98, // [98:127] is the sub-list for method output_type
+	69, // [69:98] is the sub-list for method input_type
+	69, // [69:69] is the sub-list for extension type_name
+	69, // [69:69] is the sub-list for extension extendee
+	0,  // [0:69] is the sub-list for field type_name
 }
 
 func init() { file_concordat_v1_coordinator_proto_init() }
@@ -5631,16 +5776,17 @@ func file_concordat_v1_coordinator_proto_init() {
 	file_concordat_v1_waits_proto_init()
 	file_concordat_v1_coordinator_proto_msgTypes[1].OneofWrappers = []any{}
 	file_concordat_v1_coordinator_proto_msgTypes[2].OneofWrappers = []any{}
-	file_concordat_v1_coordinator_proto_msgTypes[13].OneofWrappers = []any{}
-	file_concordat_v1_coordinator_proto_msgTypes[16].OneofWrappers = []any{}
-	file_concordat_v1_coordinator_proto_msgTypes[34].OneofWrappers = []any{}
+	file_concordat_v1_coordinator_proto_msgTypes[3].OneofWrappers = []any{}
+	file_concordat_v1_coordinator_proto_msgTypes[14].OneofWrappers = []any{}
+	file_concordat_v1_coordinator_proto_msgTypes[17].OneofWrappers = []any{}
+	file_concordat_v1_coordinator_proto_msgTypes[35].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_concordat_v1_coordinator_proto_rawDesc), len(file_concordat_v1_coordinator_proto_rawDesc)),
 			NumEnums:      8,
-			NumMessages:   60,
+			NumMessages:   62,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

@@ -630,6 +630,213 @@ func (x *NameStatistics) GetLastResult() string {
 	return ""
 }
 
+type SessionsRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Only this database.
+	Participant string `protobuf:"bytes,1,opt,name=participant,proto3" json:"participant,omitempty"`
+	// 1 to 1,000; 0 means 100.
+	Limit uint32 `protobuf:"varint,2,opt,name=limit,proto3" json:"limit,omitempty"`
+	// An id. Unless a run of it was checked recently, no agent is asked, and the response is empty.
+	IfRunning     string `protobuf:"bytes,3,opt,name=if_running,json=ifRunning,proto3" json:"if_running,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SessionsRequest) Reset() {
+	*x = SessionsRequest{}
+	mi := &file_concordat_v1_inspection_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SessionsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SessionsRequest) ProtoMessage() {}
+
+func (x *SessionsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_concordat_v1_inspection_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SessionsRequest.ProtoReflect.Descriptor instead.
+func (*SessionsRequest) Descriptor() ([]byte, []int) {
+	return file_concordat_v1_inspection_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *SessionsRequest) GetParticipant() string {
+	if x != nil {
+		return x.Participant
+	}
+	return ""
+}
+
+func (x *SessionsRequest) GetLimit() uint32 {
+	if x != nil {
+		return x.Limit
+	}
+	return 0
+}
+
+func (x *SessionsRequest) GetIfRunning() string {
+	if x != nil {
+		return x.IfRunning
+	}
+	return ""
+}
+
+type SessionsResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Those that block others come first, then those that wait, and then the rest, each oldest first.
+	Sessions []*ListedSession `protobuf:"bytes,1,rep,name=sessions,proto3" json:"sessions,omitempty"`
+	// The limit has left some out.
+	More bool `protobuf:"varint,2,opt,name=more,proto3" json:"more,omitempty"`
+	// The databases whose agents did not list their sessions.
+	Silent        []*SessionsResponse_Silent `protobuf:"bytes,3,rep,name=silent,proto3" json:"silent,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SessionsResponse) Reset() {
+	*x = SessionsResponse{}
+	mi := &file_concordat_v1_inspection_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SessionsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SessionsResponse) ProtoMessage() {}
+
+func (x *SessionsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_concordat_v1_inspection_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SessionsResponse.ProtoReflect.Descriptor instead.
+func (*SessionsResponse) Descriptor() ([]byte, []int) {
+	return file_concordat_v1_inspection_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *SessionsResponse) GetSessions() []*ListedSession {
+	if x != nil {
+		return x.Sessions
+	}
+	return nil
+}
+
+func (x *SessionsResponse) GetMore() bool {
+	if x != nil {
+		return x.More
+	}
+	return false
+}
+
+func (x *SessionsResponse) GetSilent() []*SessionsResponse_Silent {
+	if x != nil {
+		return x.Silent
+	}
+	return nil
+}
+
+// ListedSession is a Session with what the leader knows of its run.
+type ListedSession struct {
+	state       protoimpl.MessageState `protogen:"open.v1"`
+	Participant string                 `protobuf:"bytes,1,opt,name=participant,proto3" json:"participant,omitempty"`
+	// It names at most 16 blockers.
+	Session *Session `protobuf:"bytes,2,opt,name=session,proto3" json:"session,omitempty"`
+	// The transaction, if the run was checked or submitted recently.
+	Id string `protobuf:"bytes,3,opt,name=id,proto3" json:"id,omitempty"`
+	// The identity that checked it.
+	Caller string `protobuf:"bytes,4,opt,name=caller,proto3" json:"caller,omitempty"`
+	// The number of blockers that are left out because the caller may not see them.
+	HiddenBlockers uint32 `protobuf:"varint,5,opt,name=hidden_blockers,json=hiddenBlockers,proto3" json:"hidden_blockers,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
+}
+
+func (x *ListedSession) Reset() {
+	*x = ListedSession{}
+	mi := &file_concordat_v1_inspection_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListedSession) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListedSession) ProtoMessage() {}
+
+func (x *ListedSession) ProtoReflect() protoreflect.Message {
+	mi := &file_concordat_v1_inspection_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListedSession.ProtoReflect.Descriptor instead.
+func (*ListedSession) Descriptor() ([]byte, []int) {
+	return file_concordat_v1_inspection_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *ListedSession) GetParticipant() string {
+	if x != nil {
+		return x.Participant
+	}
+	return ""
+}
+
+func (x *ListedSession) GetSession() *Session {
+	if x != nil {
+		return x.Session
+	}
+	return nil
+}
+
+func (x *ListedSession) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
+func (x *ListedSession) GetCaller() string {
+	if x != nil {
+		return x.Caller
+	}
+	return ""
+}
+
+func (x *ListedSession) GetHiddenBlockers() uint32 {
+	if x != nil {
+		return x.HiddenBlockers
+	}
+	return 0
+}
+
 type DetailsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Id    string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
@@ -641,7 +848,7 @@ type DetailsRequest struct {
 
 func (x *DetailsRequest) Reset() {
 	*x = DetailsRequest{}
-	mi := &file_concordat_v1_inspection_proto_msgTypes[7]
+	mi := &file_concordat_v1_inspection_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -653,7 +860,7 @@ func (x *DetailsRequest) String() string {
 func (*DetailsRequest) ProtoMessage() {}
 
 func (x *DetailsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_inspection_proto_msgTypes[7]
+	mi := &file_concordat_v1_inspection_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -666,7 +873,7 @@ func (x *DetailsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DetailsRequest.ProtoReflect.Descriptor instead.
 func (*DetailsRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_inspection_proto_rawDescGZIP(), []int{7}
+	return file_concordat_v1_inspection_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *DetailsRequest) GetId() string {
@@ -710,7 +917,7 @@ type DetailsResponse struct {
 
 func (x *DetailsResponse) Reset() {
 	*x = DetailsResponse{}
-	mi := &file_concordat_v1_inspection_proto_msgTypes[8]
+	mi := &file_concordat_v1_inspection_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -722,7 +929,7 @@ func (x *DetailsResponse) String() string {
 func (*DetailsResponse) ProtoMessage() {}
 
 func (x *DetailsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_inspection_proto_msgTypes[8]
+	mi := &file_concordat_v1_inspection_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -735,7 +942,7 @@ func (x *DetailsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DetailsResponse.ProtoReflect.Descriptor instead.
 func (*DetailsResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_inspection_proto_rawDescGZIP(), []int{8}
+	return file_concordat_v1_inspection_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *DetailsResponse) GetDecisionIndex() uint64 {
@@ -816,7 +1023,7 @@ type Evidence struct {
 
 func (x *Evidence) Reset() {
 	*x = Evidence{}
-	mi := &file_concordat_v1_inspection_proto_msgTypes[9]
+	mi := &file_concordat_v1_inspection_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -828,7 +1035,7 @@ func (x *Evidence) String() string {
 func (*Evidence) ProtoMessage() {}
 
 func (x *Evidence) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_inspection_proto_msgTypes[9]
+	mi := &file_concordat_v1_inspection_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -841,7 +1048,7 @@ func (x *Evidence) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Evidence.ProtoReflect.Descriptor instead.
 func (*Evidence) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_inspection_proto_rawDescGZIP(), []int{9}
+	return file_concordat_v1_inspection_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *Evidence) GetWaiting() []*Evidence_Branch {
@@ -883,7 +1090,7 @@ type AgentStatus struct {
 
 func (x *AgentStatus) Reset() {
 	*x = AgentStatus{}
-	mi := &file_concordat_v1_inspection_proto_msgTypes[10]
+	mi := &file_concordat_v1_inspection_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -895,7 +1102,7 @@ func (x *AgentStatus) String() string {
 func (*AgentStatus) ProtoMessage() {}
 
 func (x *AgentStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_inspection_proto_msgTypes[10]
+	mi := &file_concordat_v1_inspection_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -908,7 +1115,7 @@ func (x *AgentStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AgentStatus.ProtoReflect.Descriptor instead.
 func (*AgentStatus) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_inspection_proto_rawDescGZIP(), []int{10}
+	return file_concordat_v1_inspection_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *AgentStatus) GetName() string {
@@ -946,6 +1153,59 @@ func (x *AgentStatus) GetProblemSeconds() float64 {
 	return 0
 }
 
+type SessionsResponse_Silent struct {
+	state       protoimpl.MessageState `protogen:"open.v1"`
+	Participant string                 `protobuf:"bytes,1,opt,name=participant,proto3" json:"participant,omitempty"`
+	// A client does not see it.
+	Problem       string `protobuf:"bytes,2,opt,name=problem,proto3" json:"problem,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SessionsResponse_Silent) Reset() {
+	*x = SessionsResponse_Silent{}
+	mi := &file_concordat_v1_inspection_proto_msgTypes[16]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SessionsResponse_Silent) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SessionsResponse_Silent) ProtoMessage() {}
+
+func (x *SessionsResponse_Silent) ProtoReflect() protoreflect.Message {
+	mi := &file_concordat_v1_inspection_proto_msgTypes[16]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SessionsResponse_Silent.ProtoReflect.Descriptor instead.
+func (*SessionsResponse_Silent) Descriptor() ([]byte, []int) {
+	return file_concordat_v1_inspection_proto_rawDescGZIP(), []int{8, 0}
+}
+
+func (x *SessionsResponse_Silent) GetParticipant() string {
+	if x != nil {
+		return x.Participant
+	}
+	return ""
+}
+
+func (x *SessionsResponse_Silent) GetProblem() string {
+	if x != nil {
+		return x.Problem
+	}
+	return ""
+}
+
 type Evidence_Branch struct {
 	state       protoimpl.MessageState `protogen:"open.v1"`
 	Participant string                 `protobuf:"bytes,1,opt,name=participant,proto3" json:"participant,omitempty"`
@@ -958,7 +1218,7 @@ type Evidence_Branch struct {
 
 func (x *Evidence_Branch) Reset() {
 	*x = Evidence_Branch{}
-	mi := &file_concordat_v1_inspection_proto_msgTypes[13]
+	mi := &file_concordat_v1_inspection_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -970,7 +1230,7 @@ func (x *Evidence_Branch) String() string {
 func (*Evidence_Branch) ProtoMessage() {}
 
 func (x *Evidence_Branch) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_inspection_proto_msgTypes[13]
+	mi := &file_concordat_v1_inspection_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -983,7 +1243,7 @@ func (x *Evidence_Branch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Evidence_Branch.ProtoReflect.Descriptor instead.
 func (*Evidence_Branch) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_inspection_proto_rawDescGZIP(), []int{9, 0}
+	return file_concordat_v1_inspection_proto_rawDescGZIP(), []int{12, 0}
 }
 
 func (x *Evidence_Branch) GetParticipant() string {
@@ -1011,7 +1271,7 @@ var File_concordat_v1_inspection_proto protoreflect.FileDescriptor
 
 const file_concordat_v1_inspection_proto_rawDesc = "" +
 	"\n" +
-	"\x1dconcordat/v1/inspection.proto\x12\fconcordat.v1\x1a\x1econcordat/v1/coordinator.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"'\n" +
+	"\x1dconcordat/v1/inspection.proto\x12\fconcordat.v1\x1a\x1econcordat/v1/coordinator.proto\x1a\x18concordat/v1/waits.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"'\n" +
 	"\x11StatisticsRequest\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\"M\n" +
 	"\x05Trust\x12\x1a\n" +
@@ -1076,7 +1336,25 @@ const file_concordat_v1_inspection_proto_rawDesc = "" +
 	"\vlast_result\x18\r \x01(\tR\n" +
 	"lastResultB\x0e\n" +
 	"\f_p50_secondsB\x0e\n" +
-	"\f_p99_seconds\"<\n" +
+	"\f_p99_seconds\"h\n" +
+	"\x0fSessionsRequest\x12 \n" +
+	"\vparticipant\x18\x01 \x01(\tR\vparticipant\x12\x14\n" +
+	"\x05limit\x18\x02 \x01(\rR\x05limit\x12\x1d\n" +
+	"\n" +
+	"if_running\x18\x03 \x01(\tR\tifRunning\"\xe4\x01\n" +
+	"\x10SessionsResponse\x127\n" +
+	"\bsessions\x18\x01 \x03(\v2\x1b.concordat.v1.ListedSessionR\bsessions\x12\x12\n" +
+	"\x04more\x18\x02 \x01(\bR\x04more\x12=\n" +
+	"\x06silent\x18\x03 \x03(\v2%.concordat.v1.SessionsResponse.SilentR\x06silent\x1aD\n" +
+	"\x06Silent\x12 \n" +
+	"\vparticipant\x18\x01 \x01(\tR\vparticipant\x12\x18\n" +
+	"\aproblem\x18\x02 \x01(\tR\aproblem\"\xb3\x01\n" +
+	"\rListedSession\x12 \n" +
+	"\vparticipant\x18\x01 \x01(\tR\vparticipant\x12/\n" +
+	"\asession\x18\x02 \x01(\v2\x15.concordat.v1.SessionR\asession\x12\x0e\n" +
+	"\x02id\x18\x03 \x01(\tR\x02id\x12\x16\n" +
+	"\x06caller\x18\x04 \x01(\tR\x06caller\x12'\n" +
+	"\x0fhidden_blockers\x18\x05 \x01(\rR\x0ehiddenBlockers\"<\n" +
 	"\x0eDetailsRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x1a\n" +
 	"\bevidence\x18\x02 \x01(\bR\bevidence\"\xad\x02\n" +
@@ -1105,13 +1383,14 @@ const file_concordat_v1_inspection_proto_rawDesc = "" +
 	"\bsettings\x18\x02 \x01(\tR\bsettings\x12 \n" +
 	"\vincarnation\x18\x03 \x01(\tR\vincarnation\x12\x18\n" +
 	"\aproblem\x18\x05 \x01(\tR\aproblem\x12'\n" +
-	"\x0fproblem_seconds\x18\x06 \x01(\x01R\x0eproblemSeconds2\x82\x02\n" +
+	"\x0fproblem_seconds\x18\x06 \x01(\x01R\x0eproblemSeconds2\xcd\x02\n" +
 	"\n" +
 	"Inspection\x12O\n" +
 	"\n" +
 	"Statistics\x12\x1f.concordat.v1.StatisticsRequest\x1a .concordat.v1.StatisticsResponse\x12F\n" +
 	"\aDetails\x12\x1c.concordat.v1.DetailsRequest\x1a\x1d.concordat.v1.DetailsResponse\x12[\n" +
-	"\x0eNameStatistics\x12#.concordat.v1.NameStatisticsRequest\x1a$.concordat.v1.NameStatisticsResponseB*Z(github.com/concordat-tx/concordat/rpc/pbb\x06proto3"
+	"\x0eNameStatistics\x12#.concordat.v1.NameStatisticsRequest\x1a$.concordat.v1.NameStatisticsResponse\x12I\n" +
+	"\bSessions\x12\x1d.concordat.v1.SessionsRequest\x1a\x1e.concordat.v1.SessionsResponseB*Z(github.com/concordat-tx/concordat/rpc/pbb\x06proto3"
 
 var (
 	file_concordat_v1_inspection_proto_rawDescOnce sync.Once
@@ -1125,48 +1404,58 @@ func file_concordat_v1_inspection_proto_rawDescGZIP() []byte {
 	return file_concordat_v1_inspection_proto_rawDescData
 }
 
-var file_concordat_v1_inspection_proto_msgTypes = make([]protoimpl.MessageInfo, 14)
+var file_concordat_v1_inspection_proto_msgTypes = make([]protoimpl.MessageInfo, 18)
 var file_concordat_v1_inspection_proto_goTypes = []any{
-	(*StatisticsRequest)(nil),      // 0: concordat.v1.StatisticsRequest
-	(*Trust)(nil),                  // 1: concordat.v1.Trust
-	(*StatisticsResponse)(nil),     // 2: concordat.v1.StatisticsResponse
-	(*LatencyBucket)(nil),          // 3: concordat.v1.LatencyBucket
-	(*NameStatisticsRequest)(nil),  // 4: concordat.v1.NameStatisticsRequest
-	(*NameStatisticsResponse)(nil), // 5: concordat.v1.NameStatisticsResponse
-	(*NameStatistics)(nil),         // 6: concordat.v1.NameStatistics
-	(*DetailsRequest)(nil),         // 7: concordat.v1.DetailsRequest
-	(*DetailsResponse)(nil),        // 8: concordat.v1.DetailsResponse
-	(*Evidence)(nil),               // 9: concordat.v1.Evidence
-	(*AgentStatus)(nil),            // 10: concordat.v1.AgentStatus
-	nil,                            // 11: concordat.v1.StatisticsResponse.AbortsEntry
-	nil,                            // 12: concordat.v1.StatisticsResponse.RollbacksEntry
-	(*Evidence_Branch)(nil),        // 13: concordat.v1.Evidence.Branch
-	(*StatusResponse)(nil),         // 14: concordat.v1.StatusResponse
-	(*timestamppb.Timestamp)(nil),  // 15: google.protobuf.Timestamp
+	(*StatisticsRequest)(nil),       // 0: concordat.v1.StatisticsRequest
+	(*Trust)(nil),                   // 1: concordat.v1.Trust
+	(*StatisticsResponse)(nil),      // 2: concordat.v1.StatisticsResponse
+	(*LatencyBucket)(nil),           // 3: concordat.v1.LatencyBucket
+	(*NameStatisticsRequest)(nil),   // 4: concordat.v1.NameStatisticsRequest
+	(*NameStatisticsResponse)(nil),  // 5: concordat.v1.NameStatisticsResponse
+	(*NameStatistics)(nil),          // 6: concordat.v1.NameStatistics
+	(*SessionsRequest)(nil),         // 7: concordat.v1.SessionsRequest
+	(*SessionsResponse)(nil),        // 8: concordat.v1.SessionsResponse
+	(*ListedSession)(nil),           // 9: concordat.v1.ListedSession
+	(*DetailsRequest)(nil),          // 10: concordat.v1.DetailsRequest
+	(*DetailsResponse)(nil),         // 11: concordat.v1.DetailsResponse
+	(*Evidence)(nil),                // 12: concordat.v1.Evidence
+	(*AgentStatus)(nil),             // 13: concordat.v1.AgentStatus
+	nil,                             // 14: concordat.v1.StatisticsResponse.AbortsEntry
+	nil,                             // 15: concordat.v1.StatisticsResponse.RollbacksEntry
+	(*SessionsResponse_Silent)(nil), // 16: concordat.v1.SessionsResponse.Silent
+	(*Evidence_Branch)(nil),         // 17: concordat.v1.Evidence.Branch
+	(*StatusResponse)(nil),          // 18: concordat.v1.StatusResponse
+	(*timestamppb.Timestamp)(nil),   // 19: google.protobuf.Timestamp
+	(*Session)(nil),                 // 20: concordat.v1.Session
 }
 var file_concordat_v1_inspection_proto_depIdxs = []int32{
-	14, // 0: concordat.v1.StatisticsResponse.status:type_name -> concordat.v1.StatusResponse
-	11, // 1: concordat.v1.StatisticsResponse.aborts:type_name -> concordat.v1.StatisticsResponse.AbortsEntry
+	18, // 0: concordat.v1.StatisticsResponse.status:type_name -> concordat.v1.StatusResponse
+	14, // 1: concordat.v1.StatisticsResponse.aborts:type_name -> concordat.v1.StatisticsResponse.AbortsEntry
 	3,  // 2: concordat.v1.StatisticsResponse.latency:type_name -> concordat.v1.LatencyBucket
-	12, // 3: concordat.v1.StatisticsResponse.rollbacks:type_name -> concordat.v1.StatisticsResponse.RollbacksEntry
+	15, // 3: concordat.v1.StatisticsResponse.rollbacks:type_name -> concordat.v1.StatisticsResponse.RollbacksEntry
 	1,  // 4: concordat.v1.StatisticsResponse.trusts:type_name -> concordat.v1.Trust
-	10, // 5: concordat.v1.StatisticsResponse.agents:type_name -> concordat.v1.AgentStatus
+	13, // 5: concordat.v1.StatisticsResponse.agents:type_name -> concordat.v1.AgentStatus
 	6,  // 6: concordat.v1.NameStatisticsResponse.names:type_name -> concordat.v1.NameStatistics
-	15, // 7: concordat.v1.NameStatistics.last_ended_at:type_name -> google.protobuf.Timestamp
-	9,  // 8: concordat.v1.DetailsResponse.evidence:type_name -> concordat.v1.Evidence
-	13, // 9: concordat.v1.Evidence.waiting:type_name -> concordat.v1.Evidence.Branch
-	13, // 10: concordat.v1.Evidence.committed:type_name -> concordat.v1.Evidence.Branch
-	0,  // 11: concordat.v1.Inspection.Statistics:input_type -> concordat.v1.StatisticsRequest
-	7,  // 12: concordat.v1.Inspection.Details:input_type -> concordat.v1.DetailsRequest
-	4,  // 13: concordat.v1.Inspection.NameStatistics:input_type -> concordat.v1.NameStatisticsRequest
-	2,  // 14: concordat.v1.Inspection.Statistics:output_type -> concordat.v1.StatisticsResponse
-	8,  // 15: concordat.v1.Inspection.Details:output_type -> concordat.v1.DetailsResponse
-	5,  // 16: concordat.v1.Inspection.NameStatistics:output_type -> concordat.v1.NameStatisticsResponse
-	14, // [14:17] is the sub-list for method output_type
-	11, // [11:14] is the sub-list for method input_type
-	11, // [11:11] is the sub-list for extension type_name
-	11, // [11:11] is the sub-list for extension extendee
-	0,  // [0:11] is the sub-list for field type_name
+	19, // 7: concordat.v1.NameStatistics.last_ended_at:type_name -> google.protobuf.Timestamp
+	9,  // 8: concordat.v1.SessionsResponse.sessions:type_name -> concordat.v1.ListedSession
+	16, // 9: concordat.v1.SessionsResponse.silent:type_name -> concordat.v1.SessionsResponse.Silent
+	20, // 10: concordat.v1.ListedSession.session:type_name -> concordat.v1.Session
+	12, // 11: concordat.v1.DetailsResponse.evidence:type_name -> concordat.v1.Evidence
+	17, // 12: concordat.v1.Evidence.waiting:type_name -> concordat.v1.Evidence.Branch
+	17, // 13: concordat.v1.Evidence.committed:type_name -> concordat.v1.Evidence.Branch
+	0,  // 14: concordat.v1.Inspection.Statistics:input_type -> concordat.v1.StatisticsRequest
+	10, // 15: concordat.v1.Inspection.Details:input_type -> concordat.v1.DetailsRequest
+	4,  // 16: concordat.v1.Inspection.NameStatistics:input_type -> concordat.v1.NameStatisticsRequest
+	7,  // 17: concordat.v1.Inspection.Sessions:input_type -> concordat.v1.SessionsRequest
+	2,  // 18: concordat.v1.Inspection.Statistics:output_type -> concordat.v1.StatisticsResponse
+	11, // 19: concordat.v1.Inspection.Details:output_type -> concordat.v1.DetailsResponse
+	5,  // 20: concordat.v1.Inspection.NameStatistics:output_type -> concordat.v1.NameStatisticsResponse
+	8,  // 21: concordat.v1.Inspection.Sessions:output_type -> concordat.v1.SessionsResponse
+	18, // [18:22] is the sub-list for method output_type
+	14, // [14:18] is the sub-list for method input_type
+	14, // [14:14] is the sub-list for extension type_name
+	14, // [14:14] is the sub-list for extension extendee
+	0,  // [0:14] is the sub-list for field type_name
 }
 
 func init() { file_concordat_v1_inspection_proto_init() }
@@ -1175,6 +1464,7 @@ func file_concordat_v1_inspection_proto_init() {
 		return
 	}
 	file_concordat_v1_coordinator_proto_init()
+	file_concordat_v1_waits_proto_init()
 	file_concordat_v1_inspection_proto_msgTypes[2].OneofWrappers = []any{}
 	file_concordat_v1_inspection_proto_msgTypes[6].OneofWrappers = []any{}
 	type x struct{}
@@ -1183,7 +1473,7 @@ func file_concordat_v1_inspection_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_concordat_v1_inspection_proto_rawDesc), len(file_concordat_v1_inspection_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   14,
+			NumMessages:   18,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -24,6 +24,7 @@ const (
 	Inspection_Statistics_FullMethodName     = "/concordat.v1.Inspection/Statistics"
 	Inspection_Details_FullMethodName        = "/concordat.v1.Inspection/Details"
 	Inspection_NameStatistics_FullMethodName = "/concordat.v1.Inspection/NameStatistics"
+	Inspection_Sessions_FullMethodName       = "/concordat.v1.Inspection/Sessions"
 )
 
 // InspectionClient is the client API for Inspection service.
@@ -38,6 +39,10 @@ type InspectionClient interface {
 	// NameStatistics returns the rate, errors and duration of the last minute's transactions, for each caller and name. The
 	// leader answers, from what it has seen since its election.
 	NameStatistics(ctx context.Context, in *NameStatisticsRequest, opts ...grpc.CallOption) (*NameStatisticsResponse, error)
+	// Sessions returns the open branches in the databases, and who waits for whom. The leader asks the agents, waits for them
+	// for up to 1 s, and reuses an answer for 500 ms. A client sees only runs whose ids are known and granted to it, and only an
+	// operator sees sessions that are not branches.
+	Sessions(ctx context.Context, in *SessionsRequest, opts ...grpc.CallOption) (*SessionsResponse, error)
 }
 
 type inspectionClient struct {
@@ -78,6 +83,16 @@ func (c *inspectionClient) NameStatistics(ctx context.Context, in *NameStatistic
 	return out, nil
 }
 
+func (c *inspectionClient) Sessions(ctx context.Context, in *SessionsRequest, opts ...grpc.CallOption) (*SessionsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(SessionsResponse)
+	err := c.cc.Invoke(ctx, Inspection_Sessions_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // InspectionServer is the server API for Inspection service.
 // All implementations must embed UnimplementedInspectionServer
 // for forward compatibility.
@@ -90,6 +105,10 @@ type InspectionServer interface {
 	// NameStatistics returns the rate, errors and duration of the last minute's transactions, for each caller and name. The
 	// leader answers, from what it has seen since its election.
 	NameStatistics(context.Context, *NameStatisticsRequest) (*NameStatisticsResponse, error)
+	// Sessions returns the open branches in the databases, and who waits for whom. The leader asks the agents, waits for them
+	// for up to 1 s, and reuses an answer for 500 ms. A client sees only runs whose ids are known and granted to it, and only an
+	// operator sees sessions that are not branches.
+	Sessions(context.Context, *SessionsRequest) (*SessionsResponse, error)
 	mustEmbedUnimplementedInspectionServer()
 }
 
@@ -108,6 +127,9 @@ func (UnimplementedInspectionServer) Details(context.Context, *DetailsRequest) (
 }
 func (UnimplementedInspectionServer) NameStatistics(context.Context, *NameStatisticsRequest) (*NameStatisticsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method NameStatistics not implemented")
+}
+func (UnimplementedInspectionServer) Sessions(context.Context, *SessionsRequest) (*SessionsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Sessions not implemented")
 }
 func (UnimplementedInspectionServer) mustEmbedUnimplementedInspectionServer() {}
 func (UnimplementedInspectionServer) testEmbeddedByValue()                    {}
@@ -184,6 +206,24 @@ func _Inspection_NameStatistics_Handler(srv interface{}, ctx context.Context, de
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Inspection_Sessions_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(SessionsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(InspectionServer).Sessions(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Inspection_Sessions_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(InspectionServer).Sessions(ctx, req.(*SessionsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Inspection_ServiceDesc is the grpc.ServiceDesc for Inspection service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -202,6 +242,10 @@ var Inspection_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "NameStatistics",
 			Handler:    _Inspection_NameStatistics_Handler,
+		},
+		{
+			MethodName: "Sessions",
+			Handler:    _Inspection_Sessions_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

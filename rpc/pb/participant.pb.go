@@ -81,7 +81,7 @@ func (x PreparedTransaction_Owner) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use PreparedTransaction_Owner.Descriptor instead.
 func (PreparedTransaction_Owner) EnumDescriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{9, 0}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{11, 0}
 }
 
 type Finding_Level int32
@@ -139,7 +139,7 @@ func (x Finding_Level) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Finding_Level.Descriptor instead.
 func (Finding_Level) EnumDescriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{12, 0}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{14, 0}
 }
 
 type StampRequest_Step int32
@@ -194,7 +194,7 @@ func (x StampRequest_Step) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use StampRequest_Step.Descriptor instead.
 func (StampRequest_Step) EnumDescriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{23, 0}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{25, 0}
 }
 
 // ApplicationDecision is the decision of one application branch.
@@ -655,6 +655,96 @@ func (x *ListMarkersResponse) GetBranches() []string {
 	return nil
 }
 
+type ListSessionsRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListSessionsRequest) Reset() {
+	*x = ListSessionsRequest{}
+	mi := &file_concordat_v1_participant_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListSessionsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListSessionsRequest) ProtoMessage() {}
+
+func (x *ListSessionsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_concordat_v1_participant_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListSessionsRequest.ProtoReflect.Descriptor instead.
+func (*ListSessionsRequest) Descriptor() ([]byte, []int) {
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{8}
+}
+
+type ListSessionsResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// At most 1,000.
+	Sessions []*Session `protobuf:"bytes,1,rep,name=sessions,proto3" json:"sessions,omitempty"`
+	// The limit has left some out.
+	More          bool `protobuf:"varint,2,opt,name=more,proto3" json:"more,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListSessionsResponse) Reset() {
+	*x = ListSessionsResponse{}
+	mi := &file_concordat_v1_participant_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListSessionsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListSessionsResponse) ProtoMessage() {}
+
+func (x *ListSessionsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_concordat_v1_participant_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListSessionsResponse.ProtoReflect.Descriptor instead.
+func (*ListSessionsResponse) Descriptor() ([]byte, []int) {
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *ListSessionsResponse) GetSessions() []*Session {
+	if x != nil {
+		return x.Sessions
+	}
+	return nil
+}
+
+func (x *ListSessionsResponse) GetMore() bool {
+	if x != nil {
+		return x.More
+	}
+	return false
+}
+
 type CensusRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -663,7 +753,7 @@ type CensusRequest struct {
 
 func (x *CensusRequest) Reset() {
 	*x = CensusRequest{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[8]
+	mi := &file_concordat_v1_participant_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -675,7 +765,7 @@ func (x *CensusRequest) String() string {
 func (*CensusRequest) ProtoMessage() {}
 
 func (x *CensusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[8]
+	mi := &file_concordat_v1_participant_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -688,7 +778,7 @@ func (x *CensusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CensusRequest.ProtoReflect.Descriptor instead.
 func (*CensusRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{8}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{10}
 }
 
 // PreparedTransaction is a prepared transaction in the database.
@@ -717,7 +807,7 @@ type PreparedTransaction struct {
 
 func (x *PreparedTransaction) Reset() {
 	*x = PreparedTransaction{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[9]
+	mi := &file_concordat_v1_participant_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -729,7 +819,7 @@ func (x *PreparedTransaction) String() string {
 func (*PreparedTransaction) ProtoMessage() {}
 
 func (x *PreparedTransaction) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[9]
+	mi := &file_concordat_v1_participant_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -742,7 +832,7 @@ func (x *PreparedTransaction) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PreparedTransaction.ProtoReflect.Descriptor instead.
 func (*PreparedTransaction) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{9}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *PreparedTransaction) GetName() string {
@@ -829,7 +919,7 @@ type CensusResponse struct {
 
 func (x *CensusResponse) Reset() {
 	*x = CensusResponse{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[10]
+	mi := &file_concordat_v1_participant_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -841,7 +931,7 @@ func (x *CensusResponse) String() string {
 func (*CensusResponse) ProtoMessage() {}
 
 func (x *CensusResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[10]
+	mi := &file_concordat_v1_participant_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -854,7 +944,7 @@ func (x *CensusResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CensusResponse.ProtoReflect.Descriptor instead.
 func (*CensusResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{10}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *CensusResponse) GetPrepared() []*PreparedTransaction {
@@ -886,7 +976,7 @@ type DiagnoseRequest struct {
 
 func (x *DiagnoseRequest) Reset() {
 	*x = DiagnoseRequest{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[11]
+	mi := &file_concordat_v1_participant_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -898,7 +988,7 @@ func (x *DiagnoseRequest) String() string {
 func (*DiagnoseRequest) ProtoMessage() {}
 
 func (x *DiagnoseRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[11]
+	mi := &file_concordat_v1_participant_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -911,7 +1001,7 @@ func (x *DiagnoseRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiagnoseRequest.ProtoReflect.Descriptor instead.
 func (*DiagnoseRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{11}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{13}
 }
 
 // Finding is the result of one check.
@@ -930,7 +1020,7 @@ type Finding struct {
 
 func (x *Finding) Reset() {
 	*x = Finding{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[12]
+	mi := &file_concordat_v1_participant_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -942,7 +1032,7 @@ func (x *Finding) String() string {
 func (*Finding) ProtoMessage() {}
 
 func (x *Finding) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[12]
+	mi := &file_concordat_v1_participant_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -955,7 +1045,7 @@ func (x *Finding) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Finding.ProtoReflect.Descriptor instead.
 func (*Finding) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{12}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *Finding) GetLevel() Finding_Level {
@@ -997,7 +1087,7 @@ type DiagnoseResponse struct {
 
 func (x *DiagnoseResponse) Reset() {
 	*x = DiagnoseResponse{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[13]
+	mi := &file_concordat_v1_participant_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1009,7 +1099,7 @@ func (x *DiagnoseResponse) String() string {
 func (*DiagnoseResponse) ProtoMessage() {}
 
 func (x *DiagnoseResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[13]
+	mi := &file_concordat_v1_participant_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1022,7 +1112,7 @@ func (x *DiagnoseResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiagnoseResponse.ProtoReflect.Descriptor instead.
 func (*DiagnoseResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{13}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *DiagnoseResponse) GetFindings() []*Finding {
@@ -1055,7 +1145,7 @@ type ConnectionLimits struct {
 
 func (x *ConnectionLimits) Reset() {
 	*x = ConnectionLimits{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[14]
+	mi := &file_concordat_v1_participant_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1067,7 +1157,7 @@ func (x *ConnectionLimits) String() string {
 func (*ConnectionLimits) ProtoMessage() {}
 
 func (x *ConnectionLimits) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[14]
+	mi := &file_concordat_v1_participant_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1080,7 +1170,7 @@ func (x *ConnectionLimits) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConnectionLimits.ProtoReflect.Descriptor instead.
 func (*ConnectionLimits) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{14}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ConnectionLimits) GetServer() string {
@@ -1124,7 +1214,7 @@ type ListInstancesRequest struct {
 
 func (x *ListInstancesRequest) Reset() {
 	*x = ListInstancesRequest{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[15]
+	mi := &file_concordat_v1_participant_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1136,7 +1226,7 @@ func (x *ListInstancesRequest) String() string {
 func (*ListInstancesRequest) ProtoMessage() {}
 
 func (x *ListInstancesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[15]
+	mi := &file_concordat_v1_participant_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1149,7 +1239,7 @@ func (x *ListInstancesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListInstancesRequest.ProtoReflect.Descriptor instead.
 func (*ListInstancesRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{15}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *ListInstancesRequest) GetReconnect() bool {
@@ -1188,7 +1278,7 @@ type Instance struct {
 
 func (x *Instance) Reset() {
 	*x = Instance{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[16]
+	mi := &file_concordat_v1_participant_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1200,7 +1290,7 @@ func (x *Instance) String() string {
 func (*Instance) ProtoMessage() {}
 
 func (x *Instance) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[16]
+	mi := &file_concordat_v1_participant_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1213,7 +1303,7 @@ func (x *Instance) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Instance.ProtoReflect.Descriptor instead.
 func (*Instance) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{16}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *Instance) GetName() string {
@@ -1280,7 +1370,7 @@ type ListInstancesResponse struct {
 
 func (x *ListInstancesResponse) Reset() {
 	*x = ListInstancesResponse{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[17]
+	mi := &file_concordat_v1_participant_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1292,7 +1382,7 @@ func (x *ListInstancesResponse) String() string {
 func (*ListInstancesResponse) ProtoMessage() {}
 
 func (x *ListInstancesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[17]
+	mi := &file_concordat_v1_participant_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1305,7 +1395,7 @@ func (x *ListInstancesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListInstancesResponse.ProtoReflect.Descriptor instead.
 func (*ListInstancesResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{17}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ListInstancesResponse) GetInstances() []*Instance {
@@ -1342,7 +1432,7 @@ type CommittedBranch struct {
 
 func (x *CommittedBranch) Reset() {
 	*x = CommittedBranch{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[18]
+	mi := &file_concordat_v1_participant_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1354,7 +1444,7 @@ func (x *CommittedBranch) String() string {
 func (*CommittedBranch) ProtoMessage() {}
 
 func (x *CommittedBranch) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[18]
+	mi := &file_concordat_v1_participant_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1367,7 +1457,7 @@ func (x *CommittedBranch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommittedBranch.ProtoReflect.Descriptor instead.
 func (*CommittedBranch) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{18}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *CommittedBranch) GetBranch() *BranchRef {
@@ -1395,7 +1485,7 @@ type CheckCommitsRequest struct {
 
 func (x *CheckCommitsRequest) Reset() {
 	*x = CheckCommitsRequest{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[19]
+	mi := &file_concordat_v1_participant_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1407,7 +1497,7 @@ func (x *CheckCommitsRequest) String() string {
 func (*CheckCommitsRequest) ProtoMessage() {}
 
 func (x *CheckCommitsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[19]
+	mi := &file_concordat_v1_participant_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1420,7 +1510,7 @@ func (x *CheckCommitsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckCommitsRequest.ProtoReflect.Descriptor instead.
 func (*CheckCommitsRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{19}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *CheckCommitsRequest) GetFence() *Fence {
@@ -1447,7 +1537,7 @@ type CheckCommitsResponse struct {
 
 func (x *CheckCommitsResponse) Reset() {
 	*x = CheckCommitsResponse{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[20]
+	mi := &file_concordat_v1_participant_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1459,7 +1549,7 @@ func (x *CheckCommitsResponse) String() string {
 func (*CheckCommitsResponse) ProtoMessage() {}
 
 func (x *CheckCommitsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[20]
+	mi := &file_concordat_v1_participant_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1472,7 +1562,7 @@ func (x *CheckCommitsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckCommitsResponse.ProtoReflect.Descriptor instead.
 func (*CheckCommitsResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{20}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *CheckCommitsResponse) GetCommitted() []bool {
@@ -1496,7 +1586,7 @@ type AdmitRequest struct {
 
 func (x *AdmitRequest) Reset() {
 	*x = AdmitRequest{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[21]
+	mi := &file_concordat_v1_participant_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1508,7 +1598,7 @@ func (x *AdmitRequest) String() string {
 func (*AdmitRequest) ProtoMessage() {}
 
 func (x *AdmitRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[21]
+	mi := &file_concordat_v1_participant_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1521,7 +1611,7 @@ func (x *AdmitRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AdmitRequest.ProtoReflect.Descriptor instead.
 func (*AdmitRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{21}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *AdmitRequest) GetFence() *Fence {
@@ -1560,7 +1650,7 @@ type AdmitResponse struct {
 
 func (x *AdmitResponse) Reset() {
 	*x = AdmitResponse{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[22]
+	mi := &file_concordat_v1_participant_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1572,7 +1662,7 @@ func (x *AdmitResponse) String() string {
 func (*AdmitResponse) ProtoMessage() {}
 
 func (x *AdmitResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[22]
+	mi := &file_concordat_v1_participant_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1585,7 +1675,7 @@ func (x *AdmitResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AdmitResponse.ProtoReflect.Descriptor instead.
 func (*AdmitResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{22}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{24}
 }
 
 type StampRequest struct {
@@ -1600,7 +1690,7 @@ type StampRequest struct {
 
 func (x *StampRequest) Reset() {
 	*x = StampRequest{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[23]
+	mi := &file_concordat_v1_participant_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1612,7 +1702,7 @@ func (x *StampRequest) String() string {
 func (*StampRequest) ProtoMessage() {}
 
 func (x *StampRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[23]
+	mi := &file_concordat_v1_participant_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1625,7 +1715,7 @@ func (x *StampRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StampRequest.ProtoReflect.Descriptor instead.
 func (*StampRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{23}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *StampRequest) GetFence() *Fence {
@@ -1659,7 +1749,7 @@ type StampResponse struct {
 
 func (x *StampResponse) Reset() {
 	*x = StampResponse{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[24]
+	mi := &file_concordat_v1_participant_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1671,7 +1761,7 @@ func (x *StampResponse) String() string {
 func (*StampResponse) ProtoMessage() {}
 
 func (x *StampResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[24]
+	mi := &file_concordat_v1_participant_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1684,7 +1774,7 @@ func (x *StampResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StampResponse.ProtoReflect.Descriptor instead.
 func (*StampResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{24}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *StampResponse) GetPosition() string {
@@ -1721,7 +1811,7 @@ type Fence struct {
 
 func (x *Fence) Reset() {
 	*x = Fence{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[25]
+	mi := &file_concordat_v1_participant_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1733,7 +1823,7 @@ func (x *Fence) String() string {
 func (*Fence) ProtoMessage() {}
 
 func (x *Fence) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[25]
+	mi := &file_concordat_v1_participant_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1746,7 +1836,7 @@ func (x *Fence) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Fence.ProtoReflect.Descriptor instead.
 func (*Fence) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{25}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *Fence) GetClusterId() string {
@@ -1835,7 +1925,7 @@ type BranchRef struct {
 
 func (x *BranchRef) Reset() {
 	*x = BranchRef{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[26]
+	mi := &file_concordat_v1_participant_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1847,7 +1937,7 @@ func (x *BranchRef) String() string {
 func (*BranchRef) ProtoMessage() {}
 
 func (x *BranchRef) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[26]
+	mi := &file_concordat_v1_participant_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1860,7 +1950,7 @@ func (x *BranchRef) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BranchRef.ProtoReflect.Descriptor instead.
 func (*BranchRef) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{26}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *BranchRef) GetId() string {
@@ -1906,7 +1996,7 @@ type PrepareRequest struct {
 
 func (x *PrepareRequest) Reset() {
 	*x = PrepareRequest{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[27]
+	mi := &file_concordat_v1_participant_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1918,7 +2008,7 @@ func (x *PrepareRequest) String() string {
 func (*PrepareRequest) ProtoMessage() {}
 
 func (x *PrepareRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[27]
+	mi := &file_concordat_v1_participant_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1931,7 +2021,7 @@ func (x *PrepareRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrepareRequest.ProtoReflect.Descriptor instead.
 func (*PrepareRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{27}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *PrepareRequest) GetFence() *Fence {
@@ -1987,7 +2077,7 @@ type PrepareResponse struct {
 
 func (x *PrepareResponse) Reset() {
 	*x = PrepareResponse{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[28]
+	mi := &file_concordat_v1_participant_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1999,7 +2089,7 @@ func (x *PrepareResponse) String() string {
 func (*PrepareResponse) ProtoMessage() {}
 
 func (x *PrepareResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[28]
+	mi := &file_concordat_v1_participant_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2012,7 +2102,7 @@ func (x *PrepareResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrepareResponse.ProtoReflect.Descriptor instead.
 func (*PrepareResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{28}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *PrepareResponse) GetBranch() *BranchRef {
@@ -2067,7 +2157,7 @@ type CommitRequest struct {
 
 func (x *CommitRequest) Reset() {
 	*x = CommitRequest{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[29]
+	mi := &file_concordat_v1_participant_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2079,7 +2169,7 @@ func (x *CommitRequest) String() string {
 func (*CommitRequest) ProtoMessage() {}
 
 func (x *CommitRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[29]
+	mi := &file_concordat_v1_participant_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2092,7 +2182,7 @@ func (x *CommitRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitRequest.ProtoReflect.Descriptor instead.
 func (*CommitRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{29}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *CommitRequest) GetFence() *Fence {
@@ -2119,7 +2209,7 @@ type RollbackRequest struct {
 
 func (x *RollbackRequest) Reset() {
 	*x = RollbackRequest{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[30]
+	mi := &file_concordat_v1_participant_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2131,7 +2221,7 @@ func (x *RollbackRequest) String() string {
 func (*RollbackRequest) ProtoMessage() {}
 
 func (x *RollbackRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[30]
+	mi := &file_concordat_v1_participant_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2144,7 +2234,7 @@ func (x *RollbackRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RollbackRequest.ProtoReflect.Descriptor instead.
 func (*RollbackRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{30}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *RollbackRequest) GetFence() *Fence {
@@ -2173,7 +2263,7 @@ type SettleResponse struct {
 
 func (x *SettleResponse) Reset() {
 	*x = SettleResponse{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[31]
+	mi := &file_concordat_v1_participant_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2185,7 +2275,7 @@ func (x *SettleResponse) String() string {
 func (*SettleResponse) ProtoMessage() {}
 
 func (x *SettleResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[31]
+	mi := &file_concordat_v1_participant_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2198,7 +2288,7 @@ func (x *SettleResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettleResponse.ProtoReflect.Descriptor instead.
 func (*SettleResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{31}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *SettleResponse) GetBranch() *BranchRef {
@@ -2234,7 +2324,7 @@ type BranchDecision struct {
 
 func (x *BranchDecision) Reset() {
 	*x = BranchDecision{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[32]
+	mi := &file_concordat_v1_participant_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2246,7 +2336,7 @@ func (x *BranchDecision) String() string {
 func (*BranchDecision) ProtoMessage() {}
 
 func (x *BranchDecision) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[32]
+	mi := &file_concordat_v1_participant_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2259,7 +2349,7 @@ func (x *BranchDecision) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BranchDecision.ProtoReflect.Descriptor instead.
 func (*BranchDecision) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{32}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *BranchDecision) GetBranch() *BranchRef {
@@ -2287,7 +2377,7 @@ type SettleBatchRequest struct {
 
 func (x *SettleBatchRequest) Reset() {
 	*x = SettleBatchRequest{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[33]
+	mi := &file_concordat_v1_participant_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2299,7 +2389,7 @@ func (x *SettleBatchRequest) String() string {
 func (*SettleBatchRequest) ProtoMessage() {}
 
 func (x *SettleBatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[33]
+	mi := &file_concordat_v1_participant_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2312,7 +2402,7 @@ func (x *SettleBatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettleBatchRequest.ProtoReflect.Descriptor instead.
 func (*SettleBatchRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{33}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *SettleBatchRequest) GetFence() *Fence {
@@ -2340,7 +2430,7 @@ type SettleBatchResponse struct {
 
 func (x *SettleBatchResponse) Reset() {
 	*x = SettleBatchResponse{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[34]
+	mi := &file_concordat_v1_participant_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2352,7 +2442,7 @@ func (x *SettleBatchResponse) String() string {
 func (*SettleBatchResponse) ProtoMessage() {}
 
 func (x *SettleBatchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[34]
+	mi := &file_concordat_v1_participant_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2365,7 +2455,7 @@ func (x *SettleBatchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettleBatchResponse.ProtoReflect.Descriptor instead.
 func (*SettleBatchResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{34}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *SettleBatchResponse) GetDone() []bool {
@@ -2391,7 +2481,7 @@ type DescribeRequest struct {
 
 func (x *DescribeRequest) Reset() {
 	*x = DescribeRequest{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[35]
+	mi := &file_concordat_v1_participant_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2403,7 +2493,7 @@ func (x *DescribeRequest) String() string {
 func (*DescribeRequest) ProtoMessage() {}
 
 func (x *DescribeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[35]
+	mi := &file_concordat_v1_participant_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2416,7 +2506,7 @@ func (x *DescribeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeRequest.ProtoReflect.Descriptor instead.
 func (*DescribeRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{35}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *DescribeRequest) GetFence() *Fence {
@@ -2481,7 +2571,7 @@ type DescribeResponse struct {
 
 func (x *DescribeResponse) Reset() {
 	*x = DescribeResponse{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[36]
+	mi := &file_concordat_v1_participant_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2493,7 +2583,7 @@ func (x *DescribeResponse) String() string {
 func (*DescribeResponse) ProtoMessage() {}
 
 func (x *DescribeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[36]
+	mi := &file_concordat_v1_participant_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2506,7 +2596,7 @@ func (x *DescribeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeResponse.ProtoReflect.Descriptor instead.
 func (*DescribeResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{36}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *DescribeResponse) GetName() string {
@@ -2631,7 +2721,7 @@ type Orphan struct {
 
 func (x *Orphan) Reset() {
 	*x = Orphan{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[37]
+	mi := &file_concordat_v1_participant_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2643,7 +2733,7 @@ func (x *Orphan) String() string {
 func (*Orphan) ProtoMessage() {}
 
 func (x *Orphan) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[37]
+	mi := &file_concordat_v1_participant_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2656,7 +2746,7 @@ func (x *Orphan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Orphan.ProtoReflect.Descriptor instead.
 func (*Orphan) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{37}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *Orphan) GetId() string {
@@ -2699,7 +2789,7 @@ type SettleApplicationsResponse_Result struct {
 
 func (x *SettleApplicationsResponse_Result) Reset() {
 	*x = SettleApplicationsResponse_Result{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[38]
+	mi := &file_concordat_v1_participant_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2711,7 +2801,7 @@ func (x *SettleApplicationsResponse_Result) String() string {
 func (*SettleApplicationsResponse_Result) ProtoMessage() {}
 
 func (x *SettleApplicationsResponse_Result) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[38]
+	mi := &file_concordat_v1_participant_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2745,7 +2835,7 @@ var File_concordat_v1_participant_proto protoreflect.FileDescriptor
 
 const file_concordat_v1_participant_proto_rawDesc = "" +
 	"\n" +
-	"\x1econcordat/v1/participant.proto\x12\fconcordat.v1\x1a\x18concordat/v1/types.proto\"\x9c\x01\n" +
+	"\x1econcordat/v1/participant.proto\x12\fconcordat.v1\x1a\x18concordat/v1/types.proto\x1a\x18concordat/v1/waits.proto\"\x9c\x01\n" +
 	"\x13ApplicationDecision\x12\x16\n" +
 	"\x06branch\x18\x01 \x01(\tR\x06branch\x12/\n" +
 	"\aoutcome\x18\x02 \x01(\x0e2\x15.concordat.v1.OutcomeR\aoutcome\x12\x1a\n" +
@@ -2776,7 +2866,11 @@ const file_concordat_v1_participant_proto_rawDesc = "" +
 	"\x05fence\x18\x01 \x01(\v2\x13.concordat.v1.FenceR\x05fence\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\tR\x02id\"1\n" +
 	"\x13ListMarkersResponse\x12\x1a\n" +
-	"\bbranches\x18\x01 \x03(\tR\bbranches\"\x0f\n" +
+	"\bbranches\x18\x01 \x03(\tR\bbranches\"\x15\n" +
+	"\x13ListSessionsRequest\"]\n" +
+	"\x14ListSessionsResponse\x121\n" +
+	"\bsessions\x18\x01 \x03(\v2\x15.concordat.v1.SessionR\bsessions\x12\x12\n" +
+	"\x04more\x18\x02 \x01(\bR\x04more\"\x0f\n" +
 	"\rCensusRequest\"\xac\x03\n" +
 	"\x13PreparedTransaction\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12=\n" +
@@ -2951,7 +3045,7 @@ const file_concordat_v1_participant_proto_rawDesc = "" +
 	"\x10prepared_seconds\x18\x02 \x01(\x01R\x0fpreparedSeconds\x12'\n" +
 	"\x0ftimeout_seconds\x18\x03 \x01(\x01R\x0etimeoutSeconds\x123\n" +
 	"\x13rolled_back_seconds\x18\x04 \x01(\x01H\x00R\x11rolledBackSeconds\x88\x01\x01B\x16\n" +
-	"\x14_rolled_back_seconds2\xdb\b\n" +
+	"\x14_rolled_back_seconds2\xb2\t\n" +
 	"\vParticipant\x12F\n" +
 	"\aPrepare\x12\x1c.concordat.v1.PrepareRequest\x1a\x1d.concordat.v1.PrepareResponse\x12C\n" +
 	"\x06Commit\x12\x1b.concordat.v1.CommitRequest\x1a\x1c.concordat.v1.SettleResponse\x12G\n" +
@@ -2961,7 +3055,8 @@ const file_concordat_v1_participant_proto_rawDesc = "" +
 	"\fListPrepared\x12!.concordat.v1.ListPreparedRequest\x1a\".concordat.v1.ListPreparedResponse\x12g\n" +
 	"\x12SettleApplications\x12'.concordat.v1.SettleApplicationsRequest\x1a(.concordat.v1.SettleApplicationsResponse\x12R\n" +
 	"\vListMarkers\x12 .concordat.v1.ListMarkersRequest\x1a!.concordat.v1.ListMarkersResponse\x12C\n" +
-	"\x06Census\x12\x1b.concordat.v1.CensusRequest\x1a\x1c.concordat.v1.CensusResponse\x12I\n" +
+	"\x06Census\x12\x1b.concordat.v1.CensusRequest\x1a\x1c.concordat.v1.CensusResponse\x12U\n" +
+	"\fListSessions\x12!.concordat.v1.ListSessionsRequest\x1a\".concordat.v1.ListSessionsResponse\x12I\n" +
 	"\bDiagnose\x12\x1d.concordat.v1.DiagnoseRequest\x1a\x1e.concordat.v1.DiagnoseResponse\x12X\n" +
 	"\rListInstances\x12\".concordat.v1.ListInstancesRequest\x1a#.concordat.v1.ListInstancesResponse\x12U\n" +
 	"\fCheckCommits\x12!.concordat.v1.CheckCommitsRequest\x1a\".concordat.v1.CheckCommitsResponse\x12@\n" +
@@ -2981,7 +3076,7 @@ func file_concordat_v1_participant_proto_rawDescGZIP() []byte {
 }
 
 var file_concordat_v1_participant_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_concordat_v1_participant_proto_msgTypes = make([]protoimpl.MessageInfo, 40)
+var file_concordat_v1_participant_proto_msgTypes = make([]protoimpl.MessageInfo, 42)
 var file_concordat_v1_participant_proto_goTypes = []any{
 	(PreparedTransaction_Owner)(0),            // 0: concordat.v1.PreparedTransaction.Owner
 	(Finding_Level)(0),                        // 1: concordat.v1.Finding.Level
@@ -2994,124 +3089,130 @@ var file_concordat_v1_participant_proto_goTypes = []any{
 	(*PreparedBranch)(nil),                    // 8: concordat.v1.PreparedBranch
 	(*ListMarkersRequest)(nil),                // 9: concordat.v1.ListMarkersRequest
 	(*ListMarkersResponse)(nil),               // 10: concordat.v1.ListMarkersResponse
-	(*CensusRequest)(nil),                     // 11: concordat.v1.CensusRequest
-	(*PreparedTransaction)(nil),               // 12: concordat.v1.PreparedTransaction
-	(*CensusResponse)(nil),                    // 13: concordat.v1.CensusResponse
-	(*DiagnoseRequest)(nil),                   // 14: concordat.v1.DiagnoseRequest
-	(*Finding)(nil),                           // 15: concordat.v1.Finding
-	(*DiagnoseResponse)(nil),                  // 16: concordat.v1.DiagnoseResponse
-	(*ConnectionLimits)(nil),                  // 17: concordat.v1.ConnectionLimits
-	(*ListInstancesRequest)(nil),              // 18: concordat.v1.ListInstancesRequest
-	(*Instance)(nil),                          // 19: concordat.v1.Instance
-	(*ListInstancesResponse)(nil),             // 20: concordat.v1.ListInstancesResponse
-	(*CommittedBranch)(nil),                   // 21: concordat.v1.CommittedBranch
-	(*CheckCommitsRequest)(nil),               // 22: concordat.v1.CheckCommitsRequest
-	(*CheckCommitsResponse)(nil),              // 23: concordat.v1.CheckCommitsResponse
-	(*AdmitRequest)(nil),                      // 24: concordat.v1.AdmitRequest
-	(*AdmitResponse)(nil),                     // 25: concordat.v1.AdmitResponse
-	(*StampRequest)(nil),                      // 26: concordat.v1.StampRequest
-	(*StampResponse)(nil),                     // 27: concordat.v1.StampResponse
-	(*Fence)(nil),                             // 28: concordat.v1.Fence
-	(*BranchRef)(nil),                         // 29: concordat.v1.BranchRef
-	(*PrepareRequest)(nil),                    // 30: concordat.v1.PrepareRequest
-	(*PrepareResponse)(nil),                   // 31: concordat.v1.PrepareResponse
-	(*CommitRequest)(nil),                     // 32: concordat.v1.CommitRequest
-	(*RollbackRequest)(nil),                   // 33: concordat.v1.RollbackRequest
-	(*SettleResponse)(nil),                    // 34: concordat.v1.SettleResponse
-	(*BranchDecision)(nil),                    // 35: concordat.v1.BranchDecision
-	(*SettleBatchRequest)(nil),                // 36: concordat.v1.SettleBatchRequest
-	(*SettleBatchResponse)(nil),               // 37: concordat.v1.SettleBatchResponse
-	(*DescribeRequest)(nil),                   // 38: concordat.v1.DescribeRequest
-	(*DescribeResponse)(nil),                  // 39: concordat.v1.DescribeResponse
-	(*Orphan)(nil),                            // 40: concordat.v1.Orphan
-	(*SettleApplicationsResponse_Result)(nil), // 41: concordat.v1.SettleApplicationsResponse.Result
-	nil,             // 42: concordat.v1.DescribeRequest.NodesEntry
-	(Outcome)(0),    // 43: concordat.v1.Outcome
-	(*Attempt)(nil), // 44: concordat.v1.Attempt
-	(Vote)(0),       // 45: concordat.v1.Vote
-	(*Reason)(nil),  // 46: concordat.v1.Reason
-	(Settled)(0),    // 47: concordat.v1.Settled
-	(*Alert)(nil),   // 48: concordat.v1.Alert
+	(*ListSessionsRequest)(nil),               // 11: concordat.v1.ListSessionsRequest
+	(*ListSessionsResponse)(nil),              // 12: concordat.v1.ListSessionsResponse
+	(*CensusRequest)(nil),                     // 13: concordat.v1.CensusRequest
+	(*PreparedTransaction)(nil),               // 14: concordat.v1.PreparedTransaction
+	(*CensusResponse)(nil),                    // 15: concordat.v1.CensusResponse
+	(*DiagnoseRequest)(nil),                   // 16: concordat.v1.DiagnoseRequest
+	(*Finding)(nil),                           // 17: concordat.v1.Finding
+	(*DiagnoseResponse)(nil),                  // 18: concordat.v1.DiagnoseResponse
+	(*ConnectionLimits)(nil),                  // 19: concordat.v1.ConnectionLimits
+	(*ListInstancesRequest)(nil),              // 20: concordat.v1.ListInstancesRequest
+	(*Instance)(nil),                          // 21: concordat.v1.Instance
+	(*ListInstancesResponse)(nil),             // 22: concordat.v1.ListInstancesResponse
+	(*CommittedBranch)(nil),                   // 23: concordat.v1.CommittedBranch
+	(*CheckCommitsRequest)(nil),               // 24: concordat.v1.CheckCommitsRequest
+	(*CheckCommitsResponse)(nil),              // 25: concordat.v1.CheckCommitsResponse
+	(*AdmitRequest)(nil),                      // 26: concordat.v1.AdmitRequest
+	(*AdmitResponse)(nil),                     // 27: concordat.v1.AdmitResponse
+	(*StampRequest)(nil),                      // 28: concordat.v1.StampRequest
+	(*StampResponse)(nil),                     // 29: concordat.v1.StampResponse
+	(*Fence)(nil),                             // 30: concordat.v1.Fence
+	(*BranchRef)(nil),                         // 31: concordat.v1.BranchRef
+	(*PrepareRequest)(nil),                    // 32: concordat.v1.PrepareRequest
+	(*PrepareResponse)(nil),                   // 33: concordat.v1.PrepareResponse
+	(*CommitRequest)(nil),                     // 34: concordat.v1.CommitRequest
+	(*RollbackRequest)(nil),                   // 35: concordat.v1.RollbackRequest
+	(*SettleResponse)(nil),                    // 36: concordat.v1.SettleResponse
+	(*BranchDecision)(nil),                    // 37: concordat.v1.BranchDecision
+	(*SettleBatchRequest)(nil),                // 38: concordat.v1.SettleBatchRequest
+	(*SettleBatchResponse)(nil),               // 39: concordat.v1.SettleBatchResponse
+	(*DescribeRequest)(nil),                   // 40: concordat.v1.DescribeRequest
+	(*DescribeResponse)(nil),                  // 41: concordat.v1.DescribeResponse
+	(*Orphan)(nil),                            // 42: concordat.v1.Orphan
+	(*SettleApplicationsResponse_Result)(nil), // 43: concordat.v1.SettleApplicationsResponse.Result
+	nil,             // 44: concordat.v1.DescribeRequest.NodesEntry
+	(Outcome)(0),    // 45: concordat.v1.Outcome
+	(*Session)(nil), // 46: concordat.v1.Session
+	(*Attempt)(nil), // 47: concordat.v1.Attempt
+	(Vote)(0),       // 48: concordat.v1.Vote
+	(*Reason)(nil),  // 49: concordat.v1.Reason
+	(Settled)(0),    // 50: concordat.v1.Settled
+	(*Alert)(nil),   // 51: concordat.v1.Alert
 }
 var file_concordat_v1_participant_proto_depIdxs = []int32{
-	43, // 0: concordat.v1.ApplicationDecision.outcome:type_name -> concordat.v1.Outcome
-	28, // 1: concordat.v1.SettleApplicationsRequest.fence:type_name -> concordat.v1.Fence
+	45, // 0: concordat.v1.ApplicationDecision.outcome:type_name -> concordat.v1.Outcome
+	30, // 1: concordat.v1.SettleApplicationsRequest.fence:type_name -> concordat.v1.Fence
 	3,  // 2: concordat.v1.SettleApplicationsRequest.decisions:type_name -> concordat.v1.ApplicationDecision
-	41, // 3: concordat.v1.SettleApplicationsResponse.results:type_name -> concordat.v1.SettleApplicationsResponse.Result
+	43, // 3: concordat.v1.SettleApplicationsResponse.results:type_name -> concordat.v1.SettleApplicationsResponse.Result
 	8,  // 4: concordat.v1.ListPreparedResponse.branches:type_name -> concordat.v1.PreparedBranch
-	29, // 5: concordat.v1.PreparedBranch.branch:type_name -> concordat.v1.BranchRef
-	28, // 6: concordat.v1.ListMarkersRequest.fence:type_name -> concordat.v1.Fence
-	0,  // 7: concordat.v1.PreparedTransaction.owner:type_name -> concordat.v1.PreparedTransaction.Owner
-	44, // 8: concordat.v1.PreparedTransaction.attempt:type_name -> concordat.v1.Attempt
-	12, // 9: concordat.v1.CensusResponse.prepared:type_name -> concordat.v1.PreparedTransaction
-	1,  // 10: concordat.v1.Finding.level:type_name -> concordat.v1.Finding.Level
-	15, // 11: concordat.v1.DiagnoseResponse.findings:type_name -> concordat.v1.Finding
-	17, // 12: concordat.v1.DiagnoseResponse.connection_limits:type_name -> concordat.v1.ConnectionLimits
-	19, // 13: concordat.v1.ListInstancesResponse.instances:type_name -> concordat.v1.Instance
-	29, // 14: concordat.v1.CommittedBranch.branch:type_name -> concordat.v1.BranchRef
-	28, // 15: concordat.v1.CheckCommitsRequest.fence:type_name -> concordat.v1.Fence
-	21, // 16: concordat.v1.CheckCommitsRequest.branches:type_name -> concordat.v1.CommittedBranch
-	28, // 17: concordat.v1.AdmitRequest.fence:type_name -> concordat.v1.Fence
-	28, // 18: concordat.v1.StampRequest.fence:type_name -> concordat.v1.Fence
-	2,  // 19: concordat.v1.StampRequest.step:type_name -> concordat.v1.StampRequest.Step
-	44, // 20: concordat.v1.Fence.floor:type_name -> concordat.v1.Attempt
-	44, // 21: concordat.v1.Fence.finished_below:type_name -> concordat.v1.Attempt
-	44, // 22: concordat.v1.BranchRef.attempt:type_name -> concordat.v1.Attempt
-	28, // 23: concordat.v1.PrepareRequest.fence:type_name -> concordat.v1.Fence
-	29, // 24: concordat.v1.PrepareRequest.branch:type_name -> concordat.v1.BranchRef
-	44, // 25: concordat.v1.PrepareRequest.priority:type_name -> concordat.v1.Attempt
-	29, // 26: concordat.v1.PrepareResponse.branch:type_name -> concordat.v1.BranchRef
-	45, // 27: concordat.v1.PrepareResponse.vote:type_name -> concordat.v1.Vote
-	46, // 28: concordat.v1.PrepareResponse.reason:type_name -> concordat.v1.Reason
-	28, // 29: concordat.v1.CommitRequest.fence:type_name -> concordat.v1.Fence
-	29, // 30: concordat.v1.CommitRequest.branch:type_name -> concordat.v1.BranchRef
-	28, // 31: concordat.v1.RollbackRequest.fence:type_name -> concordat.v1.Fence
-	29, // 32: concordat.v1.RollbackRequest.branch:type_name -> concordat.v1.BranchRef
-	29, // 33: concordat.v1.SettleResponse.branch:type_name -> concordat.v1.BranchRef
-	47, // 34: concordat.v1.SettleResponse.settled:type_name -> concordat.v1.Settled
-	29, // 35: concordat.v1.BranchDecision.branch:type_name -> concordat.v1.BranchRef
-	43, // 36: concordat.v1.BranchDecision.outcome:type_name -> concordat.v1.Outcome
-	28, // 37: concordat.v1.SettleBatchRequest.fence:type_name -> concordat.v1.Fence
-	35, // 38: concordat.v1.SettleBatchRequest.decisions:type_name -> concordat.v1.BranchDecision
-	28, // 39: concordat.v1.DescribeRequest.fence:type_name -> concordat.v1.Fence
-	42, // 40: concordat.v1.DescribeRequest.nodes:type_name -> concordat.v1.DescribeRequest.NodesEntry
-	48, // 41: concordat.v1.DescribeResponse.alerts:type_name -> concordat.v1.Alert
-	44, // 42: concordat.v1.DescribeResponse.floor:type_name -> concordat.v1.Attempt
-	40, // 43: concordat.v1.DescribeResponse.orphans:type_name -> concordat.v1.Orphan
-	47, // 44: concordat.v1.SettleApplicationsResponse.Result.settled:type_name -> concordat.v1.Settled
-	30, // 45: concordat.v1.Participant.Prepare:input_type -> concordat.v1.PrepareRequest
-	32, // 46: concordat.v1.Participant.Commit:input_type -> concordat.v1.CommitRequest
-	33, // 47: concordat.v1.Participant.Rollback:input_type -> concordat.v1.RollbackRequest
-	36, // 48: concordat.v1.Participant.SettleBatch:input_type -> concordat.v1.SettleBatchRequest
-	38, // 49: concordat.v1.Participant.Describe:input_type -> concordat.v1.DescribeRequest
-	6,  // 50: concordat.v1.Participant.ListPrepared:input_type -> concordat.v1.ListPreparedRequest
-	4,  // 51: concordat.v1.Participant.SettleApplications:input_type -> concordat.v1.SettleApplicationsRequest
-	9,  // 52: concordat.v1.Participant.ListMarkers:input_type -> concordat.v1.ListMarkersRequest
-	11, // 53: concordat.v1.Participant.Census:input_type -> concordat.v1.CensusRequest
-	14, // 54: concordat.v1.Participant.Diagnose:input_type -> concordat.v1.DiagnoseRequest
-	18, // 55: concordat.v1.Participant.ListInstances:input_type -> concordat.v1.ListInstancesRequest
-	22, // 56: concordat.v1.Participant.CheckCommits:input_type -> concordat.v1.CheckCommitsRequest
-	24, // 57: concordat.v1.Participant.Admit:input_type -> concordat.v1.AdmitRequest
-	26, // 58: concordat.v1.Participant.Stamp:input_type -> concordat.v1.StampRequest
-	31, // 59: concordat.v1.Participant.Prepare:output_type -> concordat.v1.PrepareResponse
-	34, // 60: concordat.v1.Participant.Commit:output_type -> concordat.v1.SettleResponse
-	34, // 61: concordat.v1.Participant.Rollback:output_type -> concordat.v1.SettleResponse
-	37, // 62: concordat.v1.Participant.SettleBatch:output_type -> concordat.v1.SettleBatchResponse
-	39, // 63: concordat.v1.Participant.Describe:output_type -> concordat.v1.DescribeResponse
-	7,  // 64: concordat.v1.Participant.ListPrepared:output_type -> concordat.v1.ListPreparedResponse
-	5,  // 65: concordat.v1.Participant.SettleApplications:output_type -> concordat.v1.SettleApplicationsResponse
-	10, // 66: concordat.v1.Participant.ListMarkers:output_type -> concordat.v1.ListMarkersResponse
-	13, // 67: concordat.v1.Participant.Census:output_type -> concordat.v1.CensusResponse
-	16, // 68: concordat.v1.Participant.Diagnose:output_type -> concordat.v1.DiagnoseResponse
-	20, // 69: concordat.v1.Participant.ListInstances:output_type -> concordat.v1.ListInstancesResponse
-	23, // 70: concordat.v1.Participant.CheckCommits:output_type -> concordat.v1.CheckCommitsResponse
-	25, // 71: concordat.v1.Participant.Admit:output_type -> concordat.v1.AdmitResponse
-	27, // 72: concordat.v1.Participant.Stamp:output_type -> concordat.v1.StampResponse
-	59, // [59:73] is the sub-list for method output_type
-	45, // [45:59] is the sub-list for method input_type
-	45, // [45:45] is the sub-list for extension type_name
-	45, // [45:45] is the sub-list for extension extendee
-	0,  // [0:45] is the sub-list for field type_name
+	31, // 5: concordat.v1.PreparedBranch.branch:type_name -> concordat.v1.BranchRef
+	30, // 6: concordat.v1.ListMarkersRequest.fence:type_name -> concordat.v1.Fence
+	46, // 7: concordat.v1.ListSessionsResponse.sessions:type_name -> concordat.v1.Session
+	0,  // 8: concordat.v1.PreparedTransaction.owner:type_name -> concordat.v1.PreparedTransaction.Owner
+	47, // 9: concordat.v1.PreparedTransaction.attempt:type_name -> concordat.v1.Attempt
+	14, // 10: concordat.v1.CensusResponse.prepared:type_name -> concordat.v1.PreparedTransaction
+	1,  // 11: concordat.v1.Finding.level:type_name -> concordat.v1.Finding.Level
+	17, // 12: concordat.v1.DiagnoseResponse.findings:type_name -> concordat.v1.Finding
+	19, // 13: concordat.v1.DiagnoseResponse.connection_limits:type_name -> concordat.v1.ConnectionLimits
+	21, // 14: concordat.v1.ListInstancesResponse.instances:type_name -> concordat.v1.Instance
+	31, // 15: concordat.v1.CommittedBranch.branch:type_name -> concordat.v1.BranchRef
+	30, // 16: concordat.v1.CheckCommitsRequest.fence:type_name -> concordat.v1.Fence
+	23, // 17: concordat.v1.CheckCommitsRequest.branches:type_name -> concordat.v1.CommittedBranch
+	30, // 18: concordat.v1.AdmitRequest.fence:type_name -> concordat.v1.Fence
+	30, // 19: concordat.v1.StampRequest.fence:type_name -> concordat.v1.Fence
+	2,  // 20: concordat.v1.StampRequest.step:type_name -> concordat.v1.StampRequest.Step
+	47, // 21: concordat.v1.Fence.floor:type_name -> concordat.v1.Attempt
+	47, // 22: concordat.v1.Fence.finished_below:type_name -> concordat.v1.Attempt
+	47, // 23: concordat.v1.BranchRef.attempt:type_name -> concordat.v1.Attempt
+	30, // 24: concordat.v1.PrepareRequest.fence:type_name -> concordat.v1.Fence
+	31, // 25: concordat.v1.PrepareRequest.branch:type_name -> concordat.v1.BranchRef
+	47, // 26: concordat.v1.PrepareRequest.priority:type_name -> concordat.v1.Attempt
+	31, // 27: concordat.v1.PrepareResponse.branch:type_name -> concordat.v1.BranchRef
+	48, // 28: concordat.v1.PrepareResponse.vote:type_name -> concordat.v1.Vote
+	49, // 29: concordat.v1.PrepareResponse.reason:type_name -> concordat.v1.Reason
+	30, // 30: concordat.v1.CommitRequest.fence:type_name -> concordat.v1.Fence
+	31, // 31: concordat.v1.CommitRequest.branch:type_name -> concordat.v1.BranchRef
+	30, // 32: concordat.v1.RollbackRequest.fence:type_name -> concordat.v1.Fence
+	31, // 33: concordat.v1.RollbackRequest.branch:type_name -> concordat.v1.BranchRef
+	31, // 34: concordat.v1.SettleResponse.branch:type_name -> concordat.v1.BranchRef
+	50, // 35: concordat.v1.SettleResponse.settled:type_name -> concordat.v1.Settled
+	31, // 36: concordat.v1.BranchDecision.branch:type_name -> concordat.v1.BranchRef
+	45, // 37: concordat.v1.BranchDecision.outcome:type_name -> concordat.v1.Outcome
+	30, // 38: concordat.v1.SettleBatchRequest.fence:type_name -> concordat.v1.Fence
+	37, // 39: concordat.v1.SettleBatchRequest.decisions:type_name -> concordat.v1.BranchDecision
+	30, // 40: concordat.v1.DescribeRequest.fence:type_name -> concordat.v1.Fence
+	44, // 41: concordat.v1.DescribeRequest.nodes:type_name -> concordat.v1.DescribeRequest.NodesEntry
+	51, // 42: concordat.v1.DescribeResponse.alerts:type_name -> concordat.v1.Alert
+	47, // 43: concordat.v1.DescribeResponse.floor:type_name -> concordat.v1.Attempt
+	42, // 44: concordat.v1.DescribeResponse.orphans:type_name -> concordat.v1.Orphan
+	50, // 45: concordat.v1.SettleApplicationsResponse.Result.settled:type_name -> concordat.v1.Settled
+	32, // 46: concordat.v1.Participant.Prepare:input_type -> concordat.v1.PrepareRequest
+	34, // 47: concordat.v1.Participant.Commit:input_type -> concordat.v1.CommitRequest
+	35, // 48: concordat.v1.Participant.Rollback:input_type -> concordat.v1.RollbackRequest
+	38, // 49: concordat.v1.Participant.SettleBatch:input_type -> concordat.v1.SettleBatchRequest
+	40, // 50: concordat.v1.Participant.Describe:input_type -> concordat.v1.DescribeRequest
+	6,  // 51: concordat.v1.Participant.ListPrepared:input_type -> concordat.v1.ListPreparedRequest
+	4,  // 52: concordat.v1.Participant.SettleApplications:input_type -> concordat.v1.SettleApplicationsRequest
+	9,  // 53: concordat.v1.Participant.ListMarkers:input_type -> concordat.v1.ListMarkersRequest
+	13, // 54: concordat.v1.Participant.Census:input_type -> concordat.v1.CensusRequest
+	11, // 55: concordat.v1.Participant.ListSessions:input_type -> concordat.v1.ListSessionsRequest
+	16, // 56: concordat.v1.Participant.Diagnose:input_type -> concordat.v1.DiagnoseRequest
+	20, // 57: concordat.v1.Participant.ListInstances:input_type -> concordat.v1.ListInstancesRequest
+	24, // 58: concordat.v1.Participant.CheckCommits:input_type -> concordat.v1.CheckCommitsRequest
+	26, // 59: concordat.v1.Participant.Admit:input_type -> concordat.v1.AdmitRequest
+	28, // 60: concordat.v1.Participant.Stamp:input_type -> concordat.v1.StampRequest
+	33, // 61: concordat.v1.Participant.Prepare:output_type -> concordat.v1.PrepareResponse
+	36, // 62: concordat.v1.Participant.Commit:output_type -> concordat.v1.SettleResponse
+	36, // 63: concordat.v1.Participant.Rollback:output_type -> concordat.v1.SettleResponse
+	39, // 64: concordat.v1.Participant.SettleBatch:output_type -> concordat.v1.SettleBatchResponse
+	41, // 65: concordat.v1.Participant.Describe:output_type -> concordat.v1.DescribeResponse
+	7,  // 66: concordat.v1.Participant.ListPrepared:output_type -> concordat.v1.ListPreparedResponse
+	5,  // 67: concordat.v1.Participant.SettleApplications:output_type -> concordat.v1.SettleApplicationsResponse
+	10, // 68: concordat.v1.Participant.ListMarkers:output_type -> concordat.v1.ListMarkersResponse
+	15, // 69: concordat.v1.Participant.Census:output_type -> concordat.v1.CensusResponse
+	12, // 70: concordat.v1.Participant.ListSessions:output_type -> concordat.v1.ListSessionsResponse
+	18, // 71: concordat.v1.Participant.Diagnose:output_type -> concordat.v1.DiagnoseResponse
+	22, // 72: concordat.v1.Participant.ListInstances:output_type -> concordat.v1.ListInstancesResponse
+	25, // 73: concordat.v1.Participant.CheckCommits:output_type -> concordat.v1.CheckCommitsResponse
+	27, // 74: concordat.v1.Participant.Admit:output_type -> concordat.v1.AdmitResponse
+	29, // 75: concordat.v1.Participant.Stamp:output_type -> concordat.v1.StampResponse
+	61, // [61:76] is the sub-list for method output_type
+	46, // [46:61] is the sub-list for method input_type
+	46, // [46:46] is the sub-list for extension type_name
+	46, // [46:46] is the sub-list for extension extendee
+	0,  // [0:46] is the sub-list for field type_name
 }
 
 func init() { file_concordat_v1_participant_proto_init() }
@@ -3120,14 +3221,15 @@ func file_concordat_v1_participant_proto_init() {
 		return
 	}
 	file_concordat_v1_types_proto_init()
-	file_concordat_v1_participant_proto_msgTypes[37].OneofWrappers = []any{}
+	file_concordat_v1_waits_proto_init()
+	file_concordat_v1_participant_proto_msgTypes[39].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_concordat_v1_participant_proto_rawDesc), len(file_concordat_v1_participant_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   40,
+			NumMessages:   42,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -32,6 +32,7 @@ const (
 	Participant_SettleApplications_FullMethodName = "/concordat.v1.Participant/SettleApplications"
 	Participant_ListMarkers_FullMethodName        = "/concordat.v1.Participant/ListMarkers"
 	Participant_Census_FullMethodName             = "/concordat.v1.Participant/Census"
+	Participant_ListSessions_FullMethodName       = "/concordat.v1.Participant/ListSessions"
 	Participant_Diagnose_FullMethodName           = "/concordat.v1.Participant/Diagnose"
 	Participant_ListInstances_FullMethodName      = "/concordat.v1.Participant/ListInstances"
 	Participant_CheckCommits_FullMethodName       = "/concordat.v1.Participant/CheckCommits"
@@ -70,6 +71,9 @@ type ParticipantClient interface {
 	ListMarkers(ctx context.Context, in *ListMarkersRequest, opts ...grpc.CallOption) (*ListMarkersResponse, error)
 	// Census lists every prepared transaction of the database. It changes nothing.
 	Census(ctx context.Context, in *CensusRequest, opts ...grpc.CallOption) (*CensusResponse, error)
+	// ListSessions returns the open application branches, the sessions that wait for a lock, and their blockers. It changes
+	// nothing.
+	ListSessions(ctx context.Context, in *ListSessionsRequest, opts ...grpc.CallOption) (*ListSessionsResponse, error)
 	// Diagnose checks the database and its settings. It changes nothing.
 	Diagnose(ctx context.Context, in *DiagnoseRequest, opts ...grpc.CallOption) (*DiagnoseResponse, error)
 	// ListInstances returns the writable servers that the process reaches (F3 of docs/design/failover.md). A participant
@@ -183,6 +187,16 @@ func (c *participantClient) Census(ctx context.Context, in *CensusRequest, opts 
 	return out, nil
 }
 
+func (c *participantClient) ListSessions(ctx context.Context, in *ListSessionsRequest, opts ...grpc.CallOption) (*ListSessionsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListSessionsResponse)
+	err := c.cc.Invoke(ctx, Participant_ListSessions_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *participantClient) Diagnose(ctx context.Context, in *DiagnoseRequest, opts ...grpc.CallOption) (*DiagnoseResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(DiagnoseResponse)
@@ -264,6 +278,9 @@ type ParticipantServer interface {
 	ListMarkers(context.Context, *ListMarkersRequest) (*ListMarkersResponse, error)
 	// Census lists every prepared transaction of the database. It changes nothing.
 	Census(context.Context, *CensusRequest) (*CensusResponse, error)
+	// ListSessions returns the open application branches, the sessions that wait for a lock, and their blockers. It changes
+	// nothing.
+	ListSessions(context.Context, *ListSessionsRequest) (*ListSessionsResponse, error)
 	// Diagnose checks the database and its settings. It changes nothing.
 	Diagnose(context.Context, *DiagnoseRequest) (*DiagnoseResponse, error)
 	// ListInstances returns the writable servers that the process reaches (F3 of docs/design/failover.md). A participant
@@ -313,6 +330,9 @@ func (UnimplementedParticipantServer) ListMarkers(context.Context, *ListMarkersR
 }
 func (UnimplementedParticipantServer) Census(context.Context, *CensusRequest) (*CensusResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Census not implemented")
+}
+func (UnimplementedParticipantServer) ListSessions(context.Context, *ListSessionsRequest) (*ListSessionsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListSessions not implemented")
 }
 func (UnimplementedParticipantServer) Diagnose(context.Context, *DiagnoseRequest) (*DiagnoseResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Diagnose not implemented")
@@ -512,6 +532,24 @@ func _Participant_Census_Handler(srv interface{}, ctx context.Context, dec func(
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Participant_ListSessions_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListSessionsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ParticipantServer).ListSessions(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Participant_ListSessions_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ParticipantServer).ListSessions(ctx, req.(*ListSessionsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Participant_Diagnose_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(DiagnoseRequest)
 	if err := dec(in); err != nil {
@@ -644,6 +682,10 @@ var Participant_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Census",
 			Handler:    _Participant_Census_Handler,
+		},
+		{
+			MethodName: "ListSessions",
+			Handler:    _Participant_ListSessions_Handler,
 		},
 		{
 			MethodName: "Diagnose",

@@ -31,7 +31,7 @@ const leader = "node/internal/coordinator"
 // those before it.
 var leaderParts = []string{
 	"alert", "metrics", "recent", "byname", "replicated", "retention", "participants", "history", "deadlocks", "reports", "interactive", "census",
-	"pause", "dbwatch", "transactions", "registry", "operator",
+	"sessions", "pause", "dbwatch", "transactions", "registry", "operator",
 }
 
 // forbiddenToPart is forbidden for a part of the leader that imports another package of the node.

@@ -213,14 +213,15 @@ func sleeps(s *source) (found []string) {
 // wallClock finds conversions to Unix time. Durations must use the monotonic clock (P11).
 func wallClock(s *source) (found []string) {
 	shown := []string{
-		"cluster/propose.go",                         // the stamp of an entry
-		"cluster/recover.go",                         // a lower bound for the first index of a new generation
-		"node/internal/coordinator/dbwatch/check.go", // the time of a watermark, for display
-		"node/metrics.go",                            // when a leadership was established, as a metric
-		"node/internal/api/transactions.go",          // min_age of a list, against such stamps
-		"participant/tcc/sign.go",                    // the stamp of a signature, which the service compares with its clock
-		"sdk/go/internal/wire/signing.go",            // the expiry of a transaction header, likewise
-		"sdk/go/internal/branch/prepare.go",          // the end of a watch, which the database compares with its clock
+		"cluster/propose.go",                           // the stamp of an entry
+		"cluster/recover.go",                           // a lower bound for the first index of a new generation
+		"node/internal/coordinator/dbwatch/check.go",   // the time of a watermark, for display
+		"node/internal/coordinator/deadlocks/graph.go", // the age of a transaction, which only picks the victim of a deadlock
+		"node/metrics.go",                              // when a leadership was established, as a metric
+		"node/internal/api/transactions.go",            // min_age of a list, against such stamps
+		"participant/tcc/sign.go",                      // the stamp of a signature, which the service compares with its clock
+		"sdk/go/internal/wire/signing.go",              // the expiry of a transaction header, likewise
+		"sdk/go/internal/branch/prepare.go",            // the end of a watch, which the database compares with its clock
 		// the expiry of tokens and certificates, which is a date
 		"node/internal/api/access.go", "rpc/access/caller.go", "rpc/access/policy.go", "rpc/access/token.go",
 	}

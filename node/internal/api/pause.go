@@ -13,7 +13,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// The bounds of a pause (S5). Held transactions keep their locks, and the libraries' lock timeouts begin at one second.
+// The bounds of a pause (S5). Held transactions keep their locks, and the lock wait of a run that can be retried begins at one second.
 const (
 	defaultPauseMS   = 1000
 	maxClientPauseMS = 1000

@@ -46,6 +46,7 @@ func (s *Server) Submit(ctx context.Context, req *pb.SubmitRequest) (*pb.Transac
 	ctx, span := tracing.Start(tracing.Incoming(ctx), "submit", req.GetId())
 	resp, err := retryAtLeader(tracing.Outgoing(ctx), s, hasID && knowsPeers, pb.Coordinator_Submit_FullMethodName, req,
 		func(l *coordinator.Leadership) (*pb.TransactionResponse, error) {
+			noteEnd(ctx, l, req.GetId(), req.GetRun())
 			a, err := l.Transactions.Submit(ctx, req)
 			return s.outcomeResponse(ctx, l, a, err)
 		})
@@ -134,11 +135,14 @@ func (s *Server) Release(ctx context.Context, req *pb.ReleaseRequest) (*pb.Relea
 	}
 	ctx, span := tracing.Start(tracing.Incoming(ctx), "release", req.GetId())
 	resp, err := atLeader(tracing.Outgoing(ctx), s, pb.Coordinator_Release_FullMethodName, req, func(l *coordinator.Leadership) (*pb.ReleaseResponse, error) {
+		noteEnd(ctx, l, req.GetId(), req.GetRun())
 		outcome, err := l.Runs.Release(ctx, req)
 		resp := &pb.ReleaseResponse{Outcome: outcome}
-		ending := l.Deadlocks.EndingOf(receipt.RunKey(req.GetId() + ":" + req.GetRun()))
-		if resp.Failure = ending.Failure; access.CallerOf(ctx).SeesParticipant(ending.Participant) {
-			resp.Participant = ending.Participant
+		if ending := l.Deadlocks.EndingOf(receipt.RunKey(req.GetId() + ":" + req.GetRun())); ending != nil {
+			resp.Failure = new(ending.Failure)
+			if access.CallerOf(ctx).SeesParticipant(ending.Participant) {
+				resp.Participant = new(ending.Participant)
+			}
 		}
 		return resp, err
 	})

@@ -13,6 +13,7 @@ import (
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/internal/receipt"
 	"github.com/concordat-tx/concordat/node/internal/coordinator"
+	"github.com/concordat-tx/concordat/node/internal/coordinator/deadlocks"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/history"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/access"
@@ -47,7 +48,7 @@ func (s *Server) Get(ctx context.Context, req *pb.GetRequest) (*pb.TransactionRe
 // Check reports whether a run may use an id, or else returns the id's transaction once it is decided.
 func (s *Server) Check(ctx context.Context, req *pb.CheckRequest) (*pb.CheckResponse, error) {
 	id := req.GetId()
-	if err := fsm.CheckID("id", id); err != nil {
+	if err := cmp.Or(fsm.CheckID("id", id), checkOptional(receipt.CheckRun, "run", req.GetRun())); err != nil {
 		return nil, err
 	}
 
@@ -65,6 +66,9 @@ func (s *Server) Check(ctx context.Context, req *pb.CheckRequest) (*pb.CheckResp
 		// evidence counts: a branch of this id that is still prepared.
 		if e := l.Census.Locate(ctx, history.MayHaveCommitted(id, nil)); e.Details[rpc.DetailPreparedAt] != "" {
 			return nil, e
+		}
+		if req.GetRun() != "" {
+			l.Deadlocks.Names.NoteCheck(deadlocks.Name{ID: id, Caller: access.CallerOf(ctx).String()}, req.GetRun())
 		}
 		return &pb.CheckResponse{Free: true}, nil
 	})

@@ -7,15 +7,10 @@ import (
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/node/internal/coordinator"
+	"github.com/concordat-tx/concordat/node/internal/coordinator/deadlocks"
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/access"
 	"github.com/concordat-tx/concordat/rpc/pb"
-)
-
-const (
-	// maxWaits is the maximum number of waits in a report.
-	maxWaits = 1000
-	// maxSessionID leaves room for the name of a prepared transaction.
-	maxSessionID = 256
 )
 
 // ReportWaits passes an agent's waits to the leader, and returns the victims among them. It does not wait for an
@@ -39,13 +34,55 @@ func (s *Server) ReportWaits(ctx context.Context, req *pb.ReportWaitsRequest) (*
 
 // checkWaits returns an error for the first invalid field. The size of a request limits the number of holders.
 func checkWaits(waits []*pb.LockWait) error {
-	if len(waits) > maxWaits {
-		return rpc.FieldErrorf("waits", fmt.Sprintf("at most %d", maxWaits), "%d", len(waits))
+	if len(waits) > rpc.MaxSessions {
+		return rpc.FieldErrorf("waits", fmt.Sprintf("at most %d", rpc.MaxSessions), "%d", len(waits))
 	}
 	for i, w := range waits {
-		if n := len(w.GetSession()); n == 0 || n > maxSessionID {
-			return rpc.FieldErrorf(fmt.Sprintf("waits[%d].session", i), fmt.Sprintf("1 to %d bytes", maxSessionID), "%d bytes", n)
+		if n := len(w.GetSession()); n == 0 || n > rpc.MaxSessionIDBytes {
+			return rpc.FieldErrorf(fmt.Sprintf("waits[%d].session", i), fmt.Sprintf("1 to %d bytes", rpc.MaxSessionIDBytes), "%d bytes", n)
 		}
 	}
 	return nil
+}
+
+// Sessions returns what is running in the databases, as far as the caller may see it.
+func (s *Server) Sessions(ctx context.Context, req *pb.SessionsRequest) (*pb.SessionsResponse, error) {
+	err := cmp.Or(
+		checkOptional(fsm.CheckID, "if_running", req.GetIfRunning()),
+		checkOptional(fsm.CheckParticipant, "participant", req.GetParticipant()),
+		require(req.GetLimit() <= maxList, "limit", "1 to 1000", "%d", req.GetLimit()),
+	)
+	if err != nil {
+		return nil, err
+	}
+
+	caller := access.CallerOf(ctx)
+	return atLeaderOnce(ctx, s, pb.Inspection_Sessions_FullMethodName, req, func(l *coordinator.Leadership) (*pb.SessionsResponse, error) {
+		if id := req.GetIfRunning(); id != "" {
+			mayRun := false
+			err := s.scan(ctx, func() error {
+				mayRun = caller.SeesID(id) && l.Deadlocks.Names.MayBeRunning(id)
+				return nil
+			})
+			if !mayRun {
+				return &pb.SessionsResponse{}, err
+			}
+		}
+
+		list, err := l.Sessions.Collect(ctx, caller, req)
+		if err != nil {
+			return nil, err
+		}
+		return list, s.scan(ctx, func() error {
+			l.Sessions.Show(caller, list, int(cmp.Or(req.GetLimit(), defaultList)))
+			return nil
+		})
+	})
+}
+
+// noteEnd tells the leader the id of a run that is submitted or released, in case it took part in a deadlock.
+func noteEnd(ctx context.Context, l *coordinator.Leadership, id, run string) {
+	if names := l.Deadlocks.Names; run != "" && names.IsWanting() {
+		names.NoteEnd(deadlocks.Name{ID: id, Caller: access.CallerOf(ctx).String()}, run)
+	}
 }

@@ -20,6 +20,7 @@ import (
 	"github.com/concordat-tx/concordat/node/internal/coordinator/replicated"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/reports"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/retention"
+	"github.com/concordat-tx/concordat/node/internal/coordinator/sessions"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/transactions"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
@@ -35,6 +36,7 @@ type Leadership struct {
 	Reports      *reports.Store
 	Runs         *interactive.Runs
 	Census       *census.Census
+	Sessions     *sessions.Lister
 	Pauses       *pause.Pauses
 	Databases    *dbwatch.Watchers
 	Transactions *transactions.Runner
@@ -64,7 +66,8 @@ func (c *Coordinator) newLeadership(state *replicated.State, end context.CancelF
 	l.History = history.New(history.Deps{State: state, Clients: l.clients, End: end})
 	l.Deadlocks = deadlocks.New(c.metrics, c.Log)
 	l.Reports = reports.New(reports.Deps{
-		State: state, Clients: l.clients, Counts: &c.reportCounts, ByName: c.byName, Metrics: c.metrics, Log: c.Log, AlertAfter: config.AlertAfter,
+		State: state, Clients: l.clients, Deadlocks: l.Deadlocks, Counts: &c.reportCounts, ByName: c.byName,
+		Metrics: c.metrics, Log: c.Log, AlertAfter: config.AlertAfter,
 	})
 	l.Runs = interactive.New(interactive.Deps{
 		State: state, Clients: l.clients, History: l.History, Retention: l.retention, Reports: l.Reports, Metrics: c.metrics, Log: c.Log,
@@ -72,6 +75,7 @@ func (c *Coordinator) newLeadership(state *replicated.State, end context.CancelF
 	l.Census = &census.Census{
 		State: state, Clients: l.clients, History: l.History, Runs: l.Runs, Alerts: &l.alerts, Log: c.Log, RetentionAge: config.Retention.Age,
 	}
+	l.Sessions = sessions.New(sessions.Deps{State: state, Clients: l.clients, Names: l.Deadlocks.Names})
 	l.Pauses = pause.New(pause.Deps{State: state, Clients: l.clients, Census: l.Census, Metrics: c.metrics, Log: c.Log})
 	l.Databases = dbwatch.New(dbwatch.Deps{
 		State: state, Clients: l.clients, Log: c.Log, AlertAfter: config.AlertAfter, CurrentStamp: l.Pauses.Token,

@@ -115,11 +115,13 @@ var Exempt = []struct{ Method, Reason string }{
 	{"/concordat.v1.Cluster/TransferLeadership", "operator command: covered by the points of Raft's messages"},
 	{"/concordat.v1.Inspection/Details", "a read"},
 	{"/concordat.v1.Inspection/NameStatistics", "a read"},
+	{"/concordat.v1.Inspection/Sessions", "a read"},
 	{"/concordat.v1.Inspection/Statistics", "a read"},
 	{"/concordat.v1.Coordinator/Check", "a read, covered by the points of Get"},
 	{"/concordat.v1.Coordinator/List", "a read"},
 	{"/concordat.v1.Coordinator/ListReports", "a read"},
 	{"/concordat.v1.Coordinator/Report", "it changes only the leader's memory, and may be lost"},
+	{"/concordat.v1.Coordinator/ReportWaits", "it changes only the leader's memory, and the agent repeats it"},
 	{"/concordat.v1.Coordinator/Resolve", "operator command: one log entry, covered by the log's points"},
 	{"/concordat.v1.Coordinator/Retry", "operator command: it only wakes the driver"},
 	{"/concordat.v1.Coordinator/Watch", "a read"},
@@ -136,6 +138,7 @@ var Exempt = []struct{ Method, Reason string }{
 	{"/concordat.v1.Participant/Diagnose", "a read"},
 	{"/concordat.v1.Participant/ListPrepared", "a read"},
 	{"/concordat.v1.Participant/ListMarkers", "a read"},
+	{"/concordat.v1.Participant/ListSessions", "a read"},
 }
 
 // CallOf returns the Call of a method, or nil if it is in neither Calls nor Exempt. The points of an exempt

@@ -41,7 +41,8 @@ export function badge(tone, text) {
 }
 
 const stateTones = {
-  STATE_PREPARING: 'info', STATE_COMMITTING: 'warn', STATE_ABORTING: 'warn', STATE_COMMITTED: 'good', STATE_MAY_HAVE_COMMITTED: 'bad', SPLIT: 'bad',
+  STATE_PREPARING: 'info', STATE_COMMITTING: 'warn', STATE_ABORTING: 'warn', STATE_COMMITTED: 'good', STATE_MAY_HAVE_COMMITTED: 'bad',
+  RUNNING: 'info', SPLIT: 'bad',
 };
 
 // isDoubtful means that a participant may not have applied the decision.

@@ -27,35 +27,46 @@ const (
 	linesPerSecond, burstOfLines = 1, 30
 )
 
-// Ending says why an agent has ended a branch that waited.
+// Ending says why an agent has ended a branch that waited. It never changes.
 type Ending struct {
 	// Failure is DEADLOCK or LOCK_TIMEOUT.
 	Failure pb.Report_Failure
 	// Participant is where the branch waited.
 	Participant string
+	// Holder is the run for which it waited, or nil if there was none.
+	Holder *Run
+	// In a deadlock, Waiter is the run that waited for this one, at the participant BlockedAt.
+	Waiter    *Run
+	BlockedAt string
+
+	At time.Time
 }
 
 // Detector finds the deadlocks of one leadership. It is safe for concurrent use.
 type Detector struct {
+	Names *Names
+
 	metrics *metrics.Leader
 	log     hclog.Logger
 	now     func() time.Time
 
 	mu       sync.Mutex        // guards the fields below
 	reports  map[string]report // by participant
-	endings  memory[Ending]
+	endings  memory[*Ending]
 	lines    *rate.Limiter
 	unlogged int // deadlocks since the last line
 }
 
 // New returns a Detector that knows no waits.
 func New(m *metrics.Leader, log hclog.Logger) *Detector {
-	return &Detector{
+	d := &Detector{
 		metrics: m, log: log, now: time.Now,
 		reports: map[string]report{},
-		endings: memory[Ending]{maxAge: endingLife, maxEntries: keptEndings},
+		endings: memory[*Ending]{maxAge: endingLife, maxEntries: keptEndings},
 		lines:   rate.NewLimiter(linesPerSecond, burstOfLines),
 	}
+	d.Names = newNames(func() time.Time { return d.now() })
+	return d
 }
 
 // Report replaces the waits of a participant, and returns those of their sessions that are victims. A victim that waits
@@ -72,7 +83,11 @@ func (d *Detector) Report(participant string, waits []*pb.LockWait) (victims []s
 	waits = slices.DeleteFunc(slices.Clone(waits), func(w *pb.LockWait) bool { return w.GetRunKey() == 0 })
 	for _, w := range waits {
 		if w.GetOverdue() && !isEnding(w.GetRunKey()) {
-			d.endings.put(w.GetRunKey(), now, Ending{Failure: pb.Report_LOCK_TIMEOUT, Participant: participant})
+			e := &Ending{Failure: pb.Report_LOCK_TIMEOUT, Participant: participant, At: now}
+			if holders := w.GetHolders(); len(holders) > 0 {
+				e.Holder = d.Names.want(holders[0].GetRunKey())
+			}
+			d.endings.put(w.GetRunKey(), now, e)
 		}
 	}
 	waits = slices.DeleteFunc(waits, (*pb.LockWait).GetOverdue)
@@ -99,7 +114,10 @@ func (d *Detector) Report(participant string, waits []*pb.LockWait) (victims []s
 func (d *Detector) noteVictim(c cycle, now time.Time) {
 	key := c.victim.run.key
 	earlier := d.endings.get(key, now)
-	d.endings.put(key, now, Ending{Failure: pb.Report_DEADLOCK, Participant: c.victim.participant})
+	d.endings.put(key, now, &Ending{
+		Failure: pb.Report_DEADLOCK, Participant: c.victim.participant, Holder: d.Names.want(c.waitsFor.key),
+		Waiter: d.Names.want(c.blocked.run.key), BlockedAt: c.blocked.participant, At: now,
+	})
 	if earlier != nil && earlier.value.Failure == pb.Report_DEADLOCK {
 		return
 	}
@@ -120,12 +138,12 @@ func (d *Detector) noteVictim(c cycle, now time.Time) {
 	d.log.Warn("deadlock detected", fields...)
 }
 
-// EndingOf returns why a waiting branch of a run was ended, or the zero value if none was in the last minute.
-func (d *Detector) EndingOf(runKey uint64) Ending {
+// EndingOf returns why a waiting branch of a run was ended, or nil if none was in the last minute.
+func (d *Detector) EndingOf(runKey uint64) *Ending {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	if e := d.endings.get(runKey, d.now()); e != nil {
 		return e.value
 	}
-	return Ending{}
+	return nil
 }

@@ -1,6 +1,7 @@
 package deadlocks
 
 import (
+	"cmp"
 	"slices"
 	"strings"
 	"testing"
@@ -68,7 +69,7 @@ func (f *fixture) expect(want, participant string, list ...*pb.LockWait) {
 
 func (f *fixture) expectEnding(key uint64, failure pb.Report_Failure, participant string) {
 	f.t.Helper()
-	if got := f.EndingOf(key); got.Failure != failure || got.Participant != participant {
+	if got := cmp.Or(f.EndingOf(key), &Ending{}); got.Failure != failure || got.Participant != participant {
 		f.t.Errorf("run %d ended with %s at %q, want %s at %q", key, got.Failure, got.Participant, failure, participant)
 	}
 }
@@ -214,4 +215,20 @@ func TestMemoryAndLogAreBounded(t *testing.T) {
 	if !strings.Contains(f.output.String(), "unlogged_deadlocks=19970") {
 		t.Errorf("the log does not say how many lines it lacks:\n%s", &f.output)
 	}
+}
+
+func TestEndsAreHashedOnlyAfterADeadlock(t *testing.T) {
+	f := newFixture(t)
+	wantWanting := func(want bool) {
+		t.Helper()
+		if f.Names.NoteEnd(Name{ID: "id"}, "run"); f.Names.IsWanting() != want {
+			t.Errorf("the leader wants names: %t", !want)
+		}
+	}
+	f.expect("", "a", waits("1", "2"))
+	wantWanting(false)
+	f.expect("2", "b", waits("2", "1"))
+	wantWanting(true)
+	f.elapse(60_001)
+	wantWanting(false)
 }

@@ -14,7 +14,9 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/internal/receipt"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/byname"
+	"github.com/concordat-tx/concordat/node/internal/coordinator/deadlocks"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/metrics"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/participants"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/recent"
@@ -43,12 +45,13 @@ const (
 
 // Deps is what a Store needs.
 type Deps struct {
-	State   *replicated.State
-	Clients *participants.Clients
-	Counts  *Counts
-	ByName  *byname.Table
-	Metrics *metrics.Leader
-	Log     hclog.Logger
+	State     *replicated.State
+	Clients   *participants.Clients
+	Deadlocks *deadlocks.Detector
+	Counts    *Counts
+	ByName    *byname.Table
+	Metrics   *metrics.Leader
+	Log       hclog.Logger
 	// AlertAfter is how long an outage may last before its alert fires.
 	AlertAfter time.Duration
 }
@@ -102,7 +105,8 @@ type reported struct {
 	endedAt    time.Time
 	run        string // set only if the run was abandoned or released
 
-	participants []string // sorted, and each once
+	participants []string          // sorted, and each once
+	endedWait    *deadlocks.Ending // that caused its failure, or nil
 
 	isWithdrawn atomic.Bool // the caller of this abandoned run has turned up
 
@@ -118,11 +122,12 @@ type reported struct {
 type release struct {
 	id, run      string
 	participants []string
+	endedWait    *deadlocks.Ending // or nil
 }
 
 // NoteRelease remembers the participants of a released run for its report. It ignores names that are not registered.
 func (s *Store) NoteRelease(caller *access.Caller, id, run string, participants []string) {
-	r := release{id: id, run: run}
+	r := release{id: id, run: run, endedWait: s.Deadlocks.EndingOf(receipt.RunKey(id + ":" + run))}
 	for _, name := range distinct(participants) {
 		if p := s.State.Participant(name); p != nil {
 			r.participants = append(r.participants, p.Name)
@@ -203,6 +208,7 @@ func (s *Store) NoteRollback(caller *access.Caller, id string, report *pb.Report
 	r := &reported{id: id, caller: caller.String(), report: s.Clean(caller, report), endedAt: time.Now()}
 	released := s.released.Newest(r.caller, func(run release) bool { return run.id == id })
 	r.run, r.participants = released.run, released.participants
+	r.endedWait = s.endedWaitOf(r)
 
 	s.Clients.NoteFailureAt(caller, r.report.GetParticipant())
 	s.rolledBack.Add(r.caller, r)
@@ -235,6 +241,7 @@ func (s *Store) NoteDecision(rec *fsm.Txn, submitter string, report *pb.Report, 
 	case report == nil:
 		r.report = &pb.Report{Name: rec.Name}
 	}
+	r.endedWait = s.endedWaitOf(r)
 
 	switch isSample := s.count(r); {
 	case r.isSubmitted:
@@ -286,6 +293,9 @@ func (s *Store) List(caller *access.Caller, req *pb.ListReportsRequest) *pb.List
 		if r.outcome != pb.Outcome_OUTCOME_UNSPECIFIED {
 			t.CommitDuration = durationpb.New(r.commitTook)
 			t.Doubtful = slices.DeleteFunc(s.doubtful(r.id), func(name string) bool { return !caller.SeesParticipant(name) })
+		}
+		if req.GetId() != "" {
+			t.EndedWait = s.describeWait(caller, r.endedWait)
 		}
 		out.Transactions = append(out.Transactions, t)
 	}

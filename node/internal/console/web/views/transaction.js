@@ -7,11 +7,13 @@ import { h } from '../dom.js';
 import * as format from '../format.js';
 import { badge, card, commandLine, empty, heading, loaded, mark, participantLink, stateBadge, table, transactionLink } from '../widgets.js';
 import { callsCard, summaryCard, timeCard } from './interactive.js';
+import { sessionsTable } from './sessions.js';
 
 export function transaction({ id = '' }) {
   const state = query('transaction', { id, census: cluster.newest.operator }, 2);
   const current = state.data?.explanation;
-  const rolledBack = current?.state === 'ROLLED_BACK'; // it has no branches that could wait or block
+  const running = current?.state === 'RUNNING';
+  const showsLocks = !running && current?.state !== 'ROLLED_BACK'; // the one has a table of sessions, and the other no branches
   return [
     current ? title(current, state.data.doubtful) : heading(h('span.mono', id || 'Transaction')),
     loaded(state, ({ explanation, branches, outcome, cause }) => h('div.split',
@@ -19,12 +21,13 @@ export function transaction({ id = '' }) {
         summaryCard(explanation, cause),
         explanation.interactive && timeCard(explanation.interactive),
         branches.length > 0 && card('Two-phase commit', '', diagram(explanation, branches, outcome)),
-        card('Timeline', format.dateTime(explanation.timeline[0]?.time), timeline(explanation)),
-        !rolledBack && card('Blocking', '', blocks(explanation)),
+        running ? card('Sessions', '', sessionsTable(explanation.sessions)) : card('Timeline', format.dateTime(explanation.timeline[0]?.time), timeline(explanation)),
+        showsLocks && card('Blocking', '', blocks(explanation)),
         results(branches)),
       h('div.stack',
         explanation.interactive && callsCard(explanation.interactive),
-        !rolledBack && card('Waiting for', '', waitsFor(explanation)),
+        endedWait(explanation),
+        showsLocks && card('Waiting for', '', waitsFor(explanation)),
         card('Suggested actions', !cluster.newest.operator && explanation.advice.some(({ action }) => action) && 'Requires the operator role', advice(explanation))))),
   ];
 }
@@ -86,6 +89,16 @@ function waitsFor({ state, waiting, blocked_by: holder, prepared_at: preparedAt 
       h('p.note', branch.reachable === false && 'The leader cannot reach it. ',
         branch.next_try_seconds ? `Next attempt in ${format.duration(branch.next_try_seconds)}.` : 'Waiting for a response.'),
       branch.last_error && h('code', { tabindex: 0 }, branch.last_error)))));
+}
+
+// The card with the other transactions of a deadlock or a lock timeout, if the leader knows them.
+function endedWait({ waited_for: holder, held_up: waiter }) {
+  const other = ({ id, run_key: key, participant }) => [
+    id ? transactionLink(id) : key ? h('span.mono', `run ${key}`) : 'Another transaction', participant && [' at ', participantLink(participant)],
+  ];
+  return holder && card(waiter ? 'Deadlock' : 'Lock wait', '', h('dl.report',
+    h('dt', 'Waited for'), h('dd', other(holder)),
+    waiter && [h('dt', 'Held up'), h('dd', other(waiter))]));
 }
 
 function blocks({ blocks: blocked = [], waiting }) {

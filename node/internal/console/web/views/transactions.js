@@ -1,4 +1,5 @@
 // The list of transactions. The URL's parameters are those of GET /v1/transactions or, with failed or reports, of GET /v1/reports.
+// With running, the page shows the sessions in the databases instead.
 
 import { query, refresh } from '../api.js';
 import { age, cluster } from '../cluster.js';
@@ -6,6 +7,7 @@ import { h, redraw } from '../dom.js';
 import * as format from '../format.js';
 import { badge, heading, href, loaded, nameText, pager, pointsAtRow, stateBadge, table, transactionLink } from '../widgets.js';
 import { databasesText } from './interactive.js';
+import { sessionsList } from './sessions.js';
 
 export const columns = {
   id: ['Transaction', 'name', ({ id, name }) => name ? h('a', { href: href('transaction', { id }), title: id }, nameText(name)) : transactionLink(id)],
@@ -42,6 +44,7 @@ function callText({ service, status }, { party }) {
 
 const tabs = {
   'All': {},
+  'Running': { running: 'true' },
   'Unfinished': { state: 'unfinished' },
   'Settling': { state: 'committing,aborting' },
   'Needs operator': { needs_operator: 'true' },
@@ -56,11 +59,17 @@ let paused = false;
 
 const listsReports = ({ failed, reports, min_duration: minDuration }) => Boolean(failed || reports || minDuration);
 
+// Only the tab Running makes the agents query their databases.
+function queryList(parameters) {
+  const { running, failed, participant, limit, name, caller, min_duration } = parameters;
+  if (running) return query('sessions', { participant, limit });
+  if (listsReports(parameters)) return query('reports', { failed, participant, limit, name, caller, min_duration });
+  return query('transactions', { order: 'newest', ...parameters });
+}
+
 export function transactions(parameters) {
-  const { failed, participant, limit } = parameters;
-  const list = listsReports(parameters)
-    ? query('reports', { failed, participant, limit, name: parameters.name, caller: parameters.caller, min_duration: parameters.min_duration })
-    : query('transactions', { order: 'newest', ...parameters });
+  const { running, limit } = parameters;
+  const list = queryList(parameters);
   const held = paused || pointsAtRow();
   list.seconds = held ? Infinity : interval(parameters, list);
   const { finished, preparing, deciding } = cluster.newest.status;
@@ -74,7 +83,7 @@ export function transactions(parameters) {
       h('button', { 'aria-pressed': String(paused), onclick: togglePause }, 'Pause')),
     filters(parameters),
     scopeNote(parameters),
-    loaded(list, ({ rows, next, more }) => [
+    running ? loaded(list, (data) => sessionsList(data, parameters)) : loaded(list, ({ rows, next, more }) => [
       h('div.card', table(shown, rows, 'No transactions match these filters.')),
       !listsReports(parameters) && pager('transactions', parameters, 'after', next),
       more && !limit && h('div.row', h('a.button', { href: href('transactions', { ...parameters, limit: 1000 }) }, 'Show older')),
@@ -82,7 +91,11 @@ export function transactions(parameters) {
   ];
 }
 
-function scopeNote({ reports, name, caller, min_duration: minDuration }) {
+function scopeNote({ running, reports, name, caller, min_duration: minDuration }) {
+  if (running) {
+    return h('p.note', 'The open branches in the databases, and who waits for whom. A branch shows an id only if the application chose it.',
+      !cluster.newest.operator && ' Only operators see sessions that are not branches.');
+  }
   if (minDuration && !reports) return h('p.note', 'The latest slow transactions that this leader has seen. The logs of the nodes have older ones.');
   if (reports) {
     return h('p.note', 'The latest transactions', name && [' named ', h('strong', name)], caller && ` of ${caller}`, '. ',
@@ -101,7 +114,7 @@ function togglePause() {
 // filters a node may read every retained record, so a slow response lengthens the interval.
 function interval(parameters, { took, data }) {
   const { state, needs_operator: needsOperator } = parameters;
-  if (listsReports(parameters) && !data?.from_log) return 2;
+  if (parameters.running || listsReports(parameters) && !data?.from_log) return 2;
   if (Object.keys(parameters).length === 0 || needsOperator || state === tabs['Unfinished'].state || state === tabs['Settling'].state) return 1;
   const recordsPerSecond = 1000;
   const dutyCycle = 0.003;
@@ -110,9 +123,9 @@ function interval(parameters, { took, data }) {
 
 function filters(parameters) {
   const changed = (changes) => href('transactions', { ...parameters, after: '', limit: '', ...changes });
-  const tab = ([title, { state, needs_operator, failed }]) => h('a', {
-    href: changed({ state, needs_operator, failed }),
-    'aria-current': state === parameters.state && needs_operator === parameters.needs_operator && failed === parameters.failed,
+  const tab = ([title, { state, needs_operator, failed, running }]) => h('a', {
+    href: changed({ state, needs_operator, failed, running }),
+    'aria-current': state === parameters.state && needs_operator === parameters.needs_operator && failed === parameters.failed && running === parameters.running,
   }, title);
   // options is a list of [value, text]. The URL may have a value that it lacks.
   const select = (label, name, options) => {
@@ -122,12 +135,13 @@ function filters(parameters) {
       options.map(([value, text]) => h('option', { value, selected: value === current }, text)));
   };
   const registry = query('participants', { brief: true }, 30).data ?? [];
-  const fitsReports = ({ state, needs_operator }) => !state && !needs_operator;
+  const fitsReports = ({ state, needs_operator, running }) => !state && !needs_operator && !running;
+  const listsLog = !parameters.running && !listsReports(parameters);
   return h('div.row.filters',
     h('nav.tabs', { 'aria-label': 'States' }, Object.entries(tabs).filter(([, filter]) => !(parameters.reports || parameters.min_duration) || fitsReports(filter)).map(tab)),
     h('div.row',
       select('Participant', 'participant', [['', 'All participants'], ...registry.map(({ info }) => [info.name, info.name])]),
       fitsReports(parameters) && select('Duration', 'min_duration', durations),
-      !listsReports(parameters) && select('Age', 'min_age', [['', 'Any age'], ['1s', 'Over 1 s'], ['30s', 'Over 30 s'], ['300s', 'Over 5 min']]),
-      !listsReports(parameters) && select('Order', 'order', [['', 'Newest first'], ['oldest', 'Oldest first'], ['id', 'By id']])));
+      listsLog && select('Age', 'min_age', [['', 'Any age'], ['1s', 'Over 1 s'], ['30s', 'Over 30 s'], ['300s', 'Over 5 min']]),
+      listsLog && select('Order', 'order', [['', 'Newest first'], ['oldest', 'Oldest first'], ['id', 'By id']])));
 }
