@@ -1,8 +1,9 @@
 package server
 
 import (
-	"maps"
+	"cmp"
 	"slices"
+	"time"
 
 	"github.com/concordat-tx/concordat/participant/internal/sqldb"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -22,8 +23,24 @@ func newWaitGraph(sessions []sqldb.Session) waitGraph {
 	return g
 }
 
-// lockWaits returns the waits of this participant's branches that could be part of a deadlock, or are overdue.
-func (g waitGraph) lockWaits(suspects suspects) (waits []*pb.LockWait) {
+// obstacle says that one branch may be keeping another waiting. A branch is known by its run, which outlasts its prepare,
+// or else by its session.
+type obstacle struct {
+	waiter, blocker string
+	runKey          uint64
+}
+
+// obstacles has the time since which each has been present in every round.
+type obstacles map[obstacle]time.Time
+
+// lockWaits returns the waits of this participant's branches that could be part of a deadlock, or are overdue. It takes
+// the obstacles of the previous round, and returns those of this one.
+//
+// A deadlock that no database shows, such as one through a mutex, needs one branch that blocks throughout the wait. So a
+// run that will not be retried keeps waiting in a queue that moves, however long that is.
+func (g waitGraph) lockWaits(earlier obstacles) (waits []*pb.LockWait, present obstacles) {
+	now := time.Now()
+	present = obstacles{}
 	for _, s := range g {
 		if !s.IsOwn || s.Wait == nil {
 			continue
@@ -32,35 +49,54 @@ func (g waitGraph) lockWaits(suspects suspects) (waits []*pb.LockWait) {
 		wait := &pb.LockWait{
 			RunKey: s.RunKey, Session: s.ID, WaitMs: uint32(s.Wait.Duration.Milliseconds()), Began: uint32(s.Tag.Began), Protected: s.Tag.LockWait == 0,
 		}
-		branches, blind := g.blockersOf(s)
+		branches, isBlind := g.blockersOf(s)
 		for _, b := range branches {
 			if b.RunKey != 0 && len(wait.Holders) < maxHolders {
 				wait.Holders = append(wait.Holders, &pb.LockWait_Holder{RunKey: b.RunKey, Session: b.ID})
 			}
 		}
 
-		if !wait.GetProtected() && s.Wait.Duration >= s.Tag.LockWait {
-			wait.Overdue = s.Tag.MayRetry || len(branches) > 0 || slices.ContainsFunc(blind, suspects.mayBlock)
+		if isBlind {
+			branches = append(branches, g.branchesThatDoNotWait()...)
 		}
+		var longest time.Duration
+		for _, b := range branches {
+			o := obstacle{waiter: s.ID, runKey: b.RunKey}
+			if b.RunKey == 0 {
+				o.blocker = b.ID
+			}
+			present[o] = cmp.Or(earlier[o], now)
+			longest = max(longest, now.Sub(present[o]))
+		}
+
+		wait.Overdue = !wait.GetProtected() && s.Wait.Duration >= s.Tag.LockWait && (s.Tag.MayRetry || longest >= s.Tag.LockWait)
 		if wait.GetOverdue() || len(wait.GetHolders()) > 0 {
 			waits = append(waits, wait)
 		}
 	}
-	return waits
+	return waits, present
 }
 
-// blockersOf returns the other branches for which s waits, and the sessions of that chain whose waits are blind. The
-// chain leads through ordinary transactions, and through those that are merely ahead in a queue.
-func (g waitGraph) blockersOf(s *sqldb.Session) (branches []*sqldb.Session, blind []string) {
+// branchesThatDoNotWait returns those at which a chain of waits could leave this database.
+func (g waitGraph) branchesThatDoNotWait() (branches []*sqldb.Session) {
+	for _, s := range g {
+		if s.Kind != pb.Session_ORDINARY && s.Wait == nil {
+			branches = append(branches, s)
+		}
+	}
+	return branches
+}
+
+// blockersOf returns the other branches for which s waits, and whether a wait in that chain is blind. The chain
+// leads through ordinary transactions, and through those that are merely ahead in a queue.
+func (g waitGraph) blockersOf(s *sqldb.Session) (branches []*sqldb.Session, isBlind bool) {
 	seen := map[string]bool{s.ID: true}
 	for next := []*sqldb.Session{s}; len(next) > 0; next = next[1:] {
 		wait := next[0].Wait
 		if wait == nil {
 			continue
 		}
-		if wait.IsBlind {
-			blind = append(blind, next[0].ID)
-		}
+		isBlind = isBlind || wait.IsBlind
 
 		for _, id := range slices.Concat(wait.Holders, wait.Ahead) {
 			blocker := g[id]
@@ -75,44 +111,5 @@ func (g waitGraph) blockersOf(s *sqldb.Session) (branches []*sqldb.Session, blin
 			}
 		}
 	}
-	return branches, blind
-}
-
-// suspects has, for each session with a blind wait, the branches that have existed throughout that wait. The value says
-// whether one does not wait in this database. A deadlock across databases needs such a branch, so without one the wait may last.
-type suspects map[string]map[suspect]bool
-
-// suspect is a branch's run, which outlasts its prepare, or else its session.
-type suspect struct {
-	runKey  uint64
-	session string
-}
-
-func (s suspects) mayBlock(session string) bool {
-	return slices.Contains(slices.Collect(maps.Values(s[session])), true)
-}
-
-// update returns the suspects after another look at the sessions.
-func (s suspects) update(sessions []sqldb.Session) suspects {
-	present := map[suspect]bool{}
-	for _, b := range sessions {
-		if key := (suspect{runKey: b.RunKey}); b.Kind != pb.Session_ORDINARY {
-			if b.RunKey == 0 {
-				key.session = b.ID
-			}
-			present[key] = present[key] || b.Wait == nil
-		}
-	}
-
-	next := suspects{}
-	for _, waiter := range sessions {
-		if waiter.Wait == nil || !waiter.Wait.IsBlind {
-			continue
-		}
-		next[waiter.ID] = maps.Clone(present)
-		if earlier, isKnown := s[waiter.ID]; isKnown {
-			maps.DeleteFunc(next[waiter.ID], func(key suspect, _ bool) bool { _, was := earlier[key]; return !was })
-		}
-	}
-	return next
+	return branches, isBlind
 }

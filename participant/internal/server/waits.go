@@ -24,8 +24,8 @@ const (
 // waitWatcher is the state of waitLoop.
 type waitWatcher struct {
 	*Server
-	db       sqldb.WaitEnder
-	suspects suspects
+	db        sqldb.WaitEnder
+	obstacles obstacles
 	// hasReported means that the leader may still have waits of an earlier round.
 	hasReported bool
 }
@@ -68,8 +68,8 @@ func (w *waitWatcher) round(ctx context.Context) error {
 		return err
 	}
 	graph := newWaitGraph(sessions)
-	w.suspects = w.suspects.update(sessions)
-	waits := graph.lockWaits(w.suspects)
+	waits, present := graph.lockWaits(w.obstacles)
+	w.obstacles = present
 	if len(waits) == 0 && !w.hasReported {
 		return nil
 	}

@@ -102,7 +102,7 @@ func TestBackstopNeedsNoLeader(t *testing.T) {
 	job, branch, blind := session("job", pb.Session_ORDINARY, 0), session("branch", pb.Session_OPEN, 2), sqldb.Wait{IsBlind: true}
 	foreign := waiter(limited, heldBy("branch"))
 	foreign.IsOwn = false
-	var passing uint64 = 10
+	var passing uint64 = 20
 
 	for name, c := range map[string]struct {
 		sessions func() []sqldb.Session
@@ -120,6 +120,10 @@ func TestBackstopNeedsNoLeader(t *testing.T) {
 		"blind, beside an idle branch":      {fixed(waiter(long, blind), branch), true},
 		"blind, beside only waiting ones":   {fixed(waiter(long, blind), session("b", pb.Session_OPEN, 2, blind)), false},
 		"for a session whose wait is blind": {fixed(waiter(long, heldBy("job")), session("job", pb.Session_ORDINARY, 0, blind), branch), true},
+		"in a queue that moves": {func() []sqldb.Session {
+			passing++
+			return []sqldb.Session{waiter(long, heldBy("b")), session("b", pb.Session_OPEN, passing/20)}
+		}, false},
 		"blind, while branches come and go": {func() []sqldb.Session {
 			passing++
 			return []sqldb.Session{waiter(long, blind), session("b", pb.Session_OPEN, passing)}
@@ -130,7 +134,7 @@ func TestBackstopNeedsNoLeader(t *testing.T) {
 			advance(3 * lockWait)
 			w.locked(func() {
 				at, isEnded := w.ended["waiter"]
-				if isEnded != c.isEnded || len(w.ended) > 1 || isEnded && (at < lockWait || at > lockWait+200*time.Millisecond) {
+				if isEnded != c.isEnded || len(w.ended) > 1 || isEnded && (at < lockWait || at > lockWait+300*time.Millisecond) {
 					w.Errorf("ended: %v", w.ended)
 				}
 			})
