@@ -10,6 +10,8 @@ import (
 	"testing"
 	"time"
 
+	"golang.org/x/sync/errgroup"
+
 	"github.com/concordat-tx/concordat/internal/receipt"
 	"github.com/concordat-tx/concordat/internal/retry"
 	"github.com/concordat-tx/concordat/participant/internal/sqldb"
@@ -341,4 +343,30 @@ func TestWaitIsSeenWhileAMonitorKeepsTheListStale(t *testing.T) {
 		t.Error("the wait has not ended")
 	}
 	eventually.True(t, "doctor says so", func() bool { return d.finding(a, "deadlock detection")[:6] == "ADVICE" })
+}
+
+// test/servers shows that MySQL crashes otherwise.
+func TestAgentTakesTurnsBetweenKillAndXARecover(t *testing.T) {
+	d := newMySQL(t)
+	if !myServer.IsMySQL() {
+		t.Skip("only MySQL has this bug")
+	}
+	a := d.withRows()
+	d.client("", lockRow(1))
+	waiter := d.client("limited")
+	result := waiter.send(lockRow(1))
+	own, _ := waiter.awaitWait(a, anyWait)
+
+	var calls errgroup.Group
+	d.do(d.root, "DO GET_LOCK('concordat:xa-recover', 60)")
+	calls.Go(func() error { _, err := a.(sqldb.WaitEnder).EndWaits(t.Context(), []sqldb.Session{own}); return err })
+	calls.Go(func() error { _, err := a.(sqldb.Database).Census(t.Context()); return err })
+	eventually.True(t, "both wait for their turn", func() bool {
+		return d.text(d.root, "SELECT COUNT(*) FROM information_schema.processlist WHERE state = 'User lock' AND user = '$DB_agent'") == "2"
+	})
+
+	d.do(d.root, "DO RELEASE_LOCK('concordat:xa-recover')")
+	if must(t, calls.Wait()); <-result == nil {
+		t.Error("the wait has not ended")
+	}
 }
