@@ -3,7 +3,6 @@ package mysql
 import (
 	"context"
 	"fmt"
-	"maps"
 	"slices"
 	"strings"
 	"sync"
@@ -101,9 +100,9 @@ func TestOtherSessionsStatementsBreakNoQuery(t *testing.T) {
 
 	ctx := branchtest.Context(t)
 	eventually.True(t, "the statements wait", func() bool {
-		waits, err := a.m.runningSessions(ctx)
+		waits, err := a.m.readMonitor(ctx)
 		must(t, err)
-		return len(slices.DeleteFunc(slices.Collect(maps.Values(waits)), func(waiting bool) bool { return !waiting })) >= len(statements)
+		return len(waits) >= len(statements)
 	})
 
 	if blocker, err := a.m.FindBlocker(ctx); err != nil || blocker == nil || blocker.User != "root" {
@@ -130,8 +129,11 @@ func TestOtherSessionsStatementsBreakNoQuery(t *testing.T) {
 	mustExec(t, victim, "START TRANSACTION WITH CONSISTENT SNAPSHOT")
 	var id uint64
 	must(t, victim.QueryRowContext(ctx, "SELECT CONNECTION_ID()").Scan(&id))
-	if waits, err := a.m.runningSessions(ctx); err != nil || waits[id] {
+	waits, err := a.m.readMonitor(ctx)
+	if _, isWaiting := waits[id]; err != nil || isWaiting {
 		t.Errorf("an idle session waits for a lock: %v, %v", waits, err)
 	}
+	_, err = a.m.ListSessions(ctx)
+	must(t, err)
 	must(t, a.m.endSession(ctx, id))
 }

@@ -81,7 +81,7 @@ func TestConflictsAreVotes(t *testing.T) {
 	_, s := openStore(t, Options{})
 	mustPrepare(t, s, work("a", 1, addOne("k")))
 	start := time.Now()
-	mustAbort(t, s, work("b", 2, addOne("k")), pb.Reason_CONFLICT, "55P03", retryHint)
+	mustAbort(t, s, work("b", 2, addOne("k")), pb.Reason_CONFLICT, "lock wait", retryHint)
 	if waited := time.Since(start); waited < sqlbranch.MaxLockWait/2 {
 		t.Errorf("it waited only %s for the lock", waited)
 	}

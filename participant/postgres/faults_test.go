@@ -27,7 +27,7 @@ func TestOnlyTheCommandTagProvesThePrepare(t *testing.T) {
 
 	x := &execution{s: s, w: next(), owner: s.owner(), conn: conn, seed: "1"}
 	p := &pipeline{conn: conn.Conn()}
-	p.queueOwn(ctx, handler{}, sqlSetSeal, []byte(x.seed)) // so that the check of the seal passes
+	p.queueOwn(ctx, handler{}, sqlSetSeal, []byte("0"), []byte(x.seed)) // so that the check of the seal passes
 	x.queuePrepare(ctx, p)
 	got := x.sendPrepare(ctx, p)
 

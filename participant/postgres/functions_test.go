@@ -77,7 +77,8 @@ func TestWaitForTheMarkerTableIsNoConflict(t *testing.T) {
 	a, _ := b.newApp(true)
 	admin := connect(t, server.AdminDSN(b.name))
 	do(t, admin, "BEGIN", "LOCK concordat.marker")
-	a.begin("k").do("SET LOCAL lock_timeout = 1")
+	a.do("SET lock_timeout = 1")
+	a.begin("k")
 	named := a.text(sqlName)
 	marked := make(chan error)
 	go func() {
@@ -452,7 +453,7 @@ func TestMarkersCannotBeForged(t *testing.T) {
 	stranger.begin("stranger").fails("SELECT concordat.check_branch()", "42501")
 
 	// A malformed marker does not hide others from the agent.
-	a.begin("k").do(sqlMark("suite=!:!:"+branch.Owner.String()), "COMMIT")
+	a.begin("k").do(sqlMark("suite=!:!:"+branch.Owner.String()+":1000"), "COMMIT")
 	mustList(t, branch)(branchesOf(s.Markers(within(t), "", 1)))
 
 	other := b.mustReopen()
@@ -506,7 +507,7 @@ func TestOnlySetupReplacesFunctions(t *testing.T) {
 	b, s := openStore(t, Options{})
 	a, _ := b.newApp(true)
 	for i, change := range []string{
-		"CREATE OR REPLACE FUNCTION concordat.name_branch(watched boolean, may_lock boolean DEFAULT true) RETURNS text LANGUAGE sql AS 'SELECT NULL'", "DROP PROCEDURE concordat.begin_branch",
+		"CREATE OR REPLACE FUNCTION concordat.name_branch(watched boolean, may_lock boolean DEFAULT true) RETURNS text LANGUAGE sql AS 'SELECT NULL'", "DROP PROCEDURE concordat.mark_branch",
 	} {
 		a.begin(fmt.Sprint(i)).prepare() // it must not hold up the replacement
 		do(t, connect(t, server.AdminDSN(b.name)), change)

@@ -1,7 +1,8 @@
 package postgres
 
 // An error handler in stored code can catch a lock timeout or a cancellation, and so skip a write without an error. The
-// work of a submitted branch therefore has no lock timeout. The agent ends a long wait by terminating the session.
+// work of a submitted branch therefore has only the lock timeout that the session would have without Concordat. The agent
+// ends a long wait by terminating the session.
 
 import (
 	"context"
@@ -14,7 +15,10 @@ import (
 	"github.com/concordat-tx/concordat/participant/resource"
 )
 
-const sqlNoLockTimeout = `pg_catalog.set_config('lock_timeout', '0', true)`
+// sqlSetLockTimeout returns an expression that sets the lock timeout of a branch's work to a parameter.
+func sqlSetLockTimeout(parameter string) string {
+	return `pg_catalog.set_config('lock_timeout', ` + parameter + `, true)`
+}
 
 // sqlEndLockWait takes the name of a branch's session, and the longest wait. It returns whether it has ended one.
 const sqlEndLockWait = `SELECT EXISTS (
@@ -26,7 +30,7 @@ const sqlEndLockWait = `SELECT EXISTS (
 // limitLockWaits terminates the session of the branch if it waits too long for a lock (P12). It does nothing until the
 // branch is as old as that limit. stop ends the monitoring, and reports whether it has terminated the session.
 func (s *store) limitLockWaits(ctx context.Context, ref resource.Ref) (stop func() (hasEnded bool)) {
-	limit := s.lockWait(sqlbranch.Budget(ctx))
+	limit := sqlbranch.LockWait(sqlbranch.Budget(ctx))
 	ctx, cancel := context.WithCancel(ctx)
 	result := make(chan bool, 1)
 	timer := time.AfterFunc(limit, func() { result <- s.endLockWait(ctx, ref, limit) })

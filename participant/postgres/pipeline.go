@@ -155,7 +155,7 @@ func (x *execution) queueOpening(ctx context.Context, p *pipeline) {
 	p.queueOwn(ctx, claimHandler, sqlClaim, name, id, hexBytes(entry), []byte(limits.entry), []byte(limits.statement),
 		[]byte(limits.idle), []byte(x.owner.SessionName(x.w.Ref)))
 	p.queueOwn(ctx, allowHandler, sqlAllow, name, id, []byte(x.owner.Cluster), hexBytes(sqlbranch.EncodeAttempt(x.w.Attempt)),
-		[]byte(x.seed))
+		[]byte(limits.lock), []byte(x.seed))
 }
 
 var (

@@ -196,7 +196,7 @@ func (x *execution) lockEntry(ctx context.Context, tx pgx.Tx) (vote resource.Vot
 	if entry != nil {
 		batch.Queue(sqlPutEntry, name, x.w.ID, sqlbranch.AfterCommit(v.Entry, x.w.Ref))
 	}
-	batch.Queue(sqlSetSeal, x.seed)
+	batch.Queue(sqlSetSeal, limits.lock, x.seed)
 	if err := tx.SendBatch(ctx, batch).Close(); err != nil {
 		return x.s.voteOn(ctx, err)
 	}

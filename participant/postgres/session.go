@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 
@@ -139,23 +140,18 @@ func (s *store) setJournalSettings(ctx context.Context, conn *pgx.Conn) error {
 }
 
 // timeouts are the limits of a branch, in milliseconds.
-type timeouts struct{ entry, statement, idle string }
+type timeouts struct{ entry, lock, statement, idle string }
 
-// timeouts returns the limits for the budget of ctx, or the configured ones where those are shorter.
+// timeouts returns the limits for the budget of ctx, or the configured ones where those are shorter. The lock timeout is
+// only the configured one: see limitLockWaits.
 func (s *store) timeouts(ctx context.Context) timeouts {
 	c := s.configured.Load()
 	left := sqlbranch.Budget(ctx)
 	shorter := func(configured, own time.Duration) string { return milliseconds(min(cmp.Or(configured, own), own)) }
 	return timeouts{
-		entry:     milliseconds(min(entryWait, left)),
+		entry: milliseconds(min(entryWait, left)), lock: strconv.FormatInt(c.lock.Milliseconds(), 10),
 		statement: shorter(c.statement, left), idle: shorter(c.idle, left+sqlbranch.IdleGrace),
 	}
-}
-
-// lockWait returns how long a branch with this budget may wait for a lock.
-func (s *store) lockWait(budget time.Duration) time.Duration {
-	own := sqlbranch.LockWait(budget)
-	return min(cmp.Or(s.configured.Load().lock, own), own)
 }
 
 const (

@@ -109,8 +109,8 @@ WHERE pg_catalog.num_nonnulls(pg_catalog.set_config('lock_timeout', $4, true), p
 	AND EXISTS (SELECT FROM concordat.read_admission($1, $2) WHERE cluster_id` + sqlEquals + `$3
 		AND floor OPERATOR(pg_catalog.<=) $4 AND NOT ` + sqlClosed + ` AND NOT has_overlay))
 	THEN ` + sqlFail(codeNotNew, "stepwise execution needed") + ` END,
-	` + sqlNoLockTimeout + `, pg_catalog.set_config('concordat.seal', ` + sqlSeal("$5") + `, true)`
-	sqlSetSeal = `SELECT ` + sqlNoLockTimeout + `, pg_catalog.set_config('concordat.seal', ` + sqlSeal("$1") + `, true)`
+	` + sqlSetLockTimeout("$5") + `, pg_catalog.set_config('concordat.seal', ` + sqlSeal("$6") + `, true)`
+	sqlSetSeal = `SELECT ` + sqlSetLockTimeout("$1") + `, pg_catalog.set_config('concordat.seal', ` + sqlSeal("$2") + `, true)`
 	// sqlCheckSeal fails if the branch ended the sealed transaction or wrote to the journal. Its first column is for
 	// readXID.
 	sqlCheckSeal = `SELECT pg_catalog.pg_current_xact_id(),
