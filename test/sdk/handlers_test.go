@@ -26,7 +26,9 @@ func stored(c *C, statement, reaction string) Step {
 		c.A.Define(c, fmt.Sprintf("CREATE FUNCTION %s() RETURNS int LANGUAGE plpgsql AS $$ BEGIN BEGIN %s; EXCEPTION WHEN OTHERS THEN %s; END; RETURN 1; END $$", name, statement, reaction))
 		return Query("a", "SELECT "+name+"()")
 	}
-	c.A.Define(c, fmt.Sprintf("CREATE PROCEDURE %s() BEGIN DECLARE CONTINUE HANDLER FOR SQLEXCEPTION %s; %s; END", name, reaction, statement))
+
+	// The agents of the suite lack CONNECTION_ADMIN, so they cannot end a session while it has the rights of another definer.
+	c.A.Define(c, fmt.Sprintf("CREATE PROCEDURE %s() SQL SECURITY INVOKER BEGIN DECLARE CONTINUE HANDLER FOR SQLEXCEPTION %s; %s; END", name, reaction, statement))
 	return Exec("a", "CALL "+name+"()")
 }
 

@@ -82,10 +82,10 @@ var waitCases = []Case{
 	}},
 	{Name: "L5/a cycle through a mutex of the application ends after the lock wait", Layer: DatabaseRule, Run: func(c *C) {
 		x := c.Row("a")
-		needsMutex := c.Then(func() { // the other transaction has the mutex until it ends
-			c.Script(WithoutRetries(x.Add(10)).With("timeout", 2**Short)).FailsWith("conflict", "lock-timeout")
-		})
+		var other Result // it has the mutex until it ends
+		needsMutex := c.Then(func() { other = c.Script(WithoutRetries(x.Add(10)).With("timeout", 2**Short)) })
 		c.Script(WithoutRetries(x.Add(1), needsMutex)).OK()
+		other.FailsWith("conflict", "lock-timeout")
 		x.Is(101)
 	}},
 	{Name: "L5/a run that may be retried frees its connection, and commits after a lock that outlasts its timeout", Layer: DatabaseRule, Run: func(c *C) {
