@@ -138,12 +138,12 @@ export class Branch extends StateMachine implements BranchState {
   }
 
   /** Fails the run if a statement has taken a whole lock timeout, whose error a handler may have hidden. */
-  failIfSlow(milliseconds: number): Error | undefined {
+  failIfSlow(milliseconds: number): void {
     const limit = this.protocol.lockTimeout;
-    if (limit === undefined || milliseconds < limit || !this.#mayFail) return undefined;
+    if (limit === undefined || milliseconds < limit || !this.#mayFail) return;
 
     this.causedFailure = true;
-    return this.scope.failures.failSlowStatement(limit);
+    this.scope.failures.failSlowStatement(limit);
   }
 
   /** Whether the request has not failed or ended for another reason. */

@@ -58,9 +58,7 @@ export class Statements {
     const sent = performance.now();
     try {
       const result = await branch.send(query);
-      const slow = branch.failIfSlow(performance.now() - sent);
-      if (slow) throw slow;
-
+      branch.failIfSlow(performance.now() - sent);
       branch.effects.changedRows ||= statement.modifiesRows;
       if (traits.has("default-wait")) {
         branch.call.ownLockTimeout = false;

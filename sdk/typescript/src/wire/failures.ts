@@ -96,14 +96,14 @@ export class Failures {
   }
 
   /** Records a statement that took a whole lock timeout, which is `limit` ms. */
-  failSlowStatement(limit: number): ConcordatError {
+  failSlowStatement(limit: number): void {
     this.conflict = "lock-timeout";
     const message = `a statement took as long as its lock timeout of ${limit} ms, which an error handler in stored code may have caught`;
-    return this.fail("conflict", named(SLOW_STATEMENT, message));
+    this.fail("conflict", named(SLOW_STATEMENT, message));
   }
 
   /** Replaces the failure of a run that has lost a session with the reason why an agent has terminated that. */
-  failEndedWait(kind: "deadlock" | "lock-timeout", participant?: string): ConcordatError {
+  failEndedWait(kind: "deadlock" | "lock-timeout", participant?: string): void {
     const { id } = this;
     const where = participant ? ` in ${participant}` : "";
     const message =
@@ -114,7 +114,6 @@ export class Failures {
     this.conflict = kind;
     this.participant = participant ?? this.participant;
     this.failure = new ConcordatError("conflict", named(kind, message), { id, cause: this.failure?.cause });
-    return this.failure;
   }
 
   /** Records that the run tried to open a second branch in the same database. */

@@ -508,9 +508,7 @@ class Branch(StateMachine, ABC):
         finally:
             with self.scope.mutex:
                 self._interrupt = None
-        if self._fail_if_slow(sent):
-            assert self.scope.failure
-            raise self.scope.failure.error(self.scope.id)
+        self._fail_if_slow(sent)
         self.call.own_lock_timeout |= "own-wait" in statement.traits and statement.changes_settings
         if "default-wait" in statement.traits:
             self.call.own_lock_timeout = False
@@ -519,17 +517,16 @@ class Branch(StateMachine, ABC):
         if not statement.savepoint:  # an ORM rolls back to its savepoint after an error
             self.scope.invalid_sql = None
 
-    def _fail_if_slow(self, sent: float) -> bool:
+    def _fail_if_slow(self, sent: float) -> None:
         """Fail the run if a statement has taken a whole lock timeout, whose error a handler may have hidden."""
         limit = self.lock_timeout_ms
         if limit is None or (time.monotonic() - sent) * 1000 < limit or not self.scope.may_commit():
-            return False
+            return
         message = (
             f"a statement took as long as its lock timeout of {limit} ms, which an error handler in stored code may "
             "have caught"
         )
         self.fail(Failure(ConflictError, Problem(SLOW_STATEMENT, message), None, LOCK_TIMEOUT))
-        return self.scope.failure is not None
 
     def notice_loss(self, error: BaseException) -> None:
         """Fail the run with a conflict if its session is gone. The branch must not have sent a PREPARE or COMMIT.

@@ -359,6 +359,8 @@ class Request:
         """Prepare the holds in other services, and then the request's own branches."""
         self._run_final_checks()
         await self._prepare_holds()
+        if not self.is_caller:  # check in advance, because a branch that MySQL has prepared must wait for the agent
+            self._check_size(len(self.receipts) + sum(branch.is_open for branch in self.branches))
         if not self.state.failure:
             await run_concurrently(self.runtime, self.branches, self._prepare_branch)
 
@@ -436,11 +438,14 @@ class Request:
                     "that may roll back",
                 )
             )
-        if len(self.all_receipts()) > MAX_RECEIPTS:
+        self._check_size(len(self.all_receipts()))
+        self.check_protected_reads()
+
+    def _check_size(self, branches: int) -> None:
+        if branches > MAX_RECEIPTS:
             self.state.forbid(
                 Problem("transaction-too-large", f"the request has more than {MAX_RECEIPTS} branches: merge some calls")
             )
-        self.check_protected_reads()
 
     async def close(self, commit: bool | None = None) -> bool:
         """Settle the prepared branches unless ``commit`` is None, and release the connections.

@@ -326,7 +326,7 @@ public final class Branch {
     private void failIfSlow() {
         long limit = dialect.lockTimeout();
         if (limit > 0 && System.nanoTime() - call.statementSent >= limit * 1_000_000 && mayFail()) {
-            throw fail(Failure.slowStatement(limit));
+            fail(Failure.slowStatement(limit));
         }
     }
 

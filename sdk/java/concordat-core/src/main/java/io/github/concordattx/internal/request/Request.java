@@ -278,6 +278,9 @@ public final class Request {
      */
     public List<Receipt> prepare(Branch watched, boolean early) {
         sender.prepareHolds();
+        if (run.role == RunState.Role.SERVICE) { // A branch that MySQL has prepared would have to wait for the agent.
+            checkSize(branches.begun().size());
+        }
 
         List<Receipt> own = branches.prepare(watched, early);
         timer.cancel(false);
@@ -318,13 +321,19 @@ public final class Request {
 
     /** Throws unless the request's own branches can commit together with the branches of its calls. */
     void checkReceipts(List<Receipt> own) {
+        checkSize(own.size());
         run.throwFailure();
-        if (own.size() + run.receipts.all().size() > Receipts.MAX) {
-            throw run.refuse(
-                    "transaction-too-large",
-                    "the request has more than " + Receipts.MAX + " branches; merge some calls");
-        }
         checkProtectedReads(own);
+    }
+
+    /** Fails the run if its own branches and those of its calls are too many. */
+    private void checkSize(int own) {
+        if (own + run.receipts.all().size() > Receipts.MAX) {
+            run.failUnlessFailed(
+                    "transaction-too-large",
+                    "the request has more than " + Receipts.MAX + " branches; merge some calls",
+                    null);
+        }
     }
 
     /**
