@@ -135,8 +135,8 @@ func (e *Explanation) describeRunning(list Sessions) bool {
 
 	slices.Sort(places)
 	e.State = Running
-	e.Summary = fmt.Sprintf("the transaction is still running. It has held a branch at %s for %s, and has not requested the commit.",
-		strings.Join(slices.Compact(places), ", "), SecondsText(seconds)) + strings.Join(waits, "")
+	e.Summary = fmt.Sprintf("the transaction is still running. It has run for %s, with branches at %s, and has not requested the commit.",
+		SecondsText(seconds), strings.Join(slices.Compact(places), ", ")) + strings.Join(waits, "")
 	switch {
 	case blocked == 1:
 		e.Summary += " Another session waits for its locks."

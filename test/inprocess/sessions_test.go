@@ -104,7 +104,7 @@ func TestSessions(t *testing.T) {
 		})
 
 		env.step("a running id is explained", func() {
-			e := env.wantSummary("web-1", "It has held a branch at bank, shop for 3s, and has not requested the commit. "+
+			e := env.wantSummary("web-1", "It has run for 3s, with branches at bank, shop, and has not requested the commit. "+
 				"It has waited 2s for a lock of other, web-2, session 6 at bank. Another session waits for its locks.")
 			if e.State != explain.Running || e.Caller != "client/web" || len(e.Sessions) != 3 {
 				t.Errorf("the explanation is %+v", e)

@@ -12,8 +12,8 @@ import { sessionsTable } from './sessions.js';
 export function transaction({ id = '' }) {
   const state = query('transaction', { id, census: cluster.newest.operator }, 2);
   const current = state.data?.explanation;
-  const running = current?.state === 'RUNNING';
-  const showsLocks = !running && current?.state !== 'ROLLED_BACK'; // the one has a table of sessions, and the other no branches
+  if (current?.state === 'RUNNING') return [title(current), loaded(state, runningCards)];
+  const rolledBack = current?.state === 'ROLLED_BACK'; // it has no branches that could wait or block
   return [
     current ? title(current, state.data.doubtful) : heading(h('span.mono', id || 'Transaction')),
     loaded(state, ({ explanation, branches, outcome, cause }) => h('div.split',
@@ -21,15 +21,19 @@ export function transaction({ id = '' }) {
         summaryCard(explanation, cause),
         explanation.interactive && timeCard(explanation.interactive),
         branches.length > 0 && card('Two-phase commit', '', diagram(explanation, branches, outcome)),
-        running ? card('Sessions', '', sessionsTable(explanation.sessions)) : card('Timeline', format.dateTime(explanation.timeline[0]?.time), timeline(explanation)),
-        showsLocks && card('Blocking', '', blocks(explanation)),
+        card('Timeline', format.dateTime(explanation.timeline[0]?.time), timeline(explanation)),
+        !rolledBack && card('Blocking', '', blocks(explanation)),
         results(branches)),
       h('div.stack',
         explanation.interactive && callsCard(explanation.interactive),
         endedWait(explanation),
-        showsLocks && card('Waiting for', '', waitsFor(explanation)),
+        !rolledBack && card('Waiting for', '', waitsFor(explanation)),
         card('Suggested actions', !cluster.newest.operator && explanation.advice.some(({ action }) => action) && 'Requires the operator role', advice(explanation))))),
   ];
+}
+
+function runningCards({ explanation }) {
+  return [card('Its sessions, and those that wait for them', '', sessionsTable(explanation.sessions)), card('Suggested actions', '', advice(explanation))];
 }
 
 // While a transaction waits, its badge replaces the first sentence of the summary: the state and its duration.
