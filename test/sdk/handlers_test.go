@@ -60,7 +60,7 @@ var handlerCases = []Case{
 			points, _ := lockedRow(c, "a")
 			add := handler(c, points.Update(1))
 			attempts = append(attempts,
-				func() { hurried(c).Call(add).Answers(409, gaveUp(c)) },
+				func() { hurried(c).Call(Try(add)).Answers(409, gaveUp(c)) },
 				func() {
 					c.NewRun().WithWaits("limited", 100*time.Millisecond).Call(c.Row("a").Exec(1), Try(add)).Answers(409, connectionLost)
 				})
