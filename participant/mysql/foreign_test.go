@@ -3,6 +3,7 @@ package mysql
 import (
 	"context"
 	"fmt"
+	"maps"
 	"slices"
 	"strings"
 	"sync"
@@ -102,6 +103,7 @@ func TestOtherSessionsStatementsBreakNoQuery(t *testing.T) {
 	eventually.True(t, "the statements wait", func() bool {
 		waits, err := a.m.readMonitor(ctx)
 		must(t, err)
+		maps.DeleteFunc(waits, func(_ uint64, t monitored) bool { return !t.isWaiting })
 		return len(waits) >= len(statements)
 	})
 
@@ -130,7 +132,7 @@ func TestOtherSessionsStatementsBreakNoQuery(t *testing.T) {
 	var id uint64
 	must(t, victim.QueryRowContext(ctx, "SELECT CONNECTION_ID()").Scan(&id))
 	waits, err := a.m.readMonitor(ctx)
-	if _, isWaiting := waits[id]; err != nil || isWaiting {
+	if err != nil || waits[id].isWaiting {
 		t.Errorf("an idle session waits for a lock: %v, %v", waits, err)
 	}
 	_, err = a.m.ListSessions(ctx)

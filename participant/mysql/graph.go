@@ -132,10 +132,12 @@ func waitOf(t trx, edges []rowWait, byID map[string][]trx) *sqldb.Wait {
 
 // readBlindGraph stands in for readGraph while other readers keep InnoDB's list stale.
 func (m *manager) readBlindGraph(ctx context.Context) (*graph, error) {
-	waiting, err := m.readMonitor(ctx)
+	all, err := m.readMonitor(ctx)
 	g := newGraph()
-	for session, waited := range waiting {
-		g.add(strconv.FormatUint(session, 10)).Wait = &sqldb.Wait{Duration: waited, IsBlind: true}
+	for session, t := range all {
+		if t.isWaiting {
+			g.add(strconv.FormatUint(session, 10)).Wait = &sqldb.Wait{Duration: t.waited, IsBlind: true}
+		}
 	}
 	return g, err
 }

@@ -122,31 +122,38 @@ func (m *manager) readRowWaits(ctx context.Context) (waits []rowWait, _ error) {
 
 // The parts of a transaction in SHOW ENGINE INNODB STATUS. The text of its statement lies between them.
 var (
-	waitingSession = regexp.MustCompile(`\A.*\n(?:mysql tables in use .*\n)?LOCK WAIT .*\n(?:MySQL|MariaDB) thread id (\d+),`)
-	waitingTime    = regexp.MustCompile(`(?m)^------- TRX HAS BEEN WAITING (\d+) (SEC|us|ns) `)
-	waitingUnits   = map[string]time.Duration{"SEC": time.Second, "us": time.Microsecond, "ns": time.Nanosecond}
+	monitorHead  = regexp.MustCompile(`\A(\S+),.*\n(?:mysql tables in use .*\n)?(LOCK WAIT )?.*\n(?:MySQL|MariaDB) thread id (\d+),`)
+	waitingTime  = regexp.MustCompile(`(?m)^------- TRX HAS BEEN WAITING (\d+) (SEC|us|ns) `)
+	waitingUnits = map[string]time.Duration{"SEC": time.Second, "us": time.Microsecond, "ns": time.Nanosecond}
 )
 
-// readMonitor returns the sessions that wait for one of InnoDB's locks, and for how long. The monitor has no cache, but
-// it does not name the blockers.
-func (m *manager) readMonitor(ctx context.Context) (map[uint64]time.Duration, error) {
+// monitored is a transaction in that output.
+type monitored struct {
+	id        string
+	isWaiting bool
+	waited    time.Duration
+}
+
+// readMonitor returns the transactions that have locks, by session. The monitor has no cache, but it does not name blockers.
+func (m *manager) readMonitor(ctx context.Context) (map[uint64]monitored, error) {
 	var status string
 	if err := m.control.QueryRowContext(ctx, "SHOW ENGINE INNODB STATUS").Scan(new(any), new(any), &status); err != nil {
 		return nil, err
 	}
 
-	waiting := map[uint64]time.Duration{}
+	all := map[uint64]monitored{}
 	for text := range strings.SplitSeq(status, "\n---TRANSACTION ") {
-		match := waitingSession.FindStringSubmatch(text)
-		if match == nil {
+		head := monitorHead.FindStringSubmatch(text)
+		if head == nil {
 			continue
 		}
-		session, _ := strconv.ParseUint(match[1], 10, 64)
-		waiting[session] = 0
-		if match = waitingTime.FindStringSubmatch(text); match != nil {
+		t := monitored{id: head[1], isWaiting: head[2] != ""}
+		if match := waitingTime.FindStringSubmatch(text); match != nil {
 			n, _ := strconv.ParseInt(match[1], 10, 64)
-			waiting[session] = time.Duration(n) * waitingUnits[match[2]]
+			t.waited = time.Duration(n) * waitingUnits[match[2]]
 		}
+		session, _ := strconv.ParseUint(head[3], 10, 64)
+		all[session] = t
 	}
-	return waiting, nil
+	return all, nil
 }

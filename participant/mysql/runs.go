@@ -207,21 +207,35 @@ func (m *manager) identifyBranches(ctx context.Context, g *graph, processes map[
 		m.sendProbes(markers, g.listed.Add(probeTime))
 	}
 
-	branches, err := m.readBranches(ctx, unknown)
-	if err != nil {
+	if err := m.addUnknown(ctx, g, unknown); err != nil || !isBlind {
 		return err
-	}
-	for _, session := range unknown {
-		known[g.transactions[strconv.FormatUint(session, 10)].key()] = branches[session]
-	}
-	if !isBlind {
-		return nil
 	}
 
 	for marker := range markers {
 		g.add("prepared " + marker).RunKey = runKeyOf(marker)
 	}
 	return m.addBranches(ctx, g, processes)
+}
+
+// addUnknown reads the branches of sessions in g for the first time.
+func (m *manager) addUnknown(ctx context.Context, g *graph, sessions []uint64) error {
+	branches, err := m.readBranches(ctx, sessions)
+	var now map[uint64]monitored
+	if err == nil && len(branches) > 0 {
+		now, err = m.readMonitor(ctx)
+	}
+	if err != nil {
+		return err
+	}
+
+	for _, session := range sessions {
+		t := g.transactions[strconv.FormatUint(session, 10)]
+		m.waits.branches[t.key()] = branches[session]
+		if now[session].id == t.id {
+			describe(g.sessions[t.name()], branches[session])
+		}
+	}
+	return nil
 }
 
 func describe(s *sqldb.Session, branch sqldb.Session) {

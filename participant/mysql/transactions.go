@@ -157,11 +157,11 @@ func (m *manager) limitLockWaits(ctx context.Context, s *session) (stop func() e
 // endLockWait kills the session's statement if two consecutive polls find it waiting for a lock.
 func (m *manager) endLockWait(ctx context.Context, session uint64, limit time.Duration) error {
 	for waited := false; retry.Sleep(ctx, limit/2) == nil; {
-		waiting, err := m.readMonitor(ctx)
+		now, err := m.readMonitor(ctx)
 		if err != nil {
 			continue
 		}
-		_, waits := waiting[session]
+		waits := now[session].isWaiting
 		if waited && waits {
 			// Not canceled by stop: a KILL that comes late would end the next statement.
 			within, cancel := context.WithTimeout(context.WithoutCancel(ctx), sqlbranch.MaxLockWait)

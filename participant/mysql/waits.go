@@ -34,8 +34,8 @@ type waitReader struct {
 	mu         sync.Mutex           // guards the fields below
 	staleSince time.Time            // zero if the last list was fresh
 	since      map[string]time.Time // by session and lock: when a round first saw that wait
-	// branches has the open branches by trx.key, and a zero value for an ordinary transaction. An entry was read
-	// between two lists that have that transaction, so it cannot belong to another one of the session.
+	// branches has the open branches by trx.key, and a zero value for an ordinary transaction. An entry counts only once
+	// the session has shown the same transaction again, because it could otherwise describe the session's next one.
 	branches map[string]sqldb.Session
 	open     map[uint64]sqldb.Session // by session, as addBranches has last read them
 	probes   probes
@@ -132,11 +132,11 @@ func (m *manager) ReadWaits(ctx context.Context) ([]sqldb.Session, error) {
 func (m *manager) EndWaits(ctx context.Context, sessions []sqldb.Session) (ended []string, _ error) {
 	for _, s := range sessions { // one at a time, because the end of one may end the wait of the next
 		session, _ := strconv.ParseUint(s.ID, 10, 64)
-		waiting, err := m.readMonitor(ctx)
+		now, err := m.readMonitor(ctx)
 		if err != nil {
 			return ended, wrap("confirm a wait", err)
 		}
-		if _, waits := waiting[session]; !waits {
+		if !now[session].isWaiting {
 			if processes, err := m.readProcesses(ctx); err != nil || !processes[session].waitsForMetadata {
 				continue
 			}

@@ -107,10 +107,12 @@ func searchPathUses(literal string, catalog []string) (uses []string) {
 	}
 
 	if query.MatchString(text) {
-		uses = append(uses, usesOperator.FindAllString(quoted.ReplaceAllString(text, ""), -1)...)
+		uses = append(uses, usesOperator.FindAllString(namedArgument.ReplaceAllString(quoted.ReplaceAllString(text, ""), ""), -1)...)
 	}
 	return uses
 }
+
+var namedArgument = regexp.MustCompile(`\w+ => `)
 
 func TestLibrariesIgnoreTheSearchPath(t *testing.T) {
 	d := newPostgres(t)
