@@ -537,7 +537,9 @@ class Branch(StateMachine, ABC):
             return
         self._broken = self._broken or error
         if self.scope.may_commit():
-            self.fail(conflict(CONNECTION_LOST, f"the branch was lost with its connection: {error}", error))
+            failure = conflict(CONNECTION_LOST, f"the branch was lost with its connection: {error}", error)
+            failure.participant = self.database.reported_participant  # the session can no longer be asked
+            self.fail(failure)
 
     def notice(self, error: Exception, step: Step) -> Error | None:
         """Fail the run if a database error requires it. The application might otherwise catch and hide the error.
