@@ -7,8 +7,10 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"time"
 
 	"github.com/jackc/pgx/v5"
+	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/concordat-tx/concordat/internal/explain"
 	"github.com/concordat-tx/concordat/internal/localcluster"
@@ -25,14 +27,23 @@ func TestWhoWaitsForWhom(t *testing.T) {
 	server, err := dbserver.StartPostgres(nil)
 	must(t, err)
 	t.Cleanup(func() { must(t, server.Close()) })
+	var conns []*pgx.Conn
 	var statements sync.WaitGroup // that wait for locks
 	databases := map[string]localcluster.Database{}
 	connect := func(participant string) *pgx.Conn {
 		conn, err := pgx.Connect(t.Context(), databases[participant].DSN)
 		must(t, err)
-		t.Cleanup(func() { statements.Wait(); _ = conn.Close(t.Context()) })
+		conns = append(conns, conn)
 		return conn
 	}
+	disconnect := func() {
+		for _, conn := range conns {
+			_ = conn.PgConn().Conn().Close() // unlike Close, this is safe during a statement
+		}
+		statements.Wait()
+		conns = nil
+	}
+	defer disconnect()
 	exec := func(conn *pgx.Conn, sql string) error {
 		_, err := conn.Exec(t.Context(), sql)
 		return err
@@ -56,14 +67,20 @@ func TestWhoWaitsForWhom(t *testing.T) {
 	const older, younger = "checkout-1", "restock-7"
 	_, err = f.Client.Check(t.Context(), &pb.CheckRequest{Id: older, Run: run})
 	must(t, err)
-	must(t, exec(begin("orders", older, 1000), update))
-	restock := begin("stock", younger, 2000)
-	must(t, exec(restock, update))
-	writer, checkout := connect("stock"), begin("stock", older, 1000)
-	statements.Go(func() { _ = exec(checkout, update) })
-	eventually.True(t, "a branch waits", func() bool { return strings.Contains(f.command("tx", "explain", older), "It has waited") })
-	statements.Go(func() { _ = exec(writer, update) })
 
+	// Each step begins the runs again, because a slow browser can outlast their timeout.
+	block := func() {
+		disconnect()
+		must(t, exec(begin("orders", older, 1000), update))
+		must(t, exec(begin("stock", younger, 2000), update))
+		writer, checkout := connect("stock"), begin("stock", older, 1000)
+		waits := regexp.MustCompile(fmt.Sprintf(`stock +%d +OPEN .* run `, checkout.PgConn().PID()))
+		statements.Go(func() { _ = exec(checkout, update) })
+		eventually.True(t, "a branch waits", func() bool { return waits.MatchString(f.command("tx", "explain", older)) })
+		statements.Go(func() { _ = exec(writer, update) })
+	}
+
+	block()
 	key := fmt.Sprintf("run %012x", receipt.RunKey(younger+":"+run))
 	waiting := regexp.MustCompile(`(?m)^stock +\d+ +OPEN +\S+ +checkout-1 +operator/admin +\S+ +` + key + `\n(.*\n)*stock +\d+ +ORDINARY `)
 	eventually.True(t, "tx list shows both waits", func() bool { return waiting.MatchString(f.command("tx", "list")) })
@@ -74,27 +91,34 @@ func TestWhoWaitsForWhom(t *testing.T) {
 	}
 
 	viewer := f.openNode(f.Nodes[0], "viewer/ann")
+	block()
 	viewer.visit("transactions?running=true", older, key, "Only operators see")
 	viewer.until(`!document.body.textContent.includes('Not a branch')`)
 
 	p := f.openUI()
 	p.visit("transactions", "Running")
+	block()
 	p.press(`a[href*="running=true"]`)
 	p.shows(older, key, "Not a branch")
 	p.inspect("running")
+	block()
 	p.visit("transaction?id="+older, "The transaction is still running", "for a lock of "+key+" at stock")
 	p.inspect("running-transaction")
 
+	block()
 	if err := exec(begin("orders", younger, 2000), update); err == nil {
 		t.Fatal("the younger transaction has survived a deadlock")
 	}
 	released, err := f.Client.Release(t.Context(), &pb.ReleaseRequest{Id: younger, Run: run})
 	must(t, err)
-	f.reportRollback(younger, &pb.Report{Name: "restock", Failure: released.GetFailure(), Participant: released.GetParticipant()})
+	f.reportRollback(younger, &pb.Report{
+		Name: "restock", Duration: durationpb.New(time.Minute), Failure: released.GetFailure(), Participant: released.GetParticipant(),
+	})
 	p.visit("transaction?id="+younger, "It waited at orders for transaction checkout-1, which waited for it at stock.", "Held upcheckout-1 at stock")
 	p.inspect("deadlock")
 
+	must(t, exec(begin("orders", "refund-3", 3000), "SELECT 1"))
 	f.Kill(f.Participants["stock"].Process)
-	p.visit("transactions?running=true", "The sessions of stock are missing", older)
+	p.visit("transactions?running=true", "The sessions of stock are missing", "Open")
 	p.inspect("running-incomplete")
 }
