@@ -133,9 +133,8 @@ func (m *manager) probe(slots chan struct{}, comment, marker string, deadline ti
 	}
 }
 
-// identifyBranches fills in the branches among the sessions, as far as they are known, and asks for the others.
-func (m *manager) identifyBranches(ctx context.Context, g *graph, processes map[uint64]process) error {
-	r := &m.waits
+// advance forgets the transactions that have ended, and takes the results of the last probes.
+func (r *waitReader) advance(g *graph) {
 	known := map[string]sqldb.Session{}
 	found := map[string]string{}
 	for _, t := range g.transactions {
@@ -152,6 +151,12 @@ func (m *manager) identifyBranches(ctx context.Context, g *graph, processes map[
 		}
 	}
 	r.branches, r.probes.found, r.probes.sent = known, found, map[string]string{}
+}
+
+// identifyBranches fills in the branches among the sessions, as far as they are known, and asks for the others.
+func (m *manager) identifyBranches(ctx context.Context, g *graph, processes map[uint64]process) error {
+	m.waits.advance(g)
+	known, found := m.waits.branches, m.waits.probes.found
 
 	// Only the chains that begin at this database's branches matter. The longest waits come first.
 	var chain []*sqldb.Session

@@ -82,15 +82,15 @@ func (r lockRow) session() string {
 	return strconv.Itoa(int(r.PID))
 }
 
-// lockModes are those of PostgreSQL. In conflicts, an X stands where the modes of that row and that column conflict.
+// lockModes are those of PostgreSQL. In conflicts, a # stands where the modes of that row and that column conflict.
 var (
 	lockModes = []string{"AccessShareLock", "RowShareLock", "RowExclusiveLock", "ShareUpdateExclusiveLock", "ShareLock", "ShareRowExclusiveLock", "ExclusiveLock", "AccessExclusiveLock"}
-	conflicts = []string{".......X", "......XX", "....XXXX", "...XXXXX", "..XX.XXX", "..XXXXXX", ".XXXXXXX", "XXXXXXXX"}
+	conflicts = []string{".......#", "......##", "....####", "...#####", "..##.###", "..######", ".#######", "########"}
 )
 
 func (r lockRow) conflictsWith(other lockRow) bool {
 	i, j := slices.Index(lockModes, r.Mode), slices.Index(lockModes, other.Mode)
-	return i >= 0 && j >= 0 && conflicts[i][j] == 'X' && r.session() != other.session()
+	return i >= 0 && j >= 0 && conflicts[i][j] == '#' && r.session() != other.session()
 }
 
 // waitOf returns the wait of a request, given the granted locks and the requests of its target, longest wait first.

@@ -147,7 +147,10 @@ func TestXARecoverDuringACommit(t *testing.T) {
 			r.admin.exec("SET GLOBAL binlog_group_commit_sync_delay = 1000000")
 			var commit errgroup.Group
 			commit.Go(func() error { return committer.try("XA COMMIT 'x'") })
-			eventually.True(t, "the commit waits", func() bool { return r.has("id = " + committer.id + " AND state = 'waiting for handler commit'") })
+			eventually.True(t, "the commit waits", func() bool {
+				return r.has("id = " + committer.id + " AND PS_THREAD_ID(id) IN (SELECT thread_id FROM performance_schema.events_statements_current" +
+					" WHERE event_name = 'statement/sql/xa_commit' AND timer_wait > 2e11)")
+			})
 			must(t, finish())
 			must(t, commit.Wait())
 			r.admin.exec("SET GLOBAL binlog_group_commit_sync_delay = 0")
