@@ -30,7 +30,7 @@ var roundTrips = map[string][]trips{
 	"python": {
 		{variant: "django+wsgi+requests", engine: Postgres, without: 11, caller: 15, service: 14},
 		// SQLAlchemy puts each of the eleven statements into a local transaction.
-		{variant: "sqlalchemy-asyncio+fastapi+httpx", engine: MySQL, without: 33, caller: 42, service: 40},
+		{variant: "sqlalchemy-asyncio+fastapi+httpx", engine: MySQL, without: 33, caller: 40, service: 40},
 		{variant: "sqlalchemy-asyncio+fastapi+httpx", engine: MariaDB, without: 33, caller: 40, service: 37},
 	},
 	"typescript": {
