@@ -71,7 +71,7 @@ var secondCallCases = []Case{
 		})
 		run.Call(independent, y.Add(1), ordinaryCall).Answers(409, "failed second-call "+c.B.Participants[0])
 
-		want := 1 // the ordinary branch
+		want := 1              // the ordinary branch
 		if c.Engine == MySQL { // only the agent rolls back the other
 			want++
 		}
