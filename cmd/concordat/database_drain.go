@@ -39,7 +39,7 @@ func newDatabaseDrainCommand(a *app) *cobra.Command {
 		Short: "Briefly drain a database for maintenance, and run a command",
 		Long: `Open a short maintenance window in which a database has no branches.
 
-New branches fail with a conflict, which not every caller retries: see
+New branches wait for up to 3 s, and then fail with a conflict: see
 https://github.com/concordat-tx/concordat/blob/main/docs/operate/maintenance.md
 
 Open branches are listed and allowed to finish. Once all have committed or rolled back,
@@ -117,7 +117,7 @@ func (d *databaseDrain) run(ctx context.Context, admin schema.Admin) error {
 		Timeout:      d.timeout,
 		KeepClosed:   d.keepClosed,
 		Migration:    d.migration,
-		OnWait:       d.listUnder("New branches get a conflict now. Waiting for those that began earlier:"),
+		OnWait:       d.listUnder("New branches cannot begin now. Waiting for those that began earlier:"),
 		OnWaitForDDL: d.listUnder("The database stays closed while these sessions may be running DDL. See SHOW FULL PROCESSLIST, and KILL any that you do not want to wait for:"),
 		Task: func(running context.Context, drained schema.Drained) error {
 			fmt.Fprint(d.stderr, line("Database %s (participant %s) is drained, after %s.", drained.Database, strings.Join(drained.Participants, ", "), elapsed()))

@@ -12,6 +12,7 @@ import (
 	"net/http"
 	"slices"
 	"strconv"
+	"strings"
 	"time"
 
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
@@ -87,6 +88,9 @@ func (e *TryError) AsError(id string, kind error) *wire.Error {
 		err.Name = "no-leader"
 	default:
 		err.Name = "cluster-error"
+		if strings.Contains(e.Message, "got an unknown field") {
+			err.Message += ". This library is newer than the nodes: run the new 'concordat database setup', and upgrade the nodes first"
+		}
 	}
 	return err.Because(e.cause)
 }

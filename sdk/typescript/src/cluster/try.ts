@@ -60,7 +60,10 @@ export class TryError extends Error {
         ? `the outcome of transaction ${id} is unknown; before you repeat the work, look it up with get(): `
         : "";
     const { reason, participant } = this.details;
-    const message = prefix + this.message + (reason ? ` (${reason})` : "");
+    const advice = this.message.includes("got an unknown field")
+      ? ". This library is newer than the nodes: run the new 'concordat database setup', and upgrade the nodes first"
+      : "";
+    const message = prefix + this.message + advice + (reason ? ` (${reason})` : "");
     return new ConcordatError(kind, named(this.#name(kind), message), { id, reason, participant });
   }
 

@@ -60,6 +60,9 @@ class TryError(Exception):
             message = Problem("not-found", str(self))
         elif reason in ("NO_LEADER", "NOT_READY") or (self.repeatable and not self.details):
             message = Problem("no-leader", str(self))
+        elif "got an unknown field" in str(self):
+            advice = "run the new 'concordat database setup', and upgrade the nodes first"
+            message = Problem("cluster-error", f"{self}. This library is newer than the nodes: {advice}")
         else:
             message = Problem("cluster-error", str(self))
         return ClusterError(message, id, self.details)

@@ -201,7 +201,15 @@ public final class ClusterClient {
             return status == 200 && outcome() == Outcome.ABORT
                     ? new ConcordatException.Aborted(
                             id, text("/reason/code"), text("/reason/participant"), text("/reason/message"))
-                    : new ConcordatException.ClusterError(id, reason(), text("/message"), cause);
+                    : new ConcordatException.ClusterError(id, reason(), messageWithAdvice(), cause);
+        }
+
+        private String messageWithAdvice() {
+            String message = text("/message");
+            return message != null && message.contains("got an unknown field")
+                    ? message + ". This library is newer than the nodes: run the new 'concordat database setup',"
+                            + " and upgrade the nodes first"
+                    : message;
         }
 
         /** Returns the exception for a Submit of which no try was sent. */
