@@ -106,6 +106,6 @@ func (m *manager) diagnoseKill(ctx context.Context, f *sqlbranch.Findings) error
 		fine = "the agent can end those of every user"
 	}
 	f.Check(granted || !m.killDenied.Load(), pb.Finding_ADVICE, "sessions of expired branches", fine,
-		"the agent may not end those of other users, so a frozen application keeps its locks beyond the timeout", m.server.killAdvice())
+		"the agent may not end those of other users, so a frozen application keeps its locks beyond the timeout, and deadlocks can last until the timeout", m.server.killAdvice())
 	return err
 }

@@ -129,7 +129,7 @@ func (m *manager) ReadWaits(ctx context.Context) ([]sqldb.Session, error) {
 }
 
 // EndWaits implements sqldb.WaitEnder.
-func (m *manager) EndWaits(ctx context.Context, sessions []sqldb.Session) (ended []string, _ error) {
+func (m *manager) EndWaits(ctx context.Context, sessions []sqldb.Session) (ended []string, failed error) {
 	for _, s := range sessions { // one at a time, because the end of one may end the wait of the next
 		session, _ := strconv.ParseUint(s.ID, 10, 64)
 		now, err := m.readMonitor(ctx)
@@ -146,11 +146,9 @@ func (m *manager) EndWaits(ctx context.Context, sessions []sqldb.Session) (ended
 		if len(killed) > 0 {
 			ended = append(ended, s.ID)
 		}
-		if err != nil {
-			return ended, err
-		}
+		failed = errors.Join(failed, err)
 	}
-	return ended, nil
+	return ended, failed
 }
 
 // ListSessions implements sqldb.SessionLister.

@@ -54,7 +54,11 @@ func endsBranchesConcurrently(c *C) {
 	prepare := c.Dialect("PREPARE TRANSACTION", "XA PREPARE")
 	commit := c.Dialect("COMMIT PREPARED", "XA COMMIT")
 	overlaps("a caller", prepare, x.Add(1), y.Add(1))
-	overlaps("a caller", commit, x.Add(1), y.Add(1))
+	if c.Engine == MySQL { // the agents commit
+		c.PostTo(app, "/run", nil, Transaction(x.Add(1), y.Add(1))).OK()
+	} else {
+		overlaps("a caller", commit, x.Add(1), y.Add(1))
+	}
 	overlaps("a service", prepare, app.Call(x.Add(1), y.Add(1)))
 	x.Is(103)
 	y.Is(103)

@@ -87,16 +87,17 @@ var incidents = []incident{
 	{"hung tenant", func(s *agency, normal *traffic) {
 		hang, resume := s.hang()
 		defer resume()
-		s.besideDoomed(normal, hang)
+		s.besideDoomed(normal, 0.9, hang)
 	}},
 	{"hung tenant with its own pool", func(s *agency, normal *traffic) {
-		s.besideDoomed(normal, Sleep(time.Second), s.Replies(409, exhausted))
+		s.besideDoomed(normal, 0.9, Sleep(time.Second), s.Replies(409, exhausted))
 	}},
 	{"locked row", func(s *agency, normal *traffic) {
 		row := s.Row("b")
 		_, release := row.Hold()
 		defer release()
-		s.besideDoomed(normal, row.Add(0))
+		// The lock timeouts make the policy of all bookings short, so each runs its slow statement twice, which needs the whole pool.
+		s.besideDoomed(normal, 0.7, row.Add(0))
 	}},
 
 	{"fixed workers", func(s *agency, _ *traffic) {
@@ -319,14 +320,14 @@ func (tr *traffic) shareWithin(limit time.Duration, from, to time.Time) float64 
 }
 
 // besideDoomed adds bookings that run steps which keep them from committing, and checks the normal ones meanwhile.
-func (s *agency) besideDoomed(normal *traffic, steps ...Step) {
+func (s *agency) besideDoomed(normal *traffic, wanted float64, steps ...Step) {
 	const length = 15 * time.Second
 	began := time.Now()
 	s.offerFor(length+promptCommit, 0.125, func(id int64) Step { return s.bookingWith(id, steps...) })
 
 	share := normal.shareWithin(length, began, began.Add(length))
 	s.Logf("%.2f of the other bookings committed", share)
-	s.Check(share >= 0.9, "want at least 0.9")
+	s.Check(share >= wanted, "want at least %v", wanted)
 }
 
 // awaitRecovery waits for three seconds in which 80 % of the new transactions commit promptly.

@@ -348,7 +348,7 @@ func (p *planner) planRole(ctx context.Context) error {
 		return nil
 	}
 	if missing, err := p.lacking(ctx, kill); err != nil || len(missing) > 0 {
-		p.Warn("%s cannot grant %s, so the agent cannot end the session of a frozen application; only the server's timeouts will free its locks", s.User, kill)
+		p.Warn("%s cannot grant %s, so the agent cannot end the session of a frozen application or of a deadlock's victim; only the server's timeouts will free its locks", s.User, kill)
 		return err
 	}
 	p.Add("GRANT %s ON *.* TO %s", kill, role)

@@ -111,7 +111,8 @@ $$;
 
 -- Makes the current transaction a branch of the run ID:RUN. The participant may be NULL if the database has only one.
 -- version is the revision of the routines that the library needs. key is lock_key(run): a library passes it, to save the
--- server the hash. lock_timeout is the run's lock wait. It, waits and began say how the branch's waits end: see wait_tag.
+-- server the hash. lock_timeout is the run's lock wait. began is the start of the transaction's first run, in
+-- milliseconds since 1970. 02_waits.sql explains waits.
 CREATE OR REPLACE PROCEDURE concordat.begin_branch(run text, timeout integer, lock_timeout integer, independent boolean, participant text, version integer,
 	key bigint, waits text, began bigint, caller_path text DEFAULT pg_catalog.current_setting('search_path'))
 SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
@@ -161,7 +162,12 @@ BEGIN
 		pg_try_advisory_xact_lock_shared(concordat.timeout_lock(), timeout),
 		-- These show the agent whose branch it is, and when it may end a wait.
 		pg_try_advisory_xact_lock_shared(concordat.run_lock(), (key >> 32)::integer),
-		pg_try_advisory_xact_lock_shared(concordat.wait_lock(), concordat.wait_tag(waits, lock_timeout, began)),
+		pg_try_advisory_xact_lock_shared(concordat.wait_lock(), ((coalesce(began, 0) >> 4 << 16) + CASE waits -- see sqldb.ParseWaitTag
+			WHEN 'long' THEN (lock_timeout + 1) / 2
+			WHEN 'limited' THEN 32768 + (lock_timeout + 1) / 2
+			WHEN 'short' THEN 32768 + greatest(lock_timeout, 1000) / 2
+			ELSE 0
+		END)::bit(32)::integer),
 		-- These free the locks of a stuck application even while no agent runs.
 		concordat.shorten_timeout('statement_timeout', timeout),
 		concordat.shorten_timeout('idle_in_transaction_session_timeout', timeout));

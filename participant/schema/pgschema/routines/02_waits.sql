@@ -3,9 +3,16 @@
 -- A lock timeout is an ordinary error, which EXCEPTION WHEN OTHERS catches. Stored code that would have waited without
 -- Concordat could then skip a write, and no error would reach the library. A branch therefore normally has no lock
 -- timeout. The agent ends a wait by terminating the session, and reads what it must know from the branch's advisory locks.
+--
+-- The argument waits of begin_branch is one of these:
+--
+--   long      The run will not be retried.
+--   limited   The run may be retried, so the agent ends any wait that outlasts the run's lock wait.
+--   short     The same after a recent deadlock. The branch also has a lock timeout, which the library checks.
+--   checked   The branch has such a lock timeout, and the agent must not terminate its session. So does NULL.
 
 -- The first halves of the keys of those locks: "conr", "conw" and "conp" in ASCII. The second halves are the start of
--- the run's lock_key, a wait_tag, and the start of the lock_key of the participant, if the application has named one.
+-- the run's lock_key, a wait tag, and the start of the lock_key of the participant, if the application has named one.
 CREATE OR REPLACE FUNCTION concordat.run_lock()
 RETURNS integer IMMUTABLE LANGUAGE sql AS 'SELECT 1668247154';
 
@@ -14,25 +21,6 @@ RETURNS integer IMMUTABLE LANGUAGE sql AS 'SELECT 1668247159';
 
 CREATE OR REPLACE FUNCTION concordat.participant_lock()
 RETURNS integer IMMUTABLE LANGUAGE sql AS 'SELECT 1668247152';
-
--- Returns the 32 bits that sqldb.ParseWaitTag reads. began is the start of the transaction's first run, in milliseconds
--- since 1970. waits is one of these:
---
---   long      The run will not be retried.
---   limited   The run may be retried, so the agent ends any wait that outlasts lock_timeout.
---   short     The same after a recent deadlock. The branch also has a lock timeout, which the library checks.
---   checked   The branch has such a lock timeout, and the agent must not terminate its session. So does NULL.
-CREATE OR REPLACE FUNCTION concordat.wait_tag(waits text, lock_timeout integer, began bigint)
-RETURNS integer IMMUTABLE SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
-BEGIN
-	RETURN ((coalesce(began, 0) >> 4 << 16) + CASE waits
-		WHEN 'long' THEN (lock_timeout + 1) / 2
-		WHEN 'limited' THEN 32768 + (lock_timeout + 1) / 2
-		WHEN 'short' THEN 32768 + greatest(lock_timeout, 1000) / 2
-		ELSE 0
-	END)::bit(32)::integer;
-END
-$$;
 
 -- Gives a branch a lock timeout, unless the application has chosen a shorter one, and notes the application's.
 CREATE OR REPLACE PROCEDURE concordat.set_lock_timeout(milliseconds integer)

@@ -193,7 +193,7 @@ $$;
 -- Allows COMMIT in the only branch of a run, whose caller has asked for one-phase commit. It checks all that
 -- mark_branch does, except the receipt. It writes no marker, because one without a logged commit would raise the alert "split".
 -- The commit cannot be taken back, so its deferred triggers get no lock timeout from Concordat. And its outcome would be
--- unknown if the agent ended their wait early, which the wait_tag 0 forbids.
+-- unknown if the agent ended their wait early, which the wait tag 0 forbids.
 CREATE OR REPLACE PROCEDURE concordat.allow_one_phase_commit(caller_path text DEFAULT pg_catalog.current_setting('search_path'))
 SECURITY DEFINER SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 DECLARE
