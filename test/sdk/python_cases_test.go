@@ -272,6 +272,16 @@ var pythonCases = []Case{
 	{Name: "Django/a session with an earlier session lock is not terminated", Layer: DatabaseRule, On: withSessions, Run: func(c *C) {
 		keepsLockedSession(c, c.Script)
 	}},
+	{Name: "Django/a lost session is not retried without a setting that a function has made", On: []Engine{Postgres}, Run: func(c *C) {
+		x := c.Row("a")
+		losing := func() Step {
+			identify, end := endSession(c)
+			return Transaction(x.Add(1), c.InRun(1, append(identify, c.Then(func() { end(); x.Unlocked() }), Try(x.Add(10)))...))
+		}
+		c.Script(changeUnseen(newSetting(c, "session"), "alice", false), losing()).FailsWith(Any, "cannot-retry").Ran(1)
+		c.Script(x.Read(), losing()).OK().Ran(2)
+		x.Is(101)
+	}},
 	{Name: "Django/a transaction inside an atomic block is refused at once", Run: func(c *C) {
 		x := c.Row("a")
 		c.Script(Begin("a", x.Add(1), Transaction(x.Add(1)))).Fails("rollback-only", "non_atomic_requests").Ran(1)

@@ -39,6 +39,7 @@ from ...branch.driver import Lease, PoolTimeoutError
 from ...branch.mysql import MYSQL
 from ...branch.pool import Database
 from ...branch.postgres import POSTGRES
+from ...branch.tracked_settings import SettingsList
 from ...context import OUTSIDE, Bound, context
 from ...request import testmode
 from ...request.callback import orm_hooks
@@ -555,7 +556,10 @@ class _Loan:
 
     def _note_loss(self) -> None:
         """Disable retries if the caller's connection is lost, and a new one would lack its settings or locks."""
-        if self.lease.has_earlier_state:
+        # In a database that lists settings, a stored function may have changed one without a SET that the library saw.
+        lists_settings = self._database.known_settings.case is not SettingsList.NONE
+        may_have_hidden_settings = self.lease.borrowed and lists_settings and self._session_changes.has_called_routine
+        if self.lease.has_earlier_state or may_have_hidden_settings:
             self._request.retry_obstacle = "the thread's connection was closed, and its session's settings are lost"
 
 

@@ -26,6 +26,8 @@ from ..dbapi import Connection, sql_text
 
 # A cheap pre-filter, because every statement outside a run is checked.
 _COMMAND = re.compile(r"\s*(/\*|(set|reset|use)\b)", re.IGNORECASE)
+# The start of a statement that only calls a routine. Django's queries begin with a quoted column or an aggregate.
+_CALL = re.compile(r"\s*(call\b|do\b|select\s+(\*\s+from\s+)?(?!count\()[\w.]+\()", re.IGNORECASE)
 # The SET statements that Django itself sends. They do not select a tenant, so they are ignored.
 _SENT_BY_DJANGO = (
     "SET SQL_AUTO_IS_NULL",
@@ -49,6 +51,7 @@ class SessionChanges:
     # connection, but the hash shows whether two connections received the same statements.
     others: int = 0
     may_hold_locks: bool = False  # a statement has named a session lock
+    has_called_routine: bool = False
 
     def __bool__(self) -> bool:
         return bool(self.names or self.others)
@@ -57,6 +60,7 @@ class SessionChanges:
         """Record a statement if it changes the session."""
         sql = sql_text(text, wrapper.connection)
         self.may_hold_locks = self.may_hold_locks or _names_session_lock(sql)
+        self.has_called_routine = self.has_called_routine or bool(_CALL.match(sql))
         may_change_session = _COMMAND.match(sql) or "set_config" in sql or "SET_CONFIG" in sql
         if not may_change_session or sql.startswith(_SENT_BY_DJANGO):
             return
