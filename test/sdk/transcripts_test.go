@@ -217,6 +217,12 @@ func (g *performance) command(line transcript.Line) {
 		g.A.Do(g, rest)
 	case "afterwards":
 		g.Cleanup(func() { g.A.Do(g, rest) })
+	case "lock":
+		tx, err := g.A.BeginTx(g.Ctx, nil)
+		g.Must(err)
+		g.Cleanup(func() { _ = tx.Rollback() })
+		_, err = tx.Exec(rest)
+		g.Must(err)
 	case "restart":
 		g.restart()
 	case "pool":
