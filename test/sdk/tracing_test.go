@@ -49,14 +49,14 @@ func TestTracing(t *testing.T) {
 func (col *collector) checkTraces(c *C) {
 	x, y := c.Rows()
 
-	committed := Transaction(c.InRun(1, c.Replies(409, "failed conflict deadlock")), x.Add(1), c.Call(c.Call(y.Add(1))))
+	committed := Transaction(c.InRun(1, c.Replies(409, "failed conflict serialization")), x.Add(1), c.Call(c.Call(y.Add(1))))
 	r := c.Script(committed).OK()
 	root := col.expect(c, committed,
 		"transaction > request > request",
 		"transaction > submit > decision",
 		"transaction > submit > commit(bank) > settle(bank)",
 		"transaction > submit > commit(shop) > settle(shop)")
-	for name, want := range map[string]string{"id": r.ID, "retries": fmt.Sprint(r.Runs - 1), "failure": "DEADLOCK"} {
+	for name, want := range map[string]string{"id": r.ID, "retries": fmt.Sprint(r.Runs - 1), "failure": "SERIALIZATION_FAILURE"} {
 		c.Check(attribute(root, name) == want, "concordat.%s is %q, want %q", name, attribute(root, name), want)
 	}
 
