@@ -56,7 +56,7 @@ var javaSessionCases = []Case{
 			// After an error, Connector/J precedes the next statement with a ping, and may reconnect without telling.
 			duplicate := Try(Exec(db, fmt.Sprintf("INSERT INTO accounts VALUES (%d, 0)", y.ID)))
 			loseNextAnswer := c.Then(func() { armed.Store(true) })
-			c.Transaction(OnConnection(db, add(1), duplicate, loseNextAnswer, add(2), add(4), add(8))).Fails("rollback-only")
+			c.Script(WithoutRetries(OnConnection(db, add(1), duplicate, loseNextAnswer, add(2), add(4), add(8)))).FailsWith("conflict", "connection-lost")
 			y.Becomes(100)
 
 			c.Transaction(add(16)).OK()
