@@ -56,7 +56,11 @@ var javaSessionCases = []Case{
 			// After an error, Connector/J precedes the next statement with a ping, and may reconnect without telling.
 			duplicate := Try(Exec(db, fmt.Sprintf("INSERT INTO accounts VALUES (%d, 0)", y.ID)))
 			loseNextAnswer := c.Then(func() { armed.Store(true) })
-			c.Script(WithoutRetries(OnConnection(db, add(1), duplicate, loseNextAnswer, add(2), add(4), add(8)))).FailsWith("conflict", "connection-lost")
+			kind := "conflict"
+			if strings.Contains(form, "transactionReplay") { // the driver hides the loss, and the prepare then fails
+				kind = "rollback-only"
+			}
+			c.Script(WithoutRetries(OnConnection(db, add(1), duplicate, loseNextAnswer, add(2), add(4), add(8)))).Fails(kind)
 			y.Becomes(100)
 
 			c.Transaction(add(16)).OK()
