@@ -52,7 +52,7 @@ type process struct {
 // readProcesses returns the sessions that run a branch of this database, or wait for a metadata lock in it.
 func (m *manager) readProcesses(ctx context.Context) (map[uint64]process, error) {
 	isExecuting := "command <> 'Sleep'"
-	if m.server.MariaDB { // it has no cheaper way to tell that nobody waits
+	if m.server.MariaDB { // MariaDB shows waits only in the costly innodb_trx, so skip statements that have just begun
 		isExecuting += " AND time_ms >= 10"
 	}
 	query := fmt.Sprintf("id, IS_USED_LOCK(%[1]s) <=> id, %[2]s, %[3]s, time FROM %[4]s WHERE IS_USED_LOCK(%[1]s) = id OR %[3]s AND db = X'%[5]x'",

@@ -32,7 +32,7 @@ const (
 
 const (
 	sqlIsHere = `(SELECT datid FROM pg_catalog.pg_stat_get_activity(l.pid)) = ` + sqlThisDatabase
-	// sqlAnyWait is the only query while nobody waits. Most waits are over before they count.
+	// sqlAnyWait asks whether a session of this database has waited for 30 ms. Only then does the agent run sqlLocks.
 	sqlAnyWait = `SELECT EXISTS (SELECT FROM pg_catalog.pg_locks l WHERE NOT granted AND waitstart < now() - interval '30 ms' AND ` + sqlIsHere + `)`
 
 	// sqlLocks selects each lockRow: the locks for which a session of this database waits, and those that describe branches.
