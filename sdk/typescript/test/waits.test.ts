@@ -9,9 +9,9 @@ const serverError = (code: string, message = "") => Object.assign(new Error(mess
 const drain = () => serverError("YC009", "concordat: the database is being drained [database-interrupted]");
 const valuesIn = (log: string[], pattern: RegExp) => [...log.join().matchAll(pattern)].map(([, value]) => value);
 
-/** Stops the clock, and returns a function that moves it. */
+/** Stops the clock at a whole number, so that differences are exact. Returns a function that moves it. */
 function stopClock(t: TestContext): (ms: number) => void {
-  let now = performance.now();
+  let now = Math.ceil(performance.now());
   t.mock.method(performance, "now", () => now);
   return (ms) => {
     now += ms;
