@@ -134,12 +134,15 @@ type stage struct {
 	env      []string
 }
 
+// noReadWaits keeps a transcript independent of how often the pool has seen its reads.
+const noReadWaits = "NO_READ_WAITS=1"
+
 // stageConnections is the least with which a service holds a branch.
 const stageConnections = 2
 
 func (s *transcripts) newStage(t *testing.T, language, variant string, engine Engine, env ...string) *stage {
 	a, b := s.databases[engine][0], s.databases[engine][1]
-	st := &stage{env: append(env, "SERVER_ISOLATION=1")}
+	st := &stage{env: append(env, "SERVER_ISOLATION=1", noReadWaits)}
 	pools := Pools{A: st.recorder.Record(t, a.Pool(stageConnections)), B: st.recorder.Record(t, b.Pool(1)), Strict: a.Pool(1)}
 	st.Target = &Target{
 		System: s.System, App: s.StartApp(t, language, variant, pools, st.env...), Language: language, Variant: variant,
@@ -199,6 +202,8 @@ type performance struct {
 	app   *App
 	pool  string // of the statements
 	run   *Run   // of the calls
+	// readWaits is set if the process lets reads wait.
+	readWaits bool
 	// callback is set by the callback of an after_commit step.
 	callback *Event
 	sent     transcript.Transcript
@@ -224,6 +229,7 @@ func (g *performance) command(line transcript.Line) {
 		_, err = tx.Exec(rest)
 		g.Must(err)
 	case "restart":
+		g.readWaits = rest == "read_waits"
 		g.restart()
 	case "pool":
 		g.pool = rest
@@ -269,7 +275,8 @@ func (g *performance) restart() {
 	g.sent.Add(g.stage.recorder.Take())
 	pools := g.Pools
 	pools.A.Size = 1
-	g.app = g.StartApp(pools, g.stage.env...)
+	env := slices.DeleteFunc(slices.Clone(g.stage.env), func(v string) bool { return g.readWaits && v == noReadWaits })
+	g.app = g.StartApp(pools, env...)
 	g.run.App = g.app
 	g.stage.recorder.Take() // what the process has sent while it started
 }
@@ -334,7 +341,7 @@ func (g *performance) step(line transcript.Line) Step {
 	step := Op(word)
 	switch word {
 	case "transaction":
-		step = Transaction().With("max_retries", 0)
+		step = Transaction().With("max_retries", 0).With("no_read_waits", !g.readWaits)
 	case "begin":
 		step = Begin(db)
 	case "connection":

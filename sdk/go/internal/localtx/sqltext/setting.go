@@ -181,10 +181,12 @@ func (a *analysis) argument(position int) any {
 	return args[position-1]
 }
 
-// setConstraints reports SET CONSTRAINTS … IMMEDIATE as a setting, so that the routines can first deal with the deferred
-// triggers of earlier local transactions. ts starts after the first two words.
+// setConstraints reports SET CONSTRAINTS as a setting, so that the routines can first deal with the deferred triggers of
+// earlier local transactions, and restore the modes at the local commit. ts starts after the first two words.
 func (a *analysis) setConstraints(ts tokens) {
 	switch {
+	case ts.at(len(ts) - 1).is("deferred"):
+		a.setting("concordat.deferred_constraints", true)
 	case !ts.at(len(ts) - 1).is("immediate"):
 	case ts.at(0).is("all"):
 		a.setting("concordat.all_constraints", true)
