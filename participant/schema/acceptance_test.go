@@ -213,12 +213,15 @@ func TestCodeThatRecognizesItsTransaction(t *testing.T) {
 		function("stamp", "IF a = 1 THEN NEW.xact = pg_current_xact_id(); END IF; UPDATE item SET xact = pg_current_xact_id() WHERE n = 1"),
 		function("has_written", "IF pg_current_xact_id_if_assigned() IS NULL THEN RETURN; END IF"),
 		function("upsert", "INSERT INTO item VALUES (1) ON CONFLICT DO NOTHING; PERFORM xmin FROM item; -- txid_current()\n NULL"),
+		function("expire", "UPDATE item SET touched = now() WHERE due < now() AND day = now()::date AND touched < now() - interval '1 h'"),
 
+		function("by_time", "UPDATE item SET touched = now() WHERE n = 1 AND touched <> now()"),
+		function("by_order", "UPDATE item SET touched = current_timestamp WHERE touched < current_timestamp"),
 		function("by_column", "PERFORM FROM log WHERE log.xact = pg_catalog.txid_current() AND n = 1"),
 		function("by_key", "INSERT INTO batch VALUES (pg_current_xact_id()) ON CONFLICT DO NOTHING"),
 		function("by_xmin", "own := txid_current() % 4294967296; PERFORM FROM item WHERE xmin::text = own::text"),
 		function("reversed", "IF txid_current()::text IS DISTINCT FROM seen THEN RETURN; END IF"))
 
 	d.wantFinding(d.checkAs(d.name), "code that recognizes its own transaction", schema.WrongData,
-		"function public.by_column(), function public.by_key(), function public.by_xmin(), function public.reversed()")
+		"function public.by_column(), function public.by_key(), function public.by_order(), function public.by_time(), function public.by_xmin(), function public.reversed()")
 }

@@ -20,8 +20,8 @@ func (d *database) beginWith(run string, lockWait int, waits string) string {
 
 func (d *database) beginAt(participant, run string, lockWait int, waits string) string {
 	arguments := fmt.Sprintf("'%s', 20000, %d, false, %s", run, lockWait, participant)
-	return either(d, fmt.Sprintf("CALL $.begin_branch(%s, 8, %d, '%s', 1800000000000)", arguments, int64(receipt.RunHash(run)), waits),
-		fmt.Sprintf("CALL $.begin_branch_3(%s, '%s', 1800000000000)", arguments, waits))
+	return either(d, fmt.Sprintf("CALL $.begin_branch(%s, 9, %d, '%s', 1800000000000)", arguments, int64(receipt.RunHash(run)), waits),
+		fmt.Sprintf("CALL $.begin_branch_4(%s, '%s', 1800000000000)", arguments, waits))
 }
 
 func newRun() string { return "t:" + rand.Text()[:15] }

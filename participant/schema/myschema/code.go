@@ -14,15 +14,17 @@ import (
 )
 
 // selectCode takes the database's name four times. A source is NULL or empty if the account may not read it.
-const selectCode = `SELECT LOWER(routine_type), routine_name, CAST(routine_definition AS BINARY) FROM information_schema.routines WHERE routine_schema = ?
-	UNION ALL SELECT 'trigger', trigger_name, CAST(action_statement AS BINARY) FROM information_schema.triggers WHERE event_object_schema = ?
-	UNION ALL SELECT 'view', table_name, CAST(view_definition AS BINARY) FROM information_schema.views WHERE table_schema = ?
-	UNION ALL SELECT 'event', event_name, CAST(event_definition AS BINARY) FROM information_schema.events WHERE event_schema = ?`
+// concordat_show_code has the same columns.
+const selectCode = `SELECT LOWER(routine_type), routine_name, '', CAST(routine_definition AS BINARY) FROM information_schema.routines WHERE routine_schema = ?
+	UNION ALL SELECT 'trigger', trigger_name, event_object_table, CAST(action_statement AS BINARY) FROM information_schema.triggers WHERE event_object_schema = ?
+	UNION ALL SELECT 'view', table_name, '', CAST(view_definition AS BINARY) FROM information_schema.views WHERE table_schema = ?
+	UNION ALL SELECT 'event', event_name, '', CAST(event_definition AS BINARY) FROM information_schema.events WHERE event_schema = ?`
 
 // code is a stored program or a view.
 type code struct {
 	kind   string // procedure, function, trigger, view or event
 	name   string
+	table  string // of a trigger
 	source string // without comments and backquotes
 }
 
@@ -130,16 +132,33 @@ func (c checker) readCode(ctx context.Context, f *schema.Findings) (all []code, 
 		}
 	}
 
+	all, err = scanCode(ctx, c.db, selectCode, c.Database, c.Database, c.Database, c.Database)
+	for _, code := range all {
+		if code.source == "" {
+			f.Add(schema.Unreadable, "the source of "+code.kind+"s")
+		}
+	}
+	return all, err
+}
+
+// scanCode runs a query with the columns of selectCode.
+func scanCode(ctx context.Context, db Querier, query string, args ...any) (all []code, err error) {
 	var next code
 	var source sql.NullString
-	err = each(ctx, c.db, selectCode, []any{&next.kind, &next.name, &source}, func() {
-		if source.String == "" {
-			f.Add(schema.Unreadable, "the source of "+next.kind+"s")
-		}
+	err = each(ctx, db, query, []any{&next.kind, &next.name, &next.table, &source}, func() {
 		next.source = strings.ReplaceAll(withoutComments(source.String), "`", "")
 		all = append(all, next)
-	}, c.Database, c.Database, c.Database, c.Database)
+	}, args...)
 	return all, err
+}
+
+func namesOf(among []code, applies func(code) bool) (names []string) {
+	for _, code := range among {
+		if applies(code) {
+			names = append(names, code.String())
+		}
+	}
+	return names
 }
 
 func withoutComments(source string) string {
@@ -163,20 +182,14 @@ func (c checker) checkCode(ctx context.Context, f *schema.Findings) error {
 	}
 
 	report := func(hazard schema.Finding, among []code, applies func(code) bool) {
-		var objects []string
-		for _, code := range among {
-			if applies(code) {
-				objects = append(objects, code.String())
-			}
-		}
-		f.Report(hazard, objects)
+		f.Report(hazard, namesOf(among, applies))
 	}
 	matches := func(pattern *regexp.Regexp) func(code) bool {
 		return func(c code) bool { return pattern.MatchString(c.source) }
 	}
 
 	// An event has a session of its own.
-	inRequests := slices.DeleteFunc(slices.Clone(all), func(c code) bool { return c.kind == "event" })
+	inRequests := without(all, "event")
 	report(innerCommits, inRequests, code.controlsTransaction)
 	report(swallowedErrors, inRequests, code.swallowsRefusal)
 	report(userLocks, inRequests, func(c code) bool { return takesUserLock.MatchString(c.source) && !c.releasesUserLock() })

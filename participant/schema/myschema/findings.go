@@ -1,13 +1,11 @@
 package myschema
 
 // What a database stores about its findings: the acceptances, and the results of setup's last scan of the stored code,
-// which the agent may not read itself.
+// of which the agent can repeat only a part.
 
 import (
 	"context"
-	"fmt"
 	"slices"
-	"time"
 
 	"github.com/concordat-tx/concordat/participant/schema"
 )
@@ -77,7 +75,7 @@ func (p *planner) planFindings(ctx context.Context) error {
 			store(finding, false)
 		}
 	}
-	return p.planLockingCode(ctx)
+	return p.planCodeRows(ctx)
 }
 
 // planRow adds a row to concordat_allowed, or removes it. It writes only if it must, because a branch may have locked the row.
@@ -88,70 +86,4 @@ func (p *planner) planRow(name string, isWanted bool) {
 	case !isWanted && isStored:
 		p.Add("DELETE FROM %s WHERE name = X'%x'", table, name)
 	}
-}
-
-// Watch is an agent's knowledge of the findings that need an alert. The zero value has not looked yet.
-type Watch struct {
-	counters         string    // of the statements that create or change tables, before the last scan
-	counted          time.Time // when they were first seen
-	running          int       // the statements that were older than that, before the last scan
-	nontransactional []string
-}
-
-// Look returns the findings that need an alert. It lists the tables again only if one may have changed.
-func (w *Watch) Look(ctx context.Context, s Server, db Querier) (schema.Findings, error) {
-	c := checker{Server: s, db: db}
-	var lowered schema.Findings
-	var report schema.Report
-	report.Run(ctx, []schema.Check{
-		{Subject: "accepted findings", Run: c.readStoredFindings},
-		{Subject: "server settings", Run: func(ctx context.Context, f *schema.Findings) error {
-			var flush, sync string
-			var hasBinaryLog bool
-			if err := db.QueryRowContext(ctx, "SELECT @@innodb_flush_log_at_trx_commit, @@sync_binlog, @@log_bin").Scan(&flush, &sync, &hasBinaryLog); err != nil {
-				return err
-			}
-			if flush != "1" { // no acceptance covers this: an agent would not even start
-				lowered.Add(schema.Finding{Subject: "durability"}, "innodb_flush_log_at_trx_commit = "+flush)
-			}
-			if !hasBinaryLog {
-				return nil
-			}
-			checkSyncBinlog(sync, f)
-			return c.listBinlogReaders(ctx, f)
-		}},
-		{Subject: "tables", Run: func(ctx context.Context, f *schema.Findings) error {
-			err := w.updateTables(ctx, c)
-			f.Report(nontransactionalTables, w.nontransactional)
-			return err
-		}},
-	})
-	return append(lowered, report.Findings.Unaccepted()...), report.Err()
-}
-
-// updateTables sets w.nontransactional. The server counts a statement when it starts, so the tables are also listed again
-// whenever one of the statements that were running then has ended.
-func (w *Watch) updateTables(ctx context.Context, c checker) error {
-	status, err := pairs(ctx, c.db, "SHOW GLOBAL STATUS WHERE Variable_name IN ('Com_create_table', 'Com_alter_table', 'Com_rename_table', 'Com_drop_table')")
-	if err != nil {
-		return err
-	}
-
-	next := *w
-	if next.counters = fmt.Sprint(status); next.counters != w.counters {
-		next.counted = time.Now()
-	} else if w.running == 0 {
-		return nil
-	}
-
-	err = c.db.QueryRowContext(ctx, "SELECT COUNT(*) FROM "+c.SQLProcesslist()+" WHERE command IN ('Query', 'Execute') AND id <> CONNECTION_ID() AND time >= ?",
-		int(time.Since(next.counted).Seconds())-1).Scan(&next.running)
-	if err != nil || next.counters == w.counters && next.running == w.running {
-		return err
-	}
-
-	if next.nontransactional, err = c.listNontransactional(ctx); err == nil {
-		*w = next
-	}
-	return err
 }

@@ -24,7 +24,7 @@ const maxSourceLength = 1 << 20
 
 // sqlCode selects the fields of a code. Views, policies, defaults, constraints, triggers and functions with a SQL body are
 // stored as parse trees. Printing those would lock their tables, so it returns only the calls that a check could care about.
-// Objects with an oid below 16384 are built in.
+// Objects with an oid below 16384 are built in. It leaves out temporary objects, and $2 has the closed schemas.
 const sqlCode = `WITH members AS MATERIALIZED (
 	SELECT classid, objid, extname::text FROM pg_depend JOIN pg_extension e ON e.oid = refobjid WHERE refclassid = 'pg_extension'::regclass AND deptype = 'e'
 ),
@@ -33,7 +33,7 @@ triggered AS MATERIALIZED (
 ),
 functions AS MATERIALIZED (
 	SELECT p.tableoid, p.oid, proname::text, lanname::text, extname, prosrc, concat(prosqlbody, proargdefaults) AS tree,
-		CASE WHEN prorettype = 'event_trigger'::regtype THEN 'never'
+		CASE WHEN prorettype = 'event_trigger'::regtype OR pronamespace = ANY ($2) THEN 'never'
 			WHEN prorettype <> 'trigger'::regtype THEN 'anywhere'
 			WHEN p.oid IN (SELECT tgfoid FROM triggered) THEN 'in writes' ELSE 'never' END AS runs
 	FROM pg_proc p JOIN pg_language l ON l.oid = prolang JOIN pg_namespace n ON n.oid = pronamespace
@@ -57,18 +57,20 @@ calls AS MATERIALIZED (
 	SELECT catalog, trees.id, relation, runs, string_agg(DISTINCT name || '()', '; ') AS source
 	FROM trees, string_to_table(tree, ':funcid ') AS rest JOIN watched ON watched.id = split_part(rest, ' ', 1) GROUP BY 1, 2, 3, 4
 ),
-code (catalog, id, function, language, extension, runs, source) AS (
-	SELECT f.tableoid, f.oid, proname, lanname, extname, f.runs, concat(prosrc COLLATE "C", E'\n;', source)
+code (catalog, id, name, function, language, extension, runs, source) AS (
+	SELECT f.tableoid, f.oid, proname, proname, lanname, extname, f.runs, concat(prosrc COLLATE "C", E'\n;', source)
 	FROM functions f LEFT JOIN calls ON catalog = f.tableoid AND id = f.oid
-	UNION ALL SELECT catalog, id, '', 'sql', extname, runs, source
-	FROM calls LEFT JOIN members ON classid = 'pg_class'::regclass AND objid = relation WHERE catalog <> 'pg_proc'::regclass
+	UNION ALL SELECT catalog, id, coalesce(relname, ''), '', 'sql', extname, CASE WHEN relkind = 'v' AND relnamespace = ANY ($2) THEN 'never' ELSE runs END, source
+	FROM calls LEFT JOIN members ON classid = 'pg_class'::regclass AND objid = relation LEFT JOIN pg_class c ON c.oid = relation
+	WHERE catalog <> 'pg_proc'::regclass AND relpersistence IS DISTINCT FROM 't'
 )
-SELECT ` + sqlObjectName + `, function, language, coalesce(extension, ''), runs, convert_to(left(source, $1), getdatabaseencoding()), tables
+SELECT ` + sqlObjectName + `, name, function, language, coalesce(extension, ''), runs, convert_to(left(source, $1), getdatabaseencoding()), tables
 FROM code LEFT JOIN triggered ON catalog = 'pg_proc'::regclass AND tgfoid = id`
 
 // code is a function, or another object that calls functions.
 type code struct {
 	object    string // a value of sqlObjectName
+	name      string // by which a statement reaches it: that of the function, view or table
 	function  string // the unqualified name, in lower case; empty for other objects
 	language  string
 	extension string // empty for the application's own code
@@ -118,8 +120,8 @@ var (
 		Fix:         "lock rows instead of the table",
 	}
 	notifications = schema.Finding{
-		Category: schema.Refused, Subject: "NOTIFY and LISTEN", Page: codePage, HidesEscapes: true,
-		Consequence: "a request that writes and runs this code fails. One that only reads sends the notification even if the transaction rolls back",
+		Category: schema.Refused, Subject: "NOTIFY and LISTEN", Page: codePage,
+		Consequence: "a request that runs this code fails, because PostgreSQL cannot prepare a transaction with a notification",
 		Fix:         "have the receiver poll a table, or notify in an after-commit callback",
 	}
 	temporaryTables = schema.Finding{
@@ -273,10 +275,10 @@ func afterComment(source string) string {
 	return source
 }
 
-func readCode(ctx context.Context, conn *pgx.Conn) (all []*code, err error) {
+func readCode(ctx context.Context, conn *pgx.Conn, closedSchemas []uint32) (all []*code, err error) {
 	var c code
 	var source []byte
-	rows, _ := conn.Query(ctx, sqlCode, maxSourceLength) // ForEachRow returns the error
+	rows, _ := conn.Query(ctx, sqlCode, maxSourceLength, closedSchemas) // ForEachRow returns the error
 
 	// A database with a schema for each tenant has thousands of copies of each function.
 	type input struct {
@@ -285,7 +287,7 @@ func readCode(ctx context.Context, conn *pgx.Conn) (all []*code, err error) {
 	}
 	analyzed := map[input]code{}
 
-	_, err = pgx.ForEachRow(rows, []any{&c.object, &c.function, &c.language, &c.extension, &c.runs, &source, &c.tables}, func() error {
+	_, err = pgx.ForEachRow(rows, []any{&c.object, &c.name, &c.function, &c.language, &c.extension, &c.runs, &source, &c.tables}, func() error {
 		next := c
 		key := input{sha256.Sum256(source), c.language, c.extension, c.runs}
 		if earlier, isCopy := analyzed[key]; isCopy {
@@ -326,9 +328,13 @@ func activeCode(all []*code) (active []*code) {
 	return active
 }
 
-// checkCode adds a finding for each kind of hazard in the active code, and sets c.dormant.
+// checkCode adds a finding for each kind of hazard in the active code, and sets c.dormant and c.notifying.
 func (c *checker) checkCode(ctx context.Context, conn *pgx.Conn, f *schema.Findings) error {
-	all, err := readCode(ctx, conn)
+	closed, err := c.closedSchemas(ctx, conn)
+	if err != nil {
+		return err
+	}
+	all, err := readCode(ctx, conn, closed)
 	if err != nil {
 		return err
 	}
@@ -372,5 +378,8 @@ func (c *checker) checkCode(ctx context.Context, conn *pgx.Conn, f *schema.Findi
 	for _, hazard := range []*schema.Finding{&ownTransaction, &remoteCalls, &schema.DynamicSQL, &otherLanguages} {
 		report(hazard)
 	}
-	return nil
+
+	c.notifying, err = notifyingCode(ctx, conn, active)
+	c.hasScanned = err == nil
+	return err
 }

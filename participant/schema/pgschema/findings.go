@@ -63,7 +63,7 @@ func (p *planner) planFindings() {
 const sqlCatalogChanges = `SELECT CASE WHEN current_setting('track_counts')::boolean THEN concat_ws(' ', pg_postmaster_start_time(),
 	string_agg(concat(pg_stat_get_tuples_inserted(t) + pg_stat_get_tuples_updated(t) + pg_stat_get_tuples_deleted(t)), ' '),
 	(SELECT count(*) FROM concordat.acceptance)) END
-FROM unnest('{pg_proc, pg_rewrite, pg_policy, pg_trigger, pg_attrdef, pg_constraint, pg_foreign_table, concordat.setting}'::regclass[]) AS t`
+FROM unnest('{pg_proc, pg_namespace, pg_auth_members, pg_rewrite, pg_policy, pg_trigger, pg_attrdef, pg_constraint, pg_foreign_table, concordat.setting}'::regclass[]) AS t`
 
 // Watch is an agent's knowledge of the findings that need an alert. The zero value has not looked yet.
 type Watch struct {
@@ -72,7 +72,7 @@ type Watch struct {
 }
 
 // Look returns the findings that need an alert. If the catalog has changed, it scans that again, and tells the branches
-// about new settings.
+// about new settings and notifications.
 func (w *Watch) Look(ctx context.Context, session Session) (schema.Findings, error) {
 	var changes *string
 	var lowered []string
@@ -107,11 +107,15 @@ func (w *Watch) scan(ctx context.Context, session Session) error {
 	}
 	w.inCatalog = report.Findings.Unaccepted()
 
-	// note_code locks a table, so call it only if the scan has found something new.
-	if len(c.unlisted) == 0 {
-		return nil
-	}
 	return session(ctx, func(conn *pgx.Conn) error {
+		if _, err := conn.Exec(ctx, "CALL concordat.note_notifying_code($1)", c.notifying); err != nil {
+			return err
+		}
+
+		// note_code locks a table, so call it only if the scan has found something new.
+		if len(c.unlisted) == 0 {
+			return nil
+		}
 		_, err := conn.Exec(ctx, "CALL concordat.note_code($1, false)", c.unlisted)
 		return err
 	})

@@ -25,6 +25,8 @@ type checker struct {
 	options schema.Options // of the setup, if this is one
 	user    string         // who runs 'concordat database check', if this is one
 
+	applications []string // the roles that this setup admits, including the agent's
+
 	isSetUp        bool // the schema exists, and the role can trust it
 	hasOtherSchema bool // the schema exists, but the role cannot use it
 	listsSettings  bool // a setup will list the settings of the source code before any branch runs
@@ -32,6 +34,9 @@ type checker struct {
 
 	dormant  map[string]bool // the objects that are not activeCode; set by checkCode
 	unlisted []string        // the settings of the source code that the table lacks, and has room for; set by checkSettings
+
+	hasScanned bool    // checkCode has succeeded
+	notifying  *string // the result of notifyingCode; set by checkCode
 }
 
 // checks returns the list. The later checks take longer the more objects the database has.

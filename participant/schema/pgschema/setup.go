@@ -340,6 +340,7 @@ func (p *planner) planSchema(ctx context.Context) error {
 	p.Statements = append(p.Statements, pending...)
 	if !state.UpToDate {
 		p.Add("CREATE OR REPLACE FUNCTION concordat.revision() RETURNS integer IMMUTABLE LANGUAGE sql RETURN %d", p.source.Revision)
+		p.Add("DO $$ BEGIN IF to_regprocedure('concordat.notifying_code()') IS NULL THEN %s NULL::text; END IF; END $$", sqlCreateNotifyingCode)
 		p.Add("%s", p.source.Routines)
 	}
 	for _, name := range p.NewParticipants(p.options.Participants, state) {
@@ -380,11 +381,18 @@ func (p *planner) runChecks(ctx context.Context) {
 	c := &checker{
 		session: p.session, roles: []string{p.agent.name, p.owner.name}, options: p.options,
 		isSetUp: p.schemaExists(), listsSettings: true, changesTables: p.From != p.To,
+		applications: append([]string{p.agent.name}, p.options.AppUsers...),
+	}
+	if p.options.AdmitsAnyUser {
+		c.applications = append(c.applications, "public")
 	}
 	var report schema.Report
 	report.Run(ctx, c.checks())
 	p.Note(report)
 	p.planFindings()
+	if c.hasScanned {
+		p.planNotifyingCode(c.notifying)
+	}
 }
 
 func (a *admin) Apply(ctx context.Context, plan *schema.Plan) error {

@@ -3,11 +3,12 @@
 -- those of the next file decide when. They name each constraint trigger in SET CONSTRAINTS. Foreign keys and unique
 -- constraints depend on no setting, and stay deferred.
 --
--- They keep their state in two settings of the branch. A rollback restores it, and also makes the triggers pending again.
+-- They keep their state in three settings of the branch. A rollback restores it, and also makes the triggers pending again.
 --
 --   concordat.trigger_tables   {"OID": "changes", ...} of the tables whose triggers have run. It is empty until a routine
 --                              has dealt with the transactions that committed before the branch tracked settings
 --   concordat.blocked_trigger  a trigger that had to stay pending, and why. No setting may change after that
+--   concordat.has_set_constraints  the open transaction has sent SET CONSTRAINTS
 
 -- Returns a value that changes whenever this transaction changes rows of a table, or NULL if PostgreSQL does not count
 -- them. TRUNCATE resets the counters, but also gives the table a new file.
@@ -161,5 +162,30 @@ BEGIN
 
 	-- If a trigger is blocked, save_settings fails next.
 	PERFORM set_config('concordat.trigger_tables', '{}', true), set_config('concordat.blocked_trigger', coalesce(pending.blocked, ''), true);
+END
+$$;
+
+-- Follows the commit of a transaction that has sent SET CONSTRAINTS, which outlasts the release of a savepoint. It returns
+-- every constraint to its initial mode. Those that are initially immediate are checked now, as they would be by a COMMIT.
+CREATE OR REPLACE PROCEDURE concordat.restore_constraints(caller_path text)
+SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
+DECLARE
+	immediate text[];
+BEGIN
+	BEGIN
+		-- SET CONSTRAINTS gives all constraints of one name the same mode, and cannot name those of a closed schema.
+		SELECT array_agg(name) INTO immediate FROM (
+			SELECT format('%s.%I', connamespace::regnamespace, conname) FROM pg_constraint
+			WHERE condeferrable AND connamespace <> 'concordat'::regnamespace AND has_schema_privilege(connamespace, 'USAGE') AND NOT pg_is_other_temp_schema(connamespace)
+			GROUP BY connamespace, conname HAVING NOT bool_or(condeferred)) AS constraints (name);
+		RAISE no_data_found; -- so that the prepared branch keeps no lock on the catalogs
+	EXCEPTION WHEN no_data_found THEN
+	END;
+
+	SET CONSTRAINTS ALL DEFERRED;
+	IF immediate IS NOT NULL THEN
+		CALL concordat.make_immediate(immediate, caller_path);
+	END IF;
+	PERFORM set_config('concordat.has_set_constraints', '', true);
 END
 $$;

@@ -19,7 +19,7 @@ $$;
 -- Whether no trigger can depend on these names, which are separated by spaces. See precede_set_constraints for ours.
 CREATE OR REPLACE FUNCTION concordat.are_harmless(names text)
 RETURNS boolean IMMUTABLE LANGUAGE sql AS $$
-	SELECT names OPERATOR(pg_catalog.~) '^ *(([a-z_]+_timeout|concordat[.](all|named)_constraints)( +|$))+$'
+	SELECT names OPERATOR(pg_catalog.~) '^ *(([a-z_]+_timeout|concordat[.](all|named|deferred)_constraints)( +|$))+$'
 $$;
 
 -- Returns the part of {"name": "value", ...} that a trigger could tell from the present settings, or NULL.

@@ -217,6 +217,9 @@ BEGIN
 	IF names ~ 'concordat[.](all|named)_constraints' AND current_setting('concordat.boundary', true) <> '' THEN
 		CALL concordat.precede_set_constraints(string_to_array(names, ' '), caller_path);
 	END IF;
+	IF names ~ 'concordat[.](all|named|deferred)_constraints' THEN
+		present := set_config('concordat.has_set_constraints', 'on', true);
+	END IF;
 
 	FOREACH setting IN ARRAY array_remove(string_to_array(local_names, ' '), '?') LOOP
 		-- Restoring the old value would also undo a function's change for the session, which looks just like this one.
@@ -250,6 +253,9 @@ DECLARE
 BEGIN
 	IF commits AND pg_current_xact_id_if_assigned() IS NOT NULL THEN
 		CALL concordat.commit_triggers(situation, caller_path, false);
+	END IF;
+	IF commits AND current_setting('concordat.has_set_constraints', true) <> '' THEN
+		CALL concordat.restore_constraints(caller_path);
 	END IF;
 
 	saved := concordat.classify_changes(situation, caller_path);

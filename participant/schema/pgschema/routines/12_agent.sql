@@ -35,3 +35,20 @@ BEGIN
 	END IF;
 END
 $$;
+
+-- Makes notifying_code return this pattern, which is NULL if no function or view sends notifications. A read-only branch
+-- ends with COMMIT, which would deliver them before the decision, and PostgreSQL does not tell whether any are pending. So a
+-- library prepares a branch whose statements match.
+CREATE OR REPLACE PROCEDURE concordat.note_notifying_code(pattern text)
+SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET lock_timeout = '1s' LANGUAGE plpgsql AS $$
+BEGIN
+	IF NOT has_table_privilege(session_user, 'concordat.participant', 'UPDATE') THEN
+		RAISE 'concordat: only an agent may call note_notifying_code [internal-error]' USING ERRCODE = 'insufficient_privilege';
+	END IF;
+
+	IF concordat.notifying_code() IS DISTINCT FROM pattern THEN
+		LOCK TABLE concordat.setting IN SHARE ROW EXCLUSIVE MODE; -- two sessions cannot replace a function at once
+		EXECUTE format('CREATE OR REPLACE FUNCTION concordat.notifying_code() RETURNS text IMMUTABLE LANGUAGE sql RETURN %L::text', pattern);
+	END IF;
+END
+$$;
