@@ -406,6 +406,9 @@ func (c *fakeConn) QueryContext(ctx context.Context, text string, _ []driver.Nam
 	if strings.Contains(text, "protected_reads") {
 		return &fakeRows{c.protectedReads}, c.takeFault(text)
 	}
+	if strings.Contains(text, "await_writers") {
+		return &fakeRows{}, c.takeFault("await_writers")
+	}
 	if strings.Contains(text, "concordat.participant") {
 		return &fakeRows{c.participant}, nil
 	}

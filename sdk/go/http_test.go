@@ -491,6 +491,6 @@ func TestCallbackWatchesABranchThatHasWritten(t *testing.T) {
 	}))), newHeader())
 	must(t, errors.Join(err, WaitForCallbacks(background)))
 
-	equal(t, "the replica's branch", replica.matching(`name_branch\(.*`), "name_branch(false, false)")
+	equal(t, "the replica's branch", replica.matching(`name_branch\(.*?\)`), "name_branch(false, false)")
 	equal(t, "callback", w.matching("called"), "called")
 }

@@ -82,6 +82,14 @@ func WithHold() Option { return func(o *caller.Options) { o.Hold = true } }
 // The option is ignored for a nested Transaction and in test mode.
 func WithOnePhaseCommit() Option { return func(o *caller.Options) { o.OnePhase = true } }
 
+// WithNoReadWaits lets the function's reads go on without waiting for other transactions.
+//
+// By default, a read on which a write may depend first waits for the undecided transactions that have changed its rows,
+// so that code under a mutex sees what the previous holder has committed locally. Use this option if the function locks
+// the rows on which it decides. Services choose for themselves; see [Route]. The option is ignored for a nested
+// Transaction.
+func WithNoReadWaits() Option { return func(o *caller.Options) { o.NoReadWaits = true } }
+
 func collect(all caller.Options, options []Option) caller.Options {
 	for _, option := range options {
 		option(&all)

@@ -44,6 +44,9 @@ type Route struct {
 	// use the same database. It is equivalent to calling [Independent] at the start of the handler, and carries the
 	// same risks. The other branches must be independent too.
 	Independent bool
+	// NoReadWaits is like [WithNoReadWaits]. It also applies to the route's requests outside a transaction, which
+	// otherwise wait for up to a second unless their method is GET or HEAD.
+	NoReadWaits bool
 	// DiscardDeclinedWrites lets a transaction commit without the writes that the handler committed, or made through its
 	// own calls, before it responded with a 4xx status. Such writes are always rolled back. By default, the caller then
 	// receives the response, but cannot commit.
@@ -54,7 +57,7 @@ func (r Route) internal() request.Route {
 	modes := map[Incoming]request.Mode{Accept: request.Accept, Require: request.Require, Ignore: request.Ignore}
 	return request.Route{
 		Incoming: modes[r.Incoming], Isolation: r.Isolation, MaxTimeout: r.MaxTimeout, Independent: r.Independent,
-		DiscardDeclinedWrites: r.DiscardDeclinedWrites,
+		NoReadWaits: r.NoReadWaits, DiscardDeclinedWrites: r.DiscardDeclinedWrites,
 	}
 }
 

@@ -44,7 +44,9 @@ func surveyOf(t *testing.T, route Route, work func(ctx context.Context)) func(st
 				Event, Message, Site, Route string
 				Database                    bool
 			}
-			must(t, decoder.Decode(&r))
+			if must(t, decoder.Decode(&r)); r.Event == "statement" {
+				continue
+			}
 			if line, err := strconv.Atoi(strings.TrimPrefix(filepath.Base(r.Site), "survey_test.go:")); err == nil {
 				_, r.Site, _ = strings.Cut(strings.Split(string(source), "\n")[line-1], "// ")
 			}
@@ -109,4 +111,36 @@ func TestSurveyRecordsRefusals(t *testing.T) {
 	if !strings.HasPrefix(hidden, "500; refusal hidden ") {
 		t.Errorf("a refusal that the handler ignores has the records %q", hidden)
 	}
+}
+
+func TestSurveyRecordsEachShapeOnce(t *testing.T) {
+	newTestClient(t, TestConfig{})
+	_, db := openDatabase(t, &journal{}, "bank")
+	work := func(ctx context.Context) {
+		for _, text := range []string{"SELECT max(id) FROM t WHERE a = 1", "SELECT max(id) FROM t WHERE a = 2", "SELECT " + strings.Repeat("a", 64<<10)} {
+			_, err := db.ExecContext(ctx, text)
+			must(t, err)
+		}
+	}
+
+	file := writeFile(t, t.TempDir(), "records", nil)
+	t.Setenv("CONCORDAT_SURVEY", file)
+	service, err := NewService(ServiceConfig{})
+	must(t, err)
+	handler := service.Middleware(http.HandlerFunc(func(_ http.ResponseWriter, req *http.Request) { work(req.Context()) }))
+	for range 2 {
+		work(Outside(background))
+		handler.ServeHTTP(httptest.NewRecorder(), httptest.NewRequest("GET", "/", nil))
+	}
+
+	records, err := os.ReadFile(file)
+	must(t, err)
+	var got []string
+	for decoder := json.NewDecoder(bytes.NewReader(records)); decoder.More(); {
+		var r struct{ Event, Request, SQL, Site string }
+		if must(t, decoder.Decode(&r)); r.Event == "statement" {
+			got = append(got, fmt.Sprintf("%t %t %s", r.Request != "", strings.Contains(r.Site, "survey_test.go:"), r.SQL))
+		}
+	}
+	equal(t, "in a request, with a site", strings.Join(got, "; "), "false true SELECT max(id) FROM t WHERE a = 1; true true SELECT max(id) FROM t WHERE a = 1")
 }

@@ -28,6 +28,9 @@ func testDifferential(t *testing.T, shared *Target) {
 				t.Run(l.name, l.test)
 			}
 		}
+		if pools[i] == "b" { // it has the fewest lanes
+			t.Run("mutex", func(t *testing.T) { testUnderMutex(t, shared) })
+		}
 	})
 }
 

@@ -4,13 +4,11 @@ import (
 	"fmt"
 	"strings"
 
-	"github.com/concordat-tx/concordat/participant/schema"
 	. "github.com/concordat-tx/concordat/test/sdk/harness"
 )
 
 // locksInStoredCode gives the database "a" a function that locks a row, and reaches it in statements that look like reads.
 func locksInStoredCode(c *C) {
-	setup := func() { c.Must(c.A.Server.Process.Setup(c.Context(), c.A.Name, schema.Options{AgentUser: c.A.Name})) }
 	x := c.Row("a")
 	locked, outer, plain, view := Unique("locked"), Unique("outer"), Unique("plain"), Unique("view")
 	define := func(name, query string) {
@@ -22,13 +20,13 @@ func locksInStoredCode(c *C) {
 	define(outer, "SELECT "+locked+"()")
 	define(plain, x.Select())
 	c.A.Define(c, "CREATE VIEW "+view+" AS SELECT "+outer+"() AS balance")
-	setup()
+	listStoredCode(c)
 	defer func() {
 		c.A.Do(c, "DROP VIEW "+view)
 		for _, name := range []string{outer, locked, plain} {
 			c.A.Do(c, "DROP FUNCTION "+name)
 		}
-		setup()
+		listStoredCode(c)
 	}()
 
 	for _, query := range []string{"SELECT " + locked + "()", "SELECT " + strings.ToUpper(outer) + " /* */ ()", "SELECT balance FROM " + view} {

@@ -7,7 +7,8 @@ import (
 	. "github.com/concordat-tx/concordat/test/sdk/harness"
 )
 
-// trips are the round trips between an application and its database for ten reads and a write, on a warm pool.
+// trips are the round trips between an application and its database for ten reads and a write, on a warm pool, with
+// read waits off.
 type trips struct {
 	variant string
 	engine  Engine
@@ -57,14 +58,14 @@ func (want trips) check(c *C) {
 	counter := CountTrips(c, pools.B.Port)
 	pools.B.Port = counter.Port
 	pools.B.Size = 1
-	app := c.StartApp(pools)
+	app := c.StartApp(pools, noReadWaits)
 
 	y := c.Row("b")
 	steps := append(slices.Repeat([]Step{Query("b", y.Select())}, 10), y.Exec(1))
 	requests := int64(0)
 
-	measure := func(role string, want int, request func()) {
-		got := fewestTrips(func() int {
+	count := func(request func()) int {
+		return fewestTrips(func() int {
 			before := counter.Trips.Load()
 			request()
 			requests++
@@ -75,12 +76,15 @@ func (want trips) check(c *C) {
 			})
 			return int(counter.Trips.Load() - before)
 		})
+	}
+	measure := func(role string, want int, request func()) {
+		got := count(request)
 		c.Logf("%s on %s, %s: %d round trips", c.Variant, c.Engine, role, got)
 		c.Check(got == want, "%s: got %d round trips, want %d. If that is intended, change roundTrips and docs/reference/benchmarks.md", role, got, want)
 	}
 
 	measure("without a transaction", want.without, func() { c.PostTo(app, "/run", nil, steps...).OK() })
-	measure("in a caller", want.caller, func() { c.PostTo(app, "/run", nil, Transaction(steps...)).OK() })
+	measure("in a caller", want.caller, func() { c.PostTo(app, "/run", nil, Transaction(steps...).With("no_read_waits", true)).OK() })
 	measure("in a service", want.service, func() {
 		run := c.NewRun()
 		run.App = app
@@ -89,9 +93,13 @@ func (want trips) check(c *C) {
 	})
 
 	if c.Engine == Postgres {
+		got := count(func() { c.PostTo(app, "/run", nil, Transaction(steps...)).OK() })
+		c.Logf("%s on %s, with reads that wait: %d round trips", c.Variant, c.Engine, got)
+		c.Check(got <= want.caller+10, "ten reads that wait have added %d round trips", got-want.caller)
+
 		// The first three reads after the write set a savepoint each, and the others share the third.
 		steps = append([]Step{y.Exec(1)}, slices.Repeat([]Step{Query("b", y.Select())}, 100)...)
-		measure("with 100 reads after the write", 107, func() { c.PostTo(app, "/run", nil, Transaction(steps...)).OK() })
+		measure("with 100 reads after the write", 107, func() { c.PostTo(app, "/run", nil, Transaction(steps...).With("no_read_waits", true)).OK() })
 	}
 	y.Is(100 + requests)
 }

@@ -66,7 +66,6 @@ var snapshotCases = []Case{
 		x, y := c.Row("a"), c.Row("a")
 		first := func(steps ...Step) Step { return Begin("a", steps...).With("isolation", "repeatable-read") }
 		for _, later := range []Step{Begin("a", y.Exec(1), x.Read()), forUpdate(y), Begin("a", x.Read()), x.Read()} {
-			c.Request(first(x.Read()), Try(later)).FailsWith("rollback-only", "isolation-not-declared", "read committed")
 			c.Request(first(x.Exec(1), x.Read()), Try(later)).FailsWith("rollback-only", "isolation-not-declared", "read committed")
 		}
 
@@ -89,11 +88,11 @@ var snapshotCases = []Case{
 		// These local transactions behave the same at READ COMMITTED.
 		agrees(c, func(t keyTable) []Step {
 			return []Step{
-				autocommit(t.count()), t.otherInserts(0),
+				autocommit(t.insert()), t.otherInserts(0),
 				Begin("strict", t.insert(), t.count(), t.insert(), t.exec("UPDATE %s SET n = 1")),
 				t.otherInserts(-1), Begin("strict", t.count()),
 			}
-		}, "0", "1", "2", "1", "3", "4")
+		}, "1", "1", "3", "1", "4", "5")
 	}},
 	{Name: "L1/a session at REPEATABLE READ never silently loses its gap locks or repeatable reads", Layer: DatabaseRule, On: onInnoDB, Run: func(c *C) {
 		atInnoDBDefault(c, "OFF")
@@ -107,7 +106,7 @@ var snapshotCases = []Case{
 			Begin("strict", insertIfEmpty),
 			autocommit(insertIfEmpty),
 		} {
-			c.Transaction(autocommit(t.count()), Try(later)).FailsWith("rollback-only", "isolation-not-declared")
+			c.Transaction(autocommit(t.insert()), Try(later)).FailsWith("rollback-only", "isolation-not-declared")
 		}
 
 		// As the first statement, such a write keeps the level.
@@ -173,7 +172,7 @@ var snapshotCases = []Case{
 		t := newKeyTable(c)
 		if c.Engine == MariaDB {
 			atInnoDBDefault(c, "ON")
-			c.Transaction(autocommit(t.count(), Try(t.count()))).FailsWith("rollback-only", "isolation-not-declared")
+			c.Transaction(autocommit(t.insert(), Try(t.count()))).FailsWith("rollback-only", "isolation-not-declared")
 			c.Transaction(autocommit(t.count(), t.insert())).OK("0", "1")
 			return
 		}

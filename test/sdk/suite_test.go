@@ -30,7 +30,7 @@ var (
 func TestMain(m *testing.M) { os.Exit(Main(m)) }
 
 // cases start in this order.
-var cases = slices.Concat(slowCases, outageCases, headerCases, reasonCases, exceptionCases, signingCases, sqlCases, scanningCases, clusterCases, requestCases, snapshotCases, overlapCases, localRollbackCases,
+var cases = slices.Concat(slowCases, outageCases, headerCases, reasonCases, exceptionCases, signingCases, sqlCases, scanningCases, clusterCases, requestCases, snapshotCases, renewalCases, readWaitCases, silentCases, overlapCases, localRollbackCases,
 	sharedReadCases, subtransactionCases, responseCases, declinedCases, secondCallCases, aloneCases, conflictCases, waitCases, handlerCases, settingCases, tenantCases, deferredTriggerCases, sessionLockCases,
 	afterCommitCases, callbackCases, timeoutCases, chosenIDCases, routeCases, gatewayCases, protectedReadCases, reportCases, onePhaseCases, serializableCases,
 	holdCases, replayCases, concurrencyLimitCases, loadCases)

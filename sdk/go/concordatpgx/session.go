@@ -12,7 +12,10 @@ import (
 
 // session implements branch.Conn with a pgxpool connection. The library sends its own SQL through it, for example to
 // begin and prepare a branch.
-type session struct{ conn *pgxpool.Conn }
+type session struct {
+	ownSQL
+	conn *pgxpool.Conn
+}
 
 func connector(pool *pgxpool.Pool) func(context.Context) (branch.Conn, error) {
 	return func(ctx context.Context) (branch.Conn, error) {
@@ -20,21 +23,25 @@ func connector(pool *pgxpool.Pool) func(context.Context) (branch.Conn, error) {
 		if err != nil {
 			return nil, err
 		}
-		return &session{conn}, nil
+		return &session{ownSQL{conn}, conn}, nil
 	}
 }
 
-func (s *session) Exec(ctx context.Context, sql string) error {
-	_, err := s.conn.Exec(ctx, sql) // without arguments, pgx uses the simple protocol
+// ownSQL implements branch.Querier.
+type ownSQL struct{ on querier }
+
+func (o ownSQL) Exec(ctx context.Context, sql string, args ...any) error {
+	_, err := o.on.Exec(ctx, sql, args...) // without arguments, pgx uses the simple protocol
 	return err
 }
 
-// Query returns the last column of each row, which must be text.
-func (s *session) Query(ctx context.Context, sql string, args ...any) ([]string, error) {
-	rows, _ := s.conn.Query(ctx, sql, args...) // CollectRows reports the error
-	return pgx.CollectRows(rows, func(row pgx.CollectableRow) (string, error) {
-		values := row.RawValues() // a text value is the same in the text and binary formats
-		return string(values[len(values)-1]), nil
+func (o ownSQL) Query(ctx context.Context, sql string, args ...any) ([]branch.Row, error) {
+	rows, _ := o.on.Query(ctx, sql, args...) // CollectRows reports the error
+	return pgx.CollectRows(rows, func(row pgx.CollectableRow) (values branch.Row, _ error) {
+		for _, value := range row.RawValues() { // a text value is the same in the text and binary formats
+			values = append(values, string(value))
+		}
+		return values, nil
 	})
 }
 

@@ -30,6 +30,8 @@ var placeholders = []pattern{
 	{regexp.MustCompile(`'` + runPattern + `:[^']+'`), "'BRANCH'"},
 	{regexp.MustCompile(`IS_USED_LOCK\('[^']+'\)`), "IS_USED_LOCK('QUALIFIER')"},
 	{regexp.MustCompile(`(validate_branch\w*\('BRANCH'), \d+`), "$1, WAIT"},
+	{regexp.MustCompile(`(await_writers\(.*), '?\d+'?, ('\{\}')`), "$1, LIMIT, $2"},
+	{regexp.MustCompile(`\n(\) SELECT branch)`), "$1"},
 	{regexp.MustCompile(`\b\d{13}\)`), "UNTIL)"},
 	{regexp.MustCompile("`concordat_\\w+`"), "`concordat_DB`"},
 }

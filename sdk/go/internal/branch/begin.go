@@ -42,9 +42,10 @@ type Options struct {
 type FirstUse struct {
 	// Isolation is the level that the application passed to BeginTx, or empty.
 	Isolation string
-	// SuitsReadCommitted is set for an autocommit statement. It reports whether that would behave the same at READ
-	// COMMITTED as at REPEATABLE READ.
-	SuitsReadCommitted func(Syntax) bool
+	// BeforeStart is called in MariaDB and MySQL while the session has no transaction, and may send SQL. It reports
+	// whether the first use is an autocommit statement that would behave the same at READ COMMITTED as at REPEATABLE
+	// READ. It may be nil.
+	BeforeStart func(*Branch) (suitsReadCommitted bool, _ error)
 }
 
 const (
@@ -67,6 +68,7 @@ func Begin(ctx context.Context, scope *Scope, p *Pool, options Options) (*Branch
 		if err := b.connect(ctx, options); err != nil {
 			return nil, err
 		}
+		b.SessionLocks.mayPredate = !options.Test && isMarked(b.Conn)
 		err := b.chooseDialect(scope.Ctx, options.Test)
 		if err == nil {
 			err = b.protocol.begin(scope.Ctx, options.Savepoints(b.Dialect))

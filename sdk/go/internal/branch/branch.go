@@ -42,6 +42,8 @@ type Branch struct {
 	Conn    Conn // nil once released
 	Dialect *Dialect
 
+	StoredCode StoredCode
+
 	// Package localtx maintains these as it executes the application's statements.
 	Effects      Effects
 	Settings     TrackedSettings

@@ -104,10 +104,10 @@ type SettingRoutines interface {
 type LockRoutines interface {
 	// Keep returns a query that acquires each of the session's locks again, so that the locks remain held after the
 	// application releases them. The query returns a list of these locks. Pass that list as the parameter the next time
-	// you run the query.
-	Keep() string
+	// you run the query. It leaves the exempt locks alone.
+	Keep(exempt string) string
 	// Transfer converts the locks returned by the Keep query from session-level to transaction-level locks.
-	Transfer(kept string) string
+	Transfer(kept, exempt string) string
 }
 
 // A protocol begins and ends a branch. There are three implementations: one for PostgreSQL, one for MariaDB and MySQL,
@@ -119,7 +119,7 @@ type protocol interface {
 	// begin starts the transaction, and then executes the given statements.
 	begin(ctx context.Context, then []string) error
 	// needsPrepare reports whether the branch must be prepared. If so, it also sets the branch's receipt.
-	needsPrepare(ctx context.Context) (bool, error)
+	needsPrepare(ctx context.Context, step step) (bool, error)
 	// prepare writes the marker and prepares the transaction.
 	prepare(ctx context.Context, closing []string) error
 	// commitOnePhase commits instead of preparing. Cleanup errors after a successful commit are not returned.
@@ -157,7 +157,10 @@ func (b *Branch) chooseDialect(ctx context.Context, test bool) error {
 	if test {
 		version, _ := first(b.Conn.Query(ctx, selectVersion)) // SQLite and mocks answer with an error
 		b.Dialect = testDialect(isPostgres(version))
-		b.protocol = &testProtocol{b: b}
+		b.protocol = &testProtocol{b: b, mariaDB: isMariaDB(version)}
+
+		// A survey must show which requests the rules for snapshots would refuse.
+		b.Dialect.SharesSnapshot = b.scope.Failures.Survey != nil && version != "" && isDigit(version[0])
 		return nil
 	}
 
@@ -169,7 +172,7 @@ func (b *Branch) chooseDialect(ctx context.Context, test bool) error {
 		b.protocol = postgresProtocol{b}
 	default:
 		b.Dialect = &mysqlDialect
-		b.protocol = &mysqlProtocol{b: b, mariaDB: strings.Contains(version, "MariaDB")}
+		b.protocol = &mysqlProtocol{b: b, mariaDB: isMariaDB(version)}
 	}
 	return nil
 }
@@ -202,6 +205,16 @@ func (p *Pool) serverVersion(ctx context.Context, conn Conn) (string, error) {
 }
 
 func isPostgres(version string) bool { return strings.HasPrefix(version, "PostgreSQL") }
+func isMariaDB(version string) bool  { return strings.Contains(version, "MariaDB") }
+func isDigit(c byte) bool            { return '0' <= c && c <= '9' }
+
+// Syntax returns that of the pool's database, or PostgresSyntax until a branch has begun there.
+func (p *Pool) Syntax() Syntax {
+	if version := p.version.Load(); version != nil && !isPostgres(*version) {
+		return MySQLSyntax
+	}
+	return PostgresSyntax
+}
 
 // probeDriver provokes an error to verify that the driver exposes SQLSTATEs. Without them, conflicts and the errors of
 // Concordat's stored routines would be mistaken for application errors.

@@ -8,6 +8,8 @@ type Effects struct {
 	ChangedRows bool // an INSERT, UPDATE or DELETE has succeeded, so the branch is known to need a prepare
 	Queried     bool // a statement of any other kind was sent
 
-	namedLockingCode bool        // a read has named a function or view that locks rows; see lockingcode.go
-	wasCancelled     atomic.Bool // the last statement's context ended, so the driver may have closed the connection
+	NamedLockingCode bool // a statement has named a function or view that locks rows; see StoredCode
+
+	sent         sentTexts
+	wasCancelled atomic.Bool // the last statement's context ended, so the driver may have closed the connection
 }

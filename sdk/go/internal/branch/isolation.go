@@ -20,6 +20,7 @@ var levels = []string{"READ UNCOMMITTED", "READ COMMITTED", "REPEATABLE READ", "
 type isolation struct {
 	level             string // empty if it is the session's default and has not been queried
 	maybeLowered      bool   // a local transaction chose it, so it may be weaker than the default
+	sessionLevel      string // the session's default, once it has been queried
 	runsReadCommitted bool   // see RunsReadCommitted
 }
 
@@ -64,6 +65,37 @@ func (b *Branch) chooseIsolation(declared, asked string) {
 	b.isolation.maybeLowered = declared == "" && asked != "" && asked != "SERIALIZABLE"
 }
 
+// chooseLevel returns the level to set for a transaction in MariaDB or MySQL, or "" to leave it at the session's.
+//
+// Autocommit statements expect a snapshot each, which one transaction provides only at READ COMMITTED. A level that
+// prevents lost updates is kept, because the application may rely on that.
+func (b *Branch) chooseLevel(mariaDB bool) (_ string, err error) {
+	b.isolation.runsReadCommitted = false
+	suits := false
+	if b.first.BeforeStart != nil {
+		if suits, err = b.first.BeforeStart(b); err != nil {
+			return "", err
+		}
+	}
+	if b.isolation.level != "" || !suits {
+		return b.isolation.level, nil
+	}
+
+	if level, err := b.Isolation(); err != nil || level != "REPEATABLE READ" {
+		return "", err
+	}
+	if mariaDB {
+		if prevents, err := b.PreventsLostUpdates(); err != nil || prevents {
+			return "", err
+		}
+	}
+	b.isolation.runsReadCommitted = true
+	return "READ COMMITTED", nil
+}
+
+// KnownIsolation is like Isolation, but returns "" rather than query the database.
+func (b *Branch) KnownIsolation() string { return b.isolation.level }
+
 // InheritIsolation is called when a held branch passes to the next request. It fails the run if that request declares a
 // stricter level than the branch is running at. declared may be empty.
 func (b *Branch) InheritIsolation(declared string) error {
@@ -75,7 +107,10 @@ func (b *Branch) InheritIsolation(declared string) error {
 // lost (unusable).
 func (b *Branch) Isolation() (_ string, err error) {
 	if b.isolation.level == "" {
-		b.isolation.level, err = b.askIsolation(b.Dialect.selectIsolation)
+		if b.isolation.sessionLevel == "" {
+			b.isolation.sessionLevel, err = b.askIsolation(b.Dialect.selectIsolation)
+		}
+		b.isolation.level = b.isolation.sessionLevel
 	}
 	return b.isolation.level, err
 }

@@ -12,7 +12,7 @@ var errQuery = errors.New("the query has failed")
 
 type failingConn struct{ Conn }
 
-func (failingConn) Query(context.Context, string, ...any) ([]string, error) { return nil, errQuery }
+func (failingConn) Query(context.Context, string, ...any) ([]Row, error) { return nil, errQuery }
 
 // A level that cannot be read was not set too late. A real branch is lost with the query's error, and a mock goes on.
 func TestIsolationLevelThatCannotBeRead(t *testing.T) {

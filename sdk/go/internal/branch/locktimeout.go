@@ -11,15 +11,31 @@ import (
 // it, and skip a write without an error. The exception is a timed branch, for which every statement that is as slow as
 // that timeout fails the run. See "Lock waits" in docs/design/libraries/branch.md.
 
-// isTimed reports whether the run's lock wait is also the branch's lock timeout in the database.
-func (b *Branch) isTimed() bool { return b.scope.Waits == wire.ShortWaits && b.Dialect.timesShortWaits }
+// checkedWaits is the wait policy of a branch whose session the agent must not terminate because of a lock wait.
+const checkedWaits wire.WaitPolicy = "checked"
+
+func (b *Branch) waitPolicy() wire.WaitPolicy {
+	if b.SessionLocks.mayPredate {
+		return checkedWaits
+	}
+	return b.scope.Waits
+}
+
+// isTimed reports whether the run's lock wait also determines the branch's lock timeout in the database.
+func (b *Branch) isTimed() bool {
+	policy := b.waitPolicy()
+	return policy == checkedWaits || policy == wire.ShortWaits && b.Dialect.timesShortWaits
+}
 
 // LockTimeout returns the lock timeout of a timed branch, or 0 for any other.
 func (b *Branch) LockTimeout() time.Duration {
-	if !b.isTimed() {
+	switch {
+	case !b.isTimed():
 		return 0
+	case b.Dialect.timesShortWaits:
+		return b.scope.LockWait
 	}
-	return b.scope.LockWait
+	return max(b.scope.LockWait.Truncate(time.Second), time.Second)
 }
 
 // LimitLockWaits restores the limit on lock waits with which the branch began, unless the session's is shorter.

@@ -3,7 +3,6 @@ package branch
 import (
 	"context"
 	"fmt"
-	"regexp"
 	"sync"
 	"sync/atomic"
 
@@ -13,12 +12,23 @@ import (
 // This file defines what a branch needs from a connection pool. The adapters for database/sql and pgx each implement
 // Conn and fill in a Pool, so the rest of the library does not depend on a driver.
 
+// A Querier sends the library's own SQL on a connection, or in one of the application's ordinary transactions.
+type Querier interface {
+	// Exec executes SQL, and discards any rows. Without arguments, it bypasses the statement cache, and PostgreSQL accepts
+	// several statements.
+	Exec(ctx context.Context, sql string, args ...any) error
+	// Query returns the rows of a query whose columns are text.
+	Query(ctx context.Context, sql string, args ...any) ([]Row, error)
+}
+
+// A Row has the values of a row, with "" for NULL.
+type Row []string
+
+func (r Row) last() string { return r[len(r)-1] }
+
 // Conn is a connection that a branch has taken from a pool.
 type Conn interface {
-	// Exec executes SQL without arguments, bypassing the statement cache. PostgreSQL accepts several statements.
-	Exec(ctx context.Context, sql string) error
-	// Query returns the last column of each row, with "" for NULL.
-	Query(ctx context.Context, sql string, args ...any) ([]string, error)
+	Querier
 	// Begin begins an ordinary transaction through the driver, for test mode. isolation may be empty.
 	Begin(ctx context.Context, isolation string) (end func(commit bool) error, err error)
 	// Physical returns a comparable value that identifies the driver's connection, or nil if there is none.
@@ -43,7 +53,10 @@ type Pool struct {
 	database atomic.Pointer[string]
 	name     atomic.Pointer[string] // the participant name
 
-	lockingCode atomic.Pointer[regexp.Regexp] // see lockingcode.go
+	patterns patterns
+
+	// DecidingReads belongs to package localtx, which remembers here which reads wait.
+	DecidingReads atomic.Value
 
 	settingsList atomic.Value // the SettingsList that the database has reported; nil until then
 
@@ -81,10 +94,19 @@ func (p *Pool) HoldSlots(limit int) chan struct{} {
 	return semaphore.(chan struct{})
 }
 
-// first returns the first value from the result of Conn.Query, or "" if there are no rows.
-func first(values []string, err error) (string, error) {
-	if err != nil || len(values) == 0 {
+// first returns the last column of the first row in the result of Query, or "" if there are no rows.
+func first(rows []Row, err error) (string, error) {
+	if err != nil || len(rows) == 0 {
 		return "", err
 	}
-	return values[0], nil
+	return rows[0].last(), nil
+}
+
+// column returns the last column of each row in the result of Query. The result is never nil.
+func column(rows []Row, err error) ([]string, error) {
+	values := make([]string, len(rows))
+	for i, row := range rows {
+		values[i] = row.last()
+	}
+	return values, err
 }

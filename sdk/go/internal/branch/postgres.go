@@ -80,14 +80,25 @@ func (postgresSettings) EndCall() string        { return "CALL concordat.end_cal
 // postgresLocks implements LockRoutines, which make the application's advisory locks last until the global commit.
 type postgresLocks struct{}
 
-func (postgresLocks) Keep() string { return "SELECT concordat.keep_locks($1)" }
-
-func (postgresLocks) Transfer(kept string) string {
-	return "CALL concordat.transfer_locks('" + strings.ReplaceAll(kept, "'", "''") + "')"
+func (postgresLocks) Keep(exempt string) string {
+	return "SELECT concordat.keep_locks($1" + exemptArgument(exempt) + ")"
 }
 
+func (postgresLocks) Transfer(kept, exempt string) string {
+	return "CALL concordat.transfer_locks(" + quote(kept) + exemptArgument(exempt) + ")"
+}
+
+func exemptArgument(exempt string) string {
+	if exempt == "" {
+		return ""
+	}
+	return ", " + quote(exempt)
+}
+
+func quote(locks string) string { return "'" + strings.ReplaceAll(locks, "'", "''") + "'" }
+
 // revision is that of the routines which this library needs.
-const revision = 8
+const revision = 9
 
 // postgresProtocol implements a branch as a PostgreSQL prepared transaction.
 type postgresProtocol struct{ b *Branch }
@@ -105,8 +116,21 @@ func (p postgresProtocol) begin(ctx context.Context, then []string) error {
 		statements = append(statements, fmt.Sprintf("CALL concordat.remember_settings(%t)", b.Settings.SharesReads()))
 	}
 	statements = append(statements, fmt.Sprintf("CALL concordat.begin_branch(%s, %d, %d, waits => '%s', began => %d)",
-		b.beginArguments(), revision, lockKey(b.scope.Run), b.scope.Waits, b.scope.BeganMillis))
-	return b.Exec(ctx, append(statements, then...)...)
+		b.beginArguments(), revision, lockKey(b.scope.Run), b.waitPolicy(), b.scope.BeganMillis))
+	if err := b.Exec(ctx, append(statements, then...)...); err != nil || !b.SessionLocks.mayPredate {
+		return err
+	}
+	return p.findExemptLocks(ctx)
+}
+
+// findExemptLocks lists the locks that a marked connection holds, before a statement of the branch can take another.
+func (p postgresProtocol) findExemptLocks(ctx context.Context) (err error) {
+	b := p.b
+	b.SessionLocks.Exempt, err = first(b.Conn.Query(ctx, "SELECT concordat.exempt_locks()"))
+	if err == nil && b.SessionLocks.Exempt == "" {
+		unmark(b.Conn)
+	}
+	return err
 }
 
 // lockKey returns the key of the advisory lock that begin_branch uses to detect a second branch of the same run. The
@@ -117,7 +141,7 @@ func lockKey(run string) int64 {
 }
 
 // needsPrepare reports whether the branch has anything to prepare and, if so, sets its receipt.
-func (p postgresProtocol) needsPrepare(ctx context.Context) (bool, error) {
+func (p postgresProtocol) needsPrepare(ctx context.Context, step step) (bool, error) {
 	b := p.b
 
 	// If the branch certainly needs a prepare, skip name_branch and build the receipt from the previous receipt on this
@@ -130,22 +154,36 @@ func (p postgresProtocol) needsPrepare(ctx context.Context) (bool, error) {
 		owner, _, _ := strings.Cut(last.Qualifier, ":")
 		return true, b.setReceipt(fmt.Sprintf("%s=%s:%s:%s:%012x", last.Participant, b.scope.Run, owner, wire.Millis(b.scope.Remaining()), rand.Uint64()>>16))
 	}
-	return p.askForReceipt(ctx, b.isPreparedEvenIfOnlyRead())
+
+	needed, notifying, err := p.askForReceipt(ctx, b.isPreparedEvenIfOnlyRead())
+	if needed || err != nil || step == stepCommit { // a commit in one phase may deliver notifications
+		return needed, err
+	}
+	if notified, err := b.mayHaveNotified(notifying); !notified {
+		return false, err
+	}
+	needed, _, err = p.askForReceipt(ctx, true)
+	return needed, err
 }
 
-// askForReceipt calls name_branch, which returns NULL if the branch can end without a prepare.
-func (p postgresProtocol) askForReceipt(ctx context.Context, evenIfOnlyRead bool) (bool, error) {
+// askForReceipt calls name_branch, which returns NULL if the branch can end without a prepare. In that case, it also
+// returns the pattern for the stored code that sends notifications.
+func (p postgresProtocol) askForReceipt(ctx context.Context, evenIfOnlyRead bool) (needed bool, notifying string, _ error) {
 	b := p.b
 	mayLock := b.Effects.SentWrite || b.SessionLocks.AreUsed
-	text, err := first(b.Conn.Query(ctx, fmt.Sprintf("SELECT concordat.name_branch(%t, %t)", evenIfOnlyRead, mayLock)))
+	rows, err := b.Conn.Query(ctx, fmt.Sprintf("SELECT concordat.name_branch(%t, %t), concordat.notifying_code()", evenIfOnlyRead, mayLock))
+	if err != nil || len(rows) == 0 {
+		return false, "", err
+	}
+	text := rows[0][0]
 	if text == "" {
-		return false, err
+		return false, rows[0].last(), nil
 	}
 	if err := b.setReceipt(text); err != nil {
-		return false, err
+		return false, "", err
 	}
 	b.Pool.receipts.put(b.Conn.Physical(), b.receipt, b.Pool.Open())
-	return true, nil
+	return true, "", nil
 }
 
 // prepare prepares the transaction. If mark_branch rejects a derived receipt, a savepoint keeps the branch usable, and the
@@ -161,7 +199,7 @@ func (p postgresProtocol) prepare(ctx context.Context, closing []string) error {
 	if err := p.b.Exec(ctx, "ROLLBACK TO SAVEPOINT concordat_mark"); err != nil {
 		return err
 	}
-	if _, err := p.askForReceipt(ctx, true); err != nil {
+	if _, _, err := p.askForReceipt(ctx, true); err != nil {
 		return err
 	}
 	return p.markAndPrepare(ctx, nil)
@@ -220,10 +258,13 @@ func (p postgresProtocol) rollback(ctx context.Context) error {
 // round trip to a different session. If the branch took no session locks, existing locks are left alone, since the
 // application may have taken them when the pool opened the connection.
 func (p postgresProtocol) endTransaction(ctx context.Context) error {
-	if p.b.SessionLocks.AreUsed {
-		return p.b.Exec(ctx, "ROLLBACK", "SELECT pg_catalog.pg_advisory_unlock_all()")
+	switch locks := p.b.SessionLocks; {
+	case !locks.AreUsed:
+		return p.b.Exec(ctx, "ROLLBACK")
+	case locks.Exempt != "":
+		return p.b.Exec(ctx, "ROLLBACK", "CALL concordat.release_locks("+quote(locks.Exempt)+")")
 	}
-	return p.b.Exec(ctx, "ROLLBACK")
+	return p.b.Exec(ctx, "ROLLBACK", "SELECT pg_catalog.pg_advisory_unlock_all()")
 }
 
 func (p postgresProtocol) maySettle() bool { return true }

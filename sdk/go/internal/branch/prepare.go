@@ -37,7 +37,7 @@ func (b *Branch) Prepare(ctx context.Context, closing []string) error {
 
 // needsPrepare is that of the protocol, but explains its error. Nothing that could end the transaction was sent yet.
 func (b *Branch) needsPrepare(ctx context.Context, step step) (bool, error) {
-	needed, err := b.protocol.needsPrepare(ctx)
+	needed, err := b.protocol.needsPrepare(ctx, step)
 	switch {
 	case b.isRetryableLoss(err):
 		return false, b.Fail(wire.Conflict(wire.ConnectionLost, Final(err)))

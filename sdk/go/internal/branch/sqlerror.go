@@ -27,10 +27,12 @@ const (
 	stateInsufficientPrivilege = "42501"
 	stateUndefinedObject       = "42704"
 
+	numberLockWaitTimeout  = 1205
 	numberUnknownXID       = 1397
 	numberConnectionKilled = 1927
 	numberServerGone       = 2006
 	numberServerLost       = 2013
+	numberLockNowait       = 3572
 	numberIdleTimeout      = 4031
 )
 

@@ -32,15 +32,33 @@ func testDialect(postgres bool) *Dialect {
 // testProtocol implements a branch as an ordinary transaction that stays open until it is settled. It uses no stored
 // routines, so writes are detected only by scanning the SQL.
 type testProtocol struct {
-	b   *Branch
-	end func(commit bool) error // nil until the transaction has begun
+	b       *Branch
+	mariaDB bool
+	end     func(commit bool) error // nil until the transaction has begun
 }
 
-func (p *testProtocol) begin(ctx context.Context, then []string) (err error) {
-	if p.end, err = p.b.Conn.Begin(context.WithoutCancel(ctx), p.b.isolation.level); err != nil {
+func (p *testProtocol) begin(ctx context.Context, then []string) error {
+	if err := p.start(ctx); err != nil {
 		return err
 	}
 	return p.b.Exec(ctx, then...)
+}
+
+func (p *testProtocol) start(ctx context.Context) (err error) {
+	level := p.b.isolation.level
+	if p.b.Dialect.SharesSnapshot {
+		if level, err = p.b.chooseLevel(p.mariaDB); err != nil {
+			return err
+		}
+	}
+	p.end, err = p.b.Conn.Begin(context.WithoutCancel(ctx), level)
+	return err
+}
+
+func (p *testProtocol) abandon(context.Context) error {
+	end := p.end
+	p.end = nil
+	return end(false)
 }
 
 func (p *testProtocol) rollback(context.Context) error {
@@ -51,7 +69,7 @@ func (p *testProtocol) rollback(context.Context) error {
 }
 
 // needsPrepare always returns true, and prepare does nothing. Together they keep the transaction open until settle.
-func (p *testProtocol) needsPrepare(context.Context) (bool, error) { return true, nil }
+func (p *testProtocol) needsPrepare(context.Context, step) (bool, error) { return true, nil }
 
 func (p *testProtocol) prepare(context.Context, []string) error           { return nil }
 func (p *testProtocol) endRead(context.Context, []string) error           { return p.end(true) }

@@ -37,14 +37,15 @@ func NewClient(at *cluster.Client, keys wire.Keys, tracer wire.Tracer) *Client {
 
 // Options configure one transaction. See the corresponding With functions in package concordat.
 type Options struct {
-	ID         string // the id passed to WithID, or else the id generated for the current run
-	ChosenID   bool   // whether the application chose the id with WithID
-	Timeout    time.Duration
-	MaxRetries int
-	Name       string
-	Isolation  string
-	Hold       bool
-	OnePhase   bool
+	ID          string // the id passed to WithID, or else the id generated for the current run
+	ChosenID    bool   // whether the application chose the id with WithID
+	Timeout     time.Duration
+	MaxRetries  int
+	Name        string
+	Isolation   string
+	Hold        bool
+	OnePhase    bool
+	NoReadWaits bool
 }
 
 // Transaction runs f as a transaction, and retries it after conflicts. If ctx already belongs to a run, f becomes part

@@ -54,7 +54,7 @@ func (t *transaction) run(ctx context.Context, f func(context.Context) error) (_
 
 	// WithID rules out a one-phase commit, because only the cluster's log can detect a repeated id.
 	onePhase := t.OnePhase && !t.ChosenID
-	r := request.Start(ctx, request.Config{Run: run, Keys: t.keys, Isolation: t.Isolation, OnePhase: onePhase, InjectTrace: t.tracer.Inject})
+	r := request.Start(ctx, request.Config{Run: run, Keys: t.keys, Isolation: t.Isolation, OnePhase: onePhase, NoReadWaits: t.NoReadWaits, InjectTrace: t.tracer.Inject})
 	defer r.Close()
 	t.noteRun(r, now)
 

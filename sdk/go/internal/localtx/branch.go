@@ -41,6 +41,9 @@ type Scope struct {
 	// suits first. It is called with the request lock held.
 	Branch func(ctx context.Context, p *branch.Pool, first branch.FirstUse) (*Branch, error)
 
+	SafeMethod  bool        // the request is a GET or a HEAD
+	NoReadWaits atomic.Bool // see readwaits.go
+
 	// ManySubtransactions is set when a branch has created enough subtransactions to slow down other sessions.
 	ManySubtransactions atomic.Bool
 	// WriteStatements counts the statements that appear to be writes.
@@ -68,6 +71,7 @@ type Branch struct {
 	shared    sharedReads    // the queries that share the open savepoint; see sharedreads.go
 	writers   int            // the number of local transactions that have sent a write
 	snapshot  snapshot       // who may have taken the branch's snapshot; see snapshot.go
+	reads     branchReads    // see readwaits.go
 
 	// LostLocks reports whether an earlier call in the hold locked rows and then rolled back its local transaction,
 	// which releases the locks in PostgreSQL. The caller believes that the rows are still locked, so a later write

@@ -17,18 +17,18 @@ type mariaDB struct {
 	endCall error
 }
 
-func (c mariaDB) Exec(_ context.Context, text string) error {
+func (c mariaDB) Exec(_ context.Context, text string, _ ...any) error {
 	if strings.Contains(text, "end_call()") {
 		return c.endCall
 	}
 	return nil
 }
 
-func (mariaDB) Query(_ context.Context, text string, _ ...any) ([]string, error) {
+func (mariaDB) Query(_ context.Context, text string, _ ...any) ([]branch.Row, error) {
 	if strings.Contains(text, "begin_branch") {
-		return []string{"bank=id:run00001:owner:1:0123456789ab"}, nil
+		return []branch.Row{{"bank=id:run00001:owner:1:0123456789ab"}}, nil
 	}
-	return []string{"11.8.0-MariaDB"}, nil
+	return []branch.Row{{"11.8.0-MariaDB"}}, nil
 }
 
 func (mariaDB) Release(bool) {}

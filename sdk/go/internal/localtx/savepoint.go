@@ -54,7 +54,9 @@ type Tx struct {
 	settings  localSettings // its SET LOCAL values
 	work      work          // what its commit would keep; see committed.go
 
-	accesses []sqltext.Access // how it has reached rows; tracked only by needsRepeatableRead
+	sentStatement bool
+	accessed      bool             // it has reached rows, in MariaDB or MySQL
+	accesses      []sqltext.Access // how it has reached rows; tracked only by needsRepeatableRead
 
 	lockingRead bool // it locked rows, as with SELECT FOR UPDATE; tracked only by checkReleasedLocks
 	changedRows bool // it sent a write other than a locking read; tracked only by checkReleasedLocks

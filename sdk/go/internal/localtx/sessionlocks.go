@@ -31,7 +31,7 @@ func (s *Statement) keepLocks(from *Handle) error {
 		return nil
 	}
 
-	kept, err := b.Ask(b.Dialect.Locks.Keep(), locks.Kept)
+	kept, err := b.Ask(b.Dialect.Locks.Keep(locks.Exempt), locks.Kept)
 	locks.Kept = kept
 	locks.HaveChanged = changes
 	return b.LoseAfter(err) // an error makes the branch unusable
@@ -43,5 +43,5 @@ func (b *Branch) transferLocks() []string {
 	if !b.SessionLocks.AreUsed || b.Dialect.Locks == nil {
 		return nil
 	}
-	return []string{b.Dialect.Locks.Transfer(b.SessionLocks.Kept)}
+	return []string{b.Dialect.Locks.Transfer(b.SessionLocks.Kept, b.SessionLocks.Exempt)}
 }

@@ -7,11 +7,14 @@ package localtx
 //   - In autocommit mode, it begins the branch at READ COMMITTED, where every statement gets a fresh snapshot. Work that
 //     needs the snapshot or the gap locks of REPEATABLE READ is then refused.
 //   - In a local transaction, it leaves the level as it is. Only that transaction may then read from the snapshot.
+//
+// A branch that has only sent plain reads starts again instead, and the next statement then decides.
 
 import (
 	"cmp"
 	"slices"
 
+	"github.com/concordat-tx/concordat/sdk/go/internal/branch"
 	"github.com/concordat-tx/concordat/sdk/go/internal/localtx/sqltext"
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
@@ -21,6 +24,9 @@ type snapshot struct {
 	first  *Tx  // the first transaction that accessed rows
 	shared bool // another one has done so too
 	reader *Tx  // the first transaction that read from the snapshot
+
+	accessed bool // a statement has accessed rows
+	isKept   bool // a statement has done what a new start would lose
 }
 
 // isInherited records an access by tx, and reports whether it could use a snapshot that another transaction took.
@@ -36,10 +42,14 @@ func (s *snapshot) isInherited(tx *Tx, access sqltext.Access) bool {
 	return s.reader != nil && s.reader != tx && (reads || !tx.implicit)
 }
 
+func (tx *Tx) asksForReadCommitted() bool {
+	return tx.isolation == "READ COMMITTED" || tx.isolation == "READ UNCOMMITTED"
+}
+
 // needsRepeatableRead records an access by tx, and reports whether it could behave differently at READ COMMITTED.
 func (tx *Tx) needsRepeatableRead(access sqltext.Access) bool {
 	switch {
-	case tx.isolation == "READ COMMITTED", tx.isolation == "READ UNCOMMITTED":
+	case tx.asksForReadCommitted():
 		return false
 	case tx.implicit:
 		return access == sqltext.JoinedWrite
@@ -51,6 +61,110 @@ func (tx *Tx) needsRepeatableRead(access sqltext.Access) bool {
 		tx.accesses = append(tx.accesses, access)
 	}
 	return reliesOnGaps || readsAgain
+}
+
+// beforeStart is the branch.FirstUse.BeforeStart of a statement.
+func (s *Statement) beforeStart(scope *Scope, b *branch.Branch) (suitsReadCommitted bool, _ error) {
+	isAutocommit := s.tx == nil || s.tx.implicit
+	return isAutocommit && s.traits.SuitsReadCommitted(), s.awaitUnlocked(scope, b)
+}
+
+// renewSnapshot starts the branch again if the statement needs a new snapshot, another level or a wait, and if that
+// loses nothing.
+func (s *Statement) renewSnapshot() error {
+	b := s.branch
+	if !b.Dialect.SharesSnapshot || len(s.traits.Accesses) == 0 || !s.seemsFreeToStartAgain() {
+		return nil
+	}
+	if gains, err := s.gainsFromNewStart(); !gains {
+		return err
+	}
+	if b.snapshot.accessed {
+		if onlyRead, err := b.HasOnlyRead(); !onlyRead {
+			return err
+		}
+	}
+
+	// The transaction sets its savepoints again when it becomes current.
+	b.snapshot, b.current = snapshot{}, nil
+	s.tx.Restart()
+	first := branch.FirstUse{Isolation: s.tx.isolation, BeforeStart: func(started *branch.Branch) (bool, error) { return s.beforeStart(b.scope, started) }}
+
+	// An open transaction has been promised the present level.
+	if s.tx.accessed || slices.ContainsFunc(b.open, func(tx *Tx) bool { return tx != s.tx }) {
+		return b.StartAgain(first)
+	}
+	return b.StartAfresh(b.scope.Isolation(), first)
+}
+
+// mayStartAgainLater reports whether the branch could start again after a further plain read.
+func (b *Branch) mayStartAgainLater() bool {
+	declared := b.scope.Isolation()
+	return !b.snapshot.isKept && !b.IsHeld() && !b.scope.Serializable && declared != "REPEATABLE READ" && declared != "SERIALIZABLE"
+}
+
+// seemsFreeToStartAgain checks the conditions that need no query.
+func (s *Statement) seemsFreeToStartAgain() bool {
+	b := s.branch
+	switch {
+	case slices.ContainsFunc(b.open, func(tx *Tx) bool { return tx != s.tx && tx.sentStatement }):
+		return false
+	case b.snapshot.accessed:
+		return b.mayStartAgainLater()
+	}
+	return !b.snapshot.isKept && !b.HasEarlierCalls && b.Depth <= 1
+}
+
+// gainsFromNewStart reports whether the statement needs a new start, and whether the branch's level allows one.
+func (s *Statement) gainsFromNewStart() (bool, error) {
+	b, tx := s.branch, s.tx
+	if !b.snapshot.accessed {
+		return s.wait.isDue, nil
+	}
+
+	needsOwn := false // a snapshot, or gap locks
+	switch {
+	case tx.accessed, b.scope.Isolation() != "":
+	case !tx.implicit:
+		needsOwn = !b.RunsReadCommitted() || !tx.asksForReadCommitted()
+	case b.RunsReadCommitted():
+		needsOwn = slices.Contains(s.traits.Accesses, sqltext.JoinedWrite)
+	default:
+		needsOwn = slices.Contains(s.traits.Accesses, sqltext.SnapshotRead)
+	}
+	if !needsOwn && !s.wait.isDue {
+		return false, nil
+	}
+
+	switch level, err := b.Isolation(); {
+	case err != nil, level == "SERIALIZABLE":
+		return false, err
+	case level == "REPEATABLE READ":
+		return !tx.accessed, nil
+	}
+	return s.wait.isDue, nil
+}
+
+// noteAccesses records what a new start would lose once the statement has run.
+func (s *Statement) noteAccesses() error {
+	b, traits := s.branch, s.traits
+	s.tx.sentStatement = true
+	if !b.Dialect.SharesSnapshot {
+		return nil
+	}
+
+	// A new transaction would get the session's new defaults.
+	changesDefaults := traits.Isolation != "" || mayChangeReadOnlyDefault(traits)
+	accesses := len(traits.Accesses) > 0
+	s.tx.accessed = s.tx.accessed || accesses
+	b.snapshot.accessed = b.snapshot.accessed || accesses
+	b.snapshot.isKept = b.snapshot.isKept || changesDefaults || traits.Write || accesses && !traits.IsSinglePlainRead()
+
+	mayNeedStart := b.scope.Isolation() == "" || b.scope.readsWait() && !b.scope.SafeMethod
+	if accesses && mayNeedStart && b.mayStartAgainLater() && traits.MayUseTemporaryTable() {
+		return b.BeforeTemporaryTable()
+	}
+	return nil
 }
 
 // checkSnapshot fails the run if the statement could see other rows than it would outside a branch.

@@ -51,6 +51,8 @@ type Statement struct {
 	beside  bool           // the statement runs inside another local transaction's savepoint; see overlap.go
 	ownWait bool           // the application set its own lock timeout, as with NOWAIT, and handles the error
 
+	wait pendingWait // see readwaits.go
+
 	changesSettings bool // its SQL text changes a setting, and the database has routines to track settings
 	changedNoRows   bool // see ReportRows
 
@@ -77,7 +79,7 @@ func (scope *Scope) Do(ctx context.Context, from Source, batch []sqltext.SQL, se
 
 	// InTurn holds the request lock, so that only one statement at a time uses the connection.
 	return scope.Turns.InTurn(ctx, func() error {
-		s := &Statement{tx: from.Tx, site: scope.Failures.Survey.Site()}
+		s := &Statement{tx: from.Tx, batch: batch, site: scope.Failures.Survey.Site()}
 		s.Ctx, s.cancel = scope.Turns.join(ctx)
 		if err := scope.start(s, from, batch); err != nil {
 			s.cancel()
@@ -96,8 +98,11 @@ func (scope *Scope) Do(ctx context.Context, from Source, batch []sqltext.SQL, se
 		// Record a failure in advance, in case send panics. End replaces it with the real result.
 		s.err = errors.New("it panicked")
 		s.unseen.Store(true)
+		err := s.awaitWriters()
 		s.sent, s.lockTimeout = time.Now(), b.LockTimeout()
-		err := send(s)
+		if err == nil {
+			err = send(s)
+		}
 		if s.Rows == nil {
 			s.End(err, true)
 			b.CompleteStatement()
@@ -115,8 +120,11 @@ func (scope *Scope) Do(ctx context.Context, from Source, batch []sqltext.SQL, se
 
 // start finds or begins the branch, checks that the statement can run there, and sends any SQL that must precede it.
 func (scope *Scope) start(s *Statement, from Source, batch []sqltext.SQL) error {
-	first := branch.FirstUse{SuitsReadCommitted: func(syntax branch.Syntax) bool {
-		return sqltext.Analyze(syntax, batch...).SuitsReadCommitted()
+	first := branch.FirstUse{BeforeStart: func(b *branch.Branch) (bool, error) {
+		s.traits = sqltext.Analyze(b.Dialect.Syntax, batch...)
+		s.traits.GainAccesses(b.StoredCode, batch)
+		s.planWait(scope, b)
+		return s.beforeStart(scope, b)
 	}}
 	b, err := scope.Branch(from.Handle.routing(s.Ctx), from.Pool, first)
 	if err != nil {
@@ -127,12 +135,13 @@ func (scope *Scope) start(s *Statement, from Source, batch []sqltext.SQL) error 
 	}
 	s.branch = b
 	s.Conn = b.Conn
-	s.batch, s.traits = batch, b.analyze(batch)
+	s.traits = b.analyze(batch)
 	s.changesSettings = s.traits.ChangesSettings() && b.Dialect.Settings != nil
-	if !s.traits.Write {
-		for _, statement := range batch {
-			b.NoteRead(statement.Text)
-		}
+	if s.traits.GainAccesses(b.StoredCode, batch) {
+		b.Effects.NamedLockingCode = true
+	}
+	for _, statement := range batch {
+		b.NoteText(statement.Text)
 	}
 
 	// The library cannot see what the application does with a raw connection, so assume that it changes settings.
@@ -174,15 +183,26 @@ func (scope *Scope) start(s *Statement, from Source, batch []sqltext.SQL) error 
 		return err
 	}
 
-	// Reject the statement if it would get weaker isolation than the application may expect. There are two cases:
+	// Reject the statement if it would get weaker isolation than the application may expect. There are three cases:
 	//
 	//   - An earlier call in the hold locked some rows, but released the locks by rolling back its local transaction.
 	//     The rows may have changed since then, so writing now could cause a lost update.
 	//   - The statement could read from the snapshot of an earlier one, or lack the locks that it expects.
+	//   - It writes to a table that the branch has read while another's changes to it were undecided.
 	if err := s.checkReleasedLocks(); err != nil {
 		return err
 	}
+	s.planWait(scope, b.Branch)
+	if err := s.renewSnapshot(); err != nil {
+		return err
+	}
 	if err := s.checkSnapshot(); err != nil {
+		return err
+	}
+	if err := s.noteTables(); err != nil {
+		return err
+	}
+	if err := s.noteAccesses(); err != nil {
 		return err
 	}
 

@@ -2,9 +2,11 @@ package request
 
 import (
 	"context"
+	"net/http"
 	"sync/atomic"
 
 	"github.com/concordat-tx/concordat/sdk/go/internal/branch"
+	"github.com/concordat-tx/concordat/sdk/go/internal/localtx"
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
@@ -27,6 +29,10 @@ type outside struct {
 // was almost certainly meant to use the transaction's context.
 type ordinary struct {
 	runs atomic.Int32 // the number of runs that the handler currently has in progress
+
+	safeMethod bool
+	mayWait    bool
+	waits      localtx.OrdinaryWaits
 }
 
 // From returns the request in ctx, or nil.
@@ -50,8 +56,21 @@ func derivesFromRun(ctx context.Context) bool {
 	return From(ctx) != nil || ctx.Value(key{}) == outside{enclosed: true}
 }
 
-// Ordinary returns the context for an incoming request without a transaction.
-func Ordinary(ctx context.Context) context.Context { return context.WithValue(ctx, key{}, &ordinary{}) }
+// ordinaryContext returns the context for an incoming request without a transaction.
+func ordinaryContext(ctx context.Context, method string, route Route) context.Context {
+	safe := isSafeMethod(method)
+	return context.WithValue(ctx, key{}, &ordinary{safeMethod: safe, mayWait: !safe && !route.NoReadWaits})
+}
+
+func isSafeMethod(method string) bool { return method == http.MethodGet || method == http.MethodHead }
+
+// OrdinaryWaits returns nil unless ctx belongs to an ordinary request whose reads may wait.
+func OrdinaryWaits(ctx context.Context) *localtx.OrdinaryWaits {
+	if handler, ok := ctx.Value(key{}).(*ordinary); ok && handler.mayWait {
+		return &handler.waits
+	}
+	return nil
+}
 
 // InTransaction reports whether ctx belongs to a run that has not ended.
 func InTransaction(ctx context.Context) bool {

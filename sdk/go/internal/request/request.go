@@ -19,13 +19,14 @@ import (
 
 // Config describes a request.
 type Config struct {
-	Run       wire.Run
-	Keys      wire.Keys    // the keys for signing calls
-	Incoming  *wire.Signed // the header that the service received; nil in a caller
-	Isolation string       // the branches' isolation level; may be empty
-	OnePhase  bool         // whether the caller allows a one-phase commit
-	Test      bool         // test mode: branches are ordinary transactions, and calls carry no header
-	Survey    *wire.Survey // nil unless a survey runs the request, which also requires Test
+	Run         wire.Run
+	Keys        wire.Keys    // the keys for signing calls
+	Incoming    *wire.Signed // the header that the service received; nil in a caller
+	Isolation   string       // the branches' isolation level; may be empty
+	OnePhase    bool         // whether the caller allows a one-phase commit
+	NoReadWaits bool         // whether reads go on without waiting for undecided branches
+	Test        bool         // test mode: branches are ordinary transactions, and calls carry no header
+	Survey      *wire.Survey // nil unless a survey runs the request, which also requires Test
 
 	InjectTrace func(context.Context, http.Header) // adds the trace context to a call; may be nil
 }
@@ -83,6 +84,8 @@ func Start(ctx context.Context, config Config) *Request {
 	r.Branches = newBranches(scope, turns, r.Effects, config)
 	r.Calls = newCalls(scope, turns, r.Effects, r.Branches.hasUsedPool, config)
 	r.scope = r.Branches.scope
+	r.scope.SafeMethod = config.inService() && isSafeMethod(config.Incoming.Method) || inOrdinaryRequest && handler.safeMethod
+	r.scope.NoReadWaits.Store(config.NoReadWaits || config.Test)
 
 	// A handler that hangs must not keep its locks.
 	r.unwatch = context.AfterFunc(ctx, r.Rollback)

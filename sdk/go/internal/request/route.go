@@ -38,6 +38,7 @@ type Route struct {
 	Isolation   sql.IsolationLevel
 	MaxTimeout  time.Duration
 	Independent bool
+	NoReadWaits bool
 
 	DiscardDeclinedWrites bool
 }
@@ -49,6 +50,9 @@ func (route Route) takesPart() bool { return route.Incoming == Accept || route.I
 func (route Route) apply(r *Request) error {
 	if err := r.Branches.RaiseIsolation(branch.LevelName(route.Isolation)); err != nil {
 		return err
+	}
+	if route.NoReadWaits {
+		r.scope.NoReadWaits.Store(true)
 	}
 	if route.Independent {
 		if err := r.Branches.Independent(); err != nil {
@@ -117,6 +121,7 @@ func newRouter(config ServiceConfig) (*router, error) {
 		route.Isolation = cmp.Or(route.Isolation, config.Default.Isolation)
 		route.MaxTimeout = cmp.Or(route.MaxTimeout, config.Default.MaxTimeout)
 		route.Independent = route.Independent || config.Default.Independent
+		route.NoReadWaits = route.NoReadWaits || config.Default.NoReadWaits
 		route.DiscardDeclinedWrites = route.DiscardDeclinedWrites || config.Default.DiscardDeclinedWrites
 		s.routes.Handle(pattern, &routeEntry{Route: route})
 	}

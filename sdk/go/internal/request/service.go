@@ -126,7 +126,7 @@ func (s *Service) Join(ctx context.Context, method, path string, headers http.He
 		if file := surveyFile(); file != "" && route.Incoming != Ignore {
 			return beginSurvey(ctx, file, route.Route, method, path)
 		}
-		return Ordinary(ctx), nil, nil // mark the context, so that wrapped pools accept it without a transaction
+		return ordinaryContext(ctx, method, route.Route), nil, nil // mark the context, so that wrapped pools accept it without a transaction
 	}
 
 	// run.End is empty for an application's call. When the caller's library ends a hold, it sends a request with End

@@ -6,10 +6,12 @@ import (
 	"net/http"
 	"os"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/concordat-tx/concordat/sdk/go/internal/branch"
 	"github.com/concordat-tx/concordat/sdk/go/internal/localtx"
+	"github.com/concordat-tx/concordat/sdk/go/internal/localtx/sqltext"
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
@@ -31,6 +33,35 @@ func surveyed(err error) error {
 		return r.(*Request).Failures.Survey.Refuse(err)
 	}
 	return err
+}
+
+const maxSurveyedText = 64 << 10
+
+// surveyedShapes is the set of the surveyedShape values that this process has recorded.
+var surveyedShapes sync.Map
+
+type surveyedShape struct {
+	file      string
+	shape     sqltext.Shape
+	inRequest bool
+}
+
+// SurveyStatement records a statement on a wrapped pool, once for each shape inside requests and once outside them. r
+// may be nil.
+func SurveyStatement(r *Request, p *branch.Pool, text string) {
+	file := surveyFile()
+	if file == "" || len(text) > maxSurveyedText {
+		return
+	}
+
+	survey := &wire.Survey{File: file}
+	if r != nil && r.config.Survey != nil {
+		survey = r.config.Survey
+	}
+	shape := sqltext.Analyze(p.Syntax(), sqltext.SQL{Text: text}).Shape()
+	if _, recorded := surveyedShapes.LoadOrStore(surveyedShape{file, shape, survey.ID != ""}, true); !recorded {
+		survey.Statement(text)
+	}
 }
 
 // surveyedRequest implements Joined in a survey.

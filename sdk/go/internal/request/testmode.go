@@ -27,7 +27,7 @@ func (s *Service) joinTest(ctx context.Context, run *Request, method, path strin
 	route := s.router.route(method, path, true)
 	switch {
 	case route.Incoming == Ignore:
-		return Ordinary(ctx), nil, nil
+		return ordinaryContext(ctx, method, route.Route), nil, nil
 	case !route.takesPart():
 		return ctx, nil, Refusal(route.whyNot(method, path))
 	case run.IsSerializable():

@@ -30,6 +30,11 @@ func (s *Survey) recordError(event string, err error) {
 // Discard records the site of a committed write that the request's failure has rolled back.
 func (s *Survey) Discard(site string) { s.record("discard", map[string]any{"site": site}) }
 
+// Statement records the text and the site of a statement. Outside a request, the survey has no ID.
+func (s *Survey) Statement(text string) {
+	s.record("statement", map[string]any{"sql": text, "site": s.Site()})
+}
+
 // End records the end of the request. failure says why a successful request could not commit, and may be nil.
 func (s *Survey) End(route string, status int, usedPool bool, failure error) {
 	s.record("end", map[string]any{"route": route, "status": status, "database": usedPool, "message": surveyMessage(failure)})

@@ -91,11 +91,12 @@ func newService() (*concordat.Service, error) {
 	config := concordat.ServiceConfig{
 		Name:    os.Getenv("SERVICE_NAME"),
 		Tracer:  tracer,
-		Default: concordat.Route{MaxTimeout: 30 * time.Second},
+		Default: concordat.Route{MaxTimeout: 30 * time.Second, NoReadWaits: os.Getenv("NO_READ_WAITS") != ""},
 		Routes: map[string]concordat.Route{
-			"/required":    {Incoming: concordat.Require},
-			"/ignored":     {Incoming: concordat.Ignore},
-			"/independent": {Incoming: concordat.Accept, Independent: true},
+			"/required":      {Incoming: concordat.Require},
+			"/ignored":       {Incoming: concordat.Ignore},
+			"/independent":   {Incoming: concordat.Accept, Independent: true},
+			"/no_read_waits": {Incoming: concordat.Accept, NoReadWaits: true, DiscardDeclinedWrites: true},
 		},
 	}
 	for _, path := range []string{"/run", "/default", "/idle", "/guarded", "/headers", "/gateway"} {
@@ -140,7 +141,7 @@ func serve(handler http.Handler) {
 	}
 }
 
-var scriptPaths = []string{"/run", "/default", "/idle", "/required", "/refused", "/serializable", "/repeatable-read", "/read-committed", "/read-uncommitted", "/guarded", "/independent"}
+var scriptPaths = []string{"/run", "/default", "/idle", "/required", "/refused", "/serializable", "/repeatable-read", "/read-committed", "/read-uncommitted", "/guarded", "/independent", "/no_read_waits"}
 
 // guard is the application's authentication, for the route /guarded.
 func guard(next http.Handler) http.Handler {

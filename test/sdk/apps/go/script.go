@@ -29,6 +29,7 @@ type step struct {
 	Lock, Direct, Flush, Cancel, Separate, Hold       bool
 	ReadOnly                                          bool `json:"read_only"`
 	OnePhase                                          bool `json:"one_phase"`
+	NoReadWaits                                       bool `json:"no_read_waits"`
 	Headers                                           map[string]string
 	To                                                []string
 	Payload, Client                                   json.RawMessage
@@ -371,6 +372,9 @@ func (sc scope) cluster(ctx context.Context, s step) error {
 	}
 	if s.OnePhase {
 		options = append(options, concordat.WithOnePhaseCommit())
+	}
+	if s.NoReadWaits {
+		options = append(options, concordat.WithNoReadWaits())
 	}
 	if s.Hold {
 		options = append(options, concordat.WithHold())

@@ -61,6 +61,7 @@ func Raw(ctx context.Context, c *sql.Conn, f func(driverConn any) error) error {
 		}
 		if r == nil {
 			wrapped.usedOutside = true
+			wrapped.ordinary.isUnknown = true
 			return wrapped.outside(ctx, func(target) error { return wrapped.borrowed.Raw(f) })
 		}
 		return r.Branches.Do(ctx, wrapped.source(r), localtx.Raw, func(s *localtx.Statement) error { return s.Conn.(*session).Raw(f) })
@@ -121,40 +122,12 @@ type session struct {
 	panicked bool     // a statement panicked on this connection
 }
 
-func (s *session) Exec(ctx context.Context, text string) error {
-	_, err := s.ExecContext(ctx, text)
-	return err
+func (s *session) Exec(ctx context.Context, text string, args ...any) error {
+	return querier{s.Conn}.Exec(ctx, text, args...)
 }
 
-// Query returns the last column of each row, with "" for NULL.
-func (s *session) Query(ctx context.Context, text string, args ...any) (values []string, err error) {
-	rows, err := s.QueryContext(ctx, text, args...)
-	if err != nil {
-		return nil, err
-	}
-	defer rows.Close()
-	columns, err := rows.Columns()
-	if err != nil {
-		return nil, err
-	}
-
-	// Scan every column into the same variable, so that the last one wins.
-	var last sql.NullString
-	into := make([]any, len(columns))
-	for i := range into {
-		into[i] = &last
-	}
-
-	for rows.Next() {
-		if err := rows.Scan(into...); err != nil {
-			return nil, err
-		}
-		values = append(values, last.String)
-	}
-	if err := rows.Err(); err != nil {
-		return nil, err
-	}
-	return values, rows.Close()
+func (s *session) Query(ctx context.Context, text string, args ...any) ([]branch.Row, error) {
+	return querier{s.Conn}.Query(ctx, text, args...)
 }
 
 // Begin begins an ordinary transaction for test mode, and returns the function that ends it.

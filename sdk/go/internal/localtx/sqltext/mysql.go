@@ -101,8 +101,4 @@ func (ts tokens) assignsLockTimeout(i int) bool {
 		(ts.at(i-1).is("set", ",", "session", "local", "statement") || ts.systemVariable(i) != "")
 }
 
-// isPlainRead always returns false. The answer only decides whether queries can share a savepoint, and in MariaDB and
-// MySQL, a query outside a local transaction needs no savepoint at all.
-func (mysql) isPlainRead(tokens) bool { return false }
-
 func (mysql) savepointName(name string) string { return "`" + strings.ToLower(name) + "`" }

@@ -88,7 +88,7 @@ func (a *analysis) read(text string) tokens {
 		v := other.validity()
 		a.NeedsMode = a.NeedsMode || min(v, bestValidity) > invalid
 		if v > bestValidity {
-			best, bestValidity = other, v
+			best, bestValidity, a.escaping = other, v, e
 		}
 	}
 

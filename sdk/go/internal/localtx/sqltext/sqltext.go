@@ -48,6 +48,11 @@ type Traits struct {
 	Savepoints []Savepoint
 	Accesses   []Access // in order; only in MariaDB and MySQL
 	Statements int      // the number of statements that are not empty
+
+	// The tokens of those statements, and the rules by which they were read.
+	statements []tokens
+	grammar    grammar
+	escaping   escaping
 }
 
 // Savepoint describes a statement that sets, releases or rolls back to a savepoint.
@@ -77,13 +82,14 @@ func AnalyzeInMode(syntax branch.Syntax, mode string, batch ...SQL) Traits {
 }
 
 func analyze(g grammar, possible []escaping, batch []SQL) Traits {
-	a := analysis{grammar: g, escapings: possible}
+	a := analysis{Traits: Traits{grammar: g, escaping: possible[0]}, escapings: possible}
 	onlyPlainReads := true
 	for _, sql := range batch {
 		a.args = sql.Args
 		for i, statement := range a.read(sql.Text).statements() {
 			a.isFirst = i == 0
 			a.Statements++
+			a.statements = append(a.statements, statement)
 			a.command(statement)
 			a.clauses(statement)
 			a.Accesses = append(a.Accesses, a.grammar.accesses(statement)...)
@@ -118,6 +124,8 @@ type grammar interface {
 	accesses(ts tokens) []Access
 	// savepointName quotes and normalizes a name for Savepoint.Name.
 	savepointName(name string) string
+	// nameQuote returns the character that quotes an identifier.
+	nameQuote() string
 }
 
 var grammars = [...]grammar{branch.PostgresSyntax: postgres{}, branch.MySQLSyntax: mysql{}}
@@ -125,7 +133,6 @@ var grammars = [...]grammar{branch.PostgresSyntax: postgres{}, branch.MySQLSynta
 // analysis accumulates the traits of a batch while its statements are scanned.
 type analysis struct {
 	Traits
-	grammar   grammar
 	escapings []escaping // those that the session may have
 	args      []any      // the arguments of the SQL being scanned
 	isFirst   bool       // the statement being scanned is the first of its SQL string

@@ -112,7 +112,10 @@ func TestAccesses(t *testing.T) {
 }
 
 func TestPlainReads(t *testing.T) {
-	var file struct{ Words, Plain, Other []string }
+	var file struct {
+		Words, Plain, Other []string
+		MySQLWords          []string `json:"mysql_words"`
+	}
 	text, err := os.ReadFile("../../../../testdata/plain-reads.json")
 	if err == nil {
 		err = json.Unmarshal(text, &file)
@@ -123,6 +126,9 @@ func TestPlainReads(t *testing.T) {
 
 	if !slices.Equal(harmlessWords, file.Words) || !slices.IsSorted(harmlessWords) {
 		t.Errorf("the words are %v, want %v in order", harmlessWords, file.Words)
+	}
+	if !slices.Equal(harmlessMySQLWords, file.MySQLWords) || !slices.IsSorted(harmlessMySQLWords) {
+		t.Errorf("MySQL's words are %v, want %v in order", harmlessMySQLWords, file.MySQLWords)
 	}
 	for _, text := range slices.Concat(file.Plain, file.Other) {
 		if got := Analyze(branch.PostgresSyntax, SQL{Text: text}).PlainRead; got != slices.Contains(file.Plain, text) {
