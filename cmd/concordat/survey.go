@@ -23,8 +23,9 @@ func newSurveyCommand(a *app) *cobra.Command {
 middleware then runs each test request in a transaction. This needs no cluster.
 
 The report lists each operation that the library refused, and each committed write that an
-error status discarded, with its route, line, count and remedy. COMMAND's output goes to
-standard error. Its exit status is ignored, because a refusal can make a test fail.
+error status discarded, with its route, line, count and remedy. It also lists the queries
+that follow a table by id or timestamp. COMMAND's output goes to standard error. Its exit
+status is ignored, because a refusal can make a test fail.
 
 The exit status is 0 without findings, 5 with findings, and 1 if no request was surveyed.
 See
@@ -45,7 +46,7 @@ https://github.com/concordat-tx/concordat/blob/main/docs/guides/survey.md`,
 					"through the library's middleware, and inherit the variable %s", status, config.SurveyVariable)
 			}
 
-			if _, err := fmt.Fprint(a.stdout, surveyText(report, status)); err != nil || len(report.Findings) == 0 {
+			if _, err := fmt.Fprint(a.stdout, surveyText(report, status)); err != nil || report.Count() == 0 {
 				return err
 			}
 			return statusError{errReported, exitWarnings}
@@ -79,12 +80,20 @@ Discarded write: the handler committed a write and then failed, which in a trans
 4xx status, the caller also cannot commit. If the write must survive, make it outside work. If it may be lost, give the
 route the option to discard declined writes. See docs/reference/errors.md#write-before-decline`
 
+	remedyForFollowers = `
+Follows a table: each of these queries seeks the highest or the next ids or timestamps of a table that requests write.
+A distributed transaction's rows can appear after later ones. If the application keeps that value to continue from, as
+a poller, an export, a cache or an ETag does, it skips those rows for good: see item 11 of docs/guides/existing-code.md.
+Pagination looks the same, but its value comes from the client's last page, and the next listing starts over. That needs
+no change. Neither does a request that reads the highest number only to insert the next.`
+
 	limitsOfASurvey = `
 The survey cannot see:
   - code that the tests do not reach through the middleware, or that follows a request's first refusal
   - side effects outside the database, such as email, files and caches
   - what the called services do, or a second call to this service
-  - locks, timeouts, isolation levels and the writes of stored functions
+  - other programs that follow your tables
+  - locks, timeouts and what stored code does, or MySQL's snapshots if the tests use another database
   - a thread that cannot be traced to a request, or the commits in a @Transactional test of Spring
 Also review each route against docs/guides/existing-code.md.`
 )
@@ -94,6 +103,13 @@ func surveyText(r survey.Report, status int) *text {
 		counted(r.Requests, "request"), counted(r.Routes, "route"), r.WithDatabase, status)
 
 	directory, _ := os.Getwd() // without it, the paths stay absolute
+	at := func(site string) string {
+		if directory != "" {
+			site = strings.TrimPrefix(site, directory+string(filepath.Separator))
+		}
+		return when(site != "", ", at "+site)
+	}
+
 	for i, f := range r.Findings {
 		switch {
 		case i > 0 && f.Message == r.Findings[i-1].Message:
@@ -103,11 +119,14 @@ func surveyText(r survey.Report, status int) *text {
 			t.line("\nRefused: %s", f.Message)
 		}
 
-		site := f.Site
-		if directory != "" {
-			site = strings.TrimPrefix(site, directory+string(filepath.Separator))
-		}
-		t.line("  %s to %s%s%s", counted(f.Requests, "request"), f.Route, when(f.Status != 0, fmt.Sprint(", status ", f.Status)), when(site != "", ", at "+site))
+		t.line("  %s to %s%s%s", counted(f.Requests, "request"), f.Route, when(f.Status != 0, fmt.Sprint(", status ", f.Status)), at(f.Site))
 	}
-	return t.line(limitsOfASurvey).line("\nThe survey has %s.", counted(len(r.Findings), "finding"))
+
+	if len(r.Followers) > 0 {
+		t.line(remedyForFollowers)
+	}
+	for _, f := range r.Followers {
+		t.line("  %s by %s%s", f.Table, f.Column, at(f.Site)).line("    %s", f.Excerpt())
+	}
+	return t.line(limitsOfASurvey).line("\nThe survey has %s.", counted(r.Count(), "finding"))
 }

@@ -121,3 +121,12 @@ func TestSetConstraintsEndsWithItsLocalTransaction(t *testing.T) {
 		d.do(c.conn, "ROLLBACK")
 	}
 }
+
+func TestCheckReportsTheDefaultLevel(t *testing.T) {
+	useOwnServer(t)
+	d := newMySQL(t)
+	for level, want := range map[string]schema.Category{"REPEATABLE READ": schema.Refused, "READ COMMITTED": schema.Passed} {
+		d.do(d.root, "SET GLOBAL TRANSACTION ISOLATION LEVEL "+level)
+		d.wantFinding(d.checkAs("root"), "default isolation level", want, "")
+	}
+}

@@ -5,6 +5,7 @@ import (
 	"net/http"
 	"os"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"sync/atomic"
@@ -19,8 +20,8 @@ type follower func(c *C) []string
 // testFollowers checks the checklist's question about readers that follow a table: the fault, and each remedy.
 func testFollowers(t *testing.T, target *Target) {
 	id := target.Dialect("bigint GENERATED ALWAYS AS IDENTITY", "bigint AUTO_INCREMENT")
-	created := target.Dialect("timestamptz DEFAULT clock_timestamp()", "datetime(6) DEFAULT now(6)")
-	target.A.Define(t, fmt.Sprintf("CREATE TABLE ledger (id %s PRIMARY KEY, created %s, exported boolean NOT NULL DEFAULT false, amount int)", id, created))
+	changed := target.Dialect("timestamptz DEFAULT clock_timestamp()", "datetime(6) DEFAULT now(6)")
+	target.A.Define(t, fmt.Sprintf("CREATE TABLE ledger (id %s PRIMARY KEY, changed %s, exported boolean NOT NULL DEFAULT false, amount int)", id, changed))
 	defer target.A.Do(t, "DROP TABLE ledger")
 
 	run := func(name string, f func(c *C)) {
@@ -30,7 +31,7 @@ func testFollowers(t *testing.T, target *Target) {
 		})
 	}
 
-	for _, column := range []string{"id", "created"} {
+	for _, column := range []string{"id", "changed"} {
 		run("the fault/"+column, func(c *C) {
 			seen := followOvertakingCommit(c, byColumn(column))
 			c.Check(len(seen) < len(ledgerIDs(c)), "the reader has skipped nothing: %v", seen)
@@ -52,6 +53,21 @@ func testFollowers(t *testing.T, target *Target) {
 			awaitEachRowOnce(c, next, followConcurrentWriters(c, next))
 		})
 	}
+
+	run("the fault/updates", func(c *C) { c.Check(!seesBothWrites(c, "changed", updateEntry), "the reader has skipped nothing") })
+	if target.Engine.IsPostgres() {
+		target.A.Define(t, slices.Concat(documentedSQL(t, "postgres.md", "CREATE FUNCTION take_turn"), documentedSQL(t, "postgres.md", "CREATE FUNCTION stamp"))...)
+		defer target.A.Do(t, "DROP FUNCTION take_turn, stamp CASCADE")
+	} else {
+		target.A.Define(t, documentedSQL(t, "mysql.md", "CREATE TABLE ledger_turn")...)
+		defer target.A.Do(t, "DROP TABLE ledger_turn")
+	}
+	run("turns/inserts", func(c *C) {
+		for _, column := range []string{"id", "changed"} {
+			c.Check(seesBothWrites(c, column, insertEntry), "the reader by %s has skipped a row", column)
+		}
+	})
+	run("turns/updates", func(c *C) { c.Check(seesBothWrites(c, "changed", updateEntry), "the reader has skipped a row") })
 }
 
 // documentedSQL returns the statements of the block in a guide that starts with the given text.
@@ -64,8 +80,43 @@ func documentedSQL(t *testing.T, guide, start string) []string {
 	}
 
 	block, _, _ := strings.Cut(start+rest, "```")
-	statements := strings.Split(block, ";")
-	return statements[:len(statements)-1]
+	block, compound, _ := strings.Cut(block, "DELIMITER //")
+	return slices.Concat(simpleStatement.FindAllString(block, -1), strings.FieldsFunc(strings.TrimSpace(compound), func(r rune) bool { return r == '/' }))
+}
+
+// simpleStatement matches a statement up to its semicolon, which is not one in a function's body.
+var simpleStatement = regexp.MustCompile(`(?s)(?:[^;$]|\$\$.*?\$\$|\$)*;`)
+
+func insertEntry(_ *C, amount int) string {
+	return fmt.Sprintf("INSERT INTO ledger (amount) VALUES (%d)", amount)
+}
+
+func updateEntry(c *C, amount int) string {
+	c.A.Do(c, insertEntry(c, -amount))
+	return fmt.Sprintf("UPDATE ledger SET amount = %d, changed = %s WHERE id = %s", amount, c.Dialect("now()", "now(6)"), c.A.Column(c, "SELECT max(id) FROM ledger")[0])
+}
+
+// seesBothWrites reports whether a reader that follows a column sees a write whose transaction is slow, and a later one.
+func seesBothWrites(c *C, column string, write func(*C, int) string) bool {
+	c.A.Do(c, "DELETE FROM ledger")
+	slow, later := write(c, 1), write(c, 2)
+	next := byColumn(column)
+	next(c)
+
+	var seen []string
+	var wait func()
+	c.Transaction(c.Call(Exec("a", slow)), c.Then(func() {
+		var hasEnded atomic.Bool
+		wait = c.Go(func() { defer hasEnded.Store(true); c.A.Do(c, later) })
+		c.Eventually("the later write has ended or waits", func() bool {
+			return hasEnded.Load() || c.A.IsWaiting(c, c.Dialect(later, "UPDATE ledger_turn SET n = n + 1 WHERE id = 1"))
+		})
+		seen = next(c)
+	})).OK()
+	wait()
+
+	c.Eventually("both writes are visible", func() bool { return len(c.A.Column(c, "SELECT id FROM ledger WHERE amount > 0")) == 2 })
+	return len(seen)+len(next(c)) == 2
 }
 
 // byColumn resumes after the highest value that it has seen in a column.

@@ -55,7 +55,8 @@ func (a *admin) Check(ctx context.Context) schema.Report {
 		report.IsSetUp, err = a.checkSchema(ctx, f)
 		return err
 	}}}
-	checks = append(checks, checker{s, a.conn, &schema.Options{}}.checks()...)
+	c := checker{s, a.conn, &schema.Options{}}
+	checks = append(append(checks, c.checks()...), schema.Check{Subject: defaultLevel.Subject, Run: c.checkDefaultLevel})
 	for i, check := range checks {
 		checks[i].Run = func(ctx context.Context, f *schema.Findings) error {
 			if err := a.limitSession(ctx); err != nil {

@@ -15,11 +15,15 @@ import (
 
 // Report is what a survey has found.
 type Report struct {
-	Requests     int       // the test requests that ran in a transaction
-	WithDatabase int       // those that used a wrapped pool
-	Routes       int       // the distinct routes of the requests
-	Findings     []Finding // sorted by message, route and site
+	Requests     int        // the test requests that ran in a transaction
+	WithDatabase int        // those that used a wrapped pool
+	Routes       int        // the distinct routes of the requests
+	Findings     []Finding  // sorted by message, route and site
+	Followers    []Follower // sorted by table, column and site
 }
+
+// Count returns the number of findings of both kinds.
+func (r Report) Count() int { return len(r.Findings) + len(r.Followers) }
 
 // A Finding is one problem at one place.
 type Finding struct {
@@ -31,9 +35,9 @@ type Finding struct {
 }
 
 type record struct {
-	Request, Event, Message, Site, Route string
-	Status                               int
-	Database                             bool
+	Request, Event, Message, Site, Route, SQL string
+	Status                                    int
+	Database                                  bool
 }
 
 // consequences begin the errors that follow from an error of the application, or that its database would raise without
@@ -43,6 +47,7 @@ var consequences = []string{"a nested transaction function failed", "current tra
 // Read reads the records of all test processes.
 func Read(records io.Reader) (Report, error) {
 	byRequest := map[string][]record{}
+	var statements []record
 	for decoder := json.NewDecoder(records); ; {
 		var r record
 		if err := decoder.Decode(&r); errors.Is(err, io.EOF) {
@@ -50,13 +55,15 @@ func Read(records io.Reader) (Report, error) {
 		} else if err != nil {
 			return Report{}, fmt.Errorf("the survey's records are damaged: %w", err)
 		}
-		if r.Request != "" {
+		if r.Event == "statement" {
+			statements = append(statements, r)
+		} else if r.Request != "" {
 			r.Message = strings.ReplaceAll(r.Message, r.Request, "…")
 			byRequest[r.Request] = append(byRequest[r.Request], r)
 		}
 	}
 
-	report := Report{Requests: len(byRequest)}
+	report := Report{Requests: len(byRequest), Followers: followers(statements)}
 	routes, counts := map[string]bool{}, map[Finding]int{}
 	for _, records := range byRequest {
 		end := record{Route: "(a request that did not end)"}
