@@ -100,6 +100,7 @@ func updateEntry(c *C, amount int) string {
 func seesBothWrites(c *C, column string, write func(*C, int) string) bool {
 	c.A.Do(c, "DELETE FROM ledger")
 	slow, later := write(c, 1), write(c, 2)
+	c.A.Do(c, insertEntry(c, 0)) // the reader resumes after this row, which does not change
 	next := byColumn(column)
 	next(c)
 
