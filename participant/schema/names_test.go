@@ -26,7 +26,7 @@ func TestRoutinesIgnoreTheSearchPath(t *testing.T) {
 	must(d, pgServer.ShadowCatalog(d.Context(), d.name))
 
 	const unfixed = ` FROM pg_proc WHERE pronamespace = 'concordat'::regnamespace AND ('search_path=pg_catalog, pg_temp' = ANY (proconfig)) IS NOT TRUE`
-	d.want(d.root, "SELECT proname"+unfixed+" AND (prosecdef OR prolang <> (SELECT oid FROM pg_language WHERE lanname = 'sql'))", "cross_boundary")
+	d.want(d.root, "SELECT proname"+unfixed+" AND (prosecdef OR prolang <> (SELECT oid FROM pg_language WHERE lanname = 'sql')) ORDER BY 1", "cross_boundary\nvisit_row")
 
 	shadowed := d.connect(d.adminUser)
 	d.do(shadowed, "SET search_path = "+dbserver.ShadowPath)

@@ -6,6 +6,7 @@ import (
 	"testing"
 
 	"github.com/concordat-tx/concordat/participant/resource"
+	"github.com/concordat-tx/concordat/test/support/dbserver"
 	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
@@ -136,6 +137,21 @@ func TestOneReaderOfACycleGivesUp(t *testing.T) {
 	}
 	if first, second := <-results, <-results; first[0]+second[0] != '0'+'1' || strings.Count(first+second, "<nil>") != 4 {
 		d.Errorf("got %q and %q, want one stale read", first, second)
+	}
+}
+
+// An error in the probe would make every read stale.
+func TestProbeUsesTheCallersSearchPathOnlyForTheQuery(t *testing.T) {
+	d := newPostgres(t)
+	d.withCoupons()
+	d.do(d.root, "CREATE SCHEMA tenant AUTHORIZATION $DB")
+	d.do(d.app, "CREATE TABLE tenant.coupon (LIKE coupon INCLUDING ALL)", "INSERT INTO tenant.coupon TABLE coupon")
+	d.client("long", "UPDATE tenant.coupon SET n = 0 WHERE id = 1", "UPDATE coupon SET n = 0 WHERE id = 2")
+	must(d, pgServer.ShadowCatalog(d.Context(), d.name))
+
+	d.do(d.app, "SET search_path = tenant, "+dbserver.ShadowPath, "SET DateStyle = 'SQL, DMY'")
+	for id, stale := range map[string]string{"1": "coupon", "2": ""} {
+		d.want(d.app, awaitWriters("SELECT n FROM coupon WHERE id OPERATOR(pg_catalog.=) "+id, "'{}'", "'{coupon}'", 0), stale)
 	}
 }
 

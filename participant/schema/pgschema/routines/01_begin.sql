@@ -27,7 +27,7 @@
 --
 -- Names: a role that may create objects on the caller's search path could replace a function, an operator or a type by
 -- its own, and so run code as the caller. Therefore a routine fixes its search path. A few cannot, because they must see
--- or change the caller's path, or because PostgreSQL should inline them. Those qualify every name, and all but one are in LANGUAGE sql.
+-- or change the caller's path, or because PostgreSQL should inline them. Those qualify every name, and all but two are in LANGUAGE sql.
 -- TestRoutinesIgnoreTheSearchPath checks both rules. Libraries leave out each argument caller_path, whose default is
 -- computed before the routine fixes its own path. The fixed path also keeps a routine's cached plans valid in an
 -- application that changes its path for each tenant.

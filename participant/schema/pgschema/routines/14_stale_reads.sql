@@ -1,8 +1,7 @@
 -- Whether a read could return other rows once the open transactions have committed. docs/design/libraries/reads.md has
 -- the rules. The routines run the application's query with the privileges of their caller, and roll back all that it does.
 --
---   concordat.visited_rows  how many rows the query has visited
---   concordat.changed_rows  " TABLE/PARTITION/CTID" for each of those that an open transaction has changed or locked
+--   concordat.changed_rows  " TABLE/PARTITION/CTID" for each row of the query that an open transaction has changed or locked
 
 -- Returns the tables and views that these names denote for the caller. If names is NULL, it takes those of the query.
 CREATE OR REPLACE FUNCTION concordat.tables_named(names text[], query text, caller_path text)
@@ -50,28 +49,38 @@ BEGIN
 END
 $$;
 
--- The filter that probe adds to each table. Its low cost makes it the first, so that it also sees a row that the query
--- rejects now but may accept later. The limit keeps a probe cheap.
-CREATE OR REPLACE FUNCTION concordat.visit_row(parent oid, partition oid, place tid, inserter xid, changer xid)
-RETURNS boolean STABLE COST 0.001 SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
+-- Notes a row if an open transaction has changed or locked it, and ends a probe that takes too long.
+CREATE OR REPLACE FUNCTION concordat.note_row(parent oid, partition oid, place tid, inserter xid, changer xid, deadline timestamptz)
+RETURNS boolean STABLE SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 DECLARE
 	unused text;
 BEGIN
-	IF set_config('concordat.visited_rows', (current_setting('concordat.visited_rows')::integer + 1)::text, true) = '1001' THEN
+	IF clock_timestamp() >= deadline THEN
 		RAISE program_limit_exceeded;
 	END IF;
 
-	IF changer <> 0 THEN
-		-- A visible row whose insert is in progress belongs to this transaction, so no other can have changed it.
-		IF (concordat.is_in_progress(changer) OR concordat.has_update_in_progress(changer, partition)) AND NOT concordat.is_in_progress(inserter) THEN
-			unused := set_config('concordat.changed_rows', concat(current_setting('concordat.changed_rows'), ' ', parent, '/', partition, '/', place), true);
-		END IF;
+	-- A visible row whose insert is in progress belongs to this transaction, so no other can have changed it.
+	IF (concordat.is_in_progress(changer) OR concordat.has_update_in_progress(changer, partition)) AND NOT concordat.is_in_progress(inserter) THEN
+		unused := set_config('concordat.changed_rows', concat(current_setting('concordat.changed_rows'), ' ', parent, '/', partition, '/', place), true);
 	END IF;
 	RETURN true;
 END
 $$;
 
--- Whether another transaction has changed a row that visit_row has noted. A row does not show whether it was only locked,
+-- The filter that a probe adds to each table. Its low cost makes it the first, so that it also sees a row that the query
+-- rejects now but may accept later. horizon is the age of the oldest open transaction, and an id with a negative age is no
+-- multixact. A SET clause would make each row several times as expensive, so it qualifies every name.
+CREATE OR REPLACE FUNCTION concordat.visit_row(parent oid, partition oid, place tid, inserter xid, changer xid, horizon integer, deadline timestamptz)
+RETURNS boolean STABLE COST 0.001 LANGUAGE plpgsql AS $$
+BEGIN
+	RETURN pg_catalog.int4gt(pg_catalog.age(changer), horizon)
+			AND (pg_catalog.xideqint4(changer, 0) OR pg_catalog.int4le(pg_catalog.mxid_age(changer), 0))
+			AND pg_catalog.timestamptz_lt(pg_catalog.clock_timestamp(), deadline)
+		OR concordat.note_row(parent, partition, place, inserter, changer, deadline);
+END
+$$;
+
+-- Whether another transaction has changed a row that note_row has noted. A row does not show whether it was only locked,
 -- nor whether that was in a savepoint of this transaction. Trying to lock it tells, but needs a transaction id.
 CREATE OR REPLACE FUNCTION concordat.is_changed_by_another(partition regclass, place tid, OUT is_changed boolean)
 SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
@@ -118,7 +127,7 @@ BEGIN
 		-- Only a plain index scan in this process counts its entries and its rows alike.
 		unused := concat(set_config('enable_seqscan', 'off', true), set_config('enable_bitmapscan', 'off', true), set_config('jit', 'off', true),
 			set_config('max_parallel_workers_per_gather', '0', true), set_config('plan_cache_mode', 'force_custom_plan', true),
-			set_config('concordat.visited_rows', '0', true), set_config('concordat.changed_rows', '', true),
+			set_config('concordat.changed_rows', '', true),
 			set_config('transaction_read_only', 'on', true), set_config('search_path', caller_path, true)); -- so the block qualifies every name
 		EXECUTE preparation;
 		IF explains THEN
@@ -167,8 +176,9 @@ BEGIN
 			query := regexp_replace(query, format('(?<![\w"])("?)%s\1\s*\.\s*(?="?%s(?!\w))',
 				regexp_replace(btrim(t.schema, '"'), '\W', '\\\&', 'g'), regexp_replace(t.relname, '\W', '\\\&', 'g')), '', 'gi');
 		END IF;
-		substitutes := concat_ws(', ', substitutes,
-			format('%1$I AS NOT MATERIALIZED (SELECT * FROM %2$s.%1$I WHERE concordat.visit_row(%3$L, tableoid, ctid, xmin, xmax))', t.relname, t.schema, t.oid));
+		substitutes := concat_ws(', ', substitutes, format('%1$I AS NOT MATERIALIZED (SELECT * FROM %2$s.%1$I WHERE concordat.visit_row(%3$L, tableoid, ctid, xmin, xmax, %4$s, %5$L))',
+			t.relname, t.schema, t.oid, age(pg_snapshot_xmin(pg_current_snapshot())::xid),
+			to_json(clock_timestamp() + CASE WHEN is_thorough THEN interval '200 ms' ELSE interval '10 ms' END) #>> '{}')); -- whatever the DateStyle
 	END LOOP;
 
 	-- A sequential scan does not count the rows that it cannot see. An index scan counts their entries.
