@@ -13,6 +13,7 @@ import (
 var pythonGuardCases = []Case{
 	guardCase("handed-over work may only read, and other work is unaffected", "test_handover.py"),
 	guardCase("a driver's own connection cannot write in a run", "test_drivers.py"),
+	guardCase("a check under a mutex sees the previous request's write through each ORM and driver", "test_mutex.py"),
 }
 
 // guardCase runs a file of apps/python/guards with pytest. Those tests are about threads, imports and classes, which

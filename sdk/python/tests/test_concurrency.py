@@ -46,7 +46,7 @@ class Ledger(Server):
     def lease(self, wait: float) -> Lease:
         return Lease(self, lambda: self._record("release"), lambda: self._record("discard"))
 
-    def execute(self, sql: str) -> None:
+    def execute(self, sql: str, parameters: object = None) -> None:
         super().execute(sql)
         command = sql.partition(" '")[0]
         if command in (PREPARE, COMMIT, ROLLBACK, "ROLLBACK"):

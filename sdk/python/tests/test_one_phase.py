@@ -41,7 +41,7 @@ class Shop(Server):
         for name in ("submit", "release", "report"):
             monkeypatch.setattr(Cluster, name, recorder(name))
 
-    def execute(self, sql: str) -> None:
+    def execute(self, sql: str, parameters: object = None) -> None:
         super().execute(sql)
         self.during.get(sql, int)()
 

@@ -12,6 +12,7 @@ from support import named, signed
 
 import concordat
 from concordat._internal.adapters.dbapi import Connection
+from concordat._internal.adapters.ordinary import note_ordinary
 from concordat._internal.branch.driver import Lease
 from concordat._internal.branch.pool import Database
 from concordat._internal.branch.postgres import POSTGRES
@@ -41,6 +42,9 @@ class Server(Database):
         super().__init__(POSTGRES, participant="shop", refusal=Problem("", ""))
         self.has_list = has_list  # the table concordat.setting has a row
         self.sent: list[str] = []
+        self.parameters: list[object] = []
+        self.undecided: list[tuple[object, ...]] = []  # the result of await_writers
+        self.notifying_code: str | None = None
         self.connection = self
 
     def lease(self, wait: float) -> Lease:
@@ -52,18 +56,22 @@ class Server(Database):
     def cursor(self) -> Server:
         return self
 
-    def execute(self, sql: str) -> None:
+    def execute(self, sql: str, parameters: object = None) -> None:
         self.sent.append(sql)
+        self.parameters.append(parameters)
         if sql == FAILING_READ:
             raise ServerError("22012")
         if "begin_branch" in sql and self.has_list and self.sent[-2] != REMEMBER:
             raise ServerError("YC006", "this database has settings to compare")
 
-    def fetchall(self) -> list[tuple[object]]:
+    def fetchall(self) -> list[tuple[object, ...]]:
+        if "await_writers" in self.sent[-1]:
+            return self.undecided
+        if "name_branch" in self.sent[-1]:
+            is_prepared = WRITE in self.sent or "name_branch(true" in self.sent[-1]
+            return [("shop=id:Run45678:owner:1:q" if is_prepared else None, self.notifying_code)]
         if "_written(" in self.sent[-1]:
             return [("true" if WRITE in self.sent or WRITING_READ in self.sent else "false",)]
-        if "name_branch" in self.sent[-1] and WRITE in self.sent:
-            return [("shop=id:Run45678:owner:1:q",)]
         return [("",)]
 
     def close(self) -> None:
@@ -79,9 +87,11 @@ class Server(Database):
 class Call:
     """A request to a service, with a connection in autocommit mode."""
 
-    def __init__(self, service: Service, server: Server, tickets: dict[str, str] | None = None) -> None:
-        headers = {name.lower(): value for name, value in signed(tickets=tickets).items()}
-        incoming = service.begin("GET", "/orders", Arrival(headers))
+    def __init__(
+        self, service: Service, server: Server, tickets: dict[str, str] | None = None, method: str = "GET"
+    ) -> None:
+        headers = {name.lower(): value for name, value in signed(method, tickets=tickets).items()}
+        incoming = service.begin(method, "/orders", Arrival(headers))
         assert isinstance(incoming, IncomingRequest)
         self.incoming, self._server = incoming, server
         self.connection = self.connect(autocommit=True)
@@ -119,7 +129,7 @@ def test_a_missing_marker_proves_a_rollback_only_while_it_is_sure_to_be_kept(
     service: Service, monkeypatch: pytest.MonkeyPatch, delay: int, expected: list[str]
 ) -> None:
     class SlowServer(Server):
-        def fetchall(self) -> list[tuple[object]]:
+        def fetchall(self) -> list[tuple[object, ...]]:
             if "branch_outcome" not in self.sent[-1]:
                 return super().fetchall()
             monkeypatch.setattr(time, "monotonic", lambda: monotonic() + delay)
@@ -244,3 +254,24 @@ def test_many_subtransactions_are_counted_over_calls_and_logged_once(
 
     Call(service, Server()).send(*[WRITE] * 64).end()
     assert len(caplog.records) == 1
+
+
+@pytest.mark.parametrize(
+    ("statements", "is_prepared"),
+    [(["SELECT Announce(1)"], True), (["SELECT total(1)"], False), ([f"SELECT total({i})" for i in range(257)], True)],
+)
+def test_a_read_that_may_have_notified_is_prepared(service: Service, statements: list[str], is_prepared: bool) -> None:
+    server = Server()
+    server.notifying_code = r"\bannounce\b"
+    Call(service, server).send(*statements).incoming.end(200)
+    assert ("mark_branch" in server.routines()) == is_prepared
+
+
+@pytest.mark.parametrize("is_marked", [False, True])
+def test_a_marked_connection_is_asked_for_its_locks_once(service: Service, is_marked: bool) -> None:
+    server = Server()
+    note_ordinary(POSTGRES, "SELECT PG_Advisory_Lock(1)" if is_marked else READ, lambda: server)
+    for _ in range(2):
+        Call(service, server).send(READ).incoming.end(200)
+    assert server.routines().count("exempt_locks") == is_marked
+    assert sum("'checked'" in sql for sql in server.sent) == is_marked

@@ -35,15 +35,17 @@ class Driver:
     def cursor(self) -> Driver:
         return self
 
-    def execute(self, sql: str) -> None:
+    def execute(self, sql: str, parameters: object = None) -> None:
         self.depth += sql.startswith("SAVEPOINT") - sql.startswith("RELEASE")
         if sql.startswith("PREPARE"):
             self.prepared = {n for (n,) in self.connection.execute("SELECT n FROM t")}
             return
+        if "await_writers" in sql:
+            sql = "SELECT 1 WHERE false"
         if sql.startswith("SHOW"):
             sql = "SELECT 'read committed'"
         if "concordat." in sql or "pg_catalog." in sql:  # stub out the routines: no read has side effects here
-            sql = "SELECT 'p=id:Run45678:owner:1:q'" if "name_branch" in sql else "SELECT ''"
+            sql = "SELECT 'p=id:Run45678:owner:1:q', NULL" if "name_branch" in sql else "SELECT ''"
         cursor = self.connection.execute("" if sql.startswith("SET LOCAL") else sql)
         self.description, self.fetchall = cursor.description, cursor.fetchall
 

@@ -21,13 +21,13 @@ class FailingServer(Server):
         super().__init__()
         self._routine, self._sqlstate = routine, sqlstate
 
-    def execute(self, sql: str) -> None:
+    def execute(self, sql: str, parameters: object = None) -> None:
         super().execute(sql)
         if f"concordat.{self._routine}(" in sql:
             raise ServerError(self._sqlstate)
 
-    def fetchall(self) -> list[tuple[object]]:
-        return [(f"shop={BRANCH}" if "name_branch(true" in self.sent[-1] else "",)]
+    def fetchall(self) -> list[tuple[object, ...]]:
+        return [(f"shop={BRANCH}" if "name_branch(true" in self.sent[-1] else "", None)]
 
 
 @pytest.fixture

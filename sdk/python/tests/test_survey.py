@@ -201,3 +201,18 @@ def test_it_needs_test_mode(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
     seen: list[bool] = []
     client_of("flask", lambda status: seen.append(concordat.in_transaction())).post("/orders/200")
     assert (seen, list(tmp_path.iterdir())) == ([False], [])
+
+
+def test_each_shape_is_recorded_once_inside_and_once_outside_requests(survey: Path, engine: Engine) -> None:
+    def follow(position: int) -> None:
+        with engine.connect() as reader:
+            reader.execute(text(f"SELECT n FROM surveyed WHERE n > {position}"))
+
+    client = client_of("flask", follow)
+    for position in 200, 201:
+        follow(position)
+        client.post(f"/orders/{position}")
+
+    found = records(survey, "statement", "request", "sql", "site")
+    expected = "SELECT n FROM surveyed WHERE n > 200", line_of(follow, "execute")
+    assert [(bool(request), sql, site) for request, sql, site in found] == [(False, *expected), (True, *expected)]

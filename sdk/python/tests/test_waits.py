@@ -113,7 +113,7 @@ class DrainedPool(Server):
 
     def lease(self, wait: float) -> Lease:
         class Drained(Server):
-            def execute(self, sql: str) -> None:
+            def execute(self, sql: str, parameters: object = None) -> None:
                 super().execute(sql)
                 if "begin_branch" in sql:
                     raise ServerError("YC009", DRAIN)

@@ -3,7 +3,8 @@
 The API is unstable and may change in any release, except for the middleware options ``ServiceOptions`` and ``Route``.
 
 Middleware for a web framework calls ``Service.check_key`` and ``Service.check_holding`` at application startup. For
-every request, it calls ``Service.begin`` and then ``hide_header``.
+every request, it calls ``Service.begin`` and then ``hide_header``. A request that joins no transaction runs inside
+``Service.ordinary``.
 
 An HTTP client adapter creates an ``OutgoingCall`` for every call made while ``concordat.in_transaction()`` is true.
 Outside a transaction, the adapter calls ``check_handover``. It must also remove any TRANSACTION_HEADER that the

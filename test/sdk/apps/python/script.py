@@ -50,6 +50,7 @@ SERVICE = {
         "/ignored": {"incoming": "ignore"},
         "/durable": {"incoming": "accept", "defer_durable_blocks": True},
         "/independent": {"incoming": "accept", "independent": True},
+        "/no_read_waits": {"incoming": "accept", "read_waits": False},
         **{f"/{name}": {"incoming": "accept"} for name in ("idle", "guarded", "headers")},
         **{f"/{name}": {"incoming": "accept", "isolation": level} for name, level in LEVELS.items()},
     },
@@ -58,6 +59,8 @@ if not os.environ.get("CONCORDAT_SIGNING_KEYS") and not os.environ.get("ROUTES_W
     del SERVICE["routes"]  # with them, it would not start
 if os.environ.get("SERVICE_NAME"):
     SERVICE["service_name"] = os.environ["SERVICE_NAME"]
+if os.environ.get("NO_READ_WAITS"):
+    SERVICE["read_waits"] = False
 if os.environ.get("MAX_HOLDS"):
     SERVICE["max_holds"] = int(os.environ["MAX_HOLDS"])
 
@@ -65,7 +68,7 @@ THREADS = int(os.environ.get("THREADS") or 256)
 if os.environ.get("VARIANT", "").split("+")[1:2] in (["flask"], ["wsgi"]):
     SERVICE["threads"] = THREADS
 
-PATHS = ["run", "default", "idle", "refused", "required", "guarded", "durable", "independent", *LEVELS]
+PATHS = ["run", "default", "idle", "refused", "required", "guarded", "durable", "independent", "no_read_waits", *LEVELS]
 METHODS = ["GET", "HEAD", "OPTIONS", "POST", "PUT", "PATCH", "DELETE"]
 HEADERS_PATHS = ["headers", "ignored"]
 CACHEABLE = {"Cache-Control": "max-age=60"}
@@ -377,6 +380,7 @@ class Scope:
         options = {name: step[name] for name in ("id", "name", "max_retries") if name in step}
         options |= {"isolation": LEVELS.get(step.get("isolation")), "hold": bool(step.get("hold"))}
         options["one_phase_commit"] = bool(step.get("one_phase"))
+        options["read_waits"] = not step.get("no_read_waits")
         call = self.call_client(step, "run", function(work), **options)
         if ASYNC:
             call = scope.task = asyncio.create_task(call)

@@ -20,7 +20,8 @@ if sys.flags.thread_inherit_context:
 OUTSIDE: Final = "outside"
 # Like OUTSIDE, but for outside work that a request has started, and for a request's callbacks.
 ENCLOSED: Final = "enclosed"
-context: ContextVar[object] = ContextVar("concordat", default=None)  # a request, OUTSIDE, ENCLOSED or None
+# A request, OUTSIDE, ENCLOSED or None. An OrdinaryRequest is like OUTSIDE, but its reads may wait.
+context: ContextVar[object] = ContextVar("concordat", default=None)
 
 
 class Bound(AbstractContextManager[None]):

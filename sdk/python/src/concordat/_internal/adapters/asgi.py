@@ -7,6 +7,7 @@ it. The ``request`` package implements this protocol, and this module adapts it 
 """
 
 import asyncio
+import functools
 import sys
 from collections.abc import Awaitable, Callable, Iterable, MutableMapping
 from typing import Any, Unpack
@@ -24,6 +25,17 @@ Headers = Iterable[tuple[str, str]]
 Receive = Callable[[], Awaitable[Message]]
 Send = Callable[[Message], Awaitable[None]]
 Application = Callable[[Message, Receive, Send], Awaitable[None]]
+
+
+def _route_path(scope: Message) -> str:
+    """Route patterns are relative to the application, so remove the prefix under which it is mounted."""
+    return f"{scope['path']}/".removeprefix(f"{scope.get('root_path', '')}/")
+
+
+def _send_ordinary(send: Send, end_waits: Callable[[], None], message: Message) -> Awaitable[None]:
+    if message["type"] == "http.response.start":  # Starlette's background tasks follow in the same context
+        end_waits()
+    return send(message)
 
 
 class Middleware:
@@ -83,11 +95,17 @@ class Middleware:
             return
 
         hide_header(scope)
-        if request is None:
-            with outside():  # asyncio can leak the context of the previous request on this connection
-                await self.app(scope, receive, send)
-        else:
+        if request:
             await _Exchange(request, scope, receive, send).run(self.app)
+        elif scope["type"] == "http":
+            # Always replace the context, because asyncio can leak that of the previous request on this connection.
+            with self._service.ordinary(scope["method"], _route_path(scope)) as end_waits:
+                await self.app(
+                    scope, receive, functools.partial(_send_ordinary, send, end_waits) if end_waits else send
+                )
+        else:
+            with outside():
+                await self.app(scope, receive, send)
 
     async def _lifespan(self, scope: Message, receive: Receive, send: Send) -> None:
         try:
@@ -125,11 +143,8 @@ class Middleware:
         )
 
     def _begin(self, scope: Message, receive: Receive) -> Awaitable[IncomingRequest | Reply | None]:
-        has_header = Arrival.has_header(scope)
-
-        # Route patterns are relative to the application, so remove the prefix under which it is mounted.
-        path = f"{scope['path']}/".removeprefix(f"{scope.get('root_path', '')}/")
-        return self._service.abegin(scope["method"], path, self._arrival(scope, receive) if has_header else None)
+        arrival = self._arrival(scope, receive) if Arrival.has_header(scope) else None
+        return self._service.abegin(scope["method"], _route_path(scope), arrival)
 
     def _arrival(self, scope: Message, receive: Receive) -> Arrival:
         """Describe the request, adding the server details needed to decide whether it can use a hold."""

@@ -14,6 +14,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
 from ..branch.dialect import UNSUPPORTED
+from ..branch.driver import UNBOUND
 from ..branch.isolation import Isolation, parse_level
 from ..branch.sql_error import error_code
 from ..branch.statement import Statement, Trait
@@ -24,6 +25,7 @@ from ..localtx.sqltext.quoting import select_mode
 from ..localtx.sqltext.sqltext import analyze
 from ..localtx.transaction import Checkout, LocalTransaction
 from ..request.request import Request
+from ..request.surveyed import record_statement
 from ..wire.errors import Error
 from ..wire.problem import Problem
 from .buffering import asks_to_stream, buffered_cursor, note_buffered
@@ -92,6 +94,14 @@ def sql_text(query: Any, driver: Any) -> str:
     if hasattr(query, "interpolations") and "psycopg.sql" in sys.modules:  # a template string
         return str(sys.modules["psycopg.sql"].as_string(query, driver))
     return query.decode(errors="replace") if isinstance(query, bytes | bytearray) else str(query)
+
+
+def _parameters(query: Any, args: tuple[Any, ...], options: dict[str, Any]) -> object:
+    """Return the parameters that follow a query, which the drivers name differently."""
+    if hasattr(query, "interpolations"):  # ``sql_text`` has filled them in
+        return None
+    named = (options[name] for name in ("params", "vars", "args", "parameters") if name in options)
+    return args[0] if args else next(named, None)
 
 
 def _driver_setting(name: str) -> Any:
@@ -305,12 +315,16 @@ class Connection:
         return self.autocommit and not self._transaction
 
     def statement(
-        self, statement: Statement, autocommit: bool = False, rows: Callable[[], int] = lambda: -1
+        self,
+        statement: Statement,
+        autocommit: bool = False,
+        rows: Callable[[], int] = lambda: -1,
+        parameters: object = UNBOUND,
     ) -> AbstractContextManager[None]:
         """Return a context manager in which the driver may run a statement. Raise if the statement is forbidden.
 
         With ``autocommit``, the statement runs in a local transaction of its own, whatever the connection's mode.
-        ``rows`` returns the driver's row count afterwards.
+        ``rows`` returns the driver's row count afterwards. ``parameters`` are needed for a read to wait.
         """
         request = self.request
         request.state.check()
@@ -330,7 +344,7 @@ class Connection:
         transaction = self._new_transaction(None) if autocommit or self._commits_each_statement else self.begin()
         if transaction.scope:
             transaction.scope.enter()
-        return self._scheduler.statement(transaction, statement, rows)
+        return self._scheduler.statement(transaction, statement, rows, parameters)
 
     def ask_mode(self) -> str | None:
         """Return the session's mode for strings. If it cannot answer, the next statement will report the problem."""
@@ -467,7 +481,7 @@ class Cursor:
 
     def stream(self, query: Any, *args: Any, **options: Any) -> Iterator[Any]:
         # Fetch all rows now, because an unfinished stream would block the request's other statements.
-        with self._connection.statement(self._analyze(query)):
+        with self._connection.statement(self._analyze(query), parameters=_parameters(query, args, options)):
             rows = list(self._current().stream(query, *args, **options))
         note_buffered(len(rows), self._connection.request.id)
         return iter(rows)
@@ -502,6 +516,7 @@ class Cursor:
 
     def _analyze(self, query: Any, parameters: object = None) -> Statement:
         sql, dialect = sql_text(query, self._cursor), self._connection.branch.dialect
+        record_statement(sql, dialect.has_postgres_syntax)
         statement = analyze(sql, dialect, parameters)
         return analyze(sql, dialect, parameters, self._connection.ask_mode()) if statement.needs_mode else statement
 
@@ -514,7 +529,8 @@ class Cursor:
 
     def _run(self, statement: Statement, method: str, /, *args: Any, **options: Any) -> Any:
         vars(self)["_last"] = statement
-        with self._connection.statement(statement, rows=self._changed_rows):
+        parameters = _parameters(args[0], args[1:], options) if method == "execute" else UNBOUND
+        with self._connection.statement(statement, rows=self._changed_rows, parameters=parameters):
             result = getattr(self._current(), method)(*args, **options)
 
         if self._should_stream:

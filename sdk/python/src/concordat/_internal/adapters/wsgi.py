@@ -80,7 +80,7 @@ class Middleware:
 
         # Mark an ordinary request as outside work. Otherwise, a pool in strict mode would assume that the request's
         # statements had escaped from a transaction, and reject them.
-        with outside():
+        with self._service.ordinary(environ["REQUEST_METHOD"], path):
             body = self.app(environ, start_response)
         return _Body(body, outside) if _is_computed(body, environ) else body
 

@@ -23,6 +23,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, contextmanager, suppress
+from dataclasses import dataclass
 from typing import Any
 
 from ..context import OUTSIDE, Bound
@@ -50,7 +51,7 @@ from .isolation import Isolation, KnownIsolation, parse_level, strictest
 from .one_phase import OnePhaseOutcome
 from .pool import Database
 from .scope import InvalidSql, RunState
-from .session_locks import SessionLocks
+from .session_locks import SessionLocks, marked_connections
 from .sql_error import (
     IN_FAILED_TRANSACTION,
     REPORTS_ROLLBACK,
@@ -62,11 +63,25 @@ from .sql_error import (
     is_lost_session,
 )
 from .state import State, StateMachine
-from .statement import Statement
+from .statement import Access, Statement
+from .stored_code import StoredCode
 from .tracked_settings import TrackedSettings
 
 MARKER_LIFE = 60  # a watched branch's commit marker is kept for this many seconds after the run's timeout
 _MAINTENANCE_PAUSE = 0.1  # seconds between attempts to begin
+
+
+# Called in MariaDB and MySQL directly before the transaction starts, when ``stored_code`` is known. It may wait for
+# other branches, and returns the accesses of the statement that follows.
+type BeforeStart = Callable[[], Sequence[Access]]
+
+
+@dataclass(frozen=True)
+class FirstStatement:
+    """The statement for which a branch begins, or starts again."""
+
+    is_autocommit: bool = False
+    before_start: BeforeStart = tuple
 
 
 def _savepoint_of(step: int) -> str:
@@ -93,6 +108,8 @@ class Branch(StateMachine, ABC):
     reports_writes = False  # ``call_has_written`` needs no baseline, and never mistakes a plain read for a write
     # Consecutive simple SELECTs may share a savepoint, which saves round trips.
     shares_reads = False
+    can_wait_for_writers = True  # the routines can tell whether other branches are undecided
+    stored_code = StoredCode()
     keeps_first_snapshot = False  # at REPEATABLE READ, the first plain read fixes the snapshot of the whole branch
     # The number of subtransactions (savepoints that contain writes) that the database caches per transaction. If a
     # branch exceeds this number, other sessions slow down.
@@ -168,7 +185,12 @@ class Branch(StateMachine, ABC):
     @property
     def _wait_policy(self) -> str:
         """The run's wait policy, or "checked" if the agent must not end the session because of a lock wait."""
-        return "checked" if self.lease.has_earlier_state else self.scope.header.waits
+        return "checked" if self.lease.has_earlier_state or self.session_locks.may_predate else self.scope.header.waits
+
+    @property
+    def _may_have_earlier_locks(self) -> bool:
+        """Whether the session may hold locks from before the branch, which the branch must leave alone."""
+        return self.lease.borrowed or self.session_locks.may_predate
 
     # Life cycle.
 
@@ -207,6 +229,7 @@ class Branch(StateMachine, ABC):
             scope.slow_pool |= time.monotonic() - waiting_since > 1
 
         self.connected = True
+        self.session_locks.may_predate = self.lease.driver in marked_connections
         with self.breaking_on_error():
             self._take_connection()
 
@@ -402,23 +425,20 @@ class Branch(StateMachine, ABC):
         if self._broken:
             raise self._lost()
 
-    def begin(
-        self, isolation: Isolation | None, single_statement: Statement | None = None, then: Sequence[str] = ()
-    ) -> None:
+    def begin(self, isolation: Isolation | None, first: FirstStatement | None = None, then: Sequence[str] = ()) -> None:
         """Begin the database transaction. If it is already open, check that its isolation level is strict enough.
 
-        ``single_statement`` is the statement that follows, if it runs in autocommit mode. If this begins a transaction,
-        the statements in ``then`` are sent next, in the same round trip if the driver allows.
+        If this begins a transaction, the statements in ``then`` are sent next, in the same round trip if the driver
+        allows.
         """
-        isolation = strictest(isolation, self.scope.isolation)
+        isolation, first = strictest(isolation, self.scope.isolation), first or FirstStatement()
         if self.is_open:
-            if isolation or not single_statement:  # a transaction without an explicit level expects the default
+            if isolation or not first.is_autocommit:  # a transaction without an explicit level expects the default
                 self._require(isolation)
             return
 
-        self.isolation.suits_read_committed = bool(single_statement and single_statement.suits_read_committed)
         try:
-            self._begin_after_maintenance(isolation, [*self._call_savepoint(), *then])
+            self._begin_after_maintenance(isolation, first, [*self._call_savepoint(), *then])
         except Exception as error:
             kind = classify(error, "begin").kind
             is_outage = kind not in (Kind.CONFLICT, Kind.MAINTENANCE, Kind.SECOND_CALL)
@@ -433,12 +453,37 @@ class Branch(StateMachine, ABC):
         self.isolation.level, self._independent = isolation, self.scope.independent
         self._enter_call()
 
-    def _begin_after_maintenance(self, isolation: Isolation | None, then: list[str]) -> None:
+    def has_only_read(self) -> bool:
+        """Ask the database whether nothing was written since the start. Needed only if it keeps the first snapshot."""
+        return True
+
+    def start_again(self, isolation: Isolation | None, first: FirstStatement) -> None:
+        """Replace a transaction that has only read with a new one, which has no snapshot and chooses its own level."""
+        isolation = strictest(isolation, self.scope.isolation)
+        known_default = None if self.settings.changed_session else self.isolation.default_level
+        self.isolation = KnownIsolation(default_level=known_default)
+        with self.breaking_on_error():
+            self._start_again(isolation, first)
+        self.isolation.level = isolation
+
+    def await_unlocked(self, probe: str, parameters: object, limit_ms: int) -> bool:
+        """Repeat a locking read for ``BeforeStart``. Return True if an undecided branch may still lock its rows."""
+        return False
+
+    @contextmanager
+    def excusing_time(self) -> Iterator[None]:
+        """Keep the enclosed block, which precedes a statement, from making that statement count as slow."""
+        try:
+            yield
+        finally:
+            self.call.statement_sent = time.monotonic()
+
+    def _begin_after_maintenance(self, isolation: Isolation | None, first: FirstStatement, then: list[str]) -> None:
         """Send the begin, and repeat it for as long as the database expects to be available again in a moment."""
         reserve = self.scope.remaining() / 4  # for the work itself
         while True:
             try:
-                self._begin(isolation, then)
+                self._begin(isolation, first, then)
                 return
             except Exception as error:
                 if self.is_open:
@@ -483,7 +528,7 @@ class Branch(StateMachine, ABC):
 
         self.flush()
         self._interrupt = self.database.interrupter(self.lease.connection)
-        sent = time.monotonic()
+        self.call.statement_sent = time.monotonic()
         try:
             yield
         except Exception as error:
@@ -496,7 +541,7 @@ class Branch(StateMachine, ABC):
             if classify(error, "statement").conflict != LOCK_TIMEOUT:
                 self.notice(error, "statement")
                 self.notice_loss(error)
-                self._fail_if_slow(sent)
+                self._fail_if_slow()
             elif not (self.call.own_lock_timeout or "own-wait" in statement.traits):
                 self.notice(error, "statement")
             if self.scope.failure:
@@ -508,7 +553,7 @@ class Branch(StateMachine, ABC):
         finally:
             with self.scope.mutex:
                 self._interrupt = None
-        self._fail_if_slow(sent)
+        self._fail_if_slow()
         self.call.own_lock_timeout |= "own-wait" in statement.traits and statement.changes_settings
         if "default-wait" in statement.traits:
             self.call.own_lock_timeout = False
@@ -517,10 +562,10 @@ class Branch(StateMachine, ABC):
         if not statement.savepoint:  # an ORM rolls back to its savepoint after an error
             self.scope.invalid_sql = None
 
-    def _fail_if_slow(self, sent: float) -> None:
+    def _fail_if_slow(self) -> None:
         """Fail the run if a statement has taken a whole lock timeout, whose error a handler may have hidden."""
         limit = self.lock_timeout_ms
-        if limit is None or (time.monotonic() - sent) * 1000 < limit or not self.scope.may_commit():
+        if limit is None or (time.monotonic() - self.call.statement_sent) * 1000 < limit or not self.scope.may_commit():
             return
         message = (
             f"a statement took as long as its lock timeout of {limit} ms, which an error handler in stored code may "
@@ -719,8 +764,11 @@ class Branch(StateMachine, ABC):
         """Stop a statement that is still running on the server after its connection was closed."""
         return None
 
+    def _start_again(self, isolation: Isolation | None, first: FirstStatement) -> None:
+        raise NotImplementedError  # only a branch that keeps its first snapshot needs another
+
     @abstractmethod
-    def _begin(self, isolation: Isolation | None, then: list[str]) -> None:
+    def _begin(self, isolation: Isolation | None, first: FirstStatement, then: list[str]) -> None:
         """Begin the transaction, and send or defer the statements in ``then``."""
 
     @abstractmethod
@@ -845,6 +893,23 @@ class Branch(StateMachine, ABC):
 
     def _session_level(self) -> Isolation | None:
         return self.dialect.session_level(self.lease, self.query)
+
+    def _choose_level(
+        self, first: FirstStatement, accesses: Sequence[Access], may_be_mariadb: bool
+    ) -> Isolation | None:
+        """Return the level to use instead of the session's in MariaDB or MySQL, if any.
+
+        Autocommit statements expect a snapshot each, which one transaction provides only at READ COMMITTED. A level
+        that prevents lost updates is kept, because the application may rely on that.
+        """
+        if not (first.is_autocommit and accesses) or "join" in accesses:
+            return None
+
+        self.isolation.default_level = self.isolation.default_level or self._session_level()
+        if self.isolation.default_level != "REPEATABLE READ" or (may_be_mariadb and self.prevents_lost_updates()):
+            return None
+        self.isolation.runs_read_committed = True
+        return "READ COMMITTED"
 
     def _require(self, isolation: Isolation | None) -> None:
         """Fail the run if the open branch's level is weaker than ``isolation``. None means the session's default."""

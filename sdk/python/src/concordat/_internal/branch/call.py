@@ -13,6 +13,7 @@ class Call:
     own_lock_timeout: bool = False  # the application has set one, and therefore expects its errors
     # The library has sent SQL since the application's last statement, which overwrites ROW_COUNT().
     sent_own_sql: bool = False
+    statement_sent: float = 0  # the monotonic time from which the latest statement counts as running
 
     # The call locked rows and then rolled back without changing any. This happens, for example, when a handler closes
     # its ORM session after SELECT FOR UPDATE. In PostgreSQL, the rollback releases the locks, so a write in a later
@@ -23,6 +24,7 @@ class Call:
     # until the application's next statement.
     first_counters: object = None
     counters: object = None
+    first_statement_counters: object = None  # in MySQL, the counts of write statements when the branch started
 
     # A begin that waits for maintenance returns its connection to the pool. The first takes another one, and the others
     # then tell the adapters about it.

@@ -9,18 +9,28 @@ All operations here block. SQLAlchemy's asyncio drivers provide the same blockin
 import functools
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Final
+
+UNBOUND: Final = object()  # stands for the parameters of a statement that cannot be sent a second time
 
 
 class PoolTimeoutError(Exception):
     """No pooled connection became available in time. ``__cause__`` is the pool's original error."""
 
 
-def query(connection: Any, sql: str) -> list[tuple[Any, ...]]:
+def driver_of(connection: Any) -> Any:
+    """Return the underlying driver connection, without SQLAlchemy's asyncio adapter."""
+    return getattr(connection, "driver_connection", connection)
+
+
+def query(connection: Any, sql: str, parameters: object = None) -> list[tuple[Any, ...]]:
     cursor = connection.cursor()
     if hasattr(cursor, "pgresult"):  # psycopg 3, whose connection may be set to return rows of any type
         cursor.row_factory = lambda cursor: tuple
-    cursor.execute(sql)
+    if parameters is None:
+        cursor.execute(sql)
+    else:
+        cursor.execute(sql, parameters)
 
     rows = list(cursor.fetchall()) if cursor.description else []
     cursor.close()
@@ -75,5 +85,4 @@ class Lease:
 
     @functools.cached_property
     def driver(self) -> Any:
-        """The underlying driver connection, without SQLAlchemy's asyncio adapter."""
-        return getattr(self.connection, "driver_connection", self.connection)
+        return driver_of(self.connection)

@@ -1,6 +1,8 @@
 """What the application's statements have done in a branch."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+
+from .sent_texts import SentTexts
 
 
 @dataclass
@@ -15,3 +17,4 @@ class Effects:
 
     earlier_call_wrote: bool = False  # in a hold, a call that has ended wrote, perhaps through a function
     lost_locks: bool = False  # in a hold, an earlier call's local rollback released its row locks
+    texts: SentTexts = field(default_factory=SentTexts)  # in PostgreSQL, until ``changed_rows`` is set

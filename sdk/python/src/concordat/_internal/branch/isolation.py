@@ -35,7 +35,6 @@ class KnownIsolation:
 
     level: Isolation | None = None  # None means the session's default level
     default_level: Isolation | None = None  # the session's default level, if the begin has asked for it
-    suits_read_committed: bool = False  # the branch begins for an autocommit statement that can run at that level
     # The session's level is REPEATABLE READ, which the branch also reports, but it runs at READ COMMITTED to give
     # autocommit statements a snapshot each.
     runs_read_committed: bool = False

@@ -12,20 +12,21 @@ MySQL runs /*!80000 ... */.
 """
 
 import math
-import re
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final
 
 from ..log import logger
-from .branch import Branch
+from .branch import Branch, FirstStatement
 from .dialect import Dialect, Query
 from .driver import Lease
 from .isolation import Isolation, parse_level
+from .lock_probe import LockProbe
 from .reconnect import pin_session
 from .sql_error import NEEDS_AUTOCOMMIT, error_code
 from .state import State
-from .statement import Statement
+from .statement import Access, Statement
+from .stored_code import StoredCode, matches
 
 # Returns the sum of the session's write counters, or no row if any counter is missing.
 _COUNTERS = (
@@ -76,7 +77,6 @@ class MySQLBranch(Branch):
     keeps_first_snapshot = True
 
     _participant = ""
-    _locking_code = ""  # a pattern for the names of the functions and views that lock rows
     _unpin_session: Callable[[], None] | None = None
 
     def _before_statement(self, statement: Statement) -> None:
@@ -93,7 +93,7 @@ class MySQLBranch(Branch):
         may_only_read = not self.call.wrote and "write" not in statement.traits
         if may_only_read and self.call.first_counters is None:
             self.call.first_counters = self.write_counters()
-        if may_only_read and self._locking_code and re.search(self._locking_code, statement.text, re.I | re.ASCII):
+        if may_only_read and matches(self.stored_code.locking, statement.text):
             self.effects.named_locking_code = True
 
         self.call.counters = None
@@ -143,34 +143,31 @@ class MySQLBranch(Branch):
         id, run, qualifier = self.name.split(":", 2)
         return f"'{id}:{run}','{qualifier}'"
 
-    def _call(self, procedure: str) -> str:
-        """Return a CALL statement. The procedures for a database such as ``bank`` live in ``concordat_bank``."""
-        return f"CALL `concordat_{self.database.name.replace('`', '``')}`.concordat_{procedure}"
-
     @property
     def _end_branch(self) -> str:
         """The statement that resets the session.
 
-        It fails if a session lock is still held. This check is skipped for a *borrowed* connection, which the
-        application was already using before the transaction, because its locks may date from that earlier use.
+        It fails if a session lock is still held. This check is skipped if the lock may date from an earlier use of the
+        connection.
         """
-        return self._call(f"end_branch_2({str(self.lease.borrowed).lower()})")
+        return self.database.call(f"end_branch_2({str(self._may_have_earlier_locks).lower()})")
 
     def _routine_query(self, routine: str, argument: str) -> str:
-        return self._call(f"{routine}({argument})")
+        return self.database.call(f"{routine}({argument})")
 
-    def _begin(self, isolation: Isolation | None, then: list[str]) -> None:
+    def _begin(self, isolation: Isolation | None, first: FirstStatement, then: list[str]) -> None:
         if not self.database.name:
             name, version = self.query("SELECT DATABASE(), VERSION() LIMIT 1")[0]
             self.database.is_mariadb = "MariaDB" in version
             self.database.name = name or ""
 
         arguments = f"{self._begin_arguments()}, '{self._wait_policy}', {self.scope.header.began_ms}"
-        receipt = self.query(self._call(f"begin_branch_3({arguments})"))[0][0]
-        receipt, _, self._locking_code = receipt.partition(" ")
+        receipt = self.query(self.database.call(f"begin_branch_4({arguments})"))[0][0]
+        receipt, *patterns = receipt.split("\t")
+        self.stored_code = StoredCode(*patterns)
         self._participant, self.name = receipt.split("=")
         self.database.reported_participant = self._participant
-        self._start(isolation)
+        self._start(isolation, first)
         self.defer(*then)
 
     def _only_read(self) -> bool:
@@ -182,32 +179,36 @@ class MySQLBranch(Branch):
 
     def _end_call(self, wrote: bool) -> None:
         self.effects.earlier_call_wrote |= wrote
-        self.defer(self._call("end_call()"))  # reset any user variables set by the application's stored programs
+        self.defer(
+            self.database.call("end_call()")
+        )  # reset any user variables set by the application's stored programs
 
     def _participant_name(self) -> str:
         # If begin_branch failed, it returned no name, so fall back to the last name seen on this pool.
         return self._participant or self.database.reported_participant
 
-    def _choose_level(self) -> Isolation | None:
-        """Return the level to use instead of the session's, if any.
-
-        Autocommit statements expect a snapshot each, which one transaction provides only at READ COMMITTED. A level
-        that prevents lost updates is kept, because the application may rely on that.
-        """
-        if not self.isolation.suits_read_committed:
-            return None
-
-        self.isolation.default_level = self._session_level()
-        if self.isolation.default_level != "REPEATABLE READ" or (
-            self.database.is_mariadb and self.prevents_lost_updates()
-        ):
-            return None
-        self.isolation.runs_read_committed = True
-        return "READ COMMITTED"
-
-    def _start(self, isolation: Isolation | None) -> None:
+    def has_only_read(self) -> bool:
         with self.breaking_on_error():
-            if level := isolation or self._choose_level():
+            if self.database.is_mariadb:
+                return not self.call_has_written()
+            return not self.has_written(self.call.first_statement_counters, read_only=True)
+
+    def await_unlocked(self, probe: str, parameters: object, limit_ms: int) -> bool:
+        self.call.sent_own_sql = True
+        begin = "START TRANSACTION READ ONLY" if self._has_autocommit() else ""
+        lock_probe = LockProbe(self.database, self.lease.connection, probe, parameters, begin)
+        return bool(lock_probe.wait(limit_ms / 1000, is_wanted=self.scope.may_commit))
+
+    def _start_again(self, isolation: Isolation | None, first: FirstStatement) -> None:
+        self.query(f"XA END {self._xid}")
+        self.query(f"XA ROLLBACK {self._xid}")
+        self.call.first_counters = self.call.counters = None
+        self._start(isolation, first)
+
+    def _start(self, isolation: Isolation | None, first: FirstStatement) -> None:
+        with self.breaking_on_error():
+            accesses = first.before_start()
+            if level := isolation or self._choose_level(first, accesses, self.database.is_mariadb):
                 self.query(f"SET TRANSACTION ISOLATION LEVEL {level}")
             self.query(f"XA START {self._xid}")
         self.is_open = True
@@ -218,7 +219,14 @@ class MySQLBranch(Branch):
             # set before the transaction has accessed any table, rolling back to it discards the locks and the snapshot.
             # To avoid this, call hold_branch, which accesses a table before any savepoint is set.
             with self.breaking_on_error():
-                self.query(self._call("hold_branch()"))
+                self.query(self.database.call("hold_branch()"))
+        elif self._may_start_again(accesses) and not (self.database.is_mariadb or self.call.first_statement_counters):
+            with self.breaking_on_error():
+                self.call.first_statement_counters = self.write_counters(read_only=True)
+                self.call.counters = None
+
+    def _may_start_again(self, accesses: Sequence[Access]) -> bool:
+        return set(accesses) <= {"read"} and self.scope.isolation not in ("REPEATABLE READ", "SERIALIZABLE")
 
     def send_prepare(self) -> None:
         self._deferred.clear()  # the deferred statements only set savepoints
@@ -231,7 +239,7 @@ class MySQLBranch(Branch):
     def _prepare(self) -> None:
         """Prepare the branch and reset the session, stopping at the first error. On MariaDB this is one round trip."""
         statements = [
-            self._call(f"mark_branch_2({self.watched_until})"),
+            self.database.call(f"mark_branch_2({self.watched_until})"),
             f"XA END {self._xid}",
             f"XA PREPARE {self._xid}",
         ]
@@ -253,7 +261,7 @@ class MySQLBranch(Branch):
             return
 
         with self._committing():
-            self.query(self._call("allow_one_phase_commit_2()"))
+            self.query(self.database.call("allow_one_phase_commit_2()"))
             self.query(f"XA END {self._xid}")
             self.query(f"XA COMMIT {self._xid} ONE PHASE")
 
@@ -268,7 +276,7 @@ class MySQLBranch(Branch):
 
     def _refuse_session_locks(self) -> None:
         """Fail if one of the application's triggers or stored functions has left a session lock behind."""
-        if not self.lease.borrowed:
+        if not self._may_have_earlier_locks:
             self.query(self._end_branch)
 
     def _restore_connection(self) -> bool:
@@ -299,7 +307,7 @@ class MySQLBranch(Branch):
             self._end_prepared("ROLLBACK")  # the prepare succeeded, but end_branch then raised an error
         # Pass true to skip the check for leftover session locks. An error from that check would be mistaken for a
         # failed rollback.
-        self.query(self._call("end_branch_2(true)"))
+        self.query(self.database.call("end_branch_2(true)"))
 
     def _end_prepared(self, verb: str) -> None:
         # MariaDB rejects the XA statement with error 1400 if autocommit is off, as it is by default in Python drivers.

@@ -51,6 +51,11 @@ class Database:
         # The participant name to use in failure reports: as configured, or else as last returned by the database.
         self.reported_participant = participant or ""
         self.known_settings = KnownSettings()
+        self.storage: dict[object, Any] = {}  # for the higher layers; the copies of the pool share it
+
+    def call(self, procedure: str) -> str:
+        """Return a CALL for MariaDB or MySQL. The procedures for the database ``bank`` live in ``concordat_bank``."""
+        return f"CALL `concordat_{self.name.replace('`', '``')}`.concordat_{procedure}"
 
     def lease(self, wait: float) -> Lease:
         """Acquire a connection within ``wait`` seconds, or raise PoolTimeoutError."""

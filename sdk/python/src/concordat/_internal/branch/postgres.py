@@ -20,16 +20,17 @@ from typing import Any, Final
 from ..wire.names import milliseconds
 from ..wire.problem import Problem
 from ..wire.signing import Waits
-from .branch import Branch
+from .branch import Branch, FirstStatement
 from .dialect import Dialect, Query
 from .driver import Lease
 from .error_table import Kind, classify
 from .isolation import Isolation, parse_level
+from .session_locks import marked_connections
 from .sql_error import NOT_SUPPORTED, error_code
 from .statement import UNKNOWN, Statement
 from .tracked_settings import SettingsList
 
-_REVISION = 8  # of the routines that this library needs
+_REVISION = 9  # of the routines that this library needs
 
 _SETTINGS_LISTS = {Kind.LISTED_SETTINGS: SettingsList.LISTED, Kind.SCOPED_SETTINGS: SettingsList.SCOPED}
 _SUSPEND_SETTINGS = "SELECT concordat.suspend_settings()"
@@ -115,6 +116,8 @@ class PostgresBranch(Branch):
 
     def _before_statement(self, statement: Statement) -> None:
         self.session_locks.are_used |= statement.names_session_lock
+        if not self.effects.changed_rows:
+            self.effects.texts.add(statement.text)
 
     @property
     def lock_timeout_ms(self) -> int | None:
@@ -145,7 +148,7 @@ class PostgresBranch(Branch):
 
         Reading pg_locks is slow, so the query is postponed until a statement mentions an advisory lock.
         """
-        if self.session_locks.exempt is None and self.lease.borrowed:
+        if self.session_locks.exempt is None and self._may_have_earlier_locks:
             self.session_locks.exempt = self.query("SELECT concordat.exempt_locks()")[0][0]
         return self.session_locks.exempt or ""
 
@@ -262,7 +265,7 @@ class PostgresBranch(Branch):
             self.lease.connection.autocommit = False
         return True
 
-    def _begin(self, isolation: Isolation | None, then: list[str]) -> None:
+    def _begin(self, isolation: Isolation | None, first: FirstStatement, then: list[str]) -> None:
         assumed = self.database.known_settings.case
         try:
             self._send_begin(isolation, assumed, then)
@@ -276,7 +279,7 @@ class PostgresBranch(Branch):
             # No application statement has run yet, so the retry is invisible.
             self.database.known_settings.case = reported
             self._abort()
-            self._begin(isolation, then)
+            self._begin(isolation, first, then)
 
     def _lock_key(self) -> int:
         """Return the key of the advisory lock that identifies the run. It must match the stored routine lock_key."""
@@ -301,11 +304,15 @@ class PostgresBranch(Branch):
         self.is_open = True
         self._batch(*statements, *then)
 
+        # Stored code could take a lock unnoticed, so this cannot wait for a statement that names one.
+        if self.session_locks.may_predate and not self._find_exempt_locks():
+            marked_connections.discard(self.lease.driver)
+
     def send_prepare(self) -> None:
         try:
             if receipt := self._derive_receipt():
                 self._prepare_with_derived(receipt)
-            elif receipt := self._ask_for_receipt(self.is_prepared_even_if_only_read):
+            elif receipt := self._ask_unless_only_read():
                 self._send_ending(*self._prepare_statements(receipt))
             else:
                 self._end_read()
@@ -323,7 +330,7 @@ class PostgresBranch(Branch):
                 raise
             self.database.last_receipts.clear()
             self._batch("ROLLBACK TO SAVEPOINT concordat_mark")
-            self._batch(*self._prepare_statements(self._ask_for_receipt(even_if_only_read=True)))
+            self._batch(*self._prepare_statements(self._ask_for_receipt(even_if_only_read=True)[0]))
             self.is_open = False
 
     def _prepare_statements(self, receipt: str) -> list[str]:
@@ -351,7 +358,7 @@ class PostgresBranch(Branch):
             if (
                 self.effects.changed_rows
                 or self._derive_receipt()
-                or self._ask_for_receipt(self.is_prepared_even_if_only_read)
+                or self._ask_for_receipt(self.is_prepared_even_if_only_read)[0]
             ):
                 with self._committing():
                     self._send_ending("CALL concordat.allow_one_phase_commit()", "COMMIT")
@@ -389,17 +396,33 @@ class PostgresBranch(Branch):
             return f"{participant}={scope.id}:{scope.run}:{qualifier}"
         return None
 
-    def _ask_for_receipt(self, even_if_only_read: bool) -> str:
+    def _ask_unless_only_read(self) -> str:
         """Return a receipt for the branch, or "" if the branch only read and need not be prepared."""
+        receipt, notifying_code = self._ask_for_receipt(self.is_prepared_even_if_only_read)
+
+        # A pending notification leaves no trace, and the COMMIT of a read-only branch would deliver it before the
+        # decision. PostgreSQL refuses to prepare a transaction that has one.
+        if (
+            not receipt
+            and notifying_code
+            and (self.effects.changed_rows or self.effects.texts.may_match(notifying_code))
+        ):
+            return self._ask_for_receipt(even_if_only_read=True)[0]
+        return receipt
+
+    def _ask_for_receipt(self, even_if_only_read: bool) -> tuple[str, str]:
+        """Return the result of name_branch, and a pattern for the stored code that notifies. Either may be empty."""
         # name_branch normally returns NULL if the branch only read. However, a branch that holds an advisory lock must
         # be prepared, so that the lock lasts until the global commit. Looking for these locks is slow, so name_branch
         # does so only if ``may_lock`` is true.
         watched = str(even_if_only_read).lower()
         may_lock = str(self.effects.sent_write or self.session_locks.are_used).lower()
-        receipt: str | None = self.query(f"SELECT concordat.name_branch({watched}, {may_lock})")[0][0]
+        receipt, pattern = self.query(
+            f"SELECT concordat.name_branch({watched}, {may_lock}), concordat.notifying_code()"
+        )[0]
         if receipt:
             self.database.last_receipts[self.lease.driver] = receipt
-        return receipt or ""
+        return receipt or "", pattern or ""
 
     def _roll_back(self) -> None:
         self._end_transaction()
@@ -415,7 +438,9 @@ class PostgresBranch(Branch):
     def _end_transaction(self) -> None:
         """Roll back, and release the request's session locks, which survive a rollback."""
         # Locks that predate the request, such as those from a connect hook, must be kept.
-        has_taken_none = not self.session_locks.are_used or (self.lease.borrowed and self.session_locks.exempt is None)
+        has_taken_none = not self.session_locks.are_used or (
+            self._may_have_earlier_locks and self.session_locks.exempt is None
+        )
         if has_taken_none:
             self._batch("ROLLBACK")
             return

@@ -45,6 +45,8 @@ class RunState:
         self.isolation = isolation
         # True if the application declared that this work shares no rows with the run's other branches in the database.
         self.independent = False
+        self.read_waits = True  # the option of the route or transaction
+        self.has_safe_method = False  # the request is a GET or HEAD
         # The advice to give if the run tries to open a second branch in the same database.
         self.second_call_advice = ""
         # True for the caller's transaction function, and False for a handler in a service.

@@ -15,6 +15,8 @@ LOST_SESSION = (
 )  # a shutdown, a killed session, a lost connection or an idle timeout
 REPORTS_ROLLBACK = {1213, 1290, 1402, 1613, 1614}  # the server has rolled the transaction back
 NEEDS_AUTOCOMMIT = 1400  # a prepared branch can be settled only in autocommit mode
+ROWS_LOCKED = (1205, 3572)  # a read with NOWAIT has met a lock
+MISSING_ROUTINE = ("3F000", "42883", 1305, 1370)
 READ_ONLY_VIOLATION = "25006"
 READ_ONLY_SESSION = (READ_ONLY_VIOLATION, 1792)  # raised when a read-only session tries to write the marker
 NOT_SUPPORTED = "0A000"

@@ -51,6 +51,16 @@ Access = Literal["read", "lock", "insert", "search", "join"]
 UNKNOWN: Final = "?"  # stands for a setting whose name or scope cannot be determined from the text
 
 
+@dataclass(frozen=True)
+class Read:
+    """A plain read that is a single statement, and so can wait for undecided branches."""
+
+    shape: int  # the same for texts that differ only in comments, constants and the lengths of their lists
+    names: frozenset[str]  # its identifiers, in lower case
+    has_from: bool
+    end: int  # the position after its last token, which is before any final semicolon
+
+
 @dataclass
 class Statement:
     """Describes one SQL string, which may contain several statements. Instances are cached: do not modify them."""
@@ -66,6 +76,9 @@ class Statement:
     names_transaction_lock: bool = False  # the text acquires a transaction-level advisory lock in PostgreSQL
     # A PostgreSQL query that is very unlikely to have side effects, as defined by sdk/testdata/plain-reads.json.
     is_plain_read: bool = False
+    read: Read | None = None  # as defined by sdk/testdata/read-waits.json
+    # The tables that it writes to. Each name as it is spelled maps to its last part, unquoted and in lower case.
+    targets: dict[str, str] = field(default_factory=dict)
     needs_mode: bool = False  # the text has several readings, of which this describes the likeliest
 
     # These are set only if the text is a single statement. The outline consists of its lowercased words and symbols,
@@ -87,11 +100,6 @@ class Statement:
         """Whether this is a SELECT that takes locks, such as SELECT FOR UPDATE."""
         creates_table = " into " in self.outline and " into @ " not in self.outline
         return "write" in self.traits and self.outline.lstrip("( ").startswith("select ") and not creates_table
-
-    @property
-    def suits_read_committed(self) -> bool:
-        """Whether this accesses rows, and in autocommit mode behaves at READ COMMITTED as at REPEATABLE READ."""
-        return bool(self.accesses) and "join" not in self.accesses
 
     @property
     def names_session_lock(self) -> bool:

@@ -4,7 +4,7 @@ Test mode lets applications test their code without a cluster. If the test frame
 as Django's TestCase does, the branch is a savepoint inside it, so the test's rollback still cleans up.
 """
 
-from .branch import Branch
+from .branch import Branch, FirstStatement
 from .isolation import Isolation
 
 
@@ -12,6 +12,7 @@ class OrdinaryBranch(Branch):
     """A branch that is never prepared, and needs no stored routines. It stays open until ``commit``."""
 
     is_bound_to_thread = True  # SQLite connections cannot be shared between threads
+    can_wait_for_writers = False
 
     def commit(self) -> None:
         with self.lock:
@@ -23,13 +24,22 @@ class OrdinaryBranch(Branch):
     def has_written(self, counters: object, *, read_only: bool = False) -> bool:
         return False  # test mode detects writes only from the SQL text
 
-    def _begin(self, isolation: Isolation | None, then: list[str]) -> None:
+    def _start_again(self, isolation: Isolation | None, first: FirstStatement) -> None:
+        """Only choose the level that a real branch would have, for the rules that depend on it."""
+        if not isolation:
+            self._choose_level(first, first.before_start(), may_be_mariadb=True)
+
+    def _begin(self, isolation: Isolation | None, first: FirstStatement, then: list[str]) -> None:
+        # A survey of MariaDB or MySQL reports the statements that a real branch would refuse.
+        self.keeps_first_snapshot = self.scope.is_surveyed and not self.dialect.has_postgres_syntax
         self.is_open = True
         if self.lease.in_transaction:
             self.query("SAVEPOINT concordat_run")
         else:
             self._batch(*self.dialect.begin_ordinary(self.lease, isolation))
         self.defer(*then)
+        if self.keeps_first_snapshot:
+            self._start_again(isolation, first)
 
     def send_prepare(self) -> None:
         self.flush()

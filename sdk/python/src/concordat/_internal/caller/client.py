@@ -91,6 +91,7 @@ class Client:
         hold: bool = False,
         one_phase_commit: bool = False,
         isolation: Isolation | None = None,
+        read_waits: bool = True,
         timeout: float = 10,
         deadline: float = 30,
     ) -> Result[T]:
@@ -134,6 +135,8 @@ class Client:
 
                 A serializable transaction cannot use a payload, a read replica or work declared as independent. It
                 also cannot be nested in a transaction with weaker isolation. These cases raise RollbackOnlyError.
+            read_waits: Whether the function's own reads wait for undecided transactions if they decide a write. Turn
+                this off if it locks those rows. A nested transaction keeps the setting of the one that it joins.
             timeout: The time limit for each run, at most 60 seconds.
             deadline: The total time limit for all runs and the commit, in seconds. With more than the default, the
                 transaction also waits through an outage of the cluster, instead of failing after 5 s.
@@ -149,7 +152,7 @@ class Client:
                 the transaction may have committed, their ``__cause__`` is an UnknownOutcomeError, which is also logged.
         """
         options = Options(
-            id, name or _name(function), max_retries, hold, one_phase_commit, isolation, timeout, deadline
+            id, name or _name(function), max_retries, hold, one_phase_commit, isolation, timeout, deadline, read_waits
         )
         return _run(self, options, function)
 
@@ -163,6 +166,7 @@ class Client:
         hold: bool = False,
         one_phase_commit: bool = False,
         isolation: Isolation | None = None,
+        read_waits: bool = True,
         timeout: float = 10,
         deadline: float = 30,
     ) -> Result[T]:
@@ -173,7 +177,7 @@ class Client:
         raises TimeoutError in both cases, so that error does not prove a rollback. Prefer the ``deadline`` option.
         """
         options = Options(
-            id, name or _name(function), max_retries, hold, one_phase_commit, isolation, timeout, deadline
+            id, name or _name(function), max_retries, hold, one_phase_commit, isolation, timeout, deadline, read_waits
         )
         return await _arun(self, options, function)
 
@@ -224,6 +228,7 @@ def transaction[**P, T](
     hold: bool = False,
     one_phase_commit: bool = False,
     isolation: Isolation | None = None,
+    read_waits: bool = True,
     timeout: float = 10,
     deadline: float = 30,
 ) -> Callable[[Callable[P, T]], Callable[P, T]]: ...
@@ -237,6 +242,7 @@ def transaction(
     hold: bool = False,
     one_phase_commit: bool = False,
     isolation: Isolation | None = None,
+    read_waits: bool = True,
     timeout: float = 10,
     deadline: float = 30,
 ) -> Callable[..., Any]:
@@ -251,7 +257,7 @@ def transaction(
                 Problem("wrong-context", "the body of a generator would run after the commit: return a list")
             )
         options = Options(
-            None, name or _name(function), max_retries, hold, one_phase_commit, isolation, timeout, deadline
+            None, name or _name(function), max_retries, hold, one_phase_commit, isolation, timeout, deadline, read_waits
         )
 
         @functools.wraps(function)

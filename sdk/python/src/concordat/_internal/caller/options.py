@@ -47,6 +47,7 @@ class Options:
     isolation: Isolation | None = None
     timeout: float = MAX_TIMEOUT
     deadline: float = DEFAULT_DEADLINE
+    read_waits: bool = True
 
     def __post_init__(self) -> None:
         if self.id is not None and not re.fullmatch(ID, self.id):

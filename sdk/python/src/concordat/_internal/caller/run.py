@@ -105,6 +105,7 @@ class Run(Request):
             id, run, *times, waits, attempts.began_ms, tickets={} if holds else None, serializable=options.serializable
         )
         super().__init__(attempts.runtime, header, keys, options.isolation, limit)
+        self.state.read_waits = options.read_waits
 
         self._attempts = attempts
         self.since = since

@@ -25,19 +25,22 @@ from concurrent.futures import Future
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 
-from ..branch.branch import Branch
+from ..branch.branch import Branch, FirstStatement
+from ..branch.driver import UNBOUND
 from ..branch.scope import RunState
 from ..branch.sql_error import READ_ONLY_VIOLATION, error_code
-from ..branch.statement import Statement
+from ..branch.statement import Access, Statement
 from ..runtime import WaitQueue
 from ..wire.errors import ConflictError, Error
 from ..wire.failure import LOCK_TIMEOUT, Failure
 from ..wire.problem import Problem
 from .last_values import LastValues
+from .read_waits import ReadWaits, Wait
 from .savepoint import Savepoints
 from .settings import Settings
 from .shared_reads import SharedReads
 from .snapshot import Snapshot
+from .sqltext.stored_code import accesses_with
 from .transaction import LEFT_OPEN, Checkout, LocalTransaction, describe_overlap, forbid_overlap
 
 _RECHECK = 0.1  # seconds between checks for a failed run while waiting for a writer
@@ -53,6 +56,7 @@ class _History:
     """The state that carries over to the next call, if the branch is *held* open for several calls."""
 
     shared_reads: SharedReads = field(default_factory=SharedReads)
+    read_waits: ReadWaits = field(default_factory=ReadWaits)
     snapshot: Snapshot = field(default_factory=Snapshot)
     subtransactions: int = 0  # the number of local transactions that have sent a write
 
@@ -89,12 +93,15 @@ class Scheduler:
         self._history.shared_reads.is_driver_exposed = True
 
     @contextmanager
-    def statement(self, transaction: LocalTransaction, statement: Statement, rows: Callable[[], int]) -> Iterator[None]:
+    def statement(
+        self, transaction: LocalTransaction, statement: Statement, rows: Callable[[], int], parameters: object = UNBOUND
+    ) -> Iterator[None]:
         """Return a context manager in which the driver may execute one application statement.
 
         It waits for the connection, checks that the statement is allowed, and sets the right savepoint. An autocommit
         statement arrives as a transaction whose ``scope`` is None, and is committed on exit. ``rows`` then returns
-        the number of rows that the statement changed, or -1 if that is unknown.
+        the number of rows that the statement changed, or -1 if that is unknown. ``parameters`` are those that the
+        driver will get.
         """
         with self._exclusive_use(transaction, statement):
             # The request may have ended during the wait, in which case ``check`` raises.
@@ -112,8 +119,10 @@ class Scheduler:
                     Problem("ignored-error", "current transaction is aborted: roll it back first"), self._state.id
                 )
 
+            wait = None
             if not transaction.aborted:
-                self.savepoints.begin_branch(transaction, statement)
+                wait = self._history.read_waits.plan(self.branch, statement, parameters)
+                self._begin_branch(transaction, statement, wait)
             self._check_allowed(transaction, statement)
 
             # If another transaction is still current after the wait, it must have uncommitted writes. This statement
@@ -139,6 +148,8 @@ class Scheduler:
             try:
                 with savepoint:
                     self.last_values.check(transaction.checkout, statement)
+                    if wait and not self.branch.keeps_first_snapshot:
+                        self._history.read_waits.await_writers(self.branch, wait)
                     yield
                 self.savepoints.commits.count(transaction, statement, rows())
             except Exception:
@@ -240,6 +251,26 @@ class Scheduler:
 
     # Checks and bookkeeping before each statement.
 
+    def _begin_branch(self, transaction: LocalTransaction, statement: Statement, wait: Wait | None) -> None:
+        """Begin the branch. In MariaDB and MySQL, start it again if the statement needs a new snapshot or must wait."""
+        branch, snapshot, read_waits = self.branch, self._history.snapshot, self._history.read_waits
+
+        def before_start() -> list[Access]:
+            if wait:
+                read_waits.probe(branch, wait)
+            return accesses_with(branch.stored_code, statement)
+
+        first, was_open = FirstStatement(not transaction.scope, before_start), branch.is_open
+        self.savepoints.begin_branch(transaction, first)
+        if not (was_open and branch.keeps_first_snapshot and self.savepoints.open <= {transaction}):
+            return
+
+        must_wait = wait is not None and read_waits.can_probe(branch, wait)
+        is_useful = must_wait or snapshot.needs_new(branch, transaction, accesses_with(branch.stored_code, statement))
+        if is_useful and snapshot.may_be_dropped(branch, transaction):
+            snapshot.forget()
+            self.savepoints.start_again(transaction, first)
+
     def _check_allowed(self, transaction: LocalTransaction, statement: Statement) -> None:
         """Raise if the statement must not run, for example because it writes in a read-only transaction."""
         branch = self.branch
@@ -257,7 +288,8 @@ class Scheduler:
                     Problem("read-with-side-effects", "cannot write in a read-only transaction"), self._state.id
                 )
 
-        self._history.snapshot.check(branch, transaction, statement)
+        if branch.keeps_first_snapshot:
+            self._history.snapshot.check(branch, transaction, statement, accesses_with(branch.stored_code, statement))
 
     def _record_statement(self, transaction: LocalTransaction, statement: Statement) -> None:
         """Number the statement, so that a committing writer can tell which open transactions have read stale data."""

@@ -13,7 +13,7 @@ None. Most commands are only queued, with ``branch.defer``, and are sent before 
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
-from ..branch.branch import Branch
+from ..branch.branch import Branch, FirstStatement
 from ..branch.sql_error import error_code
 from ..branch.statement import Statement
 from ..wire.problem import Problem
@@ -123,12 +123,17 @@ class Savepoints:
 
     # Operations called by ``overlap.Scheduler``, which already holds the branch's lock.
 
-    def begin_branch(self, transaction: LocalTransaction, statement: Statement) -> None:
+    def begin_branch(self, transaction: LocalTransaction, first: FirstStatement) -> None:
         """Begin the branch if necessary. In PostgreSQL, send the first SAVEPOINT along with BEGIN."""
         sets_savepoint = not self._branch.is_open and self._dialect.error_aborts_transaction
         then = ["SAVEPOINT concordat_0"] if sets_savepoint else []
-        self._branch.begin(transaction.isolation, single_statement=None if transaction.scope else statement, then=then)
+        self._branch.begin(transaction.isolation, first, then)
         self._has_first_savepoint |= sets_savepoint
+
+    def start_again(self, transaction: LocalTransaction, first: FirstStatement) -> None:
+        """Start the branch again. The transaction gets its savepoints back as a suspended one does."""
+        self.current = None
+        self._branch.start_again(transaction.isolation, first)
 
     def has_written(self, current: LocalTransaction) -> bool:
         """Return whether the current transaction has written.

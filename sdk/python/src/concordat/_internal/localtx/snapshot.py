@@ -7,7 +7,11 @@ level, the first statement therefore decides:
 - In autocommit mode, it begins the branch at READ COMMITTED, where every statement gets a fresh snapshot. Work that
   needs the snapshot or the gap locks of REPEATABLE READ is then refused.
 - In a local transaction, it leaves the level as it is. Only that transaction may then read from the snapshot.
+
+A branch that has sent only plain reads has nothing to lose. It *starts again* instead, and its next statement decides.
 """
+
+from collections.abc import Sequence
 
 from ..branch.branch import Branch
 from ..branch.isolation import Isolation
@@ -16,23 +20,61 @@ from ..wire.errors import Error
 from ..wire.problem import Problem
 from .transaction import LocalTransaction
 
+_WEAK_LEVELS = ("READ UNCOMMITTED", "READ COMMITTED")
+
 
 class Snapshot:
     """Tracks which local transaction may have taken a branch's snapshot, across all calls."""
 
     def __init__(self) -> None:
+        self._has_only_plain_reads = True
+        self.forget()
+
+    def forget(self) -> None:
+        """Record that the branch has no snapshot."""
         self._first: LocalTransaction | None = None  # the first transaction that accessed rows
         self._is_shared = False  # another one has done so too
         self._reader: LocalTransaction | None = None  # the first transaction that read from the snapshot
         self._known_level: Isolation | None = None
 
-    def check(self, branch: Branch, transaction: LocalTransaction, statement: Statement) -> None:
+    def needs_new(self, branch: Branch, transaction: LocalTransaction, accesses: Sequence[Access]) -> bool:
+        """Return whether a statement, or a later one of its transaction, could be refused for what came before."""
+        if not accesses or transaction.has_accessed:
+            return False
+        if branch.isolation.runs_read_committed:
+            is_content = branch.scope.isolation or transaction.isolation in _WEAK_LEVELS
+            return not is_content and (bool(transaction.scope) or "join" in accesses)
+        would_inherit = self._reader is not None and (bool(transaction.scope) or "read" in accesses)
+        return (
+            would_inherit and branch.scope.isolation != "REPEATABLE READ" and self._level(branch) == "REPEATABLE READ"
+        )
+
+    def may_be_dropped(self, branch: Branch, transaction: LocalTransaction) -> bool:
+        """Return whether nothing that the branch has done depends on its snapshot or its locks. This may query it."""
+        is_declared = branch.scope.isolation in ("REPEATABLE READ", "SERIALIZABLE")
+        if not self._has_only_plain_reads or is_declared or branch.step is not None or branch.has_earlier_calls:
+            return False
+        if self._level(branch) == "SERIALIZABLE":
+            return False
+        expects_snapshot = (
+            transaction.has_accessed and (transaction.isolation or self._level(branch)) not in _WEAK_LEVELS
+        )
+        return not expects_snapshot and branch.has_only_read()
+
+    def _level(self, branch: Branch) -> Isolation | None:
+        self._known_level = self._known_level or branch.level()
+        return self._known_level
+
+    def check(
+        self, branch: Branch, transaction: LocalTransaction, statement: Statement, accesses: Sequence[Access]
+    ) -> None:
         """Fail the run if the statement could see other rows than it would outside a branch."""
-        if not branch.keeps_first_snapshot:
-            return
+        if accesses or "write" in statement.traits:
+            self._has_only_plain_reads &= statement.read is not None and list(accesses) == ["read"]
+        transaction.has_accessed |= bool(accesses)
 
         declared = branch.scope.isolation
-        for access in statement.accesses:
+        for access in accesses:
             if branch.isolation.runs_read_committed:
                 if declared == "REPEATABLE READ" or (not declared and _needs_repeatable_read(transaction, access)):
                     raise _require_declared_level(
@@ -40,14 +82,15 @@ class Snapshot:
                         "this statement needs the locks or the snapshot of REPEATABLE READ, but an earlier autocommit "
                         "statement began the branch at READ COMMITTED",
                     )
-            elif self._is_inherited(transaction, access) and declared != "REPEATABLE READ":
-                self._known_level = self._known_level or branch.level()
-                if self._known_level == "REPEATABLE READ":
-                    raise _require_declared_level(
-                        branch,
-                        "at REPEATABLE READ, this statement could use the snapshot of an earlier one, and miss what "
-                        "was committed since",
-                    )
+                continue
+
+            is_inherited = self._is_inherited(transaction, access) and declared != "REPEATABLE READ"
+            if is_inherited and self._level(branch) == "REPEATABLE READ":
+                raise _require_declared_level(
+                    branch,
+                    "at REPEATABLE READ, this statement could use the snapshot of an earlier one, and miss what was "
+                    "committed since",
+                )
 
     def _is_inherited(self, transaction: LocalTransaction, access: Access) -> bool:
         """Record an access, and return whether it could use a snapshot that another transaction took."""
@@ -62,7 +105,7 @@ class Snapshot:
 
 def _needs_repeatable_read(transaction: LocalTransaction, access: Access) -> bool:
     """Record an access, and return whether it could behave differently at READ COMMITTED."""
-    if transaction.isolation in ("READ UNCOMMITTED", "READ COMMITTED"):
+    if transaction.isolation in _WEAK_LEVELS:
         return False
     if not transaction.scope:  # an autocommit statement
         return access == "join"

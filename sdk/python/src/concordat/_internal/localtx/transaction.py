@@ -116,6 +116,7 @@ class LocalTransaction:
     # True if another transaction may have read this one's uncommitted writes. A rollback would make that a dirty read.
     read_beside: bool = False
 
+    has_accessed: bool = False  # in MariaDB and MySQL, one of its statements has reached rows
     accesses: set[Access] = field(default_factory=set)  # how it has reached rows; see ``snapshot``
     locked_rows: bool = False  # it sent a locking read, such as SELECT FOR UPDATE
     changed_rows: bool = False  # it sent a statement that looks like a write, other than a locking read

@@ -4,9 +4,11 @@ The functions find the request through a context variable, so they work both in 
 service's handler. A *run* is one execution of the transaction function; every retry is a new run.
 """
 
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
 
 from ..context import ENCLOSED, OUTSIDE, Bound, context
+from ..localtx.ordinary_waits import OrdinaryRequest
 from ..wire.errors import JOB_ADVICE, Error, NoTransactionError
 from ..wire.problem import Problem
 from .request import Request
@@ -83,7 +85,19 @@ def outside() -> AbstractContextManager[None]:
     The block cannot see the transaction's uncommitted writes. If a background job needs those rows, start it from
     ``after_commit`` or use a job queue in the database. Only the job queue survives a crash.
     """
-    return Bound(OUTSIDE if context.get() in (None, OUTSIDE) else ENCLOSED)
+    value = context.get()
+    return Bound(OUTSIDE if value in (None, OUTSIDE) or isinstance(value, OrdinaryRequest) else ENCLOSED)
+
+
+@contextmanager
+def waiting() -> Iterator[Callable[[], None]]:
+    """Run an ordinary request, whose deciding reads wait until the block ends or calls the yielded function."""
+    request = OrdinaryRequest()
+    try:
+        with Bound(request):
+            yield request.end
+    finally:
+        request.end()
 
 
 def independent() -> None:

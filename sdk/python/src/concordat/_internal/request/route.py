@@ -43,6 +43,12 @@ class Route(TypedDict, total=False):
     The transaction's other work in that database must be declared independent too. Serializable transactions cannot
     call an independent route.
     """
+    read_waits: bool
+    """Set this to False to stop the route's reads from waiting for undecided transactions. The default is True.
+
+    A read that decides a write normally waits until the rows are final, so that code under a mutex stays correct. A
+    route that locks those rows with SELECT FOR UPDATE, or checks a version, does not need that.
+    """
     discard_declined_writes: bool
     """Lets a transaction commit without the writes that the handler committed before it responded with a 4xx status.
 
@@ -85,7 +91,7 @@ def check_options(options: Route, known: Iterable[str]) -> None:
         raise TypeError(f"the options {sorted(unknown)} are unknown: use {sorted(known)}")
     if options.get("incoming", "accept") not in ("accept", "require", "ignore"):
         raise ValueError(f"incoming must be 'accept', 'require' or 'ignore', not {options['incoming']!r}")
-    for name in ("defer_durable_blocks", "discard_declined_writes", "independent"):
+    for name in ("defer_durable_blocks", "discard_declined_writes", "independent", "read_waits"):
         if not isinstance(value := options.get(name, False), bool):
             raise TypeError(f"the option {name} must be True or False, not {value!r}")
     check_level(options.get("isolation"))

@@ -23,11 +23,13 @@ import threading
 import time
 from collections import defaultdict
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 from fnmatch import translate
 from typing import Unpack
 
 from ..branch.isolation import strictest
+from ..context import ENCLOSED, context
 from ..hold.holder import Holder
 from ..runtime import Asyncio, Runtime, Threads, drive, resolve
 from ..wire.failure import INDEPENDENT_CALLS, lost_hold
@@ -39,7 +41,7 @@ from ..wire.signing import KEYS_VARIABLE, TRANSACTION_HEADER, Signature, Transac
 from ..wire.trace import Span
 from . import testmode
 from .arrival import Arrival
-from .context import current
+from .context import current, outside, waiting
 from .incoming import IncomingRequest, RequestFromTest, current_incoming
 from .rejections import RejectionLog
 from .request import Request
@@ -50,6 +52,8 @@ from .surveyed import SurveyedRequest
 # Numbers the Service objects in a process, so that a forwarded call reaches the right one even if two have the same
 # name. All worker processes create their services in the same order, and therefore assign the same numbers.
 _ordinals = itertools.count()
+
+_SAFE_METHODS = ("GET", "HEAD")
 
 
 def _outer_request() -> IncomingRequest | None:
@@ -195,7 +199,7 @@ class Service:
             - An IncomingRequest if the request joins a transaction.
             - A Reply if the library responds itself. Send it, and do not run the handler.
             - None for an ordinary request, or if the route ignores transactions. Run the handler inside
-                ``concordat.outside()``, because the server may have leaked another request's context.
+                ``ordinary``, because the server may have leaked another request's context.
 
         The run fails if the middleware is installed twice, that is, if an outer Concordat middleware is already serving
         this request in a transaction. This is detected even if the outer middleware has removed the header.
@@ -209,6 +213,18 @@ class Service:
         if arrival is None:
             return self._ordinary(Asyncio, method.upper(), path)
         return await self._begin(Asyncio(), method.upper(), path, arrival)
+
+    def ordinary(self, method: str, path: str) -> AbstractContextManager[Callable[[], None] | None]:
+        """Return the context for a request that ``begin`` has left outside any transaction.
+
+        It is like ``concordat.outside()``, except that a read which decides a write may wait for undecided branches.
+        If so, the context yields a function that stops those waits. Call it before any background work in the block.
+        """
+        method, run = method.upper(), current()
+        is_enclosed = context.get() is ENCLOSED or (run and not run.state.ended)  # it would wait for its own caller
+        if method in _SAFE_METHODS or is_enclosed or not self._route(method, path).options.get("read_waits", True):
+            return outside()
+        return waiting()
 
     async def astop(self) -> None:
         """Roll back all holds, and wait for pending callbacks. In a synchronous service, this is automatic at exit.
@@ -270,7 +286,7 @@ class Service:
         warn = functools.partial(route.warn, method, normalize(path))
         holder = self._holder(arrival)
         return await _Admission(
-            self, holder, runtime, arrival, header, signature, route.options, expects_work, warn
+            self, holder, runtime, arrival, header, signature, route.options, method, expects_work, warn
         ).decide()
 
     def _verify(
@@ -330,6 +346,7 @@ class _Admission:
     header: TransactionHeader
     signature: Signature
     route: Route
+    method: str
     expects_work: bool
     warn: Callable[[str, str, str], None]
 
@@ -374,6 +391,8 @@ class _Admission:
         limit = f"its timeout, of which this service had {self.header.timeout_ms / 1000:g} s"
         request = Request(self.runtime, self.header, self.service._keys, self.route.get("isolation"), limit)
         request.state.independent = self.route.get("independent", False)
+        request.state.read_waits = self.route.get("read_waits", True)
+        request.state.has_safe_method = self.method in _SAFE_METHODS
         request.defers_durable_blocks = self.route.get("defer_durable_blocks", False)
 
         # In its own outgoing calls, the service sends BUSY as its ticket, so that ``decide`` can recognize a cycle.

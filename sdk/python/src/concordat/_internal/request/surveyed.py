@@ -10,6 +10,7 @@ from contextlib import contextmanager
 
 from ..branch.test_mode import OrdinaryBranch
 from ..context import Bound
+from ..localtx.sqltext.tables import shape_of
 from ..runtime import Runtime
 from ..wire import errors
 from ..wire.names import random_name
@@ -17,6 +18,7 @@ from ..wire.problem import problem_of
 from ..wire.reply import Reply, text_reply
 from ..wire.signing import TransactionHeader, Waits
 from ..wire.survey import Survey, site
+from . import testmode
 from .context import current
 from .incoming import Headers, IncomingRequest
 from .request import Request
@@ -31,6 +33,23 @@ preparations: list[Callable[[], object]] = []
 
 # The surveys by transaction id. They are kept, because a thread may outlive its request.
 _surveys: dict[str, Survey] = {}
+
+_LONGEST_STATEMENT = 64 * 1024
+_recorded: set[tuple[str, int, bool]] = set()  # the file, a shape, and whether a request sent it
+
+
+def record_statement(sql: str, postgres: bool) -> None:
+    """In a survey, record each kind of statement once, so that the command can find the readers that follow a table."""
+    file = testmode.survey_file()
+    if not file or len(sql) > _LONGEST_STATEMENT:
+        return
+
+    request = current()
+    id = request.id if request and request.state.is_surveyed else ""
+    key = file, shape_of(sql, postgres), bool(id)
+    if key not in _recorded:
+        _recorded.add(key)
+        Survey(file, id).record("statement", sql=sql, site=site())
 
 
 def _observe(error: errors.Error) -> None:

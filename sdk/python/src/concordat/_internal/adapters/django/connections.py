@@ -39,6 +39,7 @@ from ...branch.driver import Lease, PoolTimeoutError
 from ...branch.mysql import MYSQL
 from ...branch.pool import Database
 from ...branch.postgres import POSTGRES
+from ...branch.session_locks import marked_connections
 from ...branch.tracked_settings import SettingsList
 from ...context import OUTSIDE, Bound, context
 from ...request import testmode
@@ -51,6 +52,7 @@ from ...wire.problem import Problem
 from .. import drivers, versions
 from ..call_site import call_site
 from ..dbapi import Connection, sql_text
+from ..ordinary import note_ordinary
 from ..overrides import overridden
 from .callbacks import with_request_settings
 from .rollback import RollbackHooks
@@ -452,7 +454,7 @@ def _guard(execute: Callable[..., Any], sql: str, params: Any, many: bool, detai
     """Reject a statement that would commit earlier or later than the application expects.
 
     This is installed as an execute wrapper, so Django calls it for every statement. Outside a run, it also records
-    changes to the session.
+    changes to the session, and lets a deciding read wait.
     """
     wrapper, request = details["connection"], current()
     if not request:
@@ -463,7 +465,8 @@ def _guard(execute: Callable[..., Any], sql: str, params: Any, many: bool, detai
             check_statement(sql_text(sql, details["cursor"].cursor), postgres=wrapper.vendor != "mysql")
         if is_strict:
             check_strict()
-        wrapper._session_changes.note(sql, params, wrapper)
+        if not hasattr(details["cursor"], "concordat_joined"):
+            _before_ordinary(wrapper, sql_text(sql, wrapper.connection), params, many)
     elif not hasattr(details["cursor"], "concordat_joined"):
         raise request.state.forbid(
             Problem(
@@ -484,6 +487,13 @@ def _guard(execute: Callable[..., Any], sql: str, params: Any, many: bool, detai
             )
         )
     return execute(sql, params, many, details)
+
+
+def _before_ordinary(wrapper: _Mixin, sql: str, params: Any, many: bool) -> None:
+    wrapper._session_changes.note(sql, params, wrapper)
+    request = note_ordinary(wrapper._concordat_dialect, sql, lambda: wrapper.connection)
+    if request and not many and wrapper.connection and (database := _aliases.get(_key(wrapper))):
+        request.before(database, wrapper.connection, wrapper._rollback_hooks, sql, params)  # one for each transaction
 
 
 class _Loan:
@@ -507,7 +517,7 @@ class _Loan:
         # must survive the run.
         self.lease = Lease(connection, self._give_back, self._discard, borrowed=request.is_caller and was_open)
         changes = self._session_changes
-        self.lease.has_earlier_state = self.lease.borrowed and (bool(changes) or changes.may_hold_locks)
+        self.lease.has_earlier_state = self.lease.borrowed and (bool(changes) or connection in marked_connections)
         if not was_open and database.settings["OPTIONS"].get("pool"):
             self.lease.set_aside = self._return_to_pool
         if request.hold:
@@ -617,9 +627,14 @@ class _Alias(Database):
 _aliases: dict[object, _Alias] = {}
 
 
-def _database(wrapper: _Mixin) -> _Alias:
+def _key(wrapper: _Mixin) -> object:
     # Some applications switch one alias between their tenants' databases. Each database gets its own branch.
-    key = wrapper.alias, *(wrapper.settings_dict[name] for name in ("HOST", "PORT", "NAME", "USER"))
+    entry = wrapper.settings_dict
+    return wrapper.alias, entry["HOST"], entry["PORT"], entry["NAME"], entry["USER"]
+
+
+def _database(wrapper: _Mixin) -> _Alias:
+    key = _key(wrapper)
     database = _aliases.get(key) or _aliases.setdefault(key, _Alias(wrapper))
     database.settings = dict(wrapper.settings_dict)  # the password may have been rotated
     return database

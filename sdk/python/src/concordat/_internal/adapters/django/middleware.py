@@ -73,7 +73,7 @@ class Middleware:
 
         _hide_header(request)
         if incoming is None:
-            with outside():
+            with self._service.ordinary(request.method or "", request.path_info):
                 return _stream_in(outside, self._get_response(request))
 
         _watch_rest_framework()  # importing REST framework at startup would change the application's import order
@@ -97,7 +97,7 @@ class Middleware:
 
         _hide_header(request)
         if incoming is None:
-            with outside():
+            with self._service.ordinary(request.method or "", request.path_info):
                 return _stream_in(outside, await self._get_response(request))
 
         _watch_rest_framework()

@@ -22,7 +22,7 @@ from ...localtx.sqltext.sqltext import analyze
 from ...wire.errors import ConflictError
 from ...wire.failure import EXHAUSTED, Failure
 from ...wire.problem import Problem
-from ..dbapi import Connection, sql_text
+from ..dbapi import Connection
 
 # A cheap pre-filter, because every statement outside a run is checked.
 _COMMAND = re.compile(r"\s*(/\*|(set|reset|use)\b)", re.IGNORECASE)
@@ -37,11 +37,6 @@ _SENT_BY_DJANGO = (
 )
 
 
-def _names_session_lock(sql: str) -> bool:
-    text = sql.lower()
-    return "advisory_lock" in text or "get_lock" in text
-
-
 @dataclass
 class SessionChanges:
     """The changes that statements outside a run have made to one connection's session."""
@@ -50,16 +45,13 @@ class SessionChanges:
     # A hash of the remaining changes, such as any SET or USE in MySQL. The library cannot copy these to another
     # connection, but the hash shows whether two connections received the same statements.
     others: int = 0
-    may_hold_locks: bool = False  # a statement has named a session lock
     has_called_routine: bool = False
 
     def __bool__(self) -> bool:
         return bool(self.names or self.others)
 
-    def note(self, text: Any, parameters: object, wrapper: Any) -> None:
+    def note(self, sql: str, parameters: object, wrapper: Any) -> None:
         """Record a statement if it changes the session."""
-        sql = sql_text(text, wrapper.connection)
-        self.may_hold_locks = self.may_hold_locks or _names_session_lock(sql)
         self.has_called_routine = self.has_called_routine or bool(_CALL.match(sql))
         may_change_session = _COMMAND.match(sql) or "set_config" in sql or "SET_CONFIG" in sql
         if not may_change_session or sql.startswith(_SENT_BY_DJANGO):

@@ -41,7 +41,8 @@ from ...runtime import Asyncio, Runtime
 from ...wire.errors import Error
 from ...wire.problem import Problem, problem_of
 from .. import versions
-from ..dbapi import Connection, CursorCall
+from ..dbapi import Connection, Cursor, CursorCall
+from ..ordinary import note_ordinary
 from ..overrides import overridden
 from . import survey
 
@@ -102,6 +103,8 @@ def wrap[EngineT: (Engine, AsyncEngine)](
     _intercept(dialect, "set_isolation_level", _set_isolation_level)
     if database.dialect.read_only:
         _intercept(dialect, "set_readonly", _set_readonly)
+    for name in "do_execute", "do_execute_no_params", "do_executemany":
+        _watch_ordinary(dialect, name, database)
     return engine
 
 
@@ -518,6 +521,24 @@ def _intercept(dialect: object, name: str, in_run: Callable[..., None]) -> None:
     def method(*args: Any, **options: Any) -> None:
         is_proxy = any(isinstance(arg, Connection) for arg in (*args, *options.values()))
         (in_run if is_proxy else original)(*args, **options)
+
+    vars(dialect)[name] = method
+
+
+def _watch_ordinary(dialect: object, name: str, database: _Engine) -> None:
+    """Override a method that executes statements. An event listener would cost every statement more."""
+    original = overridden(dialect, name)
+
+    def method(cursor: Any, statement: str, *args: Any, **options: Any) -> Any:
+        # The parameters, if any, are followed by the execution's context. A dialect's own queries may have none.
+        execution = options.get("context", args[-1] if args else None)
+        if not isinstance(cursor, Cursor) and (connection := getattr(execution, "root_connection", None)):
+            request = note_ordinary(database.dialect, statement, lambda: connection.connection.dbapi_connection)
+            if request and name != "do_executemany":
+                parameters = args[0] if name == "do_execute" else None
+                driver = connection.connection.dbapi_connection
+                request.before(database, driver, connection.get_transaction(), statement, parameters)
+        return original(cursor, statement, *args, **options)
 
     vars(dialect)[name] = method
 

@@ -39,16 +39,16 @@ class Reader:
         else:
             self._escapings = ["'" if mode == "off" or "ANSI_QUOTES" in mode else "'\""]
 
-    def read(self, sql: str) -> list[Token]:
+    def read(self, sql: str, keeps_rows: bool = False) -> list[Token]:
         default, *others = self._escapings
-        readings = [tokenize(sql, self._postgres, default)]
+        readings = [tokenize(sql, self._postgres, default, keeps_rows)]
         disputed = "\\" in sql and {token.disputed_quote for token in readings[0]} - {""}
         if not disputed:
             return readings[0]
 
         for escaping in others:
             if any((quote in escaping) != (quote in default) for quote in disputed):
-                readings.append(tokenize(sql, self._postgres, escaping))
+                readings.append(tokenize(sql, self._postgres, escaping, keeps_rows))
 
         validities = [_validity(tokens) for tokens in readings]
         self.needs_mode |= sum(validity > _Validity.NOTHING for validity in validities) > 1

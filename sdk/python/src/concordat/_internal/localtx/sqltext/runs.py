@@ -22,6 +22,7 @@ type Runs = dict[str, list[re.Pattern[str]]]
 
 # Two or more values or rows in the middle of a list. A single one could be the second argument of set_config.
 _VALUES = re.compile(rf"(?: (?: {_VALUE} | {_ROW} ) , ){{2,50}}", re.VERBOSE)
+VALUE_RUNS = [_VALUES]
 
 
 def _all_runs(name_quote: str) -> Runs:
@@ -39,7 +40,7 @@ _POSTGRES, _MYSQL = _all_runs('"'), _all_runs("`")
 
 def runs_for(sql: str, postgres: bool) -> Runs:
     if "set_config" in sql.lower():  # the positions of its arguments matter
-        return {",": [_VALUES]}
+        return {",": VALUE_RUNS}
     return _POSTGRES if postgres else _MYSQL
 
 

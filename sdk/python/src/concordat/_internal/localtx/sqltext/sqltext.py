@@ -21,6 +21,7 @@ from ...branch.dialect import Dialect
 from ...branch.statement import UNKNOWN, Statement
 from .access import find_accesses
 from .quoting import Reader
+from .tables import describe_read, find_targets
 from .token import Token, keyword_at, name_at, split
 
 # These patterns match the *outline* of one statement: its lowercased words and symbols, each followed by a space, with
@@ -76,6 +77,17 @@ _PLAIN_WORDS = """
     varchar varying websearch_to_tsquery when where with zone
 """
 PLAIN_WORDS: Final = frozenset(_PLAIN_WORDS.split())
+_MYSQL_PLAIN_WORDS = """
+    abs against all and any as avg between bin_to_uuid binary by case cast ceil char char_length coalesce concat
+    concat_ws convert convert_tz count curdate current_date current_timestamp date date_add date_format date_sub
+    datediff datetime day decimal dense_rank distinct else escape except exists extract field find_in_set floor from
+    from_unixtime greatest group_concat having hex if ifnull in index instr intersect isnull join json_array
+    json_arrayagg json_contains json_extract json_length json_object json_unquote key lateral least left length like
+    limit locate lower match max min month not now nullif on or over partition rank replace right round row row_number
+    select some substr substring sum then timestamp timestampdiff trim unhex union unix_timestamp upper using
+    utc_timestamp uuid_to_bin when where year
+"""
+MYSQL_PLAIN_WORDS: Final = frozenset(_MYSQL_PLAIN_WORDS.split())
 
 # What drivers, pools and ORMs send around a plain read, to set up or reset its session and its local transaction.
 _HOUSEKEEPING = re.compile(
@@ -171,6 +183,7 @@ def _analyze(sql: str, postgres: bool, mode: str | None, parameters: object = No
 
         if _CONTROL.match(outline):
             result.traits.add("control")
+        result.targets |= find_targets(tokens, sql)
         if postgres:
             _read_postgres(result, bound, outline, reader)
         else:
@@ -187,6 +200,8 @@ def _analyze(sql: str, postgres: bool, mode: str | None, parameters: object = No
     if {"advisory-lock", "advisory-unlock"} <= result.traits:
         result.traits.add("session-lock")
     result.is_plain_read &= not result.traits
+    if len(statements) == 1 and (result.is_plain_read if postgres else _is_plain_in_mysql(result, statements[0])):
+        result.read = describe_read(statements[0])
     return result
 
 
@@ -200,6 +215,13 @@ def _looks_like_read(outline: str) -> bool:
 def _only_queries(tokens: list[Token], outline: str) -> bool:
     """Return whether a statement is a query that has no INTO clause and calls only functions in PLAIN_WORDS."""
     return bool(_QUERY.match(outline)) and " into " not in outline and _only_calls(PLAIN_WORDS, tokens)
+
+
+def _is_plain_in_mysql(statement: Statement, tokens: list[Token]) -> bool:
+    outline = statement.outline
+    if statement.traits or statement.accesses != ["read"] or " into " in outline or " @ " in outline:
+        return False
+    return bool(_QUERY.match(outline)) and _only_calls(MYSQL_PLAIN_WORDS, tokens) and " pg_catalog . " not in outline
 
 
 def _only_calls(functions: frozenset[str], tokens: list[Token]) -> bool:
@@ -365,6 +387,8 @@ def _read_set(result: Statement, tokens: list[Token]) -> None:
             _note_setting(
                 result, "concordat.all_constraints" if second == "all" else "concordat.named_constraints", True
             )
+        elif first == "constraints" and rest[-1].keyword == "deferred":  # so that the mode ends with its transaction
+            _note_setting(result, "concordat.deferred_constraints", True)
     elif first == "characteristics" or (first, second) == ("session", "characteristics"):
         for name in _CHARACTERISTICS:
             _note_setting(result, name, local)
@@ -469,5 +493,5 @@ def _bind(tokens: list[Token], sql: str, parameters: Any) -> list[Token]:
         except LookupError, TypeError:  # leave it to the driver to report the missing parameter
             continue
         if type(value) in (str, bool, int):
-            bound[i] = Token("literal", str(value), token.position)
+            bound[i] = Token("literal", str(value), token.position, token.end)
     return bound

@@ -4,9 +4,10 @@ import functools
 import re
 from dataclasses import dataclass
 
-from .runs import PARAMETER, end_of_runs, runs_for
+from .runs import PARAMETER, VALUE_RUNS, end_of_runs, runs_for
 
 _LONGEST_KEYWORD = 64  # a hexadecimal literal is a word too, and can be far longer
+_CLAUSES = frozenset(("select", "from", "by", "returning"))
 
 
 @dataclass(slots=True)
@@ -14,6 +15,7 @@ class Token:
     kind: str  # word, name (a quoted identifier), literal, parameter, symbol or unclosed (a quote and all the rest)
     text: str  # without quotes; words are lowercased
     position: int
+    end: int
     keyword: str = ""  # the text of a word or symbol, up to _LONGEST_KEYWORD
     disputed_quote: str = ""  # its quote, if that follows a backslash whose meaning depends on the session's mode
 
@@ -62,14 +64,18 @@ def _pattern(postgres: bool, escaping: str) -> re.Pattern[str]:
     return re.compile(rf"[ \t\n\r\f\v]*+ (?: {rules} )", re.VERBOSE | re.DOTALL)
 
 
-def tokenize(sql: str, postgres: bool, escaping: str) -> list[Token]:
-    """``escaping`` lists the quotes within which a backslash is an escape character."""
+def tokenize(sql: str, postgres: bool, escaping: str, keeps_rows: bool = False) -> list[Token]:
+    """``escaping`` lists the quotes within which a backslash is an escape character.
+
+    Unless ``keeps_rows`` is set, a row or a subquery is dropped if it repeats the previous one.
+    """
     next_match = _pattern(postgres, escaping).match
     runs = runs_for(sql, postgres)
     tokens: list[Token] = []
     opened: list[int] = []  # the indexes of the open parentheses
     row = 0  # the index of the parenthesis that was closed last
-    constants_matter = False  # they do in the arguments of set_config
+    constants_matter = keeps_rows  # they do in the arguments of set_config
+    has_from = lists_tables = False  # a list of qualified tables looks like a run of columns
     in_executable = False  # inside /*! */
     position = 0
     while match := next_match(sql, position):
@@ -79,23 +85,27 @@ def tokenize(sql: str, postgres: bool, escaping: str) -> list[Token]:
 
         if kind in ("word", "symbol"):
             text = text.lower()
-            tokens.append(Token(kind, text, start, text[:_LONGEST_KEYWORD]))
+            tokens.append(Token(kind, text, start, position, text[:_LONGEST_KEYWORD]))
             if text == "(":
                 opened.append(len(tokens) - 1)
                 constants_matter |= len(tokens) > 1 and tokens[-2].text.lower() == "set_config"
             elif text == ")":
                 row = opened.pop() if opened else 0
+                lists_tables = has_from
+            elif text in _CLAUSES:
+                lists_tables = text == "from"
+                has_from |= lists_tables
             elif text == "," and not constants_matter and _repeats_previous_row(tokens, row):
                 del tokens[row:]
 
             if text in runs:
-                position = end_of_runs(sql, position, runs[text])
+                position = end_of_runs(sql, position, VALUE_RUNS if lists_tables and text == "," else runs[text])
         elif kind == "parameter":
-            tokens.append(Token(kind, text, start))
+            tokens.append(Token(kind, text, start, position))
         elif kind == "comment":
             position = _end_of_comment(sql, start)
         elif kind == "end" and not in_executable:  # a comment may start here, as in 2*/* c */3
-            tokens.append(Token("symbol", "*", start, "*"))
+            tokens.append(Token("symbol", "*", start, start + 1, "*"))
             position -= 1
         elif kind in ("executable", "end"):
             in_executable = kind == "executable"
@@ -104,7 +114,7 @@ def tokenize(sql: str, postgres: bool, escaping: str) -> list[Token]:
             end = sql.find(text, position)
             body = sql[position:] if end < 0 else sql[position:end]
             position += len(body) + len(text)
-            tokens.append(Token("literal", body, start))
+            tokens.append(Token("literal", body, start, position))
         elif kind != "space":
             quoted = text.lstrip("Ee")
             quote = quoted[0]
@@ -114,7 +124,7 @@ def tokenize(sql: str, postgres: bool, escaping: str) -> list[Token]:
                 value = _ESCAPE.sub(lambda escape: _ESCAPES[escape[0]], quoted[1:-1])
             else:
                 value = quoted[1:-1].replace(quote * 2, quote)
-            tokens.append(Token(kind, value, start, "", quote if is_disputed else ""))
+            tokens.append(Token(kind, value, start, position, "", quote if is_disputed else ""))
     return tokens
 
 
