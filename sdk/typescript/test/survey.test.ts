@@ -12,7 +12,7 @@ import fastify from "fastify";
 import { database, listen } from "./support.js";
 
 /** Starts a survey. Returns a function that takes the new records, with the source code in place of each site. */
-function survey(t: TestContext): () => string[] {
+function survey(t: TestContext, { statements = false } = {}): () => string[] {
   const directory = mkdtempSync(join(tmpdir(), "survey-"));
   const file = join(directory, "records");
   writeFileSync(file, "");
@@ -25,11 +25,12 @@ function survey(t: TestContext): () => string[] {
   return () => {
     const lines = readFileSync(file, "utf8").split("\n").slice(0, -1);
     writeFileSync(file, "");
-    return lines.map((line) => {
-      const { event, site = "", message = "", route, status, database } = JSON.parse(line);
+    const wanted = lines.filter((line) => line.includes('"event":"statement"') === statements);
+    return wanted.map((line) => {
+      const { event, sql, site = "", message = "", route, status, database } = JSON.parse(line);
       const [, path, number] = /(.*):(\d+)/.exec(site) ?? [];
       const code = path && readFileSync(path, "utf8").split("\n")[Number(number) - 1]?.trim();
-      return [event, route, status, database, message.slice(0, 30), code].filter(Boolean).join(" | ");
+      return [event, sql, route, status, database, message.slice(0, 30), code].filter(Boolean).join(" | ");
     });
   };
 }
@@ -122,4 +123,18 @@ test("a survey follows the route's options, and needs test mode", async (t) => {
   assert.deepEqual(records(), []);
   await (await serve(t, write, { incoming: "require", discardDeclinedWrites: true }))(402);
   assert.deepEqual(records(), ["end | POST /orders/:status | 402 | true"]);
+});
+
+test("each shape of a statement is recorded once", async (t) => {
+  t.after(enableTestMode().disable);
+  const take = survey(t, { statements: true });
+  const { pool } = database();
+  let position = 0;
+  const post = await serve(t, () => pool.query(`SELECT n FROM t WHERE n > ${position++}`));
+
+  await post(200);
+  await post(200);
+  const records = take();
+  assert.equal(records.length, 1);
+  assert.match(records.join(), /^statement \| SELECT n FROM t WHERE n > 0 \| .*pool\.query/);
 });

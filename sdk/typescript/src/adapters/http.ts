@@ -71,6 +71,9 @@ export async function serve(
   if (incoming.reply) return send(incoming.reply, req, res);
   if (incoming.joined) services.set(incoming, service);
   if (!begun) attach(incoming, req, res);
+  if (!begun && !incoming.joined && req.method !== "GET") {
+    res.once("finish", () => incoming.finish(res.statusCode)); // the reads of work that outlives it do not wait
+  }
 
   try {
     // If an ordinary request gets here a second time, keep its current async context, because middleware may have

@@ -30,14 +30,16 @@ import { race, sleep } from "../support/time.js";
 import { messageOf, NamedError, named, namedText } from "../wire/errors.js";
 import type { InvalidSql } from "../wire/failures.js";
 import { MAX_TIMEOUT, millis, qualifierOf } from "../wire/names.js";
+import type { Waits } from "../wire/signing.js";
 import { Call } from "./call.js";
-import type { BranchState, Dialect, Protocol } from "./dialect.js";
+import type { BranchState, Dialect, FirstStatement, Protocol } from "./dialect.js";
 import { Effects } from "./effects.js";
 import { classify, type Step } from "./error-table.js";
 import { type IsolationLevel, isolationIn, isStricter, KnownIsolation } from "./isolation.js";
 import type { Pool } from "./pool.js";
+import type { Query, QueryOptions } from "./query.js";
 import { type BranchScope, timeLeft } from "./scope.js";
-import { SessionLocks } from "./session-locks.js";
+import { markedConnections, SessionLocks } from "./session-locks.js";
 import { explain, isFromDatabase, isLostSession, isMaintenance } from "./sql-error.js";
 import { StateMachine } from "./state.js";
 import { TrackedSettings } from "./tracked-settings.js";
@@ -71,7 +73,7 @@ export class Branch extends StateMachine implements BranchState {
   readonly sessionLocks = new SessionLocks();
   call = new Call();
 
-  readonly knownIsolation = new KnownIsolation();
+  knownIsolation = new KnownIsolation();
   receipt = "";
   /** The last part of the receipt, which distinguishes this branch from the run's other branches. */
   qualifier = "";
@@ -152,6 +154,11 @@ export class Branch extends StateMachine implements BranchState {
     return !scope.failures.failure && !scope.signal.aborted && timeLeft(scope) > 0;
   }
 
+  /** The run's wait policy, or "checked" if the agent must not end the session, which would release older locks. */
+  get waitPolicy(): Waits | "checked" {
+    return this.sessionLocks.mayPredate ? "checked" : this.scope.waits;
+  }
+
   get callSavepoint(): string {
     return `SAVEPOINT concordat_call_${this.depth}`;
   }
@@ -204,6 +211,7 @@ export class Branch extends StateMachine implements BranchState {
     try {
       this.connection = await race(giveUp ? Promise.race([acquired, giveUp]) : acquired, signal, timeout);
       this.connection.on("error", this.#loseSession);
+      this.sessionLocks.mayPredate = markedConnections.has(this.connection);
     } catch (error) {
       // Pools cannot cancel a checkout, so release the connection if it arrives later.
       acquired.then((connection) => this.pool.release(connection, false)).catch(() => {});
@@ -353,7 +361,20 @@ export class Branch extends StateMachine implements BranchState {
    * Sends the queued statements followed by `statements`, stopping at the first error. Returns the last statement's
    * rows, joined with spaces.
    */
-  async sql(...statements: string[]): Promise<string> {
+  sql(...statements: string[]): Promise<string> {
+    return this.#sendBatch(statements);
+  }
+
+  async row(statement: string): Promise<string[]> {
+    return (await this.#sendBatch([statement], { allColumns: true })).split("\t");
+  }
+
+  readonly query: Query = (sql, options) => {
+    this.call.sentOwnSql = true;
+    return this.send((connection) => this.pool.query(connection, sql, options));
+  };
+
+  async #sendBatch(statements: string[], options?: QueryOptions): Promise<string> {
     let batch = [...this.#deferred, ...statements];
     this.#deferred = [];
 
@@ -361,7 +382,7 @@ export class Branch extends StateMachine implements BranchState {
     for (;;) {
       const left = timeLeft(this.scope);
       try {
-        const rows = await this.#sendAll(batch);
+        const rows = await this.#sendAll(batch, options);
         if (this.begin && batch.length > 0) this.begin = "confirmed";
         return rows;
       } catch (error) {
@@ -396,12 +417,11 @@ export class Branch extends StateMachine implements BranchState {
     for (const notify of this.call.afterReconnect) notify();
   }
 
-  async #sendAll(statements: string[]): Promise<string> {
+  async #sendAll(statements: string[], options?: QueryOptions): Promise<string> {
     const texts = this.dialect.batchesStatements && statements.length > 1 ? [statements.join("; ")] : statements;
 
-    this.call.sentOwnSql ||= texts.length > 0;
     let rows: string[] = [];
-    for (const text of texts) rows = await this.send((connection) => this.pool.query(connection, text));
+    for (const text of texts) rows = await this.query(text, options);
     return rows.join(" ");
   }
 
@@ -447,9 +467,9 @@ export class Branch extends StateMachine implements BranchState {
   /**
    * Begins the branch if necessary. Fails the run if the branch's isolation level is weaker than `wanted`, because the
    * level cannot change once the transaction has begun. "default" asks for the session's default level, and undefined
-   * accepts any level. `suitsReadCommitted` means that the work is an autocommit statement that can run at that level.
+   * accepts any level.
    */
-  async ensureRunning(wanted?: IsolationLevel | "default", suitsReadCommitted = false): Promise<void> {
+  async ensureRunning(wanted?: IsolationLevel | "default", first?: FirstStatement): Promise<void> {
     if (this.lost) throw this.lost;
     const { scope } = this;
     let level = wanted === "default" ? undefined : wanted;
@@ -457,7 +477,7 @@ export class Branch extends StateMachine implements BranchState {
     if (this.state === "not-begun") {
       this.markBegun();
       this.independent = scope.independent;
-      await this.protocol.begin(this.#chooseIsolation(level), suitsReadCommitted).catch((error: Error) => {
+      await this.protocol.begin(this.#chooseIsolation(level), first).catch((error: Error) => {
         scope.failures.unavailable ||= !scope.failures.failure && !scope.signal.aborted;
         this.lost ??= error; // with no transaction open, later statements would autocommit
         throw error;
@@ -487,6 +507,31 @@ export class Branch extends StateMachine implements BranchState {
           `${this.knownIsolation.level}; give ${owner} the option isolation: "${level}"`,
       ),
     );
+  }
+
+  /** Replaces a transaction that has only read with a new one, which has no snapshot and chooses its own level. */
+  async startAgain(wanted: IsolationLevel | undefined, first: FirstStatement): Promise<void> {
+    this.knownIsolation = new KnownIsolation();
+    try {
+      await this.protocol.startAgain?.(this.#chooseIsolation(wanted), first);
+    } catch (error) {
+      this.lost ??= error as Error; // with no transaction open, later statements would autocommit
+      throw error;
+    }
+  }
+
+  /**
+   * Sets `runsReadCommitted` in MariaDB or MySQL. Autocommit statements expect a snapshot each, which one transaction
+   * provides only at that level. A level that prevents lost updates is kept, because the application may rely on that.
+   */
+  async chooseLevel(
+    first: FirstStatement | undefined,
+    accesses: readonly string[],
+    mayBeMariadb: boolean,
+  ): Promise<void> {
+    const suitsReadCommitted = first?.isAutocommit && accesses.length > 0 && !accesses.includes("join");
+    if (!suitsReadCommitted || (await this.isolation()) !== "repeatable read") return;
+    this.knownIsolation.runsReadCommitted = !(mayBeMariadb && (await this.preventsLostUpdates()));
   }
 
   /** Chooses the branch's isolation level: the stricter of the route's and the first local transaction's. */

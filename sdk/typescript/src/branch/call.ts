@@ -8,6 +8,8 @@ export class Call {
   ownLockTimeout = false;
   /** The library has sent SQL since the application's last statement, which overwrites values such as ROW_COUNT(). */
   sentOwnSql = false;
+  /** The `performance.now()` value from which the latest statement counts as running. */
+  statementSent = 0;
   /** Called when a begin that has waited for maintenance has taken another connection. */
   readonly afterReconnect: (() => void)[] = [];
 }

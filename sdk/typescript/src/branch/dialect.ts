@@ -5,11 +5,14 @@
 // which is the database transaction that contains a request's work. The application's own "local" transactions run as
 // savepoints inside that branch, and SavepointRoutines keeps one transaction's settings from leaking into another.
 
+import type { Waits } from "../wire/signing.js";
 import type { Call } from "./call.js";
 import type { Effects } from "./effects.js";
 import type { IsolationLevel, KnownIsolation } from "./isolation.js";
+import type { Query } from "./query.js";
 import type { BranchScope } from "./scope.js";
 import type { SessionLocks } from "./session-locks.js";
+import type { StoredCode } from "./stored-code.js";
 import type { TrackedSettings } from "./tracked-settings.js";
 
 /** Selects the grammar for the SQL scanner. MariaDB uses "mysql". */
@@ -71,6 +74,16 @@ export interface Dialect {
   protocol(branch: BranchState): Protocol;
 }
 
+/** The statement for which a branch begins, or starts again. */
+export interface FirstStatement {
+  readonly isAutocommit: boolean;
+  /**
+   * Called in MariaDB and MySQL directly before the transaction starts, when the stored code is known. It may wait for
+   * other branches, and returns the statement's accesses.
+   */
+  beforeStart(): Promise<readonly string[]>;
+}
+
 /** The part of a branch that a Protocol may use. The Branch class documents the members in full. */
 export interface BranchState {
   readonly pool: object;
@@ -80,6 +93,7 @@ export interface BranchState {
   /** Whether the branch stays open between calls. If it does, `depth` is the number of calls so far. */
   readonly held: boolean;
   readonly depth: number;
+  readonly waitPolicy: Waits | "checked";
   beginArguments(): string;
   readonly receipt: string;
   /** The last part of the receipt, which distinguishes this branch from the run's other branches. */
@@ -95,12 +109,17 @@ export interface BranchState {
 
   isolation(): Promise<IsolationLevel>;
   preventsLostUpdates(): Promise<boolean>;
+  chooseLevel(first: FirstStatement | undefined, accesses: readonly string[], mayBeMariadb: boolean): Promise<void>;
   setReceipt(receipt: string): void;
   setCallSavepoint(): void;
   /** Queues statements to be sent before the next query. */
   defer(...statements: string[]): void;
   /** Sends the queued statements followed by `statements`, and returns the last result. */
   sql(...statements: string[]): Promise<string>;
+  /** Like `sql`, but returns each column of a single row. */
+  row(statement: string): Promise<string[]>;
+  /** Sends one statement, without the queued ones. */
+  readonly query: Query;
   /** Like `sql`, but an error also makes the branch unusable. */
   step(...statements: string[]): Promise<string>;
   writeCounters(): Promise<string>;
@@ -109,7 +128,16 @@ export interface BranchState {
 
 /** Sends the SQL that begins and ends one branch. Implemented for PostgreSQL, MariaDB and MySQL, and test mode. */
 export interface Protocol {
-  begin(isolation: IsolationLevel | undefined, suitsReadCommitted: boolean): Promise<void>;
+  begin(isolation: IsolationLevel | undefined, first?: FirstStatement): Promise<void>;
+  /** Replaces a transaction that has only read with a new one. Present if the dialect has `sharesSnapshot`. */
+  startAgain?(isolation: IsolationLevel | undefined, first: FirstStatement): Promise<void>;
+  /** Asks the database whether nothing was written since the start. */
+  hasOnlyRead?(): Promise<boolean>;
+  /** How a read waits for other branches: by calling a routine, or by probing its rows. Absent in test mode. */
+  readonly readWait?: "routine" | "probe";
+  /** Repeats a locking read for `beforeStart`, and reports whether an undecided branch may still lock its rows. */
+  probe?(send: (clause: string) => Promise<unknown>, limit: number): Promise<boolean>;
+  readonly storedCode?: StoredCode;
   /**
    * Called when a batch of statements fails. If the batch was meant to begin the branch and the error can be corrected,
    * returns the batch to send instead.

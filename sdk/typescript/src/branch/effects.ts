@@ -1,3 +1,5 @@
+import { SentTexts } from "./sent-texts.js";
+
 /** What the application's statements have done in a branch, over all its calls. It decides how the branch ends. */
 export class Effects {
   /** The number of statements that looked like writes. */
@@ -8,6 +10,8 @@ export class Effects {
   queried = false;
   /** A read has named a function or view that locks rows. Such locks last until the global commit only after a prepare. */
   namedLockingCode = false;
+  /** In PostgreSQL, the statements until `changedRows` is set. */
+  readonly texts = new SentTexts();
 
   get sentWrite(): boolean {
     return this.writeStatements > 0;

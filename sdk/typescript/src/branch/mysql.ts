@@ -5,10 +5,12 @@
 // application's stored functions. To detect such writes, this file compares the session's "write counters" (the status
 // variables Handler_write, Handler_update and Handler_delete) before and after the work.
 
-import { participantOf } from "../wire/names.js";
-import type { BranchState, Dialect, Protocol } from "./dialect.js";
+import { millis, participantOf } from "../wire/names.js";
+import type { BranchState, Dialect, FirstStatement, Protocol } from "./dialect.js";
 import type { IsolationLevel } from "./isolation.js";
+import { awaitUnlocked, isLocked } from "./lock-probe.js";
 import { timeLeft } from "./scope.js";
+import { parseStoredCode, type StoredCode } from "./stored-code.js";
 
 /** The name of each pool's database. */
 const databases = new WeakMap<object, string>();
@@ -64,6 +66,17 @@ export const MYSQL: Dialect = {
   protocol: (branch) => new MysqlProtocol(branch),
 };
 
+/** Returns a CALL statement. The procedures for a database such as `bank` live in `concordat_bank`. */
+function callOf(pool: object, procedure: string): string {
+  const database = databases.get(pool) ?? "";
+  return `CALL \`concordat_${database.replaceAll("`", "``")}\`.concordat_${procedure}`;
+}
+
+// The SQL with which a read waits, on a pool that has had a branch.
+export const listUndecided = (pool: object) => callOf(pool, "undecided_branches()");
+export const lockingClause = (pool: object) =>
+  mariadbPools.has(pool) ? "LOCK IN SHARE MODE NOWAIT" : "FOR SHARE NOWAIT";
+
 /**
  * Sends the SQL for one branch. The Protocol interface in dialect.ts documents the methods. Both `branch.sql` and
  * `branch.step` send statements, but an error in `step` also makes the branch unusable.
@@ -71,8 +84,10 @@ export const MYSQL: Dialect = {
 class MysqlProtocol implements Protocol {
   /** The write counters before the branch's first statement. A later change means that the branch has written. */
   #counters?: string;
-  /** Matches the names of the functions and views that lock rows. The server does not tell a session what it holds. */
-  #lockingCode?: RegExp;
+  /** In MySQL, the counts of write statements at the start, if the branch may start again. */
+  #firstStatementCounters?: string;
+  storedCode: StoredCode = {};
+  readonly readWait = "probe";
   /** MySQL has prepared the branch, so this session has no part in it any more. */
   #isLeftToAgent = false;
 
@@ -83,13 +98,11 @@ class MysqlProtocol implements Protocol {
     return `'${this.branch.scope.run}','${this.branch.qualifier}'`;
   }
 
-  /** Returns a CALL statement. The procedures for a database such as `bank` live in `concordat_bank`. */
   #call(procedure: string): string {
-    const database = databases.get(this.branch.pool) ?? "";
-    return `CALL \`concordat_${database.replaceAll("`", "``")}\`.concordat_${procedure}`;
+    return callOf(this.branch.pool, procedure);
   }
 
-  async begin(isolation: IsolationLevel | undefined, suitsReadCommitted: boolean): Promise<void> {
+  async begin(isolation: IsolationLevel | undefined, first?: FirstStatement): Promise<void> {
     const { branch } = this;
     if (!databases.get(branch.pool)) {
       const version = await branch.step("SELECT VERSION() LIMIT 1");
@@ -99,9 +112,9 @@ class MysqlProtocol implements Protocol {
 
     try {
       const result = await branch.step(this.#beginBranch());
-      const [receipt = "", ...pattern] = result.split(" ");
+      const [receipt = "", ...patterns] = result.split("\t");
       branch.setReceipt(receipt);
-      if (pattern.length > 0) this.#lockingCode = new RegExp(pattern.join(" "), "i");
+      this.storedCode = parseStoredCode(patterns);
     } catch (error) {
       const { failures } = branch.scope;
       if (failures.conflict) failures.participant ??= participants.get(branch.pool);
@@ -109,7 +122,43 @@ class MysqlProtocol implements Protocol {
     }
     participants.set(branch.pool, participantOf(branch.receipt));
 
-    branch.knownIsolation.runsReadCommitted = !isolation && suitsReadCommitted && (await this.#mayLowerLevel());
+    await this.#start(isolation, first);
+  }
+
+  async startAgain(isolation: IsolationLevel | undefined, first: FirstStatement): Promise<void> {
+    await this.branch.step(`XA END ${this.#xid}`, `XA ROLLBACK ${this.#xid}`);
+    this.#counters = this.branch.call.counters = undefined;
+    await this.#start(isolation, first);
+  }
+
+  async hasOnlyRead(): Promise<boolean> {
+    if (mariadbPools.has(this.branch.pool)) {
+      return this.#counters !== undefined && !(await this.branch.hasWrittenSince(this.#counters));
+    }
+    return (
+      this.#firstStatementCounters !== undefined && this.#firstStatementCounters === (await this.statementCounters())
+    );
+  }
+
+  async probe(send: (clause: string) => Promise<unknown>, limit: number): Promise<boolean> {
+    const { pool, query, scope } = this.branch;
+    const deadline = performance.now() + limit;
+    const probe = {
+      query,
+      send: () => send(lockingClause(pool)),
+      begin: "START TRANSACTION READ ONLY",
+      rollBack: "ROLLBACK",
+    };
+    if (!(await isLocked(probe))) return false;
+
+    const undecided = await awaitUnlocked(probe, { list: listUndecided(pool), deadline, signal: scope.signal });
+    return undecided.length > 0;
+  }
+
+  async #start(isolation: IsolationLevel | undefined, first?: FirstStatement): Promise<void> {
+    const { branch } = this;
+    const accesses = (await first?.beforeStart()) ?? [];
+    if (!isolation) await branch.chooseLevel(first, accesses, mariadbPools.has(branch.pool));
     const level = branch.knownIsolation.runsReadCommitted ? "read committed" : isolation;
     if (level) await branch.step(`SET TRANSACTION ISOLATION LEVEL ${level.toUpperCase()}`);
     await branch.step(`XA START ${this.#xid}`);
@@ -119,25 +168,19 @@ class MysqlProtocol implements Protocol {
     // this, call the stored procedure hold_branch, which accesses a table, before setting any savepoint.
     if (branch.held || branch.scope.serializable) await branch.step(this.#call("hold_branch()"));
     if (branch.held) branch.setCallSavepoint();
+
+    const isDeclared = branch.scope.isolation === "repeatable read" || branch.scope.isolation === "serializable";
+    const mayStartAgain = !branch.held && !isDeclared && accesses.every((access) => access === "read");
+    if (mayStartAgain) this.#firstStatementCounters ??= await this.statementCounters();
   }
 
   #beginBranch(): string {
-    const { waits, began } = this.branch.scope;
-    return this.#call(`begin_branch_3(${this.branch.beginArguments()}, '${waits}', ${began})`);
+    const { branch } = this;
+    return this.#call(`begin_branch_4(${branch.beginArguments()}, '${branch.waitPolicy}', ${branch.scope.began})`);
   }
 
   renewBegin(): string[] {
     return [this.#beginBranch()];
-  }
-
-  /**
-   * Autocommit statements expect a snapshot each, which one transaction provides only at READ COMMITTED. A level that
-   * prevents lost updates is kept, because the application may rely on that.
-   */
-  async #mayLowerLevel(): Promise<boolean> {
-    const { branch } = this;
-    if ((await branch.isolation()) !== "repeatable read") return false;
-    return !(mariadbPools.has(branch.pool) && (await branch.preventsLostUpdates()));
   }
 
   /**
@@ -146,7 +189,7 @@ class MysqlProtocol implements Protocol {
    */
   async beforeRead(text: string): Promise<void> {
     const { branch } = this;
-    branch.effects.namedLockingCode ||= this.#lockingCode?.test(text) ?? false;
+    branch.effects.namedLockingCode ||= this.storedCode.locking?.test(text) ?? false;
     if (branch.call.wrote || branch.call.counters !== undefined) return;
 
     branch.call.counters = await branch.writeCounters();
@@ -172,10 +215,17 @@ class MysqlProtocol implements Protocol {
     await this.branch.step(this.#call("end_call()"));
   }
 
-  /** Ends a wait at least a second after the run. Without an agent, nothing else would limit a write. */
+  get lockTimeout(): number | undefined {
+    const { waitPolicy, scope } = this.branch;
+    return waitPolicy === "checked" ? Math.max(Math.floor(millis(scope.lockWait) / 1000), 1) * 1000 : undefined;
+  }
+
+  /** By default, ends a wait at least a second after the run. Without an agent, nothing else would limit a write. */
   limitLockWaits(): void {
     const { branch } = this;
-    const seconds = Math.ceil(Math.max(timeLeft(branch.scope), 0) / 1000) + 1;
+    const seconds = this.lockTimeout
+      ? this.lockTimeout / 1000
+      : Math.ceil(Math.max(timeLeft(branch.scope), 0) / 1000) + 1;
     branch.defer(
       `SET SESSION innodb_lock_wait_timeout = CAST(LEAST(@@innodb_lock_wait_timeout, ${seconds}) AS UNSIGNED),` +
         ` lock_wait_timeout = CAST(LEAST(@@lock_wait_timeout, ${seconds}) AS UNSIGNED)`,
@@ -230,7 +280,7 @@ class MysqlProtocol implements Protocol {
   /** Runs the statements and resets the session, stopping at the first error. On MariaDB this is one round trip. */
   async #end(...first: string[]): Promise<void> {
     const { branch } = this;
-    const statements = [...first, this.#call("end_branch_2(false)")];
+    const statements = [...first, this.#call(`end_branch_2(${branch.sessionLocks.mayPredate})`)];
 
     if (mariadbPools.has(branch.pool)) await branch.sql(`BEGIN NOT ATOMIC ${statements.join("; ")}; END`);
     else await branch.sql(...statements);

@@ -1,5 +1,6 @@
 import type { EventEmitter } from "node:events";
 import type { Dialect } from "./dialect.js";
+import type { QueryOptions } from "./query.js";
 
 /** The operations that a branch needs from a wrapped connection pool. */
 export interface Pool<Connection extends EventEmitter = EventEmitter> {
@@ -10,5 +11,5 @@ export interface Pool<Connection extends EventEmitter = EventEmitter> {
   /** Reports whether all connections are in use, so that a checkout has to wait. */
   exhausted(): boolean;
   /** Runs a query, and returns the last column of each row. NULL is returned as "". */
-  query(connection: Connection, sql: string): Promise<string[]>;
+  query(connection: Connection, sql: string, options?: QueryOptions): Promise<string[]>;
 }

@@ -15,10 +15,11 @@ import { classify } from "./error-table.js";
 import type { IsolationLevel } from "./isolation.js";
 import { PostgresSavepoints } from "./postgres-savepoints.js";
 import { timeLeft } from "./scope.js";
+import { markedConnections } from "./session-locks.js";
 import { SettingsList, settingsListOf } from "./tracked-settings.js";
 
 /** The revision of the routines that this library needs. */
-const REVISION = 8;
+const REVISION = 9;
 
 const BEGIN_BRANCH = "CALL concordat.begin_branch";
 const REMEMBER_SETTINGS = "CALL concordat.remember_settings";
@@ -83,6 +84,7 @@ class PostgresProtocol implements Protocol {
   #hasDerivedReceipt = false;
 
   readonly maySettle = true;
+  readonly readWait = "routine";
   readonly writeGuard = { before: "CALL concordat.forbid_writes()", after: "CALL concordat.check_no_writes()" };
 
   constructor(private readonly branch: BranchState) {
@@ -107,8 +109,8 @@ class PostgresProtocol implements Protocol {
   }
 
   #beginBranch(): string {
-    const { run, waits, began } = this.branch.scope;
-    return `${BEGIN_BRANCH}(${this.branch.beginArguments()}, ${REVISION}, ${lockKey(run)}, waits => '${waits}', began => ${began})`;
+    const { run, began } = this.branch.scope;
+    return `${BEGIN_BRANCH}(${this.branch.beginArguments()}, ${REVISION}, ${lockKey(run)}, waits => '${this.branch.waitPolicy}', began => ${began})`;
   }
 
   renewBegin(sent: string[]): string[] {
@@ -146,16 +148,32 @@ class PostgresProtocol implements Protocol {
    */
   async keepLocks(nextChangesLocks: boolean): Promise<void> {
     const locks = this.branch.sessionLocks;
+    await this.#findExemptLocks();
     if (!nextChangesLocks && !locks.haveChanged) return;
 
-    locks.kept = await this.branch.step(`SELECT concordat.keep_locks('${locks.kept}')`);
+    locks.kept = await this.branch.step(`SELECT concordat.keep_locks(${this.#lockArguments})`);
     locks.areUsed = true;
     locks.haveChanged = nextChangesLocks;
   }
 
+  /** Lists a marked connection's locks before the first statement, because stored code could add one unnoticed. */
+  async #findExemptLocks(): Promise<void> {
+    const { branch } = this;
+    const locks = branch.sessionLocks;
+    if (!locks.mayPredate || locks.exempt !== undefined) return;
+
+    locks.exempt = await branch.step("SELECT concordat.exempt_locks()");
+    if (!locks.exempt && branch.connection) markedConnections.delete(branch.connection);
+  }
+
+  get #lockArguments(): string {
+    const { kept, exempt } = this.branch.sessionLocks;
+    return exempt ? `'${kept}', '${exempt}'` : `'${kept}'`;
+  }
+
   get lockTimeout(): number | undefined {
-    const { waits, lockWait } = this.branch.scope;
-    return waits === "short" ? millis(lockWait) : undefined;
+    const { waitPolicy, scope } = this.branch;
+    return waitPolicy === "short" || waitPolicy === "checked" ? millis(scope.lockWait) : undefined;
   }
 
   limitLockWaits(): void {
@@ -178,7 +196,7 @@ class PostgresProtocol implements Protocol {
     const derived = this.#deriveReceipt();
     this.#hasDerivedReceipt = derived !== undefined;
     const receipt = derived ?? (await this.#queryReceipt(mustPrepare));
-    if (branch.sessionLocks.areUsed) branch.defer(`CALL concordat.transfer_locks('${branch.sessionLocks.kept}')`);
+    if (branch.sessionLocks.areUsed) branch.defer(`CALL concordat.transfer_locks(${this.#lockArguments})`);
 
     if (receipt) {
       this.#useReceipt(receipt);
@@ -214,11 +232,21 @@ class PostgresProtocol implements Protocol {
   }
 
   /** Asks the database for a receipt. Returns "" if the branch only read and need not be prepared. */
-  #queryReceipt(mustPrepare: boolean): Promise<string> {
+  async #queryReceipt(mustPrepare: boolean): Promise<string> {
+    const { branch } = this;
+
     // name_branch can search pg_locks for advisory locks. The search is slow, so request it only if a statement may
     // have acquired such a lock.
-    const mayLock = this.branch.effects.sentWrite || this.branch.sessionLocks.areUsed;
-    return this.branch.sql(`SELECT concordat.name_branch(${mustPrepare}, ${mayLock})`);
+    const mayLock = branch.effects.sentWrite || branch.sessionLocks.areUsed;
+    const [receipt = "", notifyingCode] = await branch.row(
+      `SELECT concordat.name_branch(${mustPrepare}, ${mayLock}), concordat.notifying_code()`,
+    );
+    if (receipt || mustPrepare || !notifyingCode) return receipt;
+
+    // A pending notification leaves no trace, and the COMMIT of a read-only branch would deliver it before the decision.
+    // PostgreSQL refuses to prepare a transaction that has one.
+    const mayHaveNotified = branch.effects.changedRows || branch.effects.texts.mayMatch(new RegExp(notifyingCode, "i"));
+    return mayHaveNotified ? this.#queryReceipt(true) : "";
   }
 
   // Ending the branch.
@@ -287,8 +315,9 @@ class PostgresProtocol implements Protocol {
     // Session locks survive a rollback, and must not return to the pool with the connection. Release them in the same
     // round trip as the ROLLBACK, because a pooler may route a second round trip to another session. If the branch used
     // no session locks, leave any existing ones alone: they may come from a connect hook, for example.
-    const unlock = branch.sessionLocks.areUsed ? ["SELECT pg_catalog.pg_advisory_unlock_all()"] : [];
-    await branch.sql("ROLLBACK", ...unlock);
+    const { areUsed, exempt } = branch.sessionLocks;
+    const unlock = exempt ? `CALL concordat.release_locks('${exempt}')` : "SELECT pg_catalog.pg_advisory_unlock_all()";
+    await branch.sql("ROLLBACK", ...(areUsed ? [unlock] : []));
 
     // A serializable branch checks its reads after PREPARE TRANSACTION (see `#validationStatements`). If that check
     // failed, the branch is still prepared, and blocks other serializable branches. It cannot commit, because its

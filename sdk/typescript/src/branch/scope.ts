@@ -27,6 +27,10 @@ export interface BranchScope {
   readonly serializable: boolean;
   /** Whether the application declared that this work shares no rows with the run's other branches in the database. */
   readonly independent: boolean;
+  /** Whether a read may wait for undecided branches. */
+  readonly readWaits: boolean;
+  /** Whether the request is a GET or HEAD. */
+  readonly hasSafeMethod: boolean;
   /** Whether the request is the caller's transaction function, rather than a handler in a service. */
   readonly inCaller: boolean;
   /** Aborts at the deadline, and when the request is cancelled. */

@@ -3,19 +3,20 @@
 // or rolls back.
 
 import { namedText } from "../wire/errors.js";
-import type { BranchState, Dialect, Protocol, SavepointRoutines } from "./dialect.js";
+import type { BranchState, Dialect, FirstStatement, Protocol, SavepointRoutines } from "./dialect.js";
 import type { IsolationLevel } from "./isolation.js";
 
 /**
  * Adapts a dialect for test mode. The check for outdated snapshots (localtx/snapshot.ts) is disabled, because the
- * branch may be running inside the test's own transaction, which may have taken its snapshot at any time.
+ * branch may be running inside the test's own transaction, which may have taken its snapshot at any time. A
+ * survey keeps that check, in order to report what a real branch would refuse.
  */
-export function testDialect(real: Dialect): Dialect {
+export function testDialect(real: Dialect, isSurveyed: boolean): Dialect {
   return {
     ...real,
-    sharesSnapshot: false,
+    sharesSnapshot: isSurveyed && real.sharesSnapshot,
     selectReadOnlyDefault: undefined,
-    protocol: (branch) => new TestProtocol(branch, real.syntax === "postgres"),
+    protocol: (branch) => new TestProtocol(branch, real.syntax === "postgres", isSurveyed && real.sharesSnapshot),
   };
 }
 
@@ -29,12 +30,20 @@ class TestProtocol implements Protocol {
   constructor(
     private readonly branch: BranchState,
     private readonly isPostgres: boolean,
+    private readonly checksSnapshot: boolean,
   ) {
     if (isPostgres) this.savepoints = new PlainSavepoints(branch, () => this.#nested);
   }
 
-  async begin(isolation?: IsolationLevel): Promise<void> {
+  /** Only chooses the level that a real branch would have, for the rules that depend on it. */
+  async startAgain(isolation?: IsolationLevel, first?: FirstStatement): Promise<void> {
+    if (!isolation) await this.branch.chooseLevel(first, (await first?.beforeStart()) ?? [], true);
+  }
+
+  async begin(isolation?: IsolationLevel, first?: FirstStatement): Promise<void> {
     const { branch } = this;
+    if (this.checksSnapshot) await this.startAgain(isolation, first);
+
     // Detect a transaction opened by the test. In every database, these statements fail outside a transaction.
     this.#nested = await branch.sql("SAVEPOINT concordat_test", "ROLLBACK TO SAVEPOINT concordat_test").then(
       () => true,

@@ -119,6 +119,7 @@ export class Run<T> {
       tickets: options.hold ? new Map() : undefined,
       signingKey,
       isolation: options.isolation,
+      readWaits: options.readWaits,
       serializable: options.isolation === "serializable",
       // An id chosen by the application is an idempotency key, which works only if the cluster logs the commit. A
       // one-phase commit would bypass that log.

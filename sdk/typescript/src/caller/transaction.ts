@@ -73,6 +73,11 @@ export interface TransactionOptions extends SubmitOptions {
    */
   isolation?: IsolationLevel;
   /**
+   * Set this to false to stop the function's own reads from waiting for undecided transactions, if it locks the rows
+   * that decide its writes. A nested transaction keeps the setting of the one that it joins.
+   */
+  readWaits?: boolean;
+  /**
    * Lets a run that used only one wrapped pool commit directly in that database, without a prepare and without the
    * cluster. This is about twice as fast. It does not apply if the run made a call, added a payload, is serializable or
    * has an `id`. `Result.onePhase` reports whether it applied.

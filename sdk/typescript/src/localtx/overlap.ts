@@ -29,6 +29,7 @@ import { isRefusedWrite } from "../branch/sql-error.js";
 import { Mutex } from "../support/mutex.js";
 import { NamedError } from "../wire/errors.js";
 import { applyReadOnlyDefault, checkReadOnly } from "./read-only.js";
+import type { ReadWait, Repeatable } from "./read-waits.js";
 import type { Savepoints } from "./savepoint.js";
 import type { Statement } from "./sqltext/sqltext.js";
 import { type LocalTransaction, overlapMessage, type Scope } from "./transaction.js";
@@ -44,6 +45,7 @@ export interface Job<T = unknown> {
   /** The local transaction or savepoint that the statement belongs to. */
   scope: Scope;
   statement: Statement;
+  repeatable: Repeatable;
   /** The transactions known to enclose the code that issued the statement. They are probably awaiting its result. */
   inside: readonly LocalTransaction[];
   /**
@@ -149,12 +151,13 @@ export class Scheduler {
     const { turns } = this;
     const { branch } = this.savepoints;
     const wait = new Wait(turns);
+    const readWait = this.savepoints.statements.readWaits.plan(job.statement, job.repeatable);
 
     for (;;) {
       const attempt = await turns.inTurn(() => {
         turns.check(); // if the request has ended, a held branch may already be serving the next call
         wait.beforeAttempt();
-        return branch.interruptible(() => this.#attempt(job, wait));
+        return branch.interruptible(() => this.#attempt(job, wait, readWait));
       });
       if (attempt.state === "done") return attempt.result;
 
@@ -176,18 +179,37 @@ export class Scheduler {
     });
   }
 
-  /** Runs the statement, unless another transaction blocks it. */
-  async #attempt<T>(job: Job<T>, wait: Wait): Promise<Attempt<T>> {
+  /** Begins the branch. In MariaDB and MySQL, starts it again if the statement needs a new snapshot or must wait. */
+  async #beginBranch({ scope: { transaction }, statement }: Job, readWait?: ReadWait): Promise<void> {
     const { savepoints } = this;
-    const { branch, statements } = savepoints;
-    const { scope, statement, query } = job;
-    const { transaction } = scope;
+    const { branch } = savepoints;
+    const { snapshot, readWaits } = savepoints.statements;
+    const first = {
+      isAutocommit: transaction.singleStatement,
+      async beforeStart() {
+        if (readWait) await readWaits.probe(readWait);
+        return snapshot.accessesOf(statement);
+      },
+    };
 
     // A transaction without an explicit isolation level expects the session's default. An autocommit statement accepts
     // any level.
     const implicitLevel = transaction.singleStatement ? undefined : "default";
-    const suitsReadCommitted = transaction.singleStatement && statement.suitsReadCommitted;
-    await branch.ensureRunning(statement.isolation ?? transaction.mode.isolation ?? implicitLevel, suitsReadCommitted);
+    const hadBegun = branch.state !== "not-begun";
+    await branch.ensureRunning(statement.isolation ?? transaction.mode.isolation ?? implicitLevel, first);
+    if (!hadBegun || !branch.dialect.sharesSnapshot || !savepoints.isAlone(transaction)) return;
+
+    const isUseful = (readWait && readWaits.canProbe(readWait)) || (await snapshot.needsNew(statement, transaction));
+    if (isUseful && (await snapshot.mayBeDropped(transaction))) await savepoints.startAgain(transaction, first);
+  }
+
+  /** Runs the statement, unless another transaction blocks it. */
+  async #attempt<T>(job: Job<T>, wait: Wait, readWait?: ReadWait): Promise<Attempt<T>> {
+    const { savepoints } = this;
+    const { branch, statements } = savepoints;
+    const { scope, statement } = job;
+    const { transaction } = scope;
+    await this.#beginBranch(job, readWait);
 
     // If another transaction is current, first give it a chance to finish, and then try to suspend it. If it cannot be
     // suspended, the statement either waits for it or runs beside it.
@@ -206,6 +228,7 @@ export class Scheduler {
     // The statement may now use the connection. First run the checks that can reject it, for example because it would
     // inherit another transaction's settings or snapshot, or would write in a read-only transaction.
     job.admit();
+    statements.readWaits.checkWrite(statement);
     savepoints.start(transaction);
     try {
       await applyReadOnlyDefault(statements, transaction);
@@ -213,7 +236,9 @@ export class Scheduler {
       if (!statement.traits.has("write")) await branch.protocol.beforeRead?.(statement.text);
       checkReadOnly(branch.dialect, transaction, statement);
 
-      const result = await (runsBeside ? this.#runBeside(job) : savepoints.run(scope, statement, query));
+      const waitsFirst = readWait && branch.protocol.readWait === "routine";
+      const query = waitsFirst ? () => statements.readWaits.awaitWriters(readWait).then(job.query) : job.query;
+      const result = await (runsBeside ? this.#runBeside({ ...job, query }) : savepoints.run(scope, statement, query));
       return { state: "done", result };
     } finally {
       this.turns.progress++;

@@ -10,6 +10,7 @@
 // SQL immediately.
 
 import type { Branch } from "../branch/branch.js";
+import type { FirstStatement } from "../branch/dialect.js";
 import { isStricter } from "../branch/isolation.js";
 import { isFromDatabase } from "../branch/sql-error.js";
 import { named } from "../wire/errors.js";
@@ -90,6 +91,19 @@ export class Savepoints {
     transaction.lastStatement = ++this.#count;
     transaction.firstStatement ||= this.#count;
     this.#started.add(transaction);
+  }
+
+  /** Reports whether no other transaction that has run a statement is still open. */
+  isAlone(transaction: LocalTransaction): boolean {
+    return this.#started.size === Number(this.#started.has(transaction));
+  }
+
+  /** Starts the branch again. The transaction gets its savepoints back as a suspended one does. */
+  startAgain(transaction: LocalTransaction, first: FirstStatement): Promise<void> {
+    this.#savepoints.length = 0;
+    transaction.counters = undefined;
+    this.statements.snapshot.forget();
+    return this.branch.startAgain(transaction.mode.isolation, first);
   }
 
   /** Makes the scope's transaction current, and runs the statement in it. No other transaction may be current. */

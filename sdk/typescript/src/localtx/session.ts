@@ -32,6 +32,8 @@ export interface Query<T> {
   values: { readonly copy: unknown; readonly changed: boolean };
   /** Sends the statement on the branch's connection. */
   send(): Promise<T>;
+  /** In MariaDB and MySQL, sends another text with the same parameters and options. */
+  sendAs?(text: string): Promise<unknown>;
   /** Returns the number of rows that the statement changed, if the result has a single such count. */
   changedRows(result: T): number | null | undefined;
   /** Fabricates the driver's result for a command such as BEGIN, which is emulated instead of being sent. */
@@ -160,7 +162,7 @@ export class Session {
   /** Sends a statement to the database. In autocommit mode, the statement gets a local transaction of its own. */
   async #run<T>(
     statement: Statement,
-    { send, changedRows, values }: Query<T>,
+    { send, sendAs, changedRows, values }: Query<T>,
     sender: Pick<Job, "inside" | "ancestors">,
     site?: string,
   ): Promise<T> {
@@ -192,8 +194,16 @@ export class Session {
       if (statement.traits.has("session")) this.#noteChangedState();
       return result;
     };
+    const repeatable = { parameters: values.copy, sendAs };
     try {
-      return await scheduler.run({ scope, statement, query, ...sender, admit: () => this.#admit(statement) });
+      return await scheduler.run({
+        scope,
+        statement,
+        repeatable,
+        query,
+        ...sender,
+        admit: () => this.#admit(statement),
+      });
     } catch (error) {
       savepoints.commits.failed = true;
       if (this.#dialect.errorAborts && isFromDatabase(error)) scope.failed = true;

@@ -5,13 +5,18 @@
 // - In autocommit mode, it begins the branch at READ COMMITTED, where every statement gets a fresh snapshot. Work that
 //   needs the snapshot or the gap locks of REPEATABLE READ is then refused.
 // - In a local transaction, it leaves the level as it is. Only that transaction may then read from the snapshot.
+//
+// A branch that has sent only plain reads has nothing to lose. It "starts again" instead, and its next statement decides.
 
 import type { Branch } from "../branch/branch.js";
-import { isStricter } from "../branch/isolation.js";
+import { type IsolationLevel, isStricter } from "../branch/isolation.js";
 import { named } from "../wire/errors.js";
 import type { Access } from "./sqltext/access.js";
 import type { Statement } from "./sqltext/sqltext.js";
+import { accessesWith } from "./sqltext/stored-code.js";
 import type { LocalTransaction } from "./transaction.js";
+
+const isWeak = (level?: IsolationLevel) => level !== undefined && !isStricter(level, "read committed");
 
 /** Tracks which local transaction may have taken a branch's snapshot, across all calls. */
 export class Snapshot {
@@ -23,16 +28,59 @@ export class Snapshot {
   #reader?: LocalTransaction;
   /** How each transaction has reached rows, in a branch that runs at READ COMMITTED instead. */
   readonly #accesses = new WeakMap<LocalTransaction, Set<Access>>();
+  #hasOnlyPlainReads = true;
 
   constructor(private readonly branch: Branch) {}
+
+  /** Returns a statement's accesses, including those of the stored code that it names. */
+  accessesOf(statement: Statement): Access[] {
+    return accessesWith(this.branch.protocol.storedCode ?? {}, statement);
+  }
+
+  /** Reports whether a statement, or a later one of its transaction, could be refused for what came before. */
+  async needsNew(statement: Statement, transaction: LocalTransaction): Promise<boolean> {
+    const { branch } = this;
+    const accesses = this.#hasOnlyPlainReads && !transaction.hasAccessed ? this.accessesOf(statement) : [];
+    if (accesses.length === 0) return false;
+
+    if (branch.knownIsolation.runsReadCommitted) {
+      const isContent = branch.scope.isolation || isWeak(transaction.mode.isolation);
+      return !isContent && (!transaction.singleStatement || accesses.includes("join"));
+    }
+    const wouldInherit = this.#reader !== undefined && (!transaction.singleStatement || accesses.includes("read"));
+    return wouldInherit && (await branch.isolation()) === "repeatable read";
+  }
+
+  /** Reports whether nothing that the branch has done depends on its snapshot or its locks. This may query it. */
+  async mayBeDropped(transaction: LocalTransaction): Promise<boolean> {
+    const { branch } = this;
+    const { isolation: declared } = branch.scope;
+    if (!this.#hasOnlyPlainReads || branch.held || (declared && !isWeak(declared))) return false;
+
+    const level = await branch.isolation();
+    const expectsSnapshot = transaction.hasAccessed && !isWeak(transaction.mode.isolation ?? level);
+    return level !== "serializable" && !expectsSnapshot && ((await branch.protocol.hasOnlyRead?.()) ?? true);
+  }
+
+  /** Records that the branch has no snapshot. */
+  forget(): void {
+    this.#first = this.#reader = undefined;
+    this.#isShared = false;
+  }
 
   /** Fails the run if the statement could see other rows than it would outside a branch. */
   async check(statement: Statement, transaction: LocalTransaction): Promise<void> {
     const { branch } = this;
     if (!branch.dialect.sharesSnapshot) return;
 
+    const accesses = this.accessesOf(statement);
+    if (accesses.length > 0 || statement.traits.has("write")) {
+      this.#hasOnlyPlainReads &&= statement.read !== undefined && accesses.length === 1;
+    }
+    transaction.hasAccessed ||= accesses.length > 0;
+
     const declared = branch.scope.isolation;
-    for (const access of statement.accesses) {
+    for (const access of accesses) {
       if (branch.knownIsolation.runsReadCommitted) {
         if (declared === "repeatable read" || (!declared && this.#needsRepeatableRead(transaction, access))) {
           throw this.#requireDeclaredLevel(
@@ -66,8 +114,7 @@ export class Snapshot {
 
   /** Records an access, and reports whether it could behave differently at READ COMMITTED. */
   #needsRepeatableRead(transaction: LocalTransaction, access: Access): boolean {
-    const { isolation } = transaction.mode;
-    if (isolation && !isStricter(isolation, "read committed")) return false;
+    if (isWeak(transaction.mode.isolation)) return false;
     if (transaction.singleStatement) return access === "join";
 
     const earlier = this.#accesses.get(transaction) ?? new Set();

@@ -5,6 +5,7 @@
 import type { Branch } from "../branch/branch.js";
 import { conflictOf, isInvalidSql, isRefusedCommit } from "../branch/sql-error.js";
 import { named } from "../wire/errors.js";
+import { ReadWaits } from "./read-waits.js";
 import { Snapshot } from "./snapshot.js";
 import { type Statement, UNKNOWN_SETTING } from "./sqltext/sqltext.js";
 
@@ -12,6 +13,7 @@ import { type Statement, UNKNOWN_SETTING } from "./sqltext/sqltext.js";
 export class Statements {
   /** Detects a local transaction that would inherit an outdated snapshot in MariaDB or MySQL. */
   readonly snapshot: Snapshot;
+  readonly readWaits: ReadWaits;
   /** The number of local transactions and autocommit statements that appeared to write. */
   subtransactions = 0;
   /** Whether the session's read-only default may have changed since the branch began. */
@@ -26,6 +28,7 @@ export class Statements {
 
   constructor(readonly branch: Branch) {
     this.snapshot = new Snapshot(branch);
+    this.readWaits = new ReadWaits(branch);
   }
 
   /** Sends an application statement. Conflicts are recorded here, before an ORM can wrap or swallow the error. */
@@ -55,10 +58,12 @@ export class Statements {
     branch.dirtySession ||= traits.has("session");
     branch.call.ownLockTimeout ||= traits.has("own-wait") && (traits.has("session") || localSettings.length > 0);
 
-    const sent = performance.now();
+    if (branch.dialect.syntax === "postgres" && !branch.effects.changedRows) branch.effects.texts.add(statement.text);
+
+    branch.call.statementSent = performance.now();
     try {
       const result = await branch.send(query);
-      branch.failIfSlow(performance.now() - sent);
+      branch.failIfSlow(performance.now() - branch.call.statementSent);
       branch.effects.changedRows ||= statement.modifiesRows;
       if (traits.has("default-wait")) {
         branch.call.ownLockTimeout = false;
@@ -88,7 +93,7 @@ export class Statements {
         );
         branch.lost = branch.scope.failures.fail("rollback-only", message, { cause });
       }
-      if (!expected) branch.failIfSlow(performance.now() - sent);
+      if (!expected) branch.failIfSlow(performance.now() - branch.call.statementSent);
       throw cause;
     }
   }

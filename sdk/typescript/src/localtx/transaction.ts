@@ -42,6 +42,8 @@ export class LocalTransaction {
   onlyLocked?: boolean;
   /** In MariaDB and MySQL, the session's count of written rows before the transaction. A change reveals a write. */
   counters?: string;
+  /** In MariaDB and MySQL, whether one of its statements has reached rows. */
+  hasAccessed = false;
   /** The sequence numbers, within the branch, of the transaction's first and latest statements. */
   firstStatement = 0;
   lastStatement = 0;

@@ -8,7 +8,7 @@
 import { AsyncLocalStorage } from "node:async_hooks";
 import type { LocalTransaction, Scope } from "../localtx/transaction.js";
 import { processWide } from "../support/globals.js";
-import { storage } from "../support/storage.js";
+import { isRequest, storage } from "../support/storage.js";
 import { messageOf, named, namedText } from "../wire/errors.js";
 import type { Failures } from "../wire/failures.js";
 
@@ -130,7 +130,7 @@ export function followTransaction<T>(
   const work = args.find((arg) => typeof arg === "function");
 
   // Inside a distributed transaction, the store contains the request object, which tracks callbacks itself.
-  if (!work || typeof storage.getStore() === "object") return begin(...args);
+  if (!work || isRequest(storage.getStore())) return begin(...args);
 
   const transaction = new OrdinaryTransaction(isSavepoint);
   let hasSucceeded = false;

@@ -4,8 +4,9 @@
 
 import { AsyncResource } from "node:async_hooks";
 import type { Payload } from "../cluster/submit.js";
+import type { OrdinaryWaits } from "../localtx/ordinary-waits.js";
 import type { Session } from "../localtx/session.js";
-import { isOutside, storage } from "../support/storage.js";
+import { isOutside, isRequest, storage } from "../support/storage.js";
 import { ConcordatError, named, namedText, problemOf } from "../wire/errors.js";
 import { type Ending, OrdinaryTransaction, pendingCallbacks } from "./callback.js";
 import type { Request } from "./request.js";
@@ -16,7 +17,13 @@ export type Context = Request | "outside" | undefined;
 
 export function context(): Context {
   const store = storage.getStore();
-  return store === "enclosed" ? "outside" : (store as Context);
+  return store === undefined || isRequest(store) ? (store as Context) : "outside";
+}
+
+/** Returns the waits of the ordinary request that the running code belongs to, if its reads may wait. */
+export function ordinaryWaits(): OrdinaryWaits | undefined {
+  const store = storage.getStore();
+  return typeof store === "object" && !isRequest(store) ? (store as OrdinaryWaits) : undefined;
 }
 
 /** Returns the request that the running code belongs to, or undefined outside a transaction. */

@@ -6,6 +6,7 @@
 
 import type { Hold } from "../hold/hold.js";
 import type { Holder } from "../hold/holder.js";
+import type { OrdinaryWaits } from "../localtx/ordinary-waits.js";
 import { subtransactionsWarning } from "../localtx/subtransactions.js";
 import { enter } from "../support/storage.js";
 import { ConcordatError, messageOf, named, problemOf } from "../wire/errors.js";
@@ -61,14 +62,18 @@ export interface IncomingRequest {
 export class OrdinaryRequest implements IncomingRequest {
   readonly joined = false;
 
-  constructor(readonly reply?: Reply) {}
+  /** `waits` is set if the request's deciding reads may wait for undecided branches. */
+  constructor(
+    readonly reply?: Reply,
+    readonly waits?: OrdinaryWaits,
+  ) {}
 
   /**
    * Runs `work` as outside work. A pool with the `strict` option would otherwise reject its statements, because they
    * are not in a transaction. This also replaces any context leaked by another request.
    */
   run<T>(work: () => T): T {
-    return enter("outside", work);
+    return enter(this.waits ?? "outside", work);
   }
 
   fail(): void {}
@@ -76,6 +81,7 @@ export class OrdinaryRequest implements IncomingRequest {
   cancel(): void {}
 
   async finish() {
+    this.waits?.end();
     return { headers: {} };
   }
 }

@@ -31,6 +31,12 @@ export interface RouteOptions {
    */
   independent?: boolean;
   /**
+   * Set this to false to stop the route's reads from waiting for undecided transactions. A read that decides a write
+   * normally waits until the rows are final, so that code under a mutex stays correct. A route that locks those rows
+   * with SELECT FOR UPDATE, or checks a version, does not need that.
+   */
+  readWaits?: boolean;
+  /**
    * Lets a transaction commit without the writes that the handler committed, or made through its own calls, before it
    * responded with a 4xx status. Such writes are always rolled back. By default, the caller then receives the response,
    * but cannot commit.

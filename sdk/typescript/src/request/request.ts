@@ -48,6 +48,9 @@ export interface RequestOptions extends RunParameters {
   allowsOnePhase?: boolean;
   isolation?: IsolationLevel;
   independent?: boolean;
+  /** Defaults to true. */
+  readWaits?: boolean;
+  hasSafeMethod?: boolean;
 }
 
 /**
@@ -99,6 +102,8 @@ export class Request {
   usedPool = false;
 
   readonly #allowsOnePhase: boolean;
+  readonly #readWaits: boolean;
+  readonly #hasSafeMethod: boolean;
   readonly #timeout: number;
   readonly #deadline: number;
   readonly #timer: NodeJS.Timeout;
@@ -118,6 +123,8 @@ export class Request {
     this.isolation = options.isolation;
     this.independent = options.independent ?? false;
     this.#allowsOnePhase = options.allowsOnePhase ?? false;
+    this.#readWaits = options.readWaits ?? true;
+    this.#hasSafeMethod = options.hasSafeMethod ?? false;
 
     this.#timeout = options.timeout;
     this.#deadline = performance.now() + options.timeout;
@@ -192,6 +199,8 @@ export class Request {
       isolation,
       serializable,
       independent,
+      readWaits: this.#readWaits,
+      hasSafeMethod: this.#hasSafeMethod,
       inCaller: this.role !== "service",
       signal,
       failures,
@@ -280,7 +289,11 @@ export class Request {
   }
 
   async #begin(pool: Pool): Promise<LocalBranch> {
-    const branch = new Branch(this.scope, pool, this.role === "test" ? testDialect(pool.dialect) : pool.dialect);
+    const branch = new Branch(
+      this.scope,
+      pool,
+      this.role === "test" ? testDialect(pool.dialect, this.isHandler) : pool.dialect,
+    );
 
     // If the run holds locks, waiting for a connection could deadlock, so the wait gets a time limit.
     const runMayHoldLocks = this.role === "service" || this.exposed || this.branches.size > 0;

@@ -10,22 +10,30 @@ export class Route {
   readonly incoming: RouteOptions["incoming"];
   readonly isolation: RouteOptions["isolation"];
   readonly independent: boolean;
+  readonly readWaits: boolean;
   readonly discardDeclinedWrites: boolean;
   /** The warnings already logged, as "TOPIC METHOD", keyed by the framework's route object. */
   readonly #warned = new WeakMap<object, Set<string>>();
 
-  constructor({ incoming, isolation, independent = false, discardDeclinedWrites = false }: RouteOptions) {
+  constructor({
+    incoming,
+    isolation,
+    independent = false,
+    readWaits = true,
+    discardDeclinedWrites = false,
+  }: RouteOptions) {
     if (incoming !== undefined && !["accept", "require", "ignore"].includes(incoming)) {
       throw new TypeError(`incoming must be "accept", "require" or "ignore"; got "${incoming}"`);
     }
     checkIsolation(isolation);
-    for (const [name, value] of Object.entries({ independent, discardDeclinedWrites })) {
+    for (const [name, value] of Object.entries({ independent, readWaits, discardDeclinedWrites })) {
       if (typeof value !== "boolean") throw new TypeError(`the option ${name} must be true or false; got "${value}"`);
     }
 
     this.incoming = incoming;
     this.isolation = isolation;
     this.independent = independent;
+    this.readWaits = readWaits;
     this.discardDeclinedWrites = discardDeclinedWrites;
   }
 
@@ -69,6 +77,7 @@ export class Routes {
         incoming = service.incoming,
         isolation = service.isolation,
         independent = service.independent,
+        readWaits = service.readWaits,
         discardDeclinedWrites = service.discardDeclinedWrites,
       } = options;
       if (!incoming) {
@@ -79,7 +88,7 @@ export class Routes {
       this.#named.push({
         method,
         matches: matcherOf(normalize(path)),
-        route: new Route({ incoming, isolation, independent, discardDeclinedWrites }),
+        route: new Route({ incoming, isolation, independent, readWaits, discardDeclinedWrites }),
       });
     }
   }

@@ -9,6 +9,8 @@ import type { KeyObject } from "node:crypto";
 import { isStricter } from "../branch/isolation.js";
 import { Hold } from "../hold/hold.js";
 import { Holder } from "../hold/holder.js";
+import { OrdinaryWaits } from "../localtx/ordinary-waits.js";
+import { isEnclosed } from "../support/storage.js";
 import { duration } from "../support/time.js";
 import { named, namedText, type Problem } from "../wire/errors.js";
 import { DEBUG_ALLOWANCE, MAX_TIMEOUT } from "../wire/names.js";
@@ -291,6 +293,8 @@ export class Service {
       signingKey: this.#keys[0],
       isolation: parameters.end ? undefined : route.isolation,
       independent: route.independent,
+      readWaits: route.readWaits,
+      hasSafeMethod: hasSafeMethod(head),
     });
 
     const span = startSpan("concordat.request", (name) => head.header(name));
@@ -334,7 +338,11 @@ function withoutTransaction(head: RequestHead, route: Route, rejections: Rejecti
 
   // Do not enforce "require" in test mode. Calls carry no transaction header in that mode, so the route would be
   // impossible to test.
-  if (route.incoming !== "require" || application.isInTestMode) return new OrdinaryRequest();
+  if (route.incoming !== "require" || application.isInTestMode) {
+    // A request that a run makes within this process would wait for that run.
+    const mayWait = route.readWaits && !hasSafeMethod(head) && !isEnclosed() && (!outer || outer.ended);
+    return new OrdinaryRequest(undefined, mayWait ? new OrdinaryWaits() : undefined);
+  }
 
   rejections.add(head.effectiveMethod ?? head.method, head.path);
   return answered(
@@ -349,5 +357,6 @@ function runRollbackCallbacks(callbacks: ScopedCallback[], run: string): void {
   trackCallbacks(runCallbacks(callbacks, "rollback", `run ${run}`));
 }
 
+const hasSafeMethod = ({ method }: RequestHead) => method === "GET" || method === "HEAD";
 const answered = (reply: Reply) => new OrdinaryRequest(reply);
 const signed = (call: CallSignature, value: string) => transactionHeaders(signResponse(call, value));

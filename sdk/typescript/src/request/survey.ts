@@ -2,12 +2,16 @@
 // but its branches are the ordinary transactions of test mode. They commit as soon as the handler has succeeded, as if
 // the caller had committed at once.
 
+import type { Syntax } from "../branch/dialect.js";
+import { Reader } from "../localtx/sqltext/quoting.js";
+import { shapeOf } from "../localtx/sqltext/tables.js";
 import { enter } from "../support/storage.js";
 import { messageOf } from "../wire/errors.js";
 import { randomName, TEST_TIMEOUT } from "../wire/names.js";
 import { reply } from "../wire/reply.js";
-import { Survey } from "../wire/survey.js";
+import { Survey, site } from "../wire/survey.js";
 import { application } from "./application.js";
+import { current } from "./context.js";
 import { type IncomingRequest, refuseHiddenFailure } from "./incoming.js";
 import { Request } from "./request.js";
 import type { Route } from "./route.js";
@@ -17,6 +21,24 @@ const LOCK_WAIT = 5000;
 /** Returns the file that receives the records of a survey, if one is in progress. */
 export function surveyFile(): string | undefined {
   return application.isInTestMode ? process.env.CONCORDAT_SURVEY : undefined;
+}
+
+const LONGEST_STATEMENT = 64 * 1024;
+const recorded = new Set<string>();
+
+/**
+ * In a survey, records each kind of statement once, so that the command can find the readers that follow a table.
+ * `checkoutSite` is used if a driver's callbacks hide the application's line.
+ */
+export function recordStatement(sql: string, syntax: Syntax, checkoutSite = ""): void {
+  const file = surveyFile();
+  if (!file || sql.length > LONGEST_STATEMENT) return;
+
+  const survey = current()?.failures.survey;
+  const key = `${file} ${shapeOf(new Reader(syntax).read(sql))} ${survey !== undefined}`;
+  if (recorded.has(key)) return;
+  recorded.add(key);
+  (survey ?? new Survey(file, "")).record("statement", { sql, site: site() || checkoutSite });
 }
 
 export class SurveyedRequest implements IncomingRequest {

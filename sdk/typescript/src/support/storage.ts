@@ -5,7 +5,8 @@ import { processWide } from "./globals.js";
 
 /**
  * The current request, "outside" for work that is explicitly outside a transaction, or undefined for neither.
- * "enclosed" is like "outside", but for outside work that a request has started, and for a request's callbacks.
+ * "enclosed" is like "outside", but for outside work that a request has started, and for a request's callbacks. An
+ * object with `isOrdinary` is like "outside" too, but for a request whose reads may wait.
  */
 type Store = object | "outside" | "enclosed" | undefined;
 
@@ -13,6 +14,9 @@ export const storage = processWide("storage", new AsyncLocalStorage<Store>());
 
 /** True in the code of an ORM that throws if PostgreSQL answers its COMMIT with ROLLBACK. */
 export const checksCommit = processWide("checksCommit", new AsyncLocalStorage<boolean>());
+
+/** Reports whether a store is a request in a transaction. */
+export const isRequest = (store: Store): store is object => typeof store === "object" && !("isOrdinary" in store);
 
 export const enter = <T>(store: Store, work: () => T): T => storage.run(store, work);
 
@@ -38,7 +42,7 @@ export function bind<A extends unknown[], R>(callback: (...args: A) => R): (...a
  * `afterCommit` or use a job queue in the database. Only the job queue survives a crash.
  */
 export function outside<T>(work: () => T | PromiseLike<T>): Promise<T> {
-  const isInRequest = typeof storage.getStore() === "object" || isEnclosed();
+  const isInRequest = isRequest(storage.getStore()) || isEnclosed();
 
   // Await inside the context, because ORM queries are lazy and start only when awaited.
   return storage.run(isInRequest ? "enclosed" : "outside", async () => await work());
@@ -49,7 +53,8 @@ export function outside<T>(work: () => T | PromiseLike<T>): Promise<T> {
  * such code must not carry a transaction header.
  */
 export function isOutside(): boolean {
-  return storage.getStore() === "outside" || isEnclosed();
+  const store = storage.getStore();
+  return store !== undefined && !isRequest(store);
 }
 
 export function isEnclosed(): boolean {

@@ -102,6 +102,15 @@ export class Failures {
     this.fail("conflict", named(SLOW_STATEMENT, message));
   }
 
+  /** Records a write to a table after a read of it whose wait has ended undecided. */
+  failStaleRead(table: string): ConcordatError {
+    this.conflict = "lock-timeout";
+    const message =
+      `this request has read ${table} while an earlier transaction's changes to it were undecided, and must not write ` +
+      "to it now: run the transaction again";
+    return this.fail("conflict", named("stale-read", message));
+  }
+
   /** Replaces the failure of a run that has lost a session with the reason why an agent has terminated that. */
   failEndedWait(kind: "deadlock" | "lock-timeout", participant?: string): void {
     const { id } = this;

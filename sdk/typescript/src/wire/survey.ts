@@ -35,7 +35,7 @@ export class Survey {
 }
 
 /** Returns the innermost line of the application's own code, or "". */
-function site(): string {
+export function site(): string {
   const limit = Error.stackTraceLimit;
   Error.stackTraceLimit = 200;
   const { stack = "" } = new Error();

@@ -20,6 +20,7 @@ const routes: Record<string, RouteOptions> = {
   "/guarded": { incoming: "accept" },
   "/required": { incoming: "require" },
   "/independent": { incoming: "accept", independent: true },
+  "/no_read_waits": { incoming: "accept", readWaits: false },
   "/serializable": { incoming: "accept", isolation: "serializable" },
   "/repeatable-read": { incoming: "accept", isolation: "repeatable read" },
   "/read-committed": { incoming: "accept", isolation: "read committed" },
@@ -32,6 +33,7 @@ const options: ServiceOptions = {
   routes: isOnlyCaller ? {} : { ...routes, "/headers": { incoming: "accept" }, "/ignored": { incoming: "ignore" } },
   maxTimeout: 30_000,
   discardDeclinedWrites: true,
+  readWaits: !process.env.NO_READ_WAITS,
   serviceName: SERVICE_NAME,
   maxHolds: MAX_HOLDS ? Number(MAX_HOLDS) : undefined,
 };

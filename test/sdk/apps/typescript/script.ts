@@ -27,6 +27,7 @@ export interface Step extends concordat.Payload {
   isolation?: string;
   read_only?: boolean;
   hold?: boolean;
+  no_read_waits?: boolean;
   one_phase?: boolean;
   headers?: Record<string, string>;
   schema?: string;
@@ -282,6 +283,7 @@ async function cluster(step: Step, scope: Scope): Promise<unknown> {
     maxRetries: step.max_retries,
     isolation: levelOf(step),
     hold: step.hold,
+    readWaits: !step.no_read_waits,
     onePhaseCommit: step.one_phase,
     signal: cancel.signal,
   };

@@ -8,11 +8,13 @@ import type { EventEmitter } from "node:events";
 import { promisify } from "node:util";
 import type * as mysql from "mysql2";
 import { MYSQL } from "../../branch/mysql.js";
+import { recordStatement } from "../../request/survey.js";
 import { bind } from "../../support/storage.js";
 import { namedText } from "../../wire/errors.js";
 import { checkVersion, unsupportedVersion } from "../versions.js";
 import { markWrapped, overridden, wrapped } from "../wrapped.js";
-import { keepContext, refuseEscapes } from "./instrument.js";
+import { keepContext, refuseEscapes, textOf } from "./instrument.js";
+import { heldOn, noteOrdinary } from "./ordinary.js";
 import { type Callback, callBack, checkNotReplaced, type Driver, drainBefore, join, type PoolOptions } from "./pool.js";
 import { Values } from "./values.js";
 
@@ -115,10 +117,12 @@ export const mysql2Driver: Driver<mysql.Connection> = {
         const command = commandOf(connection().constructor as unknown as ConnectionClass, args, connection().config);
         const values = new Values(command._queryOptions.values);
         const options = { ...command._queryOptions, sql: command.sql, values: values.copy };
+        recordStatement(command.sql, "mysql", session.checkoutSite);
         const result = session.execute({
           text: command.sql,
           values,
           send: () => send(connection(), method, options),
+          sendAs: (sql) => send(connection(), method, { ...options, sql }),
           changedRows: ([rows]) => (rows as Partial<mysql.ResultSetHeader> | undefined)?.affectedRows,
           reply: (): Result => [{ ...OK }],
         });
@@ -173,8 +177,9 @@ export function instrumentMysql2(module: object): void {
   if (!markWrapped(base)) return;
 
   keepContext(Pool.prototype, "getConnection");
-  for (const method of ["query", "execute"]) {
+  for (const method of ["query", "execute"] as const) {
     keepContext(base, method);
+    watchOrdinary(Connection, base, method);
     refuseEscapes(base, method, "mysql", (error, args) => deliver(Promise.reject(error), commandOf(Connection, args)));
   }
 
@@ -184,6 +189,39 @@ export function instrumentMysql2(module: object): void {
   base.query = function (this: unknown, ...args: unknown[]) {
     if (isCommand(args[0]) && args[0].onResult) args[0].onResult = bind(args[0].onResult);
     return query.apply(this, args);
+  };
+}
+
+/** Patches a method to record statements outside a transaction, and to let a deciding read wait. */
+function watchOrdinary(Connection: ConnectionClass, prototype: object, method: "query" | "execute"): void {
+  const original = Reflect.get(prototype, method);
+
+  Reflect.set(prototype, method, function (this: mysql.Connection, ...args: unknown[]) {
+    const startWait = noteOrdinary(this, "mysql", textOf(args[0]));
+    if (startWait) {
+      const given = commandOf(Connection, args, this.config)._queryOptions;
+      const options = { ...given, values: new Values(given.values).copy };
+      const sendAs = (sql: string) => send(this, method, { ...options, sql });
+      startWait({ parameters: options.values, sendAs }, holdCommands(this));
+    }
+    return original.apply(this, args);
+  });
+}
+
+/** Diverts a connection's commands while a read waits. Returns a function that undoes this. */
+function holdCommands(connection: mysql.Connection): () => void {
+  const target = connection as unknown as { addCommand(command: unknown): unknown };
+  const { addCommand } = target;
+  const hold = (command: unknown) => {
+    const held = heldOn(connection);
+    if (!held) return addCommand.call(connection, command);
+    held.push(() => target.addCommand(command));
+    return command;
+  };
+
+  target.addCommand = hold;
+  return () => {
+    if (target.addCommand === hold) target.addCommand = addCommand; // mysql2 replaces it when the connection closes
   };
 }
 

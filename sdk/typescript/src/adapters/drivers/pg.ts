@@ -6,10 +6,13 @@
 
 import type { Client, Pool, PoolClient, QueryConfig, QueryResult } from "pg";
 import { POSTGRES } from "../../branch/postgres.js";
+import { recordStatement } from "../../request/survey.js";
+import { bind } from "../../support/storage.js";
 import { namedText } from "../../wire/errors.js";
 import { checkVersion } from "../versions.js";
 import { markWrapped, overridden, wrapped } from "../wrapped.js";
 import { keepContext, refuseEscapes, textOf } from "./instrument.js";
+import { heldOn, noteOrdinary } from "./ordinary.js";
 import { type Callback, callBack, checkNotReplaced, type Driver, drainBefore, join, type PoolOptions } from "./pool.js";
 import { introduced, refuseUnwrappedClient, withDateStyle } from "./prisma.js";
 import { Values } from "./values.js";
@@ -19,9 +22,13 @@ type Config = { values?: unknown[]; callback?: Callback; submit?: unknown } | un
 
 const isCursor = (config: unknown) => typeof (config as Config)?.submit === "function";
 
+const callbackIn = (args: unknown[]) => args.find((arg) => typeof arg === "function") ?? (args[0] as Config)?.callback;
+const valuesIn = ([config, given]: unknown[]) =>
+  (typeof given === "function" ? undefined : (given as unknown[] | undefined)) ?? (config as Config)?.values;
+
 /** Passes the result to the callback if `query` was given one, and otherwise returns the promise. */
 function deliver(result: Promise<unknown>, args: unknown[]): Promise<unknown> | undefined {
-  const callback = args.find((arg) => typeof arg === "function") ?? (args[0] as Config)?.callback;
+  const callback = callbackIn(args);
   if (!callback) return result;
 
   callBack(result, callback as Callback, (value) => [value]);
@@ -42,11 +49,11 @@ function withoutCallback(config: string | object, text: string): string | QueryC
 export const pgDriver: Driver<Client> = {
   dialect: POSTGRES,
 
-  async query(client, text) {
+  async query(client, text, { values, allColumns } = {}) {
     // pg takes a string faster than an options object, which it would copy.
-    const results: QueryResult | QueryResult[] = await client.query(text);
+    const results: QueryResult | QueryResult[] = await (values ? client.query(text, values) : client.query(text));
     const { rows }: QueryResult = Array.isArray(results) ? results.at(-1) : results;
-    return rows.map((row) => String(Object.values(row).at(-1) ?? ""));
+    return rows.map((row) => (allColumns ? Object.values(row).join("\t") : String(Object.values(row).at(-1) ?? "")));
   },
 
   methods(session, client) {
@@ -64,8 +71,8 @@ export const pgDriver: Driver<Client> = {
         }
 
         const text = textOf(config);
-        const given = typeof args[1] === "function" ? undefined : (args[1] as unknown[] | undefined);
-        const values = new Values(given ?? (config as Config)?.values);
+        recordStatement(text, "postgres", session.checkoutSite);
+        const values = new Values(valuesIn(args));
         const copy = withoutCallback(config as string | object, text);
 
         const result = session.execute({
@@ -100,9 +107,41 @@ export function instrumentPg(pg: { Client: typeof Client; Pool: typeof Pool }): 
 
   keepContext(pg.Pool.prototype, "connect");
   keepContext(pg.Client.prototype, "query");
+  watchOrdinary(pg.Client.prototype);
   refuseEscapes(pg.Client.prototype, "query", "postgres", (error, args) => {
     if (isCursor(args[0])) throw error;
     return deliver(Promise.reject(error), args);
+  });
+}
+
+/** Patches `query` to record statements outside a transaction, and to hold them back while a read waits. */
+function watchOrdinary(prototype: Client): void {
+  const original = prototype.query as (...args: unknown[]) => unknown;
+
+  Reflect.set(prototype, "query", function (this: Client & { readyForQuery?: boolean }, ...args: unknown[]) {
+    const [config] = args;
+    const startWait = noteOrdinary(this, "postgres", textOf(config));
+
+    // Behind other statements, the state of the transaction is not known yet.
+    if (startWait && this.readyForQuery && !isCursor(config)) {
+      const status = this.getTransactionStatus?.();
+      startWait({ parameters: new Values(valuesIn(args)).copy, isInTransaction: status ? status !== "I" : undefined });
+    }
+
+    const held = heldOn(this);
+    if (!held) return original.apply(this, args);
+    if (isCursor(config)) {
+      held.push(bind(() => void original.apply(this, args)));
+      return config;
+    }
+
+    // The application is free to modify its arguments now.
+    const copy = withoutCallback(config as string | object, textOf(config));
+    const values = new Values(valuesIn(args)).copy;
+    const result = new Promise((resolve) =>
+      held.push(() => resolve(Promise.try(() => original.call(this, copy, values)))),
+    );
+    return deliver(result, args);
   });
 }
 

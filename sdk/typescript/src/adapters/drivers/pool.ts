@@ -18,6 +18,7 @@ import { withoutContext } from "../../support/storage.js";
 import { ConcordatError, JOB_ADVICE, named, namedText } from "../../wire/errors.js";
 import { isParticipant } from "../../wire/names.js";
 import { overridden, ownerOf, pooledConnections } from "../wrapped.js";
+import { noteOrdinaryCheckout, noteOwner } from "./ordinary.js";
 import "../packages/index.js";
 
 export interface PoolOptions {
@@ -74,12 +75,19 @@ export function join<Connection extends EventEmitter>(
     ...driver,
     participant,
     slots: new HoldSlots(pool),
-    acquire: () => withoutContext(() => pool.acquire()),
-    release: (connection: Connection, discard) => withoutContext(() => pool.release(connection, discard)),
+    async acquire() {
+      const connection = await withoutContext(() => pool.acquire());
+      noteOwner(connection, source, true);
+      return connection;
+    },
+    release(connection: Connection, discard) {
+      noteOwner(connection, source);
+      withoutContext(() => pool.release(connection, discard));
+    },
     exhausted: () => pool.exhausted(),
   };
   const sessions = new WeakMap<Connection, Session>();
-  const listeners = pool.events && watchCheckouts(pool.events);
+  const listeners = pool.events && watchCheckouts(pool.events, source);
   const checkedOut = new WeakSet<Branch>();
 
   const createProxy = (request: Request, local: LocalBranch, site?: string): Connection => {
@@ -129,6 +137,7 @@ export function join<Connection extends EventEmitter>(
         const site = store.failures.survey?.locate();
         return store.branch(source).then((local) => createProxy(store, local, site));
       }
+      noteOrdinaryCheckout(source, listeners !== undefined);
       if (store === "outside" || !strict) return undefined;
 
       const message = named(
@@ -139,8 +148,10 @@ export function join<Connection extends EventEmitter>(
     },
 
     release(connection, discard) {
-      sessions.get(connection)?.release(discard);
-      return sessions.has(connection);
+      const session = sessions.get(connection);
+      if (session) session.release(discard);
+      else if (!listeners && connection) noteOwner(connection, source);
+      return session !== undefined;
     },
 
     drain() {
@@ -152,7 +163,7 @@ export function join<Connection extends EventEmitter>(
 }
 
 /** Tracks the connections that a pool hands out, and detects `acquire` or `release` listeners that send statements. */
-function watchCheckouts(pool: EventEmitter): { sendStatements: boolean } {
+function watchCheckouts(pool: EventEmitter, source: Pool): { sendStatements: boolean } {
   const listeners = { sendStatements: false };
   const emit = overridden(pool, "emit");
 
@@ -162,6 +173,7 @@ function watchCheckouts(pool: EventEmitter): { sendStatements: boolean } {
     // The connection is the event's last argument. The patched driver counts its statements in `usage`.
     const usage = { statements: 0 };
     pooledConnections.set(args.at(-1), usage);
+    noteOwner(args.at(-1), source);
     const hadListeners = emit(event, ...args);
     listeners.sendStatements ||= usage.statements > 0;
     return hadListeners;

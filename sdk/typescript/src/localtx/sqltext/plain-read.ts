@@ -1,7 +1,8 @@
-// Recognizes "plain reads": PostgreSQL queries that are very unlikely to have side effects. An autocommit statement
-// normally gets its own savepoint, but consecutive plain reads share one to save round trips. The test cases in
-// sdk/testdata/plain-reads.json apply to the libraries in all languages.
+// Recognizes "plain reads": queries that are very unlikely to have side effects. Such a read can be repeated, in order
+// to test whether it must wait. In PostgreSQL, consecutive ones also share a savepoint. The test cases in
+// sdk/testdata/plain-reads.json and read-waits.json apply to the libraries in all languages.
 
+import type { Syntax } from "../../branch/dialect.js";
 import { keyword, type Token } from "./token.js";
 
 /** The keywords, types and built-in functions that may precede an opening parenthesis. */
@@ -15,18 +16,33 @@ export const PLAIN_WORDS = new Set(
   ts_rank union unnest upper using values varchar varying websearch_to_tsquery when where with zone`.split(/\s+/),
 );
 
-/** Reports whether a PostgreSQL command is a query that creates no table and calls only harmless built-ins. */
-export function isPlainQuery(command: Token[]): boolean {
+/** The same in MariaDB and MySQL. */
+export const MYSQL_PLAIN_WORDS = new Set(
+  `abs against all and any as avg between bin_to_uuid binary by case cast ceil char char_length coalesce
+  concat concat_ws convert convert_tz count curdate current_date current_timestamp date date_add
+  date_format date_sub datediff datetime day decimal dense_rank distinct else escape except exists
+  extract field find_in_set floor from from_unixtime greatest group_concat having hex if ifnull in index
+  instr intersect isnull join json_array json_arrayagg json_contains json_extract json_length
+  json_object json_unquote key lateral least left length like limit locate lower match max min month not
+  now nullif on or over partition rank replace right round row row_number select some substr substring
+  sum then timestamp timestampdiff trim unhex union unix_timestamp upper using utc_timestamp uuid_to_bin
+  when where year`.split(/\s+/),
+);
+
+/** Reports whether a command is a query that creates no table and calls only harmless built-ins. */
+export function isPlainQuery(command: Token[], syntax: Syntax): boolean {
+  const isPostgres = syntax === "postgres";
   const words = command.map(keyword);
   const first = words.find((word) => word !== "(") ?? "";
   if (!["select", "with", "values", "table"].includes(first) || words.includes("into")) return false;
+  if (!isPostgres && words.includes("@")) return false;
 
   return command.every((token, i) => {
     const mayBeCall = words[i + 1] === "(" && (token.kind === "word" || token.kind === "name");
     if (!mayBeCall) return true;
 
     // count() and pg_catalog.count() are built in, but a function in another schema, such as app.count(), is not.
-    const isBuiltIn = words[i - 1] !== "." || (words[i - 2] === "pg_catalog" && words[i - 3] !== ".");
-    return isBuiltIn && PLAIN_WORDS.has(keyword(token));
+    const isBuiltIn = words[i - 1] !== "." || (isPostgres && words[i - 2] === "pg_catalog" && words[i - 3] !== ".");
+    return isBuiltIn && (isPostgres ? PLAIN_WORDS : MYSQL_PLAIN_WORDS).has(keyword(token));
   });
 }

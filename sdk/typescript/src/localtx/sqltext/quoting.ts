@@ -31,16 +31,16 @@ export class Reader {
     this.#escapings = mode === undefined ? ESCAPINGS[syntax] : [escapingIn(mode)];
   }
 
-  read(sql: string): Token[] {
+  read(sql: string, keepsRows = false): Token[] {
     const usual = this.#escapings[0];
-    const tokens = tokenize(sql, this.syntax, usual);
+    const tokens = tokenize(sql, this.syntax, usual, keepsRows);
     if (!sql.includes("\\")) return tokens;
 
     const disputed = [...new Set(tokens.flatMap((token) => token.disputedQuote ?? []))];
     if (disputed.length === 0) return tokens;
 
     const others = this.#escapings.filter((each) => disputed.some((q) => each.includes(q) !== usual.includes(q)));
-    const readings = [tokens, ...others.map((escaping) => tokenize(sql, this.syntax, escaping))];
+    const readings = [tokens, ...others.map((escaping) => tokenize(sql, this.syntax, escaping, keepsRows))];
     const validities = readings.map(validity);
     this.needsMode ||= validities.filter((each) => each > VALID.NOTHING).length > 1;
     this.mayHideWrite ||= !validities.includes(VALID.ALL);

@@ -17,6 +17,7 @@ type Runs = Map<string, RegExp[]>;
 
 /** Two or more values or rows in the middle of a list. A single one could be the second argument of set_config. */
 const VALUES = new RegExp(`(?:(?:${VALUE}|${ROW}),){2,50}`, "iy");
+export const VALUE_RUNS = [VALUES];
 
 function allRuns(nameQuote: string): Runs {
   const name = String.raw`(?:${nameQuote}\w+${nameQuote}|${WORD})`;
@@ -32,7 +33,7 @@ function allRuns(nameQuote: string): Runs {
 }
 
 const ALL_RUNS = { postgres: allRuns('"'), mysql: allRuns("`") };
-const ONLY_VALUES: Runs = new Map([[",", [VALUES]]]);
+const ONLY_VALUES: Runs = new Map([[",", VALUE_RUNS]]);
 
 export function runsFor(sql: string, syntax: Syntax): Runs {
   // Every item matters in the arguments of set_config, and in the modes of a transaction.

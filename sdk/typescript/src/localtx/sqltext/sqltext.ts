@@ -8,6 +8,7 @@ import { type Access, findAccesses } from "./access.js";
 import { type Control, parseControl } from "./control.js";
 import { isPlainQuery } from "./plain-read.js";
 import { Reader } from "./quoting.js";
+import { findTargets, Read } from "./tables.js";
 import { callsOf, functionsIn, identifier, keyword, outline, type Range, splitCommands, type Token } from "./token.js";
 
 /**
@@ -105,6 +106,12 @@ export class Statement {
    * write, if it reads a view that calls a function.
    */
   readonly isPlainRead: boolean;
+  /** Set if the text is a single plain read, in any database. Only such a read can wait for undecided branches. */
+  readonly read?: Read;
+  /** The tables that it writes to. Each name as it is spelled maps to its last part, unquoted and in lower case. */
+  readonly targets = new Map<string, string>();
+  /** The tokens of each command. */
+  readonly commands: Token[][];
   /** How the commands reach rows in MariaDB or MySQL, in order. */
   readonly accesses: Access[] = [];
   /** The PostgreSQL settings that the statement changes for the current transaction only. */
@@ -124,6 +131,7 @@ export class Statement {
     this.#reader = new Reader(syntax, mode);
     const commands = splitCommands(this.#reader.read(text));
     const [first = []] = commands;
+    this.commands = commands;
     this.control = commands.length === 1 ? parseControl(first) : undefined;
     // MariaDB and MySQL ignore the case of a savepoint's name even if it is quoted.
     if (syntax === "mysql" && this.control?.savepoint) this.control.savepoint = this.control.savepoint.toLowerCase();
@@ -140,6 +148,8 @@ export class Statement {
       }
       if (CONTROL.test(words)) this.traits.add("control");
       if (words.startsWith("rollback ")) continue; // it is no write, so a pool that is not wrapped may send it
+
+      for (const [target, table] of findTargets(command, text)) this.targets.set(target, table);
 
       const isRead = READ.test(words);
       createsTable ||= isRead && syntax === "postgres" && INTO_TABLE.test(words);
@@ -163,8 +173,11 @@ export class Statement {
       this.traits.has("write") && commands.some(([verb]) => !["select", "update", "delete"].includes(keyword(verb)));
     this.isLockingRead =
       this.traits.has("write") && commands.length === 1 && keyword(first[0]) === "select" && !createsTable;
-    this.isPlainRead =
-      syntax === "postgres" && this.traits.size === 0 && commands.length > 0 && commands.every(isPlainQuery);
+    const isPlain =
+      this.traits.size === 0 && commands.length > 0 && commands.every((each) => isPlainQuery(each, syntax));
+    this.isPlainRead = isPlain && syntax === "postgres";
+    if (isPlain && commands.length === 1 && (this.isPlainRead || this.accesses.join() === "read"))
+      this.read = new Read(first);
     if (this.traits.has("session") && /isolation/i.test(text)) this.isolation = isolationIn(text);
   }
 
@@ -176,11 +189,6 @@ export class Statement {
   /** Returns the statement as a session reads it that has answered `SELECT_MODE` with `mode`. */
   inMode(mode: string | undefined): Statement {
     return new Statement(this.text, this.syntax, this.parameters, mode);
-  }
-
-  /** Whether the statement accesses rows, and in autocommit mode behaves at READ COMMITTED as at REPEATABLE READ. */
-  get suitsReadCommitted(): boolean {
-    return this.accesses.length > 0 && !this.accesses.includes("join");
   }
 
   /** Whether the statement acquires or releases a session-level advisory lock in PostgreSQL. */
@@ -288,6 +296,9 @@ export class Statement {
       // Reporting this as a setting lets the routines first deal with the deferred triggers of earlier transactions.
       if (first === "constraints" && keyword(rest.at(-1)) === "immediate")
         this.#addSetting(second === "all" ? "concordat.all_constraints" : "concordat.named_constraints", true);
+      // The same makes the mode end with its local transaction.
+      if (first === "constraints" && keyword(rest.at(-1)) === "deferred")
+        this.#addSetting("concordat.deferred_constraints", true);
     } else if (first === "characteristics" || (first === "session" && second === "characteristics")) {
       for (const name of CHARACTERISTICS) this.#addSetting(name, isLocal);
     } else {

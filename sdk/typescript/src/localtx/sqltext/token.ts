@@ -1,7 +1,7 @@
 // Splits SQL into tokens, so that a keyword in a literal or a comment is not mistaken for a command.
 
 import type { Syntax } from "../../branch/dialect.js";
-import { endOfRuns, runsFor } from "./runs.js";
+import { endOfRuns, runsFor, VALUE_RUNS } from "./runs.js";
 
 export interface Token {
   /**
@@ -11,6 +11,9 @@ export interface Token {
   kind: "word" | "name" | "string" | "parameter" | "symbol" | "unclosed";
   /** A word in lower case, a name or string without its quotes, a parameter's number, or the symbol itself. */
   text: string;
+  /** The positions of its first character, and of the one after its last. */
+  start: number;
+  end: number;
   /** The token's quote, if that follows a backslash whose meaning depends on the session's mode. */
   disputedQuote?: string;
 }
@@ -71,14 +74,19 @@ function forEachEscaping(rules: (escaping: Escaping) => Rule[]): Record<Escaping
 /** The first matching rule applies. The token's text is the last capture group, or else the whole match. */
 const RULES = { postgres: forEachEscaping(postgresRules), mysql: forEachEscaping(mysqlRules) };
 
-export function tokenize(sql: string, syntax: Syntax, escaping: Escaping): Token[] {
+const CLAUSES = new Set(["select", "from", "by", "returning"]);
+
+/** Unless `keepsRows` is set, a row or a subquery is dropped if it repeats the previous one. */
+export function tokenize(sql: string, syntax: Syntax, escaping: Escaping, keepsRows = false): Token[] {
   const rules = RULES[syntax][escaping];
   const runs = runsFor(sql, syntax);
   const hasBackslash = sql.includes("\\");
   const tokens: Token[] = [];
   const opened: number[] = []; // the indexes of the open parentheses
   let row = 0; // the index of the parenthesis that was closed last
-  let constantsMatter = false; // they do in the arguments of set_config
+  let constantsMatter = keepsRows; // they do in the arguments of set_config
+  let hasFrom = false;
+  let listsTables = false; // a list of qualified tables looks like a run of columns
   let inExecutable = false; // inside /*! … */
   let position = 0;
 
@@ -109,7 +117,13 @@ export function tokenize(sql: string, syntax: Syntax, escaping: Escaping): Token
           ? disputedQuoteOf(sql.slice(position, pattern.lastIndex), syntax)
           : undefined;
         const value = kind === "string" && syntax === "postgres" ? unescaped(text, sql[position], escaping) : text;
-        tokens.push({ kind, text: kind === "word" ? text.toLowerCase() : value, disputedQuote });
+        tokens.push({
+          kind,
+          text: kind === "word" ? text.toLowerCase() : value,
+          start: position,
+          end: pattern.lastIndex,
+          disputedQuote,
+        });
       }
       position = pattern.lastIndex;
 
@@ -118,10 +132,17 @@ export function tokenize(sql: string, syntax: Syntax, escaping: Escaping): Token
         opened.push(tokens.length - 1);
         constantsMatter ||= tokens.at(-2)?.text.toLowerCase() === "set_config";
       }
-      if (word === ")") row = opened.pop() ?? 0;
+      if (word === ")") {
+        row = opened.pop() ?? 0;
+        listsTables = hasFrom;
+      }
+      if (CLAUSES.has(word)) {
+        listsTables = word === "from";
+        hasFrom ||= listsTables;
+      }
       if (word === "," && !constantsMatter && repeatsPreviousRow(tokens, row)) tokens.length = row;
 
-      const following = runs.get(word);
+      const following = listsTables && word === "," ? VALUE_RUNS : runs.get(word);
       if (following) position = endOfRuns(sql, position, following);
       break;
     }
