@@ -511,9 +511,13 @@ export class Branch extends StateMachine implements BranchState {
 
   /** Replaces a transaction that has only read with a new one, which has no snapshot and chooses its own level. */
   async startAgain(wanted: IsolationLevel | undefined, first: FirstStatement): Promise<void> {
+    const { level, maybeLowered } = this.knownIsolation;
     this.knownIsolation = new KnownIsolation();
+    const chosen = this.#chooseIsolation(wanted);
+    if (!chosen && !maybeLowered) this.knownIsolation.level = level; // that is the session's default
+
     try {
-      await this.protocol.startAgain?.(this.#chooseIsolation(wanted), first);
+      await this.protocol.startAgain?.(chosen, first);
     } catch (error) {
       this.lost ??= error as Error; // with no transaction open, later statements would autocommit
       throw error;

@@ -133,6 +133,8 @@ export interface Protocol {
   startAgain?(isolation: IsolationLevel | undefined, first: FirstStatement): Promise<void>;
   /** Asks the database whether nothing was written since the start. */
   hasOnlyRead?(): Promise<boolean>;
+  /** Keeps `hasOnlyRead` exact. Called before a plain read that may fill an internal temporary table. */
+  beforeTemporaryTable?(): Promise<void>;
   /** How a read waits for other branches: by calling a routine, or by probing its rows. Absent in test mode. */
   readonly readWait?: "routine" | "probe";
   /** Repeats a locking read for `beforeStart`, and reports whether an undecided branch may still lock its rows. */

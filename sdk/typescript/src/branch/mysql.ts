@@ -84,8 +84,8 @@ export const lockingClause = (pool: object) =>
 class MysqlProtocol implements Protocol {
   /** The write counters before the branch's first statement. A later change means that the branch has written. */
   #counters?: string;
-  /** In MySQL, the counts of write statements at the start, if the branch may start again. */
-  #firstStatementCounters?: string;
+  /** The counts of write statements before the first read that may use a temporary table, or "" if they are no use. */
+  #statementBaseline?: string;
   storedCode: StoredCode = {};
   readonly readWait = "probe";
   /** MySQL has prepared the branch, so this session has no part in it any more. */
@@ -127,17 +127,20 @@ class MysqlProtocol implements Protocol {
 
   async startAgain(isolation: IsolationLevel | undefined, first: FirstStatement): Promise<void> {
     await this.branch.step(`XA END ${this.#xid}`, `XA ROLLBACK ${this.#xid}`);
-    this.#counters = this.branch.call.counters = undefined;
+    this.#counters = this.#statementBaseline = this.branch.call.counters = undefined;
     await this.#start(isolation, first);
   }
 
   async hasOnlyRead(): Promise<boolean> {
-    if (mariadbPools.has(this.branch.pool)) {
-      return this.#counters !== undefined && !(await this.branch.hasWrittenSince(this.#counters));
-    }
-    return (
-      this.#firstStatementCounters !== undefined && this.#firstStatementCounters === (await this.statementCounters())
-    );
+    const { branch } = this;
+    if (this.#statementBaseline !== undefined) return this.#statementBaseline === (await this.statementCounters());
+    return this.#counters === undefined ? !branch.call.wrote : !(await branch.hasWrittenSince(this.#counters));
+  }
+
+  /** MySQL counts the rows of such a table as written, so `hasOnlyRead` must count statements from here on. */
+  async beforeTemporaryTable(): Promise<void> {
+    if (mariadbPools.has(this.branch.pool) || this.#statementBaseline !== undefined) return;
+    this.#statementBaseline = ((await this.hasOnlyRead()) && (await this.statementCounters())) || "";
   }
 
   async probe(send: (clause: string) => Promise<unknown>, limit: number): Promise<boolean> {
@@ -168,10 +171,6 @@ class MysqlProtocol implements Protocol {
     // this, call the stored procedure hold_branch, which accesses a table, before setting any savepoint.
     if (branch.held || branch.scope.serializable) await branch.step(this.#call("hold_branch()"));
     if (branch.held) branch.setCallSavepoint();
-
-    const isDeclared = branch.scope.isolation === "repeatable read" || branch.scope.isolation === "serializable";
-    const mayStartAgain = !branch.held && !isDeclared && accesses.every((access) => access === "read");
-    if (mayStartAgain) this.#firstStatementCounters ??= await this.statementCounters();
   }
 
   #beginBranch(): string {

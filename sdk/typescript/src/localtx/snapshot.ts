@@ -28,6 +28,7 @@ export class Snapshot {
   #reader?: LocalTransaction;
   /** How each transaction has reached rows, in a branch that runs at READ COMMITTED instead. */
   readonly #accesses = new WeakMap<LocalTransaction, Set<Access>>();
+  #hasAccessed = false;
   #hasOnlyPlainReads = true;
 
   constructor(private readonly branch: Branch) {}
@@ -54,18 +55,36 @@ export class Snapshot {
   /** Reports whether nothing that the branch has done depends on its snapshot or its locks. This may query it. */
   async mayBeDropped(transaction: LocalTransaction): Promise<boolean> {
     const { branch } = this;
-    const { isolation: declared } = branch.scope;
-    if (!this.#hasOnlyPlainReads || branch.held || (declared && !isWeak(declared))) return false;
+    if (!this.#hasAccessed) return this.#hasOnlyPlainReads && !branch.hasEarlierCalls;
+    if (!this.#mayStartAgain) return false;
 
     const level = await branch.isolation();
     const expectsSnapshot = transaction.hasAccessed && !isWeak(transaction.mode.isolation ?? level);
     return level !== "serializable" && !expectsSnapshot && ((await branch.protocol.hasOnlyRead?.()) ?? true);
   }
 
+  get #mayStartAgain(): boolean {
+    const { held, scope } = this.branch;
+    return this.#hasOnlyPlainReads && !held && (!scope.isolation || isWeak(scope.isolation));
+  }
+
+  /** Records what a new start would lose once the statement has run. */
+  async #note({ traits, text, read }: Statement, accesses: Access[]): Promise<void> {
+    const changesDefaults = traits.has("session") && /isolation|only/i.test(text);
+    if (accesses.length > 0 || changesDefaults || traits.has("write")) {
+      this.#hasOnlyPlainReads &&= read !== undefined && accesses.length === 1;
+    }
+    this.#hasAccessed ||= accesses.length > 0;
+
+    const { scope, protocol } = this.branch;
+    const mayNeedStart = !scope.isolation || (scope.readWaits && !scope.hasSafeMethod);
+    if (mayNeedStart && this.#mayStartAgain && read?.mayUseTemporaryTable) await protocol.beforeTemporaryTable?.();
+  }
+
   /** Records that the branch has no snapshot. */
   forget(): void {
     this.#first = this.#reader = undefined;
-    this.#isShared = false;
+    this.#isShared = this.#hasAccessed = false;
   }
 
   /** Fails the run if the statement could see other rows than it would outside a branch. */
@@ -74,9 +93,7 @@ export class Snapshot {
     if (!branch.dialect.sharesSnapshot) return;
 
     const accesses = this.accessesOf(statement);
-    if (accesses.length > 0 || statement.traits.has("write")) {
-      this.#hasOnlyPlainReads &&= statement.read !== undefined && accesses.length === 1;
-    }
+    await this.#note(statement, accesses);
     transaction.hasAccessed ||= accesses.length > 0;
 
     const declared = branch.scope.isolation;

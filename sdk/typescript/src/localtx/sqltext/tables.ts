@@ -6,6 +6,7 @@ import { identifier, keyword, splitCommands, type Token } from "./token.js";
 
 const VERBS = new Set(["insert", "update", "delete", "merge", "replace"]);
 const MODIFIERS = new Set(["low_priority", "high_priority", "delayed", "ignore", "into", "only"]);
+const COLLECTS_ROWS = new Set(["group", "group_concat", "distinct", "join", "over"]);
 const CONSTANT_WORD = /^(\d|(null|true|false|default)$)/;
 
 // These patterns match a text's tokens, joined by spaces, with "?" for each constant and parameter.
@@ -27,6 +28,12 @@ export class Read {
 
   get hasFrom(): boolean {
     return this.tokens.some((token) => keyword(token) === "from");
+  }
+
+  /** Whether it has a construct for which MySQL may fill an internal temporary table. */
+  get mayUseTemporaryTable(): boolean {
+    const words = this.tokens.map(keyword);
+    return words.indexOf("select") !== words.lastIndexOf("select") || words.some((word) => COLLECTS_ROWS.has(word));
   }
 
   /** The position after the last token, which is before any final semicolon. */

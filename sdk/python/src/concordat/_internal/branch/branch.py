@@ -457,11 +457,14 @@ class Branch(StateMachine, ABC):
         """Ask the database whether nothing was written since the start. Needed only if it keeps the first snapshot."""
         return True
 
+    def before_temporary_table(self) -> None:
+        """Keep ``has_only_read`` exact. Called before a plain read that may fill an internal temporary table."""
+        return None
+
     def start_again(self, isolation: Isolation | None, first: FirstStatement) -> None:
         """Replace a transaction that has only read with a new one, which has no snapshot and chooses its own level."""
         isolation = strictest(isolation, self.scope.isolation)
-        known_default = None if self.settings.changed_session else self.isolation.default_level
-        self.isolation = KnownIsolation(default_level=known_default)
+        self.isolation = KnownIsolation(default_level=self.isolation.default_level)
         with self.breaking_on_error():
             self._start_again(isolation, first)
         self.isolation.level = isolation

@@ -24,7 +24,9 @@ class Call:
     # until the application's next statement.
     first_counters: object = None
     counters: object = None
-    first_statement_counters: object = None  # in MySQL, the counts of write statements when the branch started
+    # In MySQL, the counts of write statements before the first read that may use a temporary table. Empty if the branch
+    # had written by then.
+    statement_counters: list[tuple[object, ...]] | None = None
 
     # A begin that waits for maintenance returns its connection to the pool. The first takes another one, and the others
     # then tell the adapters about it.

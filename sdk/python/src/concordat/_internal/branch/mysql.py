@@ -12,7 +12,7 @@ MySQL runs /*!80000 ... */.
 """
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
@@ -25,7 +25,7 @@ from .lock_probe import LockProbe
 from .reconnect import pin_session
 from .sql_error import NEEDS_AUTOCOMMIT, error_code
 from .state import State
-from .statement import Access, Statement
+from .statement import Statement
 from .stored_code import StoredCode, matches
 
 # Returns the sum of the session's write counters, or no row if any counter is missing.
@@ -189,9 +189,15 @@ class MySQLBranch(Branch):
 
     def has_only_read(self) -> bool:
         with self.breaking_on_error():
-            if self.database.is_mariadb:
+            if (baseline := self.call.statement_counters) is None:
                 return not self.call_has_written()
-            return not self.has_written(self.call.first_statement_counters, read_only=True)
+            return len(baseline) >= _STATEMENT_COUNTER_ROWS and baseline == self.query(_STATEMENT_COUNTERS)
+
+    def before_temporary_table(self) -> None:
+        # MySQL counts the rows of such a table as written, so ``has_only_read`` must count statements from here on.
+        if not self.database.is_mariadb and self.call.statement_counters is None:
+            with self.breaking_on_error():
+                self.call.statement_counters = self.query(_STATEMENT_COUNTERS) if self.has_only_read() else []
 
     def await_unlocked(self, probe: str, parameters: object, limit_ms: int) -> bool:
         self.call.sent_own_sql = True
@@ -202,8 +208,9 @@ class MySQLBranch(Branch):
     def _start_again(self, isolation: Isolation | None, first: FirstStatement) -> None:
         self.query(f"XA END {self._xid}")
         self.query(f"XA ROLLBACK {self._xid}")
-        self.call.first_counters = self.call.counters = None
+        self.call.first_counters = self.call.counters = self.call.statement_counters = None
         self._start(isolation, first)
+        self.defer(*self._call_savepoint())
 
     def _start(self, isolation: Isolation | None, first: FirstStatement) -> None:
         with self.breaking_on_error():
@@ -220,13 +227,6 @@ class MySQLBranch(Branch):
             # To avoid this, call hold_branch, which accesses a table before any savepoint is set.
             with self.breaking_on_error():
                 self.query(self.database.call("hold_branch()"))
-        elif self._may_start_again(accesses) and not (self.database.is_mariadb or self.call.first_statement_counters):
-            with self.breaking_on_error():
-                self.call.first_statement_counters = self.write_counters(read_only=True)
-                self.call.counters = None
-
-    def _may_start_again(self, accesses: Sequence[Access]) -> bool:
-        return set(accesses) <= {"read"} and self.scope.isolation not in ("REPEATABLE READ", "SERIALIZABLE")
 
     def send_prepare(self) -> None:
         self._deferred.clear()  # the deferred statements only set savepoints

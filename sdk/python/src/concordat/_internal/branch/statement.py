@@ -58,6 +58,7 @@ class Read:
     shape: int  # the same for texts that differ only in comments, constants and the lengths of their lists
     names: frozenset[str]  # its identifiers, in lower case
     has_from: bool
+    may_use_temporary_table: bool  # it has a construct for which MySQL may fill an internal one
     end: int  # the position after its last token, which is before any final semicolon
 
 

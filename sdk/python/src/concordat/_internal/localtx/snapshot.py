@@ -32,6 +32,7 @@ class Snapshot:
 
     def forget(self) -> None:
         """Record that the branch has no snapshot."""
+        self._has_accessed = False
         self._first: LocalTransaction | None = None  # the first transaction that accessed rows
         self._is_shared = False  # another one has done so too
         self._reader: LocalTransaction | None = None  # the first transaction that read from the snapshot
@@ -51,8 +52,9 @@ class Snapshot:
 
     def may_be_dropped(self, branch: Branch, transaction: LocalTransaction) -> bool:
         """Return whether nothing that the branch has done depends on its snapshot or its locks. This may query it."""
-        is_declared = branch.scope.isolation in ("REPEATABLE READ", "SERIALIZABLE")
-        if not self._has_only_plain_reads or is_declared or branch.step is not None or branch.has_earlier_calls:
+        if not self._has_accessed:
+            return self._has_only_plain_reads and not branch.has_earlier_calls
+        if not self._may_start_again(branch):
             return False
         if self._level(branch) == "SERIALIZABLE":
             return False
@@ -60,6 +62,29 @@ class Snapshot:
             transaction.has_accessed and (transaction.isolation or self._level(branch)) not in _WEAK_LEVELS
         )
         return not expects_snapshot and branch.has_only_read()
+
+    def _may_start_again(self, branch: Branch) -> bool:
+        is_declared = branch.scope.isolation in ("REPEATABLE READ", "SERIALIZABLE")
+        return self._has_only_plain_reads and not is_declared and branch.step is None and not branch.has_earlier_calls
+
+    def _note(self, branch: Branch, statement: Statement, accesses: Sequence[Access]) -> None:
+        """Record what a new start would lose once the statement has run."""
+        changes_defaults = "session" in statement.traits and (
+            statement.mentions_isolation or statement.mentions_read_only
+        )
+        if accesses or changes_defaults or "write" in statement.traits:
+            self._has_only_plain_reads &= statement.read is not None and len(accesses) == 1
+        self._has_accessed |= bool(accesses)
+
+        state = branch.scope
+        may_need_start = not state.isolation or (state.read_waits and not state.has_safe_method)
+        if (
+            statement.read
+            and statement.read.may_use_temporary_table
+            and may_need_start
+            and self._may_start_again(branch)
+        ):
+            branch.before_temporary_table()
 
     def _level(self, branch: Branch) -> Isolation | None:
         self._known_level = self._known_level or branch.level()
@@ -69,8 +94,7 @@ class Snapshot:
         self, branch: Branch, transaction: LocalTransaction, statement: Statement, accesses: Sequence[Access]
     ) -> None:
         """Fail the run if the statement could see other rows than it would outside a branch."""
-        if accesses or "write" in statement.traits:
-            self._has_only_plain_reads &= statement.read is not None and list(accesses) == ["read"]
+        self._note(branch, statement, accesses)
         transaction.has_accessed |= bool(accesses)
 
         declared = branch.scope.isolation

@@ -9,6 +9,7 @@ from .token import Token, keyword_at, name_at, split
 
 _VERBS = frozenset(("insert", "update", "delete", "merge", "replace"))
 _MODIFIERS = frozenset(("low_priority", "high_priority", "delayed", "ignore", "into", "only"))
+_COLLECTS_ROWS = frozenset(("group", "group_concat", "distinct", "join", "over"))
 _CONSTANT_WORDS = frozenset(("null", "true", "false", "default"))
 
 # These patterns match a text's tokens, joined by spaces, with "?" for each constant and parameter.
@@ -56,8 +57,9 @@ def _target(tokens: list[Token], verb: int) -> list[Token]:
 
 
 def describe_read(tokens: list[Token]) -> Read:
-    has_from = any(token.keyword == "from" for token in tokens)
-    return Read(_shape(tokens), identifiers(tokens), has_from, tokens[-1].end)
+    words = [token.keyword for token in tokens]
+    may_use_temporary_table = words.count("select") > 1 or not _COLLECTS_ROWS.isdisjoint(words)
+    return Read(_shape(tokens), identifiers(tokens), "from" in words, may_use_temporary_table, tokens[-1].end)
 
 
 def identifiers(tokens: list[Token]) -> frozenset[str]:
