@@ -122,8 +122,8 @@ def test_the_memory_is_bounded() -> None:
 @pytest.mark.parametrize(
     ("read", "parameters", "sent"),
     [
-        ("SELECT '%%', %s, %b", (1, b"a"), [1, b"a", "SELECT '%', $1, $2"]),
-        ("SELECT %(b)s, %(a)s, %(b)s", {"a": 1, "b": 2, "c": 3}, [2, 1, "SELECT $1, $2, $1"]),
+        ("SELECT '%%', %s, %b", (1, b"a"), ["SELECT '%', $1, $2", 1, b"a"]),
+        ("SELECT %(b)s, %(a)s, %(b)s", {"a": 1, "b": 2, "c": 3}, ["SELECT $1, $2, $1", 2, 1]),
         ("SELECT '%%'", None, ["SELECT '%%'"]),
         ("SELECT %s", iter([1]), [None]),
     ],

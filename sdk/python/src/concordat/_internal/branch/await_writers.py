@@ -32,7 +32,8 @@ def await_writers(
         )
         if has_numbered_placeholders and values:  # the server infers the parameters' types from the read
             sql = f"WITH concordat_read AS ({text}\n) {sql}"
-        return query(connection, sql, [*values, text, list(tables) or None, list(skipped)])
+        leading = [*values, text] if has_numbered_placeholders else [text, *values]
+        return query(connection, sql, [*leading, list(tables) or None, list(skipped)])
 
     try:
         return call(*_bind(driver_cursor, has_numbered_placeholders, read, parameters))
