@@ -261,6 +261,9 @@ class Database:
     async def connection(self, scope, step):
         async with entered(self.engines[step["db"]].connect()) as connection:
             if step.get("autocommit"):
+                if step["db"] == "strict" and not concordat.in_transaction():
+                    # Cases give this session a level as if it were the server's. SQLAlchemy must return to that one.
+                    connection.dialect.default_isolation_level = await done(connection.get_isolation_level())
                 await done(connection.execution_options(isolation_level="AUTOCOMMIT"))
             await scope.but(begun={}, held={**scope.held, step["db"]: connection}).in_schema(step)
 
