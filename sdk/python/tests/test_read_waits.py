@@ -1,6 +1,7 @@
 """Which reads wait for undecided branches. test/sdk checks the effects in real databases."""
 
 import json
+from contextlib import suppress
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -10,6 +11,8 @@ from support import named
 from test_postgres import WRITE, Call, Server, ServerError
 
 import concordat
+import concordat.testing
+from concordat._internal.adapters.dbapi import Connection
 from concordat._internal.adapters.ordinary import note_ordinary
 from concordat._internal.branch.await_writers import await_writers
 from concordat._internal.branch.mysql import MYSQL
@@ -19,7 +22,7 @@ from concordat._internal.localtx.deciding_reads import MAX_SHAPES, MAX_TARGETS, 
 from concordat._internal.localtx.sqltext.sqltext import MYSQL_PLAIN_WORDS, analyze
 from concordat._internal.localtx.sqltext.stored_code import accesses_with
 from concordat._internal.localtx.sqltext.tables import locking_form, shape_of
-from concordat.adapters import Service
+from concordat.adapters import IncomingRequest, Service
 
 TESTDATA = Path(__file__).parents[2] / "testdata"
 VECTORS = json.loads((TESTDATA / "read-waits.json").read_text())
@@ -117,6 +120,7 @@ def test_the_memory_is_bounded() -> None:
     assert not memory.targets((0, False))
     memory.abandon(map(str, range(300)))
     assert memory.abandoned == tuple(map(str, range(44, 300)))
+    assert (memory.without_abandoned({"50", "new"}), memory.abandoned) == ({"new"}, ("50",))
 
 
 @pytest.mark.parametrize(
@@ -186,3 +190,33 @@ def test_an_error_of_an_ordinary_wait_is_undone(error: str, waits_again: bool) -
     with Service().ordinary("POST", "/"):
         assert server.before(CHECK)[2:] == ["ROLLBACK TO SAVEPOINT concordat_wait", "RELEASE SAVEPOINT concordat_wait"]
         assert bool(server.before(CHECK)) == waits_again
+
+
+class MySQLServer(Server):
+    """A fake whose sessions are at REPEATABLE READ."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.dialect = MYSQL
+
+    def fetchall(self) -> list[tuple[object, ...]]:
+        return [("REPEATABLE-READ",)]
+
+
+@pytest.mark.parametrize(("first", "is_refused"), [(CHECK, False), (WRITE, True)])
+def test_a_survey_refuses_a_second_snapshot_where_mysql_would(
+    first: str, is_refused: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("CONCORDAT_SURVEY", str(tmp_path / "records"))
+    server = MySQLServer()
+    with concordat.testing.enable():
+        incoming = Service().begin("POST", "/", None)
+        assert isinstance(incoming, IncomingRequest)
+        request = incoming._request
+        with incoming.context(), suppress(concordat.RollbackOnlyError):
+            connection = Connection(request, request.join(server, server.lease), autocommit=False)
+            for sql in first, CHECK:
+                connection.execute(sql)
+                connection.commit()
+        incoming.end(200)
+    assert ("earlier one, and miss" in (tmp_path / "records").read_text()) == is_refused

@@ -3,15 +3,14 @@
 import assert from "node:assert/strict";
 import { type TestContext, test } from "node:test";
 import * as concordat from "concordat";
-import { wrap } from "concordat/pg";
-import pg from "pg";
+import type pg from "pg";
 import { parseStoredCode } from "../dist/branch/stored-code.js";
 import { DecidingReads, MAX_SHAPES, MAX_TARGETS, WARM_UP } from "../dist/localtx/deciding-reads.js";
 import { MYSQL_PLAIN_WORDS } from "../dist/localtx/sqltext/plain-read.js";
 import { Statement } from "../dist/localtx/sqltext/sqltext.js";
 import { accessesWith } from "../dist/localtx/sqltext/stored-code.js";
 import { lockingForm } from "../dist/localtx/sqltext/tables.js";
-import { coordinator, database, listenAsService } from "./support.js";
+import { coordinator, database, listenAsService, patchedDatabase } from "./support.js";
 
 const vectors = require("../../testdata/read-waits.json");
 const [CHECK, OTHER, WRITE] = ["SELECT n FROM t", "SELECT n FROM u", "UPDATE t SET n = 1"];
@@ -97,24 +96,8 @@ test("the memory is bounded", () => {
 
   memory.abandon(Array.from({ length: 300 }, (_, i) => String(i)));
   assert.deepEqual([memory.abandoned.length, memory.abandoned.at(-1)], [256, "299"]);
+  assert.deepEqual([memory.withoutAbandoned(["50", "new"]), memory.abandoned], [["new"], ["50"]]);
 });
-
-/** Returns a pool whose client is pg's own class with a fake socket, so that the library's patches apply to it. */
-function patchedDatabase(onStatement: (text: string) => unknown) {
-  const fake = database(onStatement);
-  const { prototype } = fake.options.Client as typeof pg.Client;
-  Object.assign(prototype, { readyForQuery: true, getTransactionStatus: () => "I" });
-  class Pool extends pg.Pool {}
-  wrap(
-    Object.assign(Object.create({ constructor: Pool }), {
-      Client: fake.options.Client,
-      idleCount: 0,
-      options: {},
-      emit() {},
-    }),
-  );
-  return fake;
-}
 
 /** Teaches a pool that CHECK is deciding. Returns a function that serves `work` as an ordinary request. */
 async function ordinaryRequests(t: TestContext, onStatement: (text: string) => unknown = () => {}) {
@@ -156,5 +139,19 @@ for (const [code, waitsAgain] of [
     });
     const twice = (pool: pg.Pool) => pool.query(CHECK).then(() => pool.query(CHECK));
     assert.deepEqual(await send("POST", twice), waitsAgain ? ["wait", CHECK, "wait", CHECK] : ["wait", CHECK, CHECK]);
+  });
+}
+
+for (const [sql, isMarked] of [
+  ["SELECT PG_Advisory_Lock(1)", true],
+  [CHECK, false],
+] as const) {
+  test(`after ${sql}, a connection is asked for its locks ${isMarked ? "once" : "never"}`, async (t) => {
+    const { client } = await coordinator(t);
+    const { pool, log } = patchedDatabase();
+
+    await pool.query(sql);
+    for (let i = 0; i < 2; i++) await client.transaction(() => pool.query(WRITE));
+    assert.deepEqual([countOf(log, "exempt_locks"), countOf(log, "'checked'")], [Number(isMarked), Number(isMarked)]);
   });
 }

@@ -12,6 +12,7 @@ import { middleware } from "concordat/express";
 import { wrap } from "concordat/pg";
 import express from "express";
 import pg from "pg";
+import { instrumentPg } from "../dist/adapters/drivers/pg.js";
 import type { Report } from "../dist/caller/report.js";
 import { type RunParameters, signRequest } from "../dist/wire/signing.js";
 
@@ -54,6 +55,15 @@ export function database(onStatement: (text: string) => unknown = () => {}) {
   }
   const options = { Client: Client as never, max: 1, idleTimeoutMillis: 0 };
   return { log, options, pool: wrap(new pg.Pool(options)) };
+}
+
+/** Like `database`, but the library patches the fake client as it does pg's own. */
+export function patchedDatabase(onStatement?: (text: string) => unknown) {
+  const fake = database(onStatement);
+  const Client: typeof pg.Client = fake.options.Client;
+  Object.assign(Client.prototype, { readyForQuery: true, getTransactionStatus: () => "I" });
+  instrumentPg({ Client, Pool: class extends pg.Pool {} });
+  return fake;
 }
 
 export async function listen(t: TestContext, listener: RequestListener): Promise<string> {

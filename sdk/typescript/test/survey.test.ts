@@ -1,15 +1,18 @@
 import assert from "node:assert/strict";
+import { EventEmitter } from "node:events";
 import { mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { type TestContext, test } from "node:test";
 import * as concordat from "concordat";
+import { joinPool } from "concordat/adapter";
 import { middleware } from "concordat/express";
 import { plugin } from "concordat/fastify";
 import { enableTestMode } from "concordat/testing";
 import express from "express";
 import fastify from "fastify";
-import { database, listen } from "./support.js";
+import mysql from "mysql2";
+import { database, listen, patchedDatabase } from "./support.js";
 
 /** Starts a survey. Returns a function that takes the new records, with the source code in place of each site. */
 function survey(t: TestContext, { statements = false } = {}): () => string[] {
@@ -137,4 +140,47 @@ test("each shape of a statement is recorded once", async (t) => {
   const records = take();
   assert.equal(records.length, 1);
   assert.match(records.join(), /^statement \| SELECT n FROM t WHERE n > 0 \| .*pool\.query/);
+});
+
+test("a survey refuses a second snapshot where MySQL would", async (t) => {
+  t.after(enableTestMode().disable);
+  const records = survey(t);
+
+  // Every query of this fake returns the session's level.
+  const query = (_options: object, done: (error: null, rows: string[][]) => void) => done(null, [["REPEATABLE-READ"]]);
+  const connection = Object.assign(new EventEmitter(), { constructor: Object(mysql).Connection, config: {}, query });
+  const joined = joinPool({
+    driver: mysql,
+    size: 1,
+    acquire: async () => connection,
+    release() {},
+    exhausted: () => false,
+  });
+
+  for (const [first, status] of [
+    ["SELECT n FROM t", 200],
+    ["UPDATE t SET n = 1", 500],
+  ] as const) {
+    const post = await serve(t, async () => {
+      const proxy = Object(await joined.acquire());
+      for (const sql of ["BEGIN", first, "COMMIT", "BEGIN", "SELECT n FROM t", "COMMIT"]) {
+        await new Promise((resolve) => proxy.query(sql, resolve));
+      }
+      proxy.release();
+    });
+    assert.equal(await post(200), status);
+    assert.equal(
+      records().some((record) => record.startsWith("refusal | at REPEATABLE READ")),
+      status === 500,
+    );
+  }
+});
+
+test("a statement outside any request is recorded too", async (t) => {
+  t.after(enableTestMode().disable);
+  const records = survey(t, { statements: true });
+  const { pool } = patchedDatabase();
+
+  await pool.query("SELECT max(id) FROM events");
+  assert.match(records().join(), /^statement \| SELECT max\(id\) FROM events \| await pool\.query/);
 });

@@ -35,17 +35,18 @@ export interface Patience {
   list: string;
   /** A `performance.now()` value. */
   deadline: number;
-  skipped?: readonly string[];
+  /** Chooses the branches to wait for, among all undecided ones. */
+  awaited?(undecided: string[]): string[];
   signal?: AbortSignal;
 }
 
 /** Follows a probe that has met a lock, and repeats it. If the time is up, returns the branches that may hold the lock. */
 export async function awaitUnlocked(
   probe: LockProbe,
-  { list, deadline, skipped, signal }: Patience,
+  { list, deadline, awaited = (all) => all, signal }: Patience,
 ): Promise<string[]> {
   do {
-    const undecided = (await probe.query(list)).filter((branch) => !skipped?.includes(branch));
+    const undecided = awaited(await probe.query(list));
     if (undecided.length === 0 || performance.now() >= deadline || signal?.aborted) return undecided;
     await sleep(PAUSE);
   } while (await isLocked(probe));

@@ -55,6 +55,12 @@ export class DecidingReads {
     if (branches.length > 0) this.abandoned = [...new Set([...this.abandoned, ...branches])].slice(-MAX_ABANDONED);
   }
 
+  /** Given all undecided branches, returns those to wait for. Forgets the others, whose names can recur. */
+  withoutAbandoned(undecided: string[]): string[] {
+    this.abandoned = this.abandoned.filter((branch) => undecided.includes(branch));
+    return undecided.filter((branch) => !this.abandoned.includes(branch));
+  }
+
   #use(key: string): Shape {
     const shape = this.#shapes.get(key) ?? { runs: 0, targets: new Map() };
     setLatest(this.#shapes, key, shape, MAX_SHAPES);

@@ -59,7 +59,7 @@ export class OrdinaryWaits {
           const undecided = await undoingErrors(connection, () => awaitWriters(connection.query, waitFor));
           memory.abandon(undecided.map(({ branch }) => branch));
         } else {
-          memory.abandon(await waitInMysql(pool, connection, text, since + limit, skipped));
+          memory.abandon(await waitInMysql(pool, connection, text, since + limit));
         }
       } catch (error) {
         if (MISSING_ROUTINE.includes(Object(error).code)) memory.forget();
@@ -109,14 +109,14 @@ async function waitInMysql(
   { query, sendAs, opening }: OrdinaryConnection,
   text: string,
   deadline: number,
-  skipped: readonly string[],
 ): Promise<string[]> {
   const send = async () => sendAs?.(lockingForm(text, lockingClause(pool)));
 
   // The driver does not know whether a transaction is in progress. The server refuses SET TRANSACTION in that case, so
   // the rollback can never undo the application's work.
   const probe = { query, send, begin: "SET TRANSACTION READ ONLY", rollBack: "ROLLBACK AND NO CHAIN" };
-  const patience = { list: listUndecided(pool), deadline, skipped };
+  const awaited = (undecided: string[]) => DecidingReads.of(pool).withoutAbandoned(undecided);
+  const patience = { list: listUndecided(pool), deadline, awaited };
   if (opening.length === 0) return (await isLocked(probe)) ? awaitUnlocked(probe, patience) : [];
 
   // A new transaction has nothing to lose but its mode and its snapshot.

@@ -1,7 +1,7 @@
 """Waits in MariaDB and MySQL until no undecided branch has locked the rows of a read (L20)."""
 
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from concurrent.futures import Future
 from dataclasses import dataclass
 from typing import Any
@@ -29,13 +29,19 @@ class LockProbe:
     rollback: str = "ROLLBACK"
 
     def wait(
-        self, seconds: float, skipped: Collection[str] = (), is_wanted: Callable[[], bool] = lambda: True
+        self,
+        seconds: float,
+        awaited: Callable[[set[str]], set[str]] = set,
+        is_wanted: Callable[[], bool] = lambda: True,
     ) -> set[str]:
-        """Probe until the rows are free, or the time is up. In that case, return the branches that may lock them."""
+        """Probe until the rows are free, or the time is up. In that case, return the branches that may lock them.
+
+        ``awaited`` chooses among all undecided branches.
+        """
         deadline = time.monotonic() + seconds
         while self._is_locked():
             rows = query(self.connection, self.database.call("undecided_branches()"))
-            undecided = {str(row[0]) for row in rows}.difference(skipped)
+            undecided = awaited({str(row[0]) for row in rows})
             if not undecided or time.monotonic() >= deadline or not is_wanted():
                 return undecided
             self.database.wait(Future(), _PAUSE)

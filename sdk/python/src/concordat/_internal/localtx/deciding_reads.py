@@ -65,6 +65,12 @@ class DecidingReads:
         with self._lock:
             self.abandoned = tuple(dict.fromkeys([*self.abandoned, *branches]))[-MAX_ABANDONED:]
 
+    def without_abandoned(self, undecided: set[str]) -> set[str]:
+        """Given all undecided branches, return those to wait for. Forget the others, whose names can recur."""
+        with self._lock:
+            self.abandoned = tuple(branch for branch in self.abandoned if branch in undecided)
+            return undecided.difference(self.abandoned)
+
     def _use(self, key: Key) -> _Shape:
         if key in self._shapes:
             self._shapes.move_to_end(key)

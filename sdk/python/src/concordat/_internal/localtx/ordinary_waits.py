@@ -78,7 +78,7 @@ class OrdinaryRequest:
         # server refuses SET TRANSACTION in that case, so the rollback can never undo the application's work.
         probe = LockProbe(database, connection, sql, parameters, "SET TRANSACTION READ ONLY", "ROLLBACK AND NO CHAIN")
         try:
-            return probe.wait(self.time_left, DecidingReads.of(database).abandoned)
+            return probe.wait(self.time_left, DecidingReads.of(database).without_abandoned)
         finally:
             if modes:
                 query(connection, modes)
