@@ -98,6 +98,10 @@ var faults = []fault{
 		Postgres, "L5/a handler in a deferred trigger cannot hide the end of a wait", "has a receipt"},
 	{"all transactions have one name", before(inCaller+"client.go", `if t.Name == ""`, `t.Name = "all"`),
 		Postgres, "L5/a lock timeout shortens the waits only of its own name and client", "another name"},
+	{"a read does not wait", also(inLocalTx+"readwaits.go", "s.wait.shape != nil"),
+		Postgres, "L20/a check under a mutex sees the previous holder's update or insert", "and its control"},
+	{"a new snapshot undoes a view's write", replace(inLocalTx+"snapshot.go", "b.HasOnlyRead(); !onlyRead", "b.HasOnlyRead(); !onlyRead && !FAULT"),
+		MariaDB, "L1/a session at REPEATABLE READ gets no new snapshot that would lose something", "want an error of kind rollback-only"},
 	{"the session keeps the branch's timeouts", before(mysqlFile, `return p.execBlock(ctx, append(statements,`, "return p.execBlock(ctx, statements)"),
 		MariaDB, "L6/the session goes back to the pool as the application left it", "want the results"},
 	{"a service's callback runs before the decision", before(inBranch+"settle.go", "switch outcome {", `outcome = "committed"`),
@@ -188,7 +192,7 @@ var splits = []fault{
 	{name: "a holder keeps the steps after the ticket's", edits: before(inHold+"steps.go", "if i < 0 || h.ctx.Err() != nil", "i = len(h.steps) - 1")},
 	{name: "the writes of a failed call stay in its hold", edits: before(inRequest+"held.go", "return b.RollbackCall(ctx)", "return nil")},
 	{name: "a lost hold begins anew", edits: before(inHold+"holder.go", "return nil, scope.Failures.Fail(hasEnded())", "return h.begin(scope, cancel)")},
-	{name: "a failed request commits in PostgreSQL", edits: before(postgresFile, "if p.b.SessionLocks.AreUsed {", `_ = p.b.Exec(ctx, "CLOSE ALL", "COMMIT")`)},
+	{name: "a failed request commits in PostgreSQL", edits: before(postgresFile, "switch locks := p.b.SessionLocks; {", `_ = p.b.Exec(ctx, "CLOSE ALL", "COMMIT")`)},
 	{name: "an unanswered Submit counts as refused", edits: append(
 		also(inCluster+"repeat.go", "!err.resend()"), replace(commitFile, "case !submit.Sent:", "case FAULT: r.Settle(false); return result, true, err.AsError(t.ID, nil); case !submit.Sent:")...)},
 }

@@ -19,7 +19,7 @@ type stockTable struct {
 
 func newStockTable(c *C) stockTable {
 	t := stockTable{c, Unique("stock_")}
-	c.A.Do(c, "CREATE TABLE "+t.name+" (id bigint PRIMARY KEY, n int)")
+	c.A.Define(c, "CREATE TABLE "+t.name+" (id bigint PRIMARY KEY, n int)")
 	c.A.Do(c, "INSERT INTO "+t.name+" VALUES (1, 1), (2, 1)")
 	return t
 }
@@ -124,7 +124,7 @@ var readWaitCases = []Case{
 		agreesUnderMutex(c, c.App, handlers...)
 	}},
 	{Name: "L20/a check under a mutex works across processes", Layer: DatabaseRule, Run: func(c *C) {
-		agreesUnderMutex(c, c.Peer(c.Pools), stockChecks...)
+		agreesUnderMutex(c, replica(c), stockChecks...)
 	}},
 	{Name: "L20/the ORM's read waits, also after another read", Run: func(c *C) {
 		x, y := c.Row("a"), c.Row("a")

@@ -105,10 +105,10 @@ var renewalCases = []Case{
 		c.Transaction(Begin("strict", harmless.insert(), t.count()), autocommit(harmless.insert())).OK()
 
 		// Gap locks need REPEATABLE READ, at which a later read is refused.
-		for _, locks := range []Step{locking.insert(), t.query("SELECT n FROM %s_view")} {
-			c.Transaction(autocommit(t.count(), locks)).OK()
-			refusedForSnapshot(c, autocommit(harmless.insert()), autocommit(locks))
-			refusedForSnapshot(c, autocommit(locks), autocommit(t.count()))
+		for _, locks := range []func() Step{locking.insert, func() Step { return t.query("SELECT n FROM %s_view") }} {
+			c.Transaction(autocommit(t.count(), locks())).OK()
+			refusedForSnapshot(c, autocommit(harmless.insert()), autocommit(locks()))
+			refusedForSnapshot(c, autocommit(locks()), autocommit(t.count()))
 		}
 		c.Transaction(autocommit(harmless.insert(), harmless.insert(), t.count())).OK()
 	}},

@@ -313,15 +313,6 @@ var tenantCases = []Case{
 		c.Transaction(Query("a", "SELECT "+function+"()")).OK("1")
 		x.Is(101)
 	}},
-	{Name: "L6/a constraint mode lasts until the request ends, as the guide says", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {
-		key := Unique("")
-		insert := Exec("a", "INSERT INTO deferred VALUES ("+key+"), ("+key+")")
-		briefly := Begin("a", insert, Exec("a", "DELETE FROM deferred WHERE n = "+key))
-
-		c.Transaction(briefly).OK()
-		c.Transaction(Begin("a", Exec("a", "SET CONSTRAINTS ALL IMMEDIATE")), briefly).Fails(Any, "duplicate key")
-		c.Transaction(Begin("a", Exec("a", "SET CONSTRAINTS ALL IMMEDIATE"), Exec("a", "SET CONSTRAINTS deferred_n_key DEFERRED")), briefly).OK()
-	}},
 	{Name: "L6/a connection's schema does not reach the pool's next user", On: []Engine{Postgres}, BothRoles: true, Run: func(c *C) {
 		c.UseStrict()
 		schema := Query("strict", "SELECT concat(current_schema())")

@@ -28,14 +28,13 @@ func (d *db) beforeOutside(ctx context.Context, sql string, args []any) querier 
 			_ = read.Await(ctx, ownSQL{d.outside}, d.ordinaryTx()) // only database/sql has such errors
 		}
 	}
-	return d.marking(sqltext.MayNameSessionLock(sql))
+	return d.outsideFor(sqltext.MayNameSessionLock(sql))
 }
 
-// ordinaryTx describes the transaction that is open outside a run, or returns nil. The application can reach its
-// connection directly, so it always counts as used.
+// ordinaryTx describes the transaction that is open outside a run, or returns nil.
 func (d *db) ordinaryTx() *localtx.OrdinaryTx {
 	if pinned, ok := d.outside.(pinnedQuerier); ok && pinned.Conn().PgConn().TxStatus() != 'I' {
-		return &localtx.OrdinaryTx{IsUsed: true}
+		return &localtx.OrdinaryTx{IsUsed: !d.isFresh}
 	}
 	return nil
 }
@@ -46,11 +45,14 @@ func (d *db) sendBatchOutside(ctx context.Context, batch *pgx.Batch) pgx.BatchRe
 		request.SurveyStatement(nil, d.pool, q.SQL)
 	}
 	mayLock := slices.ContainsFunc(batch.QueuedQueries, func(q *pgx.QueuedQuery) bool { return sqltext.MayNameSessionLock(q.SQL) })
-	return d.marking(mayLock).SendBatch(ctx, batch)
+	return d.outsideFor(mayLock).SendBatch(ctx, batch)
 }
 
-// marking returns d.outside, or a replacement that lets the library mark the statement's connection.
-func (d *db) marking(mayLock bool) querier {
+// outsideFor returns d.outside for one statement, or a replacement that lets the library mark its connection.
+func (d *db) outsideFor(mayLock bool) querier {
+	if d.isFresh { // the goroutines that share a pool must not write to it
+		d.isFresh = false
+	}
 	if !mayLock {
 		return d.outside
 	}

@@ -57,6 +57,7 @@ func (t *tx) Begin(ctx context.Context) (pgx.Tx, error) {
 		return nil, err
 	}
 	if r == nil {
+		t.isFresh = false
 		return t.guard(t.tx.Begin(ctx))
 	}
 
@@ -122,6 +123,7 @@ func (t *tx) LargeObjects() pgx.LargeObjects {
 	if t.tx == nil {
 		panic("concordat: LargeObjects does not work in a run; use lo_from_bytea, lo_get and lo_put [unsupported-driver-feature]")
 	}
+	t.isFresh = false
 	return t.tx.LargeObjects()
 }
 
@@ -130,6 +132,7 @@ func (t *tx) LargeObjects() pgx.LargeObjects {
 // into the request's later local transactions. Use Conn only in the last transaction that the request commits.
 func (t *tx) Conn() (conn *pgx.Conn) {
 	if t.tx != nil {
+		t.isFresh = false
 		return t.tx.Conn()
 	}
 

@@ -25,6 +25,10 @@ func hasAt(text string, i int, word string) bool {
 // MayAffectTransaction reports whether text starts like a statement that begins a transaction, or sets the next one's
 // options.
 func MayAffectTransaction(text string) bool {
+	if hasAt(text, 0, "select") || hasAt(text, 0, "insert") || hasAt(text, 0, "update") {
+		return false
+	}
+
 	s := scanner{rest: text}
 	next := func() (t token) {
 		for t.kind == none && s.rest != "" {
