@@ -92,6 +92,8 @@ var admissionCases = []Case{
 
 	// These are here because they repeat the setup.
 	{Name: "L6/a row lock of stored code lasts until the global commit", Layer: DatabaseRule, Run: locksInStoredCode},
+	{Name: "L1/a trigger or view gets the snapshot and the locks that it expects, or is refused", Layer: DatabaseRule, On: onInnoDB, Run: followsStoredCode},
+	{Name: "SQL/a function cannot notify in a request that only reads", Layer: DatabaseRule, On: onPostgres, Run: refusesHiddenNotification},
 	{Name: "L9/the variable of dev --debug extends each timeout, where it is accepted", Layer: DatabaseRule, Run: stopsAtABreakpoint},
 
 	// These are here because they stop the branches of a whole database.

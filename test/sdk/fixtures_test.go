@@ -12,8 +12,10 @@ import (
 func defineFixtures(t testing.TB, a, b *Database) {
 	const credit = "UPDATE accounts SET balance = balance + amount WHERE id = account"
 	if a.Server.Engine != Postgres {
+		// The agent would list a function with an UPDATE, and the libraries would then no longer have to detect its write.
+		const upsert = "INSERT INTO accounts VALUES (account, amount) ON DUPLICATE KEY UPDATE balance = balance + amount"
 		for _, d := range []*Database{a, b} {
-			d.Define(t, "CREATE FUNCTION credit(account bigint, amount bigint) RETURNS int MODIFIES SQL DATA BEGIN "+credit+"; RETURN 1; END")
+			d.Define(t, "CREATE FUNCTION credit(account bigint, amount bigint) RETURNS int MODIFIES SQL DATA BEGIN "+upsert+"; RETURN 1; END")
 			d.Define(t, "CREATE FUNCTION take_lock(name varchar(64)) RETURNS int READS SQL DATA RETURN GET_LOCK(name, 0)")
 		}
 		return

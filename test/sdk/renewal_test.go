@@ -7,7 +7,8 @@ import (
 	. "github.com/concordat-tx/concordat/test/sdk/harness"
 )
 
-// listStoredCode does at once what the agent would do within a minute.
+// listStoredCode does at once what the agent would do within a minute. It affects the whole database, so only the
+// cases of TestAdmission may call it.
 func listStoredCode(c *C) {
 	c.Must(c.A.Server.Process.Setup(c.Context(), c.A.Name, schema.Options{AgentUser: c.A.Name}))
 }
@@ -88,28 +89,30 @@ var renewalCases = []Case{
 		isLocked := c.Then(func() { c.Check(x.Locked(), "the branch has lost its lock") })
 		c.Transaction(Begin("strict", Query("strict", x.Select())), Begin("strict", t.count()), isLocked).OK("100", "0")
 	}},
-	{Name: "L1/a trigger or view gets the snapshot and the locks that it expects, or is refused", Layer: DatabaseRule, On: onInnoDB, Alone: true, Run: func(c *C) {
-		atInnoDBDefault(c, "OFF")
-		t := newKeyTable(c)
-		reading := triggeredTable(c, "SELECT COUNT(*) INTO found FROM "+t.name)
-		locking := triggeredTable(c, "SELECT COUNT(*) INTO found FROM "+t.name+" FOR UPDATE")
-		harmless := triggeredTable(c, "SET found = 1")
-		c.A.Define(c, fmt.Sprintf("CREATE FUNCTION %[1]s_lock() RETURNS int READS SQL DATA RETURN (SELECT COUNT(*) FROM %[1]s FOR UPDATE)", t.name),
-			fmt.Sprintf("CREATE VIEW %[1]s_view AS SELECT %[1]s_lock() AS n", t.name))
-		listStoredCode(c)
+}
 
-		c.Transaction(Begin("strict", t.count()), t.otherInserts(0), autocommit(reading.insert())).OK("0", "1")
-		counted := c.A.Column(c, "SELECT n FROM "+reading.name)
-		c.Check(fmt.Sprint(counted) == "[1]", "the trigger has counted %v rows, want 1", counted)
-		refusedForSnapshot(c, Begin("strict", harmless.insert(), t.count()), autocommit(reading.insert()))
-		c.Transaction(Begin("strict", harmless.insert(), t.count()), autocommit(harmless.insert())).OK()
+// followsStoredCode gives the database "a" triggers that read, lock or do neither, and a view that locks.
+func followsStoredCode(c *C) {
+	atInnoDBDefault(c, "OFF")
+	t := newKeyTable(c)
+	reading := triggeredTable(c, "SELECT COUNT(*) INTO found FROM "+t.name)
+	locking := triggeredTable(c, "SELECT COUNT(*) INTO found FROM "+t.name+" FOR UPDATE")
+	harmless := triggeredTable(c, "SET found = 1")
+	c.A.Define(c, fmt.Sprintf("CREATE FUNCTION %[1]s_lock() RETURNS int READS SQL DATA RETURN (SELECT COUNT(*) FROM %[1]s FOR UPDATE)", t.name),
+		fmt.Sprintf("CREATE VIEW %[1]s_view AS SELECT %[1]s_lock() AS n", t.name))
+	listStoredCode(c)
 
-		// Gap locks need REPEATABLE READ, at which a later read is refused.
-		for _, locks := range []func() Step{locking.insert, func() Step { return t.query("SELECT n FROM %s_view") }} {
-			c.Transaction(autocommit(t.count(), locks())).OK()
-			refusedForSnapshot(c, autocommit(harmless.insert()), autocommit(locks()))
-			refusedForSnapshot(c, autocommit(locks()), autocommit(t.count()))
-		}
-		c.Transaction(autocommit(harmless.insert(), harmless.insert(), t.count())).OK()
-	}},
+	c.Transaction(Begin("strict", t.count()), t.otherInserts(0), autocommit(reading.insert())).OK("0", "1")
+	counted := c.A.Column(c, "SELECT n FROM "+reading.name)
+	c.Check(fmt.Sprint(counted) == "[1]", "the trigger has counted %v rows, want 1", counted)
+	refusedForSnapshot(c, Begin("strict", harmless.insert(), t.count()), autocommit(reading.insert()))
+	c.Transaction(Begin("strict", harmless.insert(), t.count()), autocommit(harmless.insert())).OK()
+
+	// Gap locks need REPEATABLE READ, at which a later read is refused.
+	for _, locks := range []func() Step{locking.insert, func() Step { return t.query("SELECT n FROM %s_view") }} {
+		c.Transaction(autocommit(t.count(), locks())).OK()
+		refusedForSnapshot(c, autocommit(harmless.insert()), autocommit(locks()))
+		refusedForSnapshot(c, autocommit(locks()), autocommit(t.count()))
+	}
+	c.Transaction(autocommit(harmless.insert(), harmless.insert(), t.count())).OK()
 }

@@ -16,32 +16,22 @@ var silentCases = []Case{
 		holders := func(key int64) string {
 			return c.A.Column(c, fmt.Sprintf(c.Dialect("SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND objid = %d", "SELECT IS_USED_LOCK('%d') IS NOT NULL"), key))[0]
 		}
-		SetSession(c, "SELECT 1", fmt.Sprintf(c.Dialect("DO $$ BEGIN PERFORM pg_advisory_unlock(%d); END $$", "DO RELEASE_LOCK('%d')"), leader))
-		c.Script(Outside(lock(leader))).OK("1")
+
+		// A connection stays marked in MariaDB and MySQL, so this is a pool that no other case uses.
+		app := replica(c)
+		run := func(step Step) Result { return c.PostTo(app, "/run", nil, step) }
+		run(Outside(lock(leader))).OK("1")
+		defer run(Outside(Query("strict", fmt.Sprintf(c.Dialect("SELECT pg_advisory_unlock(%d)::int", "SELECT RELEASE_LOCK('%d')"), leader))))
 
 		work := []Step{x.Exec(1)}
 		if c.Engine.IsPostgres() {
 			work = []Step{OnConnection("strict", lock(other), x.Exec(1), Query("strict", fmt.Sprintf("SELECT pg_advisory_unlock(%d)::int", other)))}
 		}
-		c.Transaction(append(work, Fail(500))...).Fails(Any, "failed on purpose")
-		c.Transaction(work...).OK()
+		run(Transaction(append(work, Fail(500))...)).Fails(Any, "failed on purpose")
+		run(Transaction(work...)).OK()
 		x.Becomes(101)
 		c.Eventually("the branches have released their own lock", func() bool { return holders(other) == "0" })
 		c.Check(holders(leader) == "1", "the session has lost its lock")
-	}},
-	{Name: "SQL/a function cannot notify in a request that only reads", Layer: DatabaseRule, On: onPostgres, Alone: true, Run: func(c *C) {
-		name := Unique("announce")
-		c.A.Define(c, "CREATE FUNCTION "+name+"(really boolean) RETURNS int LANGUAGE plpgsql AS $$ BEGIN IF really THEN NOTIFY news; END IF; RETURN 1; END $$")
-		defer c.A.Do(c, "DROP FUNCTION "+name)
-		listStoredCode(c)
-
-		c.Transaction(Query("a", "SELECT "+name+"(true)")).FailsWith("rollback-only", "cannot-prepare")
-		c.Transaction(c.Call(Query("a", "SELECT "+name+"(true)"))).FailsWith("rollback-only", "cannot-prepare")
-		c.Transaction(c.Call(Query("a", "SELECT "+name+"(false)"))).OK("1")
-
-		run := c.NewRun()
-		run.Call(Query("a", "SELECT 1")).OK("1")
-		c.Check(len(run.Receipts) == 0, "a branch that has named no such function was prepared")
 	}},
 	{Name: "L1/SET CONSTRAINTS ends with its local transaction", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {
 		for _, run := range []func(...Step) Result{func(steps ...Step) Result { return c.Script(Outside(steps...)) }, c.Transaction} {
@@ -58,4 +48,20 @@ var silentCases = []Case{
 			run(Begin("a", Exec("a", "SET CONSTRAINTS ALL DEFERRED"), insert(1)), Try(Begin("a", insert(2)))).OK("other")
 		}
 	}},
+}
+
+// refusesHiddenNotification gives the database "a" a function that may notify.
+func refusesHiddenNotification(c *C) {
+	name := Unique("announce")
+	c.A.Define(c, "CREATE FUNCTION "+name+"(really boolean) RETURNS int LANGUAGE plpgsql AS $$ BEGIN IF really THEN NOTIFY news; END IF; RETURN 1; END $$")
+	defer c.A.Do(c, "DROP FUNCTION "+name)
+	listStoredCode(c)
+
+	c.Transaction(Query("a", "SELECT "+name+"(true)")).FailsWith("rollback-only", "cannot-prepare")
+	c.Transaction(c.Call(Query("a", "SELECT "+name+"(true)"))).FailsWith("rollback-only", "cannot-prepare")
+	c.Transaction(c.Call(Query("a", "SELECT "+name+"(false)"))).OK("1")
+
+	run := c.NewRun()
+	run.Call(Query("a", "SELECT 1")).OK("1")
+	c.Check(len(run.Receipts) == 0, "a branch that has named no such function was prepared")
 }

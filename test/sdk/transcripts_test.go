@@ -68,7 +68,9 @@ func (s *transcripts) install(t *testing.T, engines ...Engine) {
 				"CREATE TABLE deferred (n int UNIQUE DEFERRABLE INITIALLY DEFERRED)")
 			b.Declare(t, "app.login", "transaction")
 		} else {
-			a.Define(t, "CREATE FUNCTION credit() RETURNS int MODIFIES SQL DATA BEGIN "+credit+"; RETURN 1; END")
+			// The agent would list a function with an UPDATE at some point, which changes the SQL.
+			const upsert = "INSERT INTO accounts VALUES (1, 1) ON DUPLICATE KEY UPDATE balance = balance + 1"
+			a.Define(t, "CREATE FUNCTION credit() RETURNS int MODIFIES SQL DATA BEGIN "+upsert+"; RETURN 1; END")
 		}
 	}
 	s.System = Start(t, localcluster.Config{Nodes: 1, ServerArgs: quiet, ParticipantArgs: quiet}, list...)

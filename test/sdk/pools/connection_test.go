@@ -205,6 +205,8 @@ func TestTestMode(t *testing.T) {
 	want := observePgx(t.Context(), t, inner, func() {}) + ids(t, postgres)
 	got := inTransaction(func(ctx context.Context) string { return observePgx(ctx, t, concordatpgx.Wrap(inner), func() {}) }) + ids(t, postgres)
 	same(t, "pgxpool", got, want)
+
+	t.Run("survey", func(t *testing.T) { testSurveyedSnapshots(t, innoDB) })
 }
 
 // ids returns the committed items, and deletes them.

@@ -264,6 +264,7 @@ func TestPools(t *testing.T) {
 	for name, test := range map[string]func(*testing.T, *harness.Database, runner){
 		"pgxpool": testPgx, "pgx tracer": testPgxTracer, "Raw": testRaw, "tenant from the context": testTenantFromContext, "Echo": testEcho, "gin": testGin, "connect-go": testConnect,
 		"request id in the context": testRequestIDInContext, "Fiber": testFiber, "Echo 5": testEcho5,
+		"waiting arguments": testWaitingArguments, "marked connection": testMarkedConnection,
 	} {
 		t.Run(name, func(t *testing.T) { empty(t, postgres); test(t, postgres, run) })
 	}
