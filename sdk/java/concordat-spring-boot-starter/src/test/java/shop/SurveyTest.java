@@ -4,16 +4,17 @@ import static org.assertj.core.api.Assertions.assertThat;
 import static org.springframework.test.web.servlet.request.MockMvcRequestBuilders.post;
 
 import io.github.concordattx.Concordat;
+import io.github.concordattx.TestMode;
 import io.github.concordattx.internal.support.Json;
 import io.github.concordattx.internal.wire.Survey;
 import io.github.concordattx.spring.ConcordatAutoConfiguration;
-import io.github.concordattx.spring.internal.support.TestModeConfiguration;
 import jakarta.servlet.Filter;
 import jakarta.servlet.http.HttpServletResponse;
 import java.io.IOException;
 import java.nio.file.Files;
 import java.nio.file.Path;
 import java.util.List;
+import java.util.Map;
 import java.util.UUID;
 import java.util.concurrent.atomic.AtomicInteger;
 import java.util.stream.Collectors;
@@ -24,13 +25,17 @@ import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.BeforeEach;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.io.TempDir;
+import org.junit.jupiter.params.ParameterizedTest;
+import org.junit.jupiter.params.provider.ValueSource;
 import org.springframework.boot.autoconfigure.AutoConfigurations;
 import org.springframework.boot.test.context.runner.WebApplicationContextRunner;
+import org.springframework.boot.web.context.servlet.AnnotationConfigServletWebApplicationContext;
 import org.springframework.boot.web.servlet.FilterRegistrationBean;
 import org.springframework.context.annotation.Bean;
 import org.springframework.jdbc.core.JdbcTemplate;
 import org.springframework.jdbc.support.JdbcTransactionManager;
-import org.springframework.test.web.servlet.setup.MockMvcBuilders;
+import org.springframework.mock.web.MockServletContext;
+import org.springframework.test.web.servlet.assertj.MockMvcTester;
 import org.springframework.transaction.PlatformTransactionManager;
 import org.springframework.transaction.TransactionDefinition;
 import org.springframework.transaction.support.TransactionTemplate;
@@ -39,15 +44,17 @@ import org.springframework.web.bind.annotation.PathVariable;
 import org.springframework.web.bind.annotation.PostMapping;
 import org.springframework.web.bind.annotation.RestController;
 import org.springframework.web.context.WebApplicationContext;
+import org.springframework.web.context.support.StandardServletEnvironment;
 import org.springframework.web.servlet.config.annotation.EnableWebMvc;
 
 /** Surveys a small application. It has a package of its own, because a site is never in the library's packages. */
 class SurveyTest {
-    private final WebApplicationContextRunner plain = new WebApplicationContextRunner()
+    private final WebApplicationContextRunner runner = new WebApplicationContextRunner(this::contextInSurvey)
             .withConfiguration(AutoConfigurations.of(ConcordatAutoConfiguration.class))
-            .withUserConfiguration(Web.class);
-    private final WebApplicationContextRunner runner =
-            plain.withUserConfiguration(TestModeConfiguration.class, Database.class, Orders.class);
+            .withUserConfiguration(Web.class, Database.class, Orders.class);
+
+    /** Whether MockMvc has the application's filters, as with a real port or {@code @AutoConfigureMockMvc}. */
+    private boolean hasFilters = true;
 
     private Path file;
 
@@ -138,6 +145,18 @@ class SurveyTest {
         }
     }
 
+    private AnnotationConfigServletWebApplicationContext contextInSurvey() {
+        var context = new AnnotationConfigServletWebApplicationContext();
+        context.setServletContext(new MockServletContext());
+        context.setEnvironment(new StandardServletEnvironment() {
+            @Override
+            public Map<String, Object> getSystemEnvironment() {
+                return Map.of("CONCORDAT_SURVEY", Survey.file);
+            }
+        });
+        return context;
+    }
+
     @BeforeEach
     void start(@TempDir Path directory) throws IOException {
         file = Files.createFile(directory.resolve("records"));
@@ -154,18 +173,24 @@ class SurveyTest {
         Filter[] filters = Stream.of("concordatOutsideWorkFilter", "concordatFilter")
                 .map(name -> context.getBean(name, FilterRegistrationBean.class).getFilter())
                 .toArray(Filter[]::new);
-        int status = MockMvcBuilders.webAppContextSetup(context)
-                .addFilters(filters)
-                .build()
-                .perform(post(path))
-                .andReturn()
-                .getResponse()
-                .getStatus();
+        MockMvcTester mvc = hasFilters
+                ? MockMvcTester.from(
+                        context, builder -> builder.addFilters(filters).build())
+                : MockMvcTester.from(context);
+        int status = mvc.perform(post(path)).getResponse().getStatus();
 
         List<String> lines = Files.readAllLines(file);
         Files.writeString(file, "");
         return status
-                + lines.stream().map(Json::parse).map(SurveyTest::describe).collect(Collectors.joining());
+                + lines.stream()
+                        .map(Json::parse)
+                        .filter(record -> !isStatement(record))
+                        .map(SurveyTest::describe)
+                        .collect(Collectors.joining());
+    }
+
+    private static boolean isStatement(Json record) {
+        return record.at("/event").text().equals("statement");
     }
 
     private static String describe(Json record) {
@@ -176,8 +201,10 @@ class SurveyTest {
                 .collect(Collectors.joining(" ", "; ", ""));
     }
 
-    @Test
-    void aSuccessCommitsAndAnErrorDiscardsOnlyCommittedWrites() {
+    @ParameterizedTest
+    @ValueSource(booleans = {true, false})
+    void aSuccessCommitsAndAnErrorDiscardsOnlyCommittedWrites(boolean filters) {
+        hasFilters = filters;
         runner.run(context -> {
             assertThat(send(context, "/orders/201")).isEqualTo("201; end POST /orders/{status}");
             assertThat(send(context, "/orders/402")).isEqualTo("402; discard insert; end POST /orders/{status}");
@@ -199,8 +226,10 @@ class SurveyTest {
         });
     }
 
-    @Test
-    void aRequestIsASavepointInTheTransactionOfItsTest() {
+    @ParameterizedTest
+    @ValueSource(booleans = {true, false})
+    void aRequestIsASavepointInTheTransactionOfItsTest(boolean filters) {
+        hasFilters = filters;
         runner.run(context -> {
             Orders orders = context.getBean(Orders.class);
             var test = orders.local.getTransactionManager().getTransaction(null);
@@ -215,8 +244,10 @@ class SurveyTest {
         });
     }
 
-    @Test
-    void theOptionsOfARouteApply() {
+    @ParameterizedTest
+    @ValueSource(booleans = {true, false})
+    void theOptionsOfARouteApply(boolean filters) {
+        hasFilters = filters;
         runner.withPropertyValues(
                         "concordat.service.incoming=require", "concordat.service.discard-declined-writes=true")
                 .run(context -> assertThat(send(context, "/orders/402")).isEqualTo("402; end POST /orders/{status}"));
@@ -225,8 +256,42 @@ class SurveyTest {
     }
 
     @Test
-    void aSurveyNeedsTestMode() {
-        runner.run(context -> assertThat(send(context, "/missing")).isEqualTo("404; end POST /missing"));
-        plain.run(context -> assertThat(send(context, "/missing")).isEqualTo("404"));
+    void refusalsAreRecordedWithoutFilters() {
+        hasFilters = false;
+        runner.run(context -> {
+            assertThat(send(context, "/audit")).contains("; refusal audit ", "; end POST /audit ");
+            assertThat(send(context, "/throws")).contains("; refusal the handler failed after a write");
+            assertThat(context.getBean(Orders.class).rows()).isZero();
+        });
+    }
+
+    @Test
+    void eachShapeIsRecordedOnceInRequestsAndOnceOutside() {
+        runner.run(context -> {
+            Orders orders = context.getBean(Orders.class);
+            for (int n = 0; n < 2; n++) {
+                orders.jdbc.queryForList("SELECT n FROM t WHERE n > " + n);
+                orders.insert();
+                MockMvcTester.from(context).perform(post("/orders/201"));
+            }
+
+            assertThat(Files.readAllLines(file).stream().map(Json::parse).filter(SurveyTest::isStatement))
+                    .allMatch(record -> record.at("/site").text().contains("SurveyTest.java:"))
+                    .map(record -> (record.at("/request").text().isEmpty() ? "outside " : "inside ")
+                            + record.at("/sql").text())
+                    .containsExactly(
+                            "outside SELECT n FROM t WHERE n > 0",
+                            "outside INSERT INTO t VALUES (1)",
+                            "inside INSERT INTO t VALUES (1)");
+        });
+    }
+
+    @Test
+    void onlyTheVariableTurnsTestModeOn() {
+        runner.run(context -> assertThat(context).hasSingleBean(TestMode.class));
+
+        Survey.file = "";
+        runner.withPropertyValues("concordat.survey=" + file, "CONCORDAT_SURVEY=" + file)
+                .run(context -> assertThat(context).getFailure().hasStackTraceContaining("[cannot-wrap]"));
     }
 }

@@ -65,6 +65,8 @@ public final class Dubbo extends Rpc {
 
         String independent(String script);
 
+        String noReadWaits(String script);
+
         String serializable(String script);
 
         String repeatableRead(String script);
@@ -107,6 +109,7 @@ public final class Dubbo extends Rpc {
     private static String route(String method) {
         return switch (method) {
             case "byDefault" -> "/default";
+            case "noReadWaits" -> "/no_read_waits";
             case "future", "late", "rpcException", "stream" -> "/run";
             default -> "/" + method.replaceAll("[A-Z]", "-$0").toLowerCase(Locale.ROOT);
         };

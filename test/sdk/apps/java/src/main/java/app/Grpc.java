@@ -66,6 +66,7 @@ final class Grpc extends Rpc {
             "Ignored",
             "Refused",
             "Independent",
+            "No_read_waits",
             "Serializable",
             "Repeatable-read",
             "Read-committed",

@@ -140,6 +140,11 @@ final class Jpa extends Templates {
         switch (step.get("op").asText()) {
             case "load" -> accounts.findById(row);
             case "increment" -> transactional("a", em -> em.find(Account.class, row).balance++);
+            case "synchronized" -> {
+                synchronized (this) {
+                    steps.run();
+                }
+            }
             case "ticket" -> transactional("a", em -> em.merge(new Ticket()));
             default -> super.step(step, steps);
         }

@@ -23,6 +23,7 @@ public final class Main {
             variable(Telemetry.ENDPOINT).ifPresent(Telemetry::installGlobally);
             Plain.start();
         } else {
+            System.setProperty("concordat.service.read-waits", String.valueOf(READ_WAITS));
             Spring.start();
         }
     }
@@ -31,6 +32,8 @@ public final class Main {
     static final boolean HAS_KEY = variable("CONCORDAT_SIGNING_KEYS").isPresent();
 
     static final boolean IS_BENCHMARK = variable("BENCHMARK").isPresent();
+
+    static final boolean READ_WAITS = variable("NO_READ_WAITS").isEmpty();
 
     static Optional<String> variable(String name) {
         return Optional.ofNullable(System.getenv(name)).filter(value -> !value.isEmpty());

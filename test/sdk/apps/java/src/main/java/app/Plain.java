@@ -106,7 +106,7 @@ final class Plain extends HttpServlet {
 
     private static Service configure() {
         Service.Builder builder = Service.builder().threads(Integer.parseInt(THREADS));
-        builder.requireKey(Main.HAS_KEY);
+        builder.requireKey(Main.HAS_KEY).readWaits(Main.READ_WAITS);
         Main.variable("SERVICE_NAME").ifPresent(builder::name);
         Main.variable("MAX_HOLDS").map(Integer::valueOf).ifPresent(builder::maxHolds);
         return builder.build();
@@ -143,13 +143,17 @@ final class Plain extends HttpServlet {
     }
 
     static Route routeOf(String path) {
-        Route route = Route.ACCEPT.withMaxTimeout(Duration.ofSeconds(30)).withDiscardDeclinedWrites(true);
+        Route route = Route.ACCEPT
+                .withMaxTimeout(Duration.ofSeconds(30))
+                .withDiscardDeclinedWrites(true)
+                .withReadWaits(Main.READ_WAITS);
         return switch (path) {
             case "/run", "/idle", "/guarded", "/headers" -> route;
             case "/default" -> route.withDiscardDeclinedWrites(false);
             case "/required" -> route.withIncoming(Route.Incoming.REQUIRE);
             case "/ignored" -> route.withIncoming(Route.Incoming.IGNORE);
             case "/independent" -> route.withIndependent(true);
+            case "/no_read_waits" -> route.withReadWaits(false);
             case "/serializable", "/repeatable-read", "/read-committed", "/read-uncommitted" ->
                 route.withIsolation(Script.isolation(path.substring(1)));
             default -> null;

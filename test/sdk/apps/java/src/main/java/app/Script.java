@@ -440,6 +440,7 @@ final class Script {
         var transaction = client(s)
                 .transaction()
                 .hold(s.path("hold").asBoolean(false))
+                .readWaits(!s.path("no_read_waits").asBoolean(false))
                 .onePhaseCommit(s.path("one_phase").asBoolean(false));
         if (s.has("id")) {
             transaction = transaction.id(s.get("id").asText());

@@ -316,6 +316,7 @@ class Spring {
             "/refused",
             "/guarded",
             "/independent",
+            "/no_read_waits",
             "/serializable",
             "/repeatable-read",
             "/read-committed",

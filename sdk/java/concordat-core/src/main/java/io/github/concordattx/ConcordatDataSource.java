@@ -3,11 +3,13 @@ package io.github.concordattx;
 import io.github.concordattx.internal.adapters.jdbc.ConnectionHandle;
 import io.github.concordattx.internal.branch.KnownPools;
 import io.github.concordattx.internal.branch.Pool;
+import io.github.concordattx.internal.localtx.DecidingReads;
 import io.github.concordattx.internal.request.Admission;
 import io.github.concordattx.internal.request.Context;
 import io.github.concordattx.internal.request.Request;
 import io.github.concordattx.internal.support.ErrorNames;
 import io.github.concordattx.internal.wire.Receipt;
+import io.github.concordattx.internal.wire.Survey;
 import java.io.PrintWriter;
 import java.sql.Connection;
 import java.sql.ConnectionBuilder;
@@ -29,6 +31,7 @@ import javax.sql.DataSource;
  */
 public final class ConcordatDataSource implements DataSource {
     final Pool pool;
+    private final DecidingReads decidingReads;
     private final boolean strict;
 
     /**
@@ -38,7 +41,7 @@ public final class ConcordatDataSource implements DataSource {
      *     pool is managed by JTA (for example, an Atomikos pool, or an Agroal pool in Quarkus or WildFly)
      */
     public ConcordatDataSource(DataSource pool) {
-        this(new Pool(checkSupported(Objects.requireNonNull(pool, "pool")), null, false), false);
+        this(new Pool(checkSupported(Objects.requireNonNull(pool, "pool")), null, false), new DecidingReads(), false);
     }
 
     /**
@@ -46,7 +49,8 @@ public final class ConcordatDataSource implements DataSource {
      * Outside test mode, an unsupported database is rejected the first time that a run uses it.
      */
     public static ConcordatDataSource ofAnyDatabase(DataSource pool) {
-        return new ConcordatDataSource(new Pool(Objects.requireNonNull(pool, "pool"), null, false), false);
+        return new ConcordatDataSource(
+                new Pool(Objects.requireNonNull(pool, "pool"), null, false), new DecidingReads(), false);
     }
 
     private static DataSource checkSupported(DataSource pool) {
@@ -59,7 +63,7 @@ public final class ConcordatDataSource implements DataSource {
                             + " and commit independently"));
         }
 
-        KnownPools.unsupportedDriver(pool).ifPresent(driver -> {
+        KnownPools.unsupportedDriver(pool).filter(_ -> !Survey.isOn()).ifPresent(driver -> {
             throw new IllegalArgumentException(ErrorNames.message(
                     "cannot-wrap",
                     "the URL of this pool starts with " + driver + ", but only PostgreSQL,"
@@ -71,9 +75,10 @@ public final class ConcordatDataSource implements DataSource {
         return pool;
     }
 
-    private ConcordatDataSource(Pool pool, boolean strict) {
+    private ConcordatDataSource(Pool pool, DecidingReads decidingReads, boolean strict) {
         Admission.HAS_WRAPPED.set(true);
         this.pool = pool;
+        this.decidingReads = decidingReads;
         this.strict = strict;
     }
 
@@ -88,7 +93,7 @@ public final class ConcordatDataSource implements DataSource {
             throw new IllegalArgumentException(
                     "participant must be 1 to 64 characters from [a-z0-9-], not \"" + name + "\"");
         }
-        return new ConcordatDataSource(pool.withParticipant(name), strict);
+        return new ConcordatDataSource(pool.withParticipant(name), decidingReads, strict);
     }
 
     /**
@@ -97,7 +102,7 @@ public final class ConcordatDataSource implements DataSource {
      * {@link Concordat#outside}.
      */
     public ConcordatDataSource withStrict(boolean on) {
-        return new ConcordatDataSource(pool, on);
+        return new ConcordatDataSource(pool, decidingReads, on);
     }
 
     /**
@@ -105,12 +110,12 @@ public final class ConcordatDataSource implements DataSource {
      * the same database, user and settings.
      */
     public ConcordatDataSource withPlainPool(boolean on) {
-        return new ConcordatDataSource(pool.withPlain(on), strict);
+        return new ConcordatDataSource(pool.withPlain(on), decidingReads, strict);
     }
 
     @Override
     public Connection getConnection() throws SQLException {
-        return ConnectionHandle.open(pool, strict);
+        return ConnectionHandle.open(pool, decidingReads, strict);
     }
 
     /**

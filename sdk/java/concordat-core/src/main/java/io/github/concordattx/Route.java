@@ -21,16 +21,20 @@ import java.util.Objects;
  * @param discardDeclinedWrites whether a transaction may commit without the writes that the handler committed, or made
  *     through its own calls, before it responded with a 4xx status or, with Dubbo, threw an exception. Such writes are
  *     always rolled back. By default, the caller then receives the response, but cannot commit
+ * @param readWaits whether a read on which a write depends waits for the undecided transactions that may have changed
+ *     its result. This also applies to the route's requests without a transaction. Turn it off only if the handler locks
+ *     the rows that it decides on, as with SELECT FOR UPDATE
  */
 public record Route(
         Incoming incoming,
         Isolation isolation,
         Duration maxTimeout,
         boolean independent,
-        boolean discardDeclinedWrites) {
+        boolean discardDeclinedWrites,
+        boolean readWaits) {
     /** Accepts transactions, and limits their timeout to 60 s. */
     public static final Route ACCEPT =
-            new Route(Incoming.ACCEPT, Isolation.DEFAULT, Duration.ofMillis(Terms.MAX_TIMEOUT), false, false);
+            new Route(Incoming.ACCEPT, Isolation.DEFAULT, Duration.ofMillis(Terms.MAX_TIMEOUT), false, false, true);
 
     /** Whether a route joins its caller's transaction. */
     public enum Incoming {
@@ -52,22 +56,26 @@ public record Route(
     }
 
     public Route withIncoming(Incoming value) {
-        return new Route(value, isolation, maxTimeout, independent, discardDeclinedWrites);
+        return new Route(value, isolation, maxTimeout, independent, discardDeclinedWrites, readWaits);
     }
 
     public Route withIsolation(Isolation value) {
-        return new Route(incoming, value, maxTimeout, independent, discardDeclinedWrites);
+        return new Route(incoming, value, maxTimeout, independent, discardDeclinedWrites, readWaits);
     }
 
     public Route withMaxTimeout(Duration value) {
-        return new Route(incoming, isolation, value, independent, discardDeclinedWrites);
+        return new Route(incoming, isolation, value, independent, discardDeclinedWrites, readWaits);
     }
 
     public Route withIndependent(boolean value) {
-        return new Route(incoming, isolation, maxTimeout, value, discardDeclinedWrites);
+        return new Route(incoming, isolation, maxTimeout, value, discardDeclinedWrites, readWaits);
     }
 
     public Route withDiscardDeclinedWrites(boolean value) {
-        return new Route(incoming, isolation, maxTimeout, independent, value);
+        return new Route(incoming, isolation, maxTimeout, independent, value, readWaits);
+    }
+
+    public Route withReadWaits(boolean value) {
+        return new Route(incoming, isolation, maxTimeout, independent, discardDeclinedWrites, value);
     }
 }

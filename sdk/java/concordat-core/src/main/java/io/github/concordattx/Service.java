@@ -4,6 +4,7 @@ import io.github.concordattx.internal.caller.FrameworkHooks;
 import io.github.concordattx.internal.hold.Holder;
 import io.github.concordattx.internal.request.Admission;
 import io.github.concordattx.internal.request.Joined;
+import io.github.concordattx.internal.request.OrdinaryRequest;
 import io.github.concordattx.internal.request.SurveyedRequest;
 import io.github.concordattx.internal.support.ErrorNames;
 import io.github.concordattx.internal.wire.Failure;
@@ -23,10 +24,15 @@ import java.util.Optional;
 public final class Service {
     private final Admission admission;
     private final boolean surveys;
+    private final boolean readWaits;
 
     private Service(Builder builder) {
+        surveys = Survey.isOn();
+        readWaits = builder.readWaits;
+        boolean testMode = builder.testMode || surveys;
+
         Keys keys = (builder.keys != null ? builder.keys : SigningKeys.fromEnvironment()).keys;
-        if (builder.requireKey && !builder.testMode && keys.isEmpty()) {
+        if (builder.requireKey && !testMode && keys.isEmpty()) {
             throw new IllegalStateException(ErrorNames.message(
                     "no-signing-key",
                     "this service has no signing key, so it would refuse every transaction. Set "
@@ -43,8 +49,7 @@ public final class Service {
             throw new IllegalStateException(
                     ErrorNames.message(failure.name(), failure.text() + ". Or remove max holds"));
         }
-        admission = new Admission(keys, builder.tracing, holder, builder.testMode);
-        surveys = builder.testMode && !Survey.file.isEmpty();
+        admission = new Admission(keys, builder.tracing, holder, testMode);
     }
 
     public static Builder builder() {
@@ -88,7 +93,8 @@ public final class Service {
      * @param method the HTTP method that the caller sent, in upper case
      * @param path the raw URL path. The transaction is refused if the path contains a "." or ".." segment
      * @return the joined request, or null if the request carries no transaction or the route ignores transactions. If
-     *     the result is null, invoke the handler through {@link Concordat#outside}
+     *     the result is null, invoke the handler through {@link #serveOrdinary}, or {@link Concordat#outside} unless
+     *     the protocol is HTTP
      */
     public IncomingRequest join(Route route, String method, String path, Transport.Headers headers) throws Answered {
         try {
@@ -100,6 +106,22 @@ public final class Service {
             return incoming == null ? null : new IncomingRequest(incoming);
         } catch (Admission.Answered e) {
             throw new Answered(IncomingRequest.toPublic(e.response));
+        }
+    }
+
+    /**
+     * Runs the handler of an HTTP request that has not joined a transaction. Its statements commit as usual. Unless the
+     * method is GET or HEAD, its reads may wait briefly for undecided transactions; see {@link Route#readWaits}.
+     *
+     * <p><b>Unstable:</b> this is part of the API for adapters, which may change in any release before 1.0.
+     *
+     * @param route the route's options, as for {@link #join}
+     */
+    public <E extends Throwable> void serveOrdinary(Route route, String method, Action<E> handler) throws E {
+        if ((route == null ? readWaits : route.readWaits()) && !OrdinaryRequest.isGetOrHead(method)) {
+            OrdinaryRequest.run(handler);
+        } else {
+            Concordat.outside(handler);
         }
     }
 
@@ -147,6 +169,7 @@ public final class Service {
         private int threads = 200;
         private boolean requireKey = true;
         private boolean testMode;
+        private boolean readWaits = true;
 
         private Builder() {}
 
@@ -167,10 +190,17 @@ public final class Service {
 
         /**
          * Sets whether the service runs in {@link TestMode}. In test mode, the service needs no signing key, and even
-         * routes that require a transaction accept requests that have none. The default is false.
+         * routes that require a transaction accept requests that have none. The default is false, but test
+         * mode is always on during a survey.
          */
         public Builder testMode(boolean on) {
             testMode = on;
+            return this;
+        }
+
+        /** Sets {@link Route#readWaits} for the routes that have no options. The default is true. */
+        public Builder readWaits(boolean on) {
+            readWaits = on;
             return this;
         }
 

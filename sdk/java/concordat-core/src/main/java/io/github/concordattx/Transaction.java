@@ -51,7 +51,8 @@ public final class Transaction {
                         options.maxRetries(),
                         options.isolation(),
                         options.hold(),
-                        options.onePhaseCommit()));
+                        options.onePhaseCommit(),
+                        options.readWaits()));
     }
 
     /**
@@ -69,7 +70,8 @@ public final class Transaction {
                         options.maxRetries(),
                         options.isolation(),
                         options.hold(),
-                        options.onePhaseCommit()));
+                        options.onePhaseCommit(),
+                        options.readWaits()));
     }
 
     /**
@@ -90,7 +92,8 @@ public final class Transaction {
                         options.maxRetries(),
                         options.isolation(),
                         options.hold(),
-                        options.onePhaseCommit()));
+                        options.onePhaseCommit(),
+                        options.readWaits()));
     }
 
     /**
@@ -112,7 +115,8 @@ public final class Transaction {
                         limit,
                         options.isolation(),
                         options.hold(),
-                        options.onePhaseCommit()));
+                        options.onePhaseCommit(),
+                        options.readWaits()));
     }
 
     /**
@@ -132,7 +136,8 @@ public final class Transaction {
                         options.maxRetries(),
                         options.isolation(),
                         options.hold(),
-                        options.onePhaseCommit()));
+                        options.onePhaseCommit(),
+                        options.readWaits()));
     }
 
     /**
@@ -162,7 +167,8 @@ public final class Transaction {
                         options.maxRetries(),
                         level,
                         options.hold(),
-                        options.onePhaseCommit()));
+                        options.onePhaseCommit(),
+                        options.readWaits()));
     }
 
     /**
@@ -183,7 +189,8 @@ public final class Transaction {
                         options.maxRetries(),
                         options.isolation(),
                         on,
-                        options.onePhaseCommit()));
+                        options.onePhaseCommit(),
+                        options.readWaits()));
     }
 
     /**
@@ -213,6 +220,27 @@ public final class Transaction {
                         options.maxRetries(),
                         options.isolation(),
                         options.hold(),
+                        on,
+                        options.readWaits()));
+    }
+
+    /**
+     * Sets whether a read on which a write depends waits for the undecided transactions that may have changed its
+     * result. The default is true. Turn it off only if the function locks the rows that it decides on, as with SELECT FOR
+     * UPDATE. It applies to the caller's own databases; services have {@link Route#readWaits}.
+     */
+    public Transaction readWaits(boolean on) {
+        return new Transaction(
+                coordinator,
+                new Options(
+                        options.id(),
+                        options.name(),
+                        options.timeout(),
+                        options.deadline(),
+                        options.maxRetries(),
+                        options.isolation(),
+                        options.hold(),
+                        options.onePhaseCommit(),
                         on));
     }
 

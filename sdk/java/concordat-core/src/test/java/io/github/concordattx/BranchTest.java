@@ -57,7 +57,7 @@ class BranchTest {
         serve(() -> execute(source.getConnection(), "UPDATE 1"));
         assertThat(database.texts)
                 .startsWith(
-                        "CALL concordat.begin_branch(?, ?, ?, ?, ?, 8, ?, waits => ?, began => ?); SAVEPOINT concordat_1");
+                        "CALL concordat.begin_branch(?, ?, ?, ?, ?, 9, ?, waits => ?, began => ?); SAVEPOINT concordat_1");
     }
 
     @Test

@@ -21,6 +21,8 @@ import javax.sql.DataSource;
  * databases are in test/sdk.
  */
 public final class FakePostgres {
+    private static final String RECEIPT = "shop=id:Run45678:q";
+
     public final List<String> trips = new CopyOnWriteArrayList<>();
     /** Like {@code trips}, but including the routines' arguments. */
     public final List<String> texts = new CopyOnWriteArrayList<>();
@@ -28,6 +30,13 @@ public final class FakePostgres {
     final AtomicInteger inUse = new AtomicInteger();
     /** The answer to return when the library asks whether the branch has written. */
     public volatile boolean hasWritten;
+    /** Whether name_branch finds nothing to prepare, unless it is told to. */
+    volatile boolean onlyReads;
+    /** The table for which every wait ends undecided, or null. */
+    volatile String undecidedTable;
+
+    volatile String notifyingCode;
+
     /** Whether the table concordat.setting has a row. */
     public volatile boolean listsSettings;
     /** What the connections say when they are asked whether they are closed. */
@@ -51,6 +60,7 @@ public final class FakePostgres {
             case "isWrapperFor" -> false;
             case "isClosed" -> isClosed;
             case "isValid" -> true;
+            case "getNetworkTimeout" -> 0;
             case "getTransactionIsolation" -> Connection.TRANSACTION_REPEATABLE_READ;
             case "unwrap" -> self.get();
             case "getAutoCommit" -> autoCommit.get();
@@ -74,11 +84,13 @@ public final class FakePostgres {
             case "setFetchSize" -> fetchSize.getAndSet((Integer) args[0]);
             case "getFetchSize" -> fetchSize.get();
             case "getConnection" -> null;
-            case "setString", "setInt", "setBoolean" -> parameters.add(args[1]);
+            case "setString", "setInt", "setBoolean", "setObject" -> parameters.add(args[1]);
             case "execute" -> {
                 String sql = prepared != null ? prepared : (String) args[0];
                 texts.add(sql);
-                trips.add(sql.replaceAll("(?:SELECT|CALL) concordat\\.(\\w+)\\([^)]*\\)", "$1")
+                trips.add(sql.replace(", concordat.notifying_code()", "")
+                        .replaceAll("SELECT branch, table_name FROM concordat.await_writers[^;]*", "await_writers")
+                        .replaceAll("(?:SELECT|CALL) concordat\\.(\\w+)\\([^)]*\\)", "$1")
                         .replaceAll("; SELECT pg_catalog.pg_advisory_unlock_all.*", "")
                         .replace("::pg_catalog.text", "")
                         .replace("concordat_", "s"));
@@ -92,13 +104,19 @@ public final class FakePostgres {
                 yield sql.contains("SELECT concordat.") || sql.contains("SELECT coalesce(");
             }
             case "getResultSet" ->
-                result(
-                        switch (lastStatement()) {
-                            case "protected_reads" -> "";
-                            case "savepoint_has_written", "shared_reads_have_written" -> String.valueOf(hasWritten);
-                            case "branch_outcome" -> "committed";
-                            default -> "shop=id:Run45678:q";
-                        });
+                switch (lastStatement()) {
+                    case "protected_reads", "exempt_locks" -> result("");
+                    case "savepoint_has_written", "shared_reads_have_written" -> result(String.valueOf(hasWritten));
+                    case "branch_outcome" -> result("committed");
+
+                    case String last
+                    when last.equals("await_writers") || last.equals("RELEASE SAVEPOINT swait") ->
+                        undecidedTable == null ? result() : result("3/7", undecidedTable);
+                    default ->
+                        texts.getLast().contains("notifying_code")
+                                ? result(onlyReads ? null : RECEIPT, notifyingCode)
+                                : result(RECEIPT);
+                };
             case "getUpdateCount" -> -1;
             default -> false;
         });
@@ -108,12 +126,15 @@ public final class FakePostgres {
         return trips.get(trips.size() - 1).replaceFirst(".*; ", "");
     }
 
-    private static ResultSet result(String value) {
-        AtomicBoolean more = new AtomicBoolean(true);
+    private static ResultSet result(String... row) {
+        AtomicBoolean more = new AtomicBoolean(row.length > 0);
         return fake(ResultSet.class, (method, args) -> switch (method) {
             case "next" -> more.getAndSet(false);
-            case "getMetaData" -> fake(ResultSetMetaData.class, (m, a) -> 1);
-            default -> value; // Boolean queries get the receipt too, and interpret it as false.
+            case "getMetaData" -> fake(ResultSetMetaData.class, (m, a) -> row.length);
+            default ->
+                args == null
+                        ? null
+                        : row[(Integer) args[0] - 1]; // Boolean queries get the receipt too, and interpret it as false.
         });
     }
 

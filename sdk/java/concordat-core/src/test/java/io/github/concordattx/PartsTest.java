@@ -126,7 +126,8 @@ class PartsTest {
         // The scanner is exempt, because it needs the dialect's syntax.
         noClasses()
                 .that()
-                .haveNameNotMatching(".*\\.(Dialect|Postgres|Mysql|branch\\.TestMode|Syntax|SqlTextScanner)(\\$.*)?")
+                .haveNameNotMatching(
+                        ".*\\.(Dialect|Postgres|AwaitWriters|Mysql|LockTest|branch\\.TestMode|Syntax|SqlTextScanner)(\\$.*)?")
                 .should()
                 .dependOnClassesThat()
                 .haveNameMatching(".*\\.(Postgres|Mysql|branch\\.TestMode|Dialect\\$Product)")

@@ -1,6 +1,5 @@
 package io.github.concordattx.servlet;
 
-import io.github.concordattx.Concordat;
 import io.github.concordattx.IncomingRequest;
 import io.github.concordattx.OutgoingCall;
 import io.github.concordattx.Refusals;
@@ -28,7 +27,7 @@ import java.util.function.Function;
 /**
  * Lets a servlet application join its callers' transactions. A request takes part if it carries a valid transaction
  * header and its route accepts transactions. The filter buffers the response, and prepares the request's work before
- * sending the first byte. Requests without the header run in {@link Concordat#outside}.
+ * sending the first byte. Requests without the header commit as usual.
  *
  * <p>Install this filter after authentication, and the {@link #beforeSecurity} filter before authentication.
  */
@@ -153,11 +152,12 @@ public final class ConcordatFilter implements Filter {
         }
 
         try {
-            IncomingRequest incoming =
-                    service.join(routes.apply(request), sentMethod(request), request.getRequestURI(), headers(request));
+            Route route = routes.apply(request);
+            String method = sentMethod(request);
+            IncomingRequest incoming = service.join(route, method, request.getRequestURI(), headers(request));
             if (incoming == null) {
                 HttpServletRequest ordinary = hasTransaction(request) ? new WithoutHeader(request) : request;
-                Concordat.outside(() -> chain.doFilter(ordinary, response));
+                service.serveOrdinary(route, method, () -> chain.doFilter(ordinary, response));
             } else {
                 serve(request, new BufferedResponse(response, incoming), chain);
             }

@@ -6,6 +6,7 @@ import io.github.concordattx.spring.internal.caches.CacheManagerPostProcessor;
 import io.github.concordattx.spring.internal.datasources.DataSourcePostProcessor;
 import io.github.concordattx.spring.internal.server.ServiceConfiguration;
 import io.github.concordattx.spring.internal.server.ServletConfiguration;
+import io.github.concordattx.spring.internal.server.SurveyConfiguration;
 import io.github.concordattx.spring.internal.server.WebFluxRefusal;
 import io.github.concordattx.spring.internal.support.ClassPath;
 import io.github.concordattx.spring.internal.support.ConcordatProperties;
@@ -35,6 +36,7 @@ import org.springframework.util.StringUtils;
 @ConditionalOnProperty(name = "concordat.enabled", havingValue = "true", matchIfMissing = true)
 @EnableConfigurationProperties(ConcordatProperties.class)
 @Import({
+    SurveyConfiguration.class,
     TransactionConfiguration.class,
     ThreadsConfiguration.class,
     ServiceConfiguration.class,

@@ -17,7 +17,8 @@ import org.springframework.context.annotation.Import;
  * {@code @Transactional} tests, where the test's rollback also undoes the transactions committed during the test.
  * Inject the {@code TestMode} to force a retry or inspect payloads.
  *
- * <p>Test mode deliberately has no configuration property, so a deployment cannot enable it by mistake.
+ * <p>Test mode deliberately has no configuration property, so a deployment cannot enable it by mistake. During
+ * {@code concordat survey}, it is on even without this annotation.
  */
 @Documented
 @Inherited

@@ -54,6 +54,9 @@ public @interface ConcordatTransaction {
      */
     boolean onePhaseCommit() default false;
 
+    /** Whether a read that decides a write waits for undecided transactions. See {@link Transaction#readWaits}. */
+    boolean readWaits() default true;
+
     /**
      * The isolation level in the caller's own databases. {@link Isolation#SERIALIZABLE} applies across databases, and
      * every called route must declare it too; see {@link Transaction#isolation}. That level causes more conflicts, so

@@ -379,9 +379,7 @@ public final class Branch {
     public <T> T watch(SqlText text, Statement statement, Work<T, SQLException> method) throws SQLException {
         setRunning(statement);
         try {
-            T result = method instanceof BeginCarrier<T> carrier
-                    ? dialect.execute(carrier, this::setRunning)
-                    : method.call();
+            T result = dialect.execute(method, statement, this::setRunning);
             failIfSlow();
             effects.changedRows |= text.has(SqlText.Form.ROW_CHANGE);
             call.hasOwnLockTimeout |= text.has(SqlText.Trait.OWN_WAIT) && text.changesSettings();
@@ -494,7 +492,7 @@ public final class Branch {
     public void borrow(Connection lent, boolean inTransaction, boolean hasState) throws SQLException {
         attach(lent, inTransaction);
         dialect.sessionLocks.mayPrecedeBranch = true;
-        dialect.sessionLocks.hasEarlierState = hasState;
+        dialect.sessionLocks.hasEarlierState |= hasState;
         call.maintenance.keepConnection();
     }
 
@@ -506,7 +504,9 @@ public final class Branch {
                             + " Spring, set concordat.data-sources.BEAN.enabled=false for the inner one; statements that use it"
                             + " directly then commit independently");
         }
-        dialect = Dialect.of(connection, pool, call, effects, inTransaction);
+        Dialect attached = Dialect.of(connection, pool, call, effects, inTransaction);
+        attached.sessionLocks.inspect(connection);
+        dialect = attached;
     }
 
     /** Acquires a permit to hold a connection between calls. The limit keeps holds from exhausting the pool. */
@@ -542,46 +542,22 @@ public final class Branch {
     }
 
     /**
-     * Begins the database transaction if necessary, and verifies that its isolation level is strict enough.
+     * Begins the branch if necessary, in which case {@link #start} must follow. Otherwise, verifies that its isolation
+     * level is strict enough.
      *
      * <p>A database transaction cannot change its level once it has begun. For example, if the branch began at READ
      * COMMITTED and a later local transaction asks for REPEATABLE READ, the run fails.
      *
      * @param ofLocalTransaction the level that the application set on its JDBC connection, or DEFAULT
      * @param singleStatement whether that connection is in auto-commit mode
-     * @param next the SQL that follows
      */
-    public void begin(Isolation ofLocalTransaction, boolean singleStatement, SqlText next) {
+    public void begin(Isolation ofLocalTransaction, boolean singleStatement) {
         Isolation wanted = IsolationLevels.stricter(scope.isolation(), ofLocalTransaction);
         if (state == State.NOT_BEGUN) {
-            // Save the connection's default level before the branch overrides it. If a later local transaction or call
-            // does not specify a level, it expects to run at the default. The library needs the saved value to reject
-            // that work if the branch is running at a weaker level.
-            boolean mayBeWeaker = (scope.isolation() == Isolation.DEFAULT || run.isHeldCall())
-                    && wanted != Isolation.DEFAULT
-                    && wanted != Isolation.SERIALIZABLE;
-            if (mayBeWeaker) {
-                own(this::connectionIsolation);
-            }
-            if (wanted == Isolation.DEFAULT
-                    && singleStatement
-                    && next.suitsReadCommitted()
-                    && dialect.takesSnapshotLate()) {
-                levels.ofConnection = own(dialect::sessionLevel);
-                levels.isLowered = own(() -> dialect.mayLowerLevel(levels.ofConnection));
-            }
+            askFor(wanted);
             markBegun();
-            levels.ofBranch = wanted;
             independent = scope.isIndependent();
-            try {
-                dialect.begin(levels.isLowered ? Isolation.READ_COMMITTED : wanted, independent);
-            } catch (SQLException e) {
-                ConcordatException failed = failOwn(e, Step.BEGIN);
-                if (failed instanceof ConcordatException.RollbackOnly && failed.getCause() instanceof SQLException) {
-                    run.markUnavailable();
-                }
-                throw failed;
-            }
+            asBegin(() -> dialect.begin(independent));
             return;
         }
 
@@ -598,6 +574,113 @@ public final class Branch {
                     "the isolation level was set too late: it cannot become " + IsolationLevels.sql(needed)
                             + ", because " + reason);
         }
+    }
+
+    private void askFor(Isolation wanted) {
+        // Save the connection's default level before the branch overrides it. If a later local transaction or call
+        // does not specify a level, it expects to run at the default. The library needs the saved value to reject
+        // that work if the branch is running at a weaker level.
+        boolean mayBeWeaker = (scope.isolation() == Isolation.DEFAULT || run.isHeldCall())
+                && wanted != Isolation.DEFAULT
+                && wanted != Isolation.SERIALIZABLE;
+        if (mayBeWeaker) {
+            own(this::connectionIsolation);
+        }
+        levels.ofBranch = wanted;
+    }
+
+    private void asBegin(Action<SQLException> step) {
+        try {
+            step.run();
+        } catch (SQLException e) {
+            ConcordatException failed = failOwn(e, Step.BEGIN);
+            if (failed instanceof ConcordatException.RollbackOnly && failed.getCause() instanceof SQLException) {
+                run.markUnavailable();
+            }
+            throw failed;
+        }
+    }
+
+    /**
+     * Starts the database transaction, at a level that suits its first statement.
+     *
+     * @param next that statement, with the accesses of the stored code that it reaches
+     * @param wait the statement's wait, or null
+     */
+    public void start(boolean singleStatement, SqlText next, ReadWait wait) {
+        asBegin(() -> {
+            chooseLevel(singleStatement, next);
+            waitAndStart(wait);
+        });
+    }
+
+    /** Replaces a transaction that has only read with one that is started as if {@code next} were the first statement. */
+    public void startAfresh(Isolation ofLocalTransaction, boolean singleStatement, SqlText next, ReadWait wait) {
+        ownRun(() -> {
+            dialect.undoStart();
+            askFor(IsolationLevels.stricter(scope.isolation(), ofLocalTransaction));
+            chooseLevel(singleStatement, next);
+            waitAndStart(wait);
+        });
+    }
+
+    /** Replaces a transaction that has only read with one at the same level, and waits in between. */
+    public void startAfter(ReadWait wait) {
+        ownRun(() -> {
+            dialect.undoStart();
+            waitAndStart(wait);
+        });
+    }
+
+    private void chooseLevel(boolean singleStatement, SqlText next) throws SQLException {
+        levels.isLowered = false;
+        if (levels.ofBranch == Isolation.DEFAULT
+                && singleStatement
+                && next.suitsReadCommitted()
+                && dialect.takesSnapshotLate()) {
+            levels.ofConnection = dialect.sessionLevel();
+            levels.isLowered = dialect.mayLowerLevel(levels.ofConnection);
+        }
+    }
+
+    private void waitAndStart(ReadWait wait) throws SQLException {
+        if (wait != null) {
+            dialect.waitBeforeStart(wait);
+        }
+        dialect.start(levels.isLowered ? Isolation.READ_COMMITTED : levels.ofBranch);
+    }
+
+    /** Returns false for a branch that must keep its transaction, whatever its statements are. */
+    public boolean mayEverStartAgain() {
+        return dialect.takesSnapshotLate()
+                && !run.isHeldCall()
+                && !run.terms.serializable()
+                && scope.isolation() != Isolation.SERIALIZABLE;
+    }
+
+    /** Asks the database whether a rollback would undo nothing. At SERIALIZABLE, every read has taken locks. */
+    public boolean hasNothingToLose() {
+        return actualIsolation() != Isolation.SERIALIZABLE && own(dialect::hasNothingToLose);
+    }
+
+    /** Returns whether a local transaction at this level expects a new snapshot for each statement, and gets it. */
+    public boolean renewsSnapshots(Isolation ofLocalTransaction) {
+        Isolation level = levels.isLowered ? ofLocalTransaction : actualIsolation();
+        return level == Isolation.READ_COMMITTED || level == Isolation.READ_UNCOMMITTED;
+    }
+
+    /** Returns whether the branch looks for reads that decide a write. */
+    public boolean hasReadWaits() {
+        return scope.hasReadWaits() && run.role != RunState.Role.TEST && !run.terms.serializable();
+    }
+
+    /** Returns whether the database can let a read of this branch wait. */
+    public boolean canWait() {
+        return dialect.canWait(levels.ofBranch, independent);
+    }
+
+    public boolean servesGet() {
+        return scope.servesGet();
     }
 
     /** Returns whether the branch runs at READ COMMITTED for auto-commit statements, in place of REPEATABLE READ. */

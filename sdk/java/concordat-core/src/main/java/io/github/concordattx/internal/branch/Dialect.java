@@ -159,7 +159,7 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestMode {
      * Returns whether REPEATABLE READ delays its snapshot until the first nonlocking read. If so, a transaction that
      * locks a row first and reads afterwards expects to see everything committed before it acquired the lock.
      */
-    boolean takesSnapshotLate() {
+    public boolean takesSnapshotLate() {
         return false;
     }
 
@@ -167,9 +167,18 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestMode {
         return IsolationLevels.fromJdbc(connection.getTransactionIsolation());
     }
 
-    /** Returns whether a branch that begins with an auto-commit statement runs at READ COMMITTED instead. */
-    boolean mayLowerLevel(Isolation sessionLevel) throws SQLException {
-        return false;
+    /**
+     * Returns whether a branch that begins with an auto-commit statement runs at READ COMMITTED instead. Such statements
+     * expect a snapshot each, which one transaction provides only at that level. A level that prevents lost updates is
+     * kept, because the application may rely on that.
+     */
+    final boolean mayLowerLevel(Isolation sessionLevel) throws SQLException {
+        return sessionLevel == Isolation.REPEATABLE_READ && !(isMariadb() && preventsLostUpdates(sessionLevel));
+    }
+
+    /** Checks the version string, because MySQL's driver reports the product name as MySQL even for MariaDB. */
+    final boolean isMariadb() throws SQLException {
+        return connection.getMetaData().getDatabaseProductVersion().contains("MariaDB");
     }
 
     final boolean preventsLostUpdates(Isolation level) throws SQLException {
@@ -182,10 +191,37 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestMode {
     // Branch lifecycle
 
     /**
-     * Begins the database transaction. If the run already has a branch in this database, the database refuses the new
-     * one, unless {@code independent} is set.
+     * Announces the branch. If the run already has a branch in this database, the database refuses the new one, unless
+     * {@code independent} is set. Follow this call with {@link #start}.
      */
-    abstract void begin(Isolation isolation, boolean independent) throws SQLException;
+    abstract void begin(boolean independent) throws SQLException;
+
+    /** Starts the database transaction. */
+    abstract void start(Isolation isolation) throws SQLException;
+
+    /** Rolls back a transaction that has only read, before another {@link #start}; see {@link #takesSnapshotLate}. */
+    void undoStart() throws SQLException {}
+
+    /** Returns false if the branch may have written since {@link #start}. */
+    boolean hasNothingToLose() throws SQLException {
+        return !hasWritten();
+    }
+
+    /** Precedes a plain read that may fill an internal temporary table, so that {@link #hasNothingToLose} can tell. */
+    public void beforeTemporaryTable() throws SQLException {}
+
+    /** Returns whether a read can wait in a branch at this level. */
+    boolean canWait(Isolation level, boolean independent) {
+        return false;
+    }
+
+    /** Waits directly before {@link #start}, in a database that cannot do so in {@link #execute}. */
+    void waitBeforeStart(ReadWait wait) throws SQLException {}
+
+    /** Returns what {@link #begin} has learned about the database's stored code. */
+    public StoredCode storedCode() {
+        return StoredCode.NONE;
+    }
 
     /** Returns whether {@link #begin} has deferred its SQL, and that SQL is not yet known to have succeeded. */
     boolean isBeginUnconfirmed() {
@@ -210,6 +246,11 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestMode {
      * {@link #prepare}, {@link #commitOnePhase} or {@link #endRead}.
      */
     abstract boolean needsPrepare(boolean watched) throws SQLException;
+
+    /** Like {@link #needsPrepare}, for a branch that ends with a commit either way. */
+    boolean needsOnePhaseCommit() throws SQLException {
+        return needsPrepare(false);
+    }
 
     /**
      * Prepares the branch.
@@ -317,18 +358,17 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestMode {
     // Application statements
 
     /**
-     * Sends any SQL that must precede a statement. If {@code mayCarryBegin} is set, the SQL that begins the branch may
-     * be deferred, so that {@link #execute} can send it in the same round trip as the statement (see
-     * {@link BeginCarrier}).
+     * Sends any SQL that must precede a statement. If {@code method} is a {@link Carrier} or an {@link AwaitedRead}, that
+     * SQL may be deferred, so that {@link #execute} can send it in the same round trip.
      */
-    public abstract void beforeStatement(SqlText text, boolean mayCarryBegin) throws SQLException;
+    public abstract void beforeStatement(SqlText text, Work<?, SQLException> method) throws SQLException;
 
     /**
-     * Executes the statement, together with the SQL that begins the branch if that has not been sent yet. If the two
-     * are combined, {@code running} receives the combined JDBC statement so that it can be cancelled.
+     * Executes the statement, after its wait and any SQL that has been deferred. {@code running} receives each JDBC
+     * statement that takes the place of the application's, so that it can be cancelled.
      */
-    <T> T execute(BeginCarrier<T> carrier, Consumer<Statement> running) throws SQLException {
-        return carrier.call();
+    <T> T execute(Work<T, SQLException> method, Statement statement, Consumer<Statement> running) throws SQLException {
+        return method.call();
     }
 
     /**

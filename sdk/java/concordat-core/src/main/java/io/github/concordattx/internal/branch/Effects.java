@@ -18,4 +18,7 @@ final class Effects {
      * global commit only after a prepare.
      */
     boolean namedLockingCode;
+
+    /** In PostgreSQL, the statements so far, unless the branch is sure to have written. */
+    final SentTexts texts = new SentTexts();
 }

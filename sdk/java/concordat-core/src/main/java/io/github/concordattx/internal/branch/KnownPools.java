@@ -162,6 +162,20 @@ public final class KnownPools {
                 && threshold >= 0;
     }
 
+    /** Returns whether the server has last told the driver that a transaction is open, if the driver is a known one. */
+    static Optional<Boolean> isInTransaction(Connection pooled) throws SQLException {
+        Connection driver = pooled.unwrap(Connection.class);
+        if (get(driver, "getTransactionState") instanceof Enum<?> state) {
+            return Optional.of(!state.name().equals("IDLE"));
+        }
+        if (get(driver, "getContext.getServerStatus") instanceof Integer flags) { // MariaDB's driver
+            return Optional.of((flags & 1) != 0);
+        }
+        return get(driver, "getSession.getServerSession.inTransactionOnServer") instanceof Boolean isOpen
+                ? Optional.of(isOpen)
+                : Optional.empty();
+    }
+
     /** Returns whether a getter's result contains a configured hook. Druid's built-in filters do not count. */
     private static boolean isApplicationHook(Object hook) {
         if (hook instanceof Collection<?> hooks) {

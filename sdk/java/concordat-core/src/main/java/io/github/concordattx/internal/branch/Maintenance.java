@@ -78,6 +78,7 @@ public final class Maintenance {
         Connection previous = dialect.connection;
         dialect.connection = ABSENT;
         dialect.connection = branch.exchange(previous, this::sleep);
+        dialect.sessionLocks.inspect(dialect.connection);
         for (Movable movable : movables) {
             movable.moveTo(dialect.connection);
         }

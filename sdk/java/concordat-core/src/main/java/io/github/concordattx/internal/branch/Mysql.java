@@ -12,7 +12,6 @@ import java.sql.SQLException;
 import java.sql.Statement;
 import java.util.ArrayList;
 import java.util.List;
-import java.util.regex.Pattern;
 
 /**
  * Implements a branch as an XA transaction in MariaDB or MySQL: XA START, the application's statements, XA END and XA
@@ -55,8 +54,8 @@ final class Mysql extends Dialect {
     /** The default database to restore when a call in a hold ends, or null if the call has not switched databases. */
     private String catalogToRestore;
 
-    /** Matches the names of the functions and views that lock rows, or null. The server does not list a session's locks. */
-    private Pattern lockingCode;
+    /** The server does not list a session's locks, so the library goes by the names in a statement. */
+    private StoredCode storedCode = StoredCode.NONE;
     /**
      * The baseline for detecting hidden writes, or null if it has not been recorded yet. It holds the write counters as
      * they were just before the first statement that looked like a read.
@@ -65,6 +64,8 @@ final class Mysql extends Dialect {
     /** The cached write counters, or null if a statement may have changed them. */
     private List<String> counters;
 
+    /** The counts of write statements before the first read that may have used a temporary table, or null. */
+    private List<String> initialStatements;
     /** Whether the driver may have left part of a result unread on the connection; see {@link #afterError}. */
     private boolean mayBeStreaming;
 
@@ -79,7 +80,7 @@ final class Mysql extends Dialect {
     }
 
     @Override
-    boolean takesSnapshotLate() {
+    public boolean takesSnapshotLate() {
         return true;
     }
 
@@ -105,25 +106,16 @@ final class Mysql extends Dialect {
         return Isolation.valueOf(level.replace('-', '_'));
     }
 
-    /**
-     * Auto-commit statements expect a snapshot each, which one transaction provides only at READ COMMITTED. A level that
-     * prevents lost updates is kept, because the application may rely on that.
-     */
-    @Override
-    boolean mayLowerLevel(Isolation sessionLevel) throws SQLException {
-        return sessionLevel == Isolation.REPEATABLE_READ && !(isMariadb() && preventsLostUpdates(sessionLevel));
-    }
-
     /** Returns the XA transaction id as SQL: the run as its global part, followed by the branch qualifier. */
     private String xid() {
         return "'" + receipt.id() + ":" + receipt.run() + "','" + receipt.qualifier() + "'";
     }
 
     @Override
-    void begin(Isolation isolation, boolean independent) throws SQLException {
+    void begin(boolean independent) throws SQLException {
         while (true) {
             try {
-                tryToBegin(isolation, independent);
+                tryToBegin(independent);
                 return;
             } catch (SQLException e) {
                 if (!call.maintenance.mayOutwait(e)) {
@@ -134,7 +126,7 @@ final class Mysql extends Dialect {
         }
     }
 
-    private void tryToBegin(Isolation isolation, boolean independent) throws SQLException {
+    private void tryToBegin(boolean independent) throws SQLException {
         // Unlike MariaDB's driver, Connector/J does not notice if SQL changes the mode.
         autoCommitWasOffInSql = hadAutoCommit
                 && !connection.getMetaData().getDriverName().startsWith("MariaDB")
@@ -152,11 +144,13 @@ final class Mysql extends Dialect {
         String database = database();
         routines = database == null || database.isEmpty() ? "" : "`concordat_" + database.replace("`", "``") + "`.";
 
-        String[] result = run(callOf("begin_branch_3", beginArguments(independent)))
+        String[] result = run(callOf("begin_branch_4", beginArguments(independent)))
                 .get(0)
-                .split(" ", 2);
+                .split("\t", 2);
         setReceipt(result[0]);
-        lockingCode = result.length == 1 ? null : Pattern.compile(result[1], Pattern.CASE_INSENSITIVE);
+        storedCode = result.length == 1 ? StoredCode.NONE : StoredCode.parse(result[1], pool.storedCode);
+        pool.storedCode = storedCode;
+        pool.writers = new LockTest(routines, isMariadb());
         pool.onlyParticipant = receipt.participant();
 
         if (replaysTransactions()) {
@@ -169,6 +163,61 @@ final class Mysql extends Dialect {
             // committed twice.
             run("DO 0");
         }
+    }
+
+    @Override
+    public StoredCode storedCode() {
+        return storedCode;
+    }
+
+    /** At SERIALIZABLE, a read takes its own locks. For an independent branch, the lock could be its own run's. */
+    @Override
+    boolean canWait(Isolation level, boolean independent) {
+        return level != Isolation.SERIALIZABLE && !independent;
+    }
+
+    @Override
+    void waitBeforeStart(ReadWait wait) throws SQLException {
+        try {
+            new LockTest(routines, isMariadb()).await(connection, wait, () -> call.run.failure() == null);
+        } catch (SQLException e) {
+            afterError(e);
+            throw e;
+        }
+        initialCounters = null; // The test may have used temporary tables.
+        counters = null;
+    }
+
+    /** MySQL counts the rows of such a table as written, so from here on the library counts statements. */
+    @Override
+    public void beforeTemporaryTable() throws SQLException {
+        if (initialStatements == null && !isMariadb()) {
+            initialStatements = hasWritten() ? List.of() : run(STATEMENT_COUNTERS);
+        }
+    }
+
+    @Override
+    boolean hasNothingToLose() throws SQLException {
+        if (initialStatements == null) {
+            return !hasWritten();
+        }
+        return initialStatements.size() >= STATEMENT_COUNTER_CELLS
+                && run(STATEMENT_COUNTERS).equals(initialStatements);
+    }
+
+    @Override
+    void undoStart() throws SQLException {
+        run("XA END " + xid());
+        run("XA ROLLBACK " + xid());
+        if (initialStatements != null) {
+            initialStatements = null;
+            initialCounters = null;
+            counters = null;
+        }
+    }
+
+    @Override
+    void start(Isolation isolation) throws SQLException {
         if (isolation != Isolation.DEFAULT) {
             run("SET TRANSACTION ISOLATION LEVEL " + IsolationLevels.sql(isolation));
         }
@@ -286,11 +335,6 @@ final class Mysql extends Dialect {
         }
     }
 
-    /** Checks the version string, because MySQL's driver reports the product name as MySQL even for MariaDB. */
-    private boolean isMariadb() throws SQLException {
-        return connection.getMetaData().getDatabaseProductVersion().contains("MariaDB");
-    }
-
     @Override
     void rollback() throws SQLException {
         if (receipt != null && !isLeftToAgent) {
@@ -392,7 +436,7 @@ final class Mysql extends Dialect {
     }
 
     @Override
-    public void beforeStatement(SqlText text, boolean mayCarryBegin) throws SQLException {
+    public void beforeStatement(SqlText text, Work<?, SQLException> method) throws SQLException {
         if (call.run.isHeldCall()
                 && catalogToRestore == null
                 && text.sessionSettings().contains(SqlText.CATALOG)) {
@@ -400,9 +444,7 @@ final class Mysql extends Dialect {
         }
 
         effects.sentWrite |= text.has(SqlText.Trait.WRITE);
-        if (lockingCode != null && !effects.sentWrite) {
-            effects.namedLockingCode |= lockingCode.matcher(text.sql()).find();
-        }
+        effects.namedLockingCode |= !effects.sentWrite && storedCode.locks(text.sql());
 
         // Take the baseline for detecting hidden writes before the first statement that looks like a read.
         if (!effects.sentWrite && initialCounters == null) {

@@ -54,7 +54,7 @@ public final class OnePhase {
         // docs/design/failover.md). The caller triggers that check by sending the cluster a Release request when a run
         // fails. Nothing is prepared here, but set the flag anyway so that the caller sends that request.
         branch.triedToPrepare = true;
-        boolean hasWritten = dialect.needsPrepare(false);
+        boolean hasWritten = dialect.needsOnePhaseCommit();
         dialect.call.hasSentEnding = true;
         if (hasWritten) {
             return false;

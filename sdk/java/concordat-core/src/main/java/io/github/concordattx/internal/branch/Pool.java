@@ -11,6 +11,7 @@ import java.util.Map;
 import java.util.Set;
 import java.util.WeakHashMap;
 import java.util.concurrent.ConcurrentHashMap;
+import java.util.regex.Pattern;
 import javax.sql.DataSource;
 
 /** A connection pool wrapped by the application, with cached facts about its driver and database. */
@@ -58,6 +59,13 @@ public final class Pool {
      */
     volatile String onlyParticipant;
 
+    /** How an ordinary request waits in this database, or null until a branch has begun. */
+    volatile Writers writers;
+    /** The patterns that the database has last reported, kept so that they are compiled only when they change. */
+    volatile StoredCode storedCode = StoredCode.NONE;
+
+    volatile Pattern notifyingCode;
+
     public Pool(DataSource dataSource, String participant, boolean declaredPlain) {
         this.dataSource = dataSource;
         this.participant = participant;
@@ -80,6 +88,10 @@ public final class Pool {
 
     public boolean isKnownAsPostgres() {
         return knownAsPostgres;
+    }
+
+    public Writers writers() {
+        return writers;
     }
 
     public boolean autoCommit() {

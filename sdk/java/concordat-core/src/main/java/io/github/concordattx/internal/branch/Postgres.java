@@ -25,7 +25,9 @@ import java.util.List;
 import java.util.Objects;
 import java.util.Set;
 import java.util.function.Consumer;
+import java.util.regex.Pattern;
 import java.util.stream.Collectors;
+import java.util.stream.Stream;
 
 /**
  * Implements a branch in PostgreSQL. To save round trips, the library's own statements are queued in {@code pending},
@@ -34,7 +36,7 @@ import java.util.stream.Collectors;
  * <p>A branch is an ordinary transaction that ends with PREPARE TRANSACTION. Most of the logic lives in the routines
  * that Concordat installs in the database, such as begin_branch and keep_locks. The <em>opening statements</em>, BEGIN
  * and the call to begin_branch, are deferred too, and can share a round trip with the application's first statement
- * (see {@link BeginCarrier}).
+ * (see {@link Carrier}).
  *
  * <p>Two kinds of session state need special care. The application's local transactions are savepoints, and a SET LOCAL
  * survives the release of a savepoint, so Concordat's routines save and restore such settings. Session-level advisory
@@ -42,19 +44,22 @@ import java.util.stream.Collectors;
  */
 final class Postgres extends Dialect {
     /** The revision of the routines that this library needs. */
-    private static final int REVISION = 8;
+    private static final int REVISION = 9;
 
     private static final String SUSPEND_SETTINGS = "SELECT concordat.suspend_settings()";
+    private static final String EXEMPT_LOCKS = "SELECT concordat.exempt_locks()";
     private static final String RESTORE_SETTINGS = "SELECT concordat.restore_settings()";
     private static final String END_SHARED_READS = "CALL concordat.end_shared_reads()";
+    private static final String SAVEPOINT = "SAVEPOINT ";
     private static final String RELEASE = "RELEASE SAVEPOINT ";
+    private static final String FORBID_WRITES = "SET LOCAL transaction_read_only = on";
     /** The number of bind parameters in the call to begin_branch. */
     private static final int BEGIN_PARAMETERS = 8;
 
     private record Begin(Isolation isolation, boolean independent) {}
 
-    /** Sends the statements that begin a branch. */
-    private interface BeginTrip<T> {
+    /** Sends queued statements. {@code begin} is null unless the opening statements are among them. */
+    private interface Trip<T> {
         T send(List<String> statements, Begin begin) throws SQLException;
     }
 
@@ -62,6 +67,8 @@ final class Postgres extends Dialect {
 
     /** The arguments for the opening statements, or null once those have been sent. */
     private Begin pendingBegin;
+
+    private boolean independent;
     /** Whether the opening statements are known to have succeeded. */
     private boolean begun;
     /**
@@ -83,10 +90,27 @@ final class Postgres extends Dialect {
     }
 
     @Override
-    void begin(Isolation isolation, boolean independent) throws SQLException {
+    void begin(boolean independent) throws SQLException {
         connection.setAutoCommit(false);
+        this.independent = independent;
+        pool.writers = AwaitWriters.INSTANCE;
+    }
+
+    @Override
+    void start(Isolation isolation) throws SQLException {
         pendingBegin = new Begin(isolation, independent);
-        sessionLocks.exempt = sessionLocks.mayPrecedeBranch ? null : "";
+        if (sessionLocks.isMarked) {
+            sessionLocks.exempt = query(EXEMPT_LOCKS);
+            if (sessionLocks.exempt.isEmpty()) {
+                SessionLocks.unmark(connection);
+            }
+        }
+    }
+
+    /** Waiting cannot refresh a snapshot that exists already. */
+    @Override
+    boolean canWait(Isolation level, boolean independent) {
+        return !IsolationLevels.isStricter(level, Isolation.READ_COMMITTED);
     }
 
     @Override
@@ -96,6 +120,15 @@ final class Postgres extends Dialect {
 
     @Override
     boolean needsPrepare(boolean watched) throws SQLException {
+        return needsReceipt(watched, true);
+    }
+
+    @Override
+    boolean needsOnePhaseCommit() throws SQLException {
+        return needsReceipt(false, false);
+    }
+
+    private boolean needsReceipt(boolean watched, boolean checksNotifications) throws SQLException {
         queueRestore(); // Prepare under the connection's own role, not one left by SET LOCAL.
 
         // If the branch will certainly be prepared, save a round trip by deriving its receipt from the last one issued
@@ -106,15 +139,38 @@ final class Postgres extends Dialect {
             hasDerivedReceipt = true;
             return true;
         }
-        return askForReceipt(isPreparedEvenIfOnlyRead(watched));
+        boolean isCertain = isPreparedEvenIfOnlyRead(watched);
+        return isCertain || !checksNotifications ? askForReceipt(isCertain) : askForReceiptOrNotifications();
+    }
+
+    /**
+     * The commit of a branch that only read would deliver a notification that stored code has sent. A branch that may
+     * have reached such code is therefore prepared, which PostgreSQL refuses if a notification is pending.
+     */
+    private boolean askForReceiptOrNotifications() throws SQLException {
+        pending.add(nameBranch(false) + ", concordat.notifying_code()");
+        List<String> cells = forgettingReceiptsOnError(this::flush);
+        if (keepReceipt(cells.get(cells.size() - 2))) {
+            return true;
+        }
+
+        Pattern notifying = StoredCode.compile(cells.getLast(), pool.notifyingCode);
+        pool.notifyingCode = notifying;
+        return notifying != null && effects.texts.mayMatch(notifying) && askForReceipt(true);
     }
 
     /** Calls name_branch, which returns a receipt, or NULL if the branch needs no prepare. */
     private boolean askForReceipt(boolean evenIfOnlyRead) throws SQLException {
+        return keepReceipt(forgettingReceiptsOnError(() -> query(nameBranch(evenIfOnlyRead))));
+    }
+
+    private String nameBranch(boolean evenIfOnlyRead) {
         // Unless a statement could have taken an advisory lock, the routine skips the search for locks.
         boolean mayLock = sessionLocks.areUsed || effects.sentWrite;
-        String text = forgettingReceiptsOnError(
-                () -> query("SELECT concordat.name_branch(" + evenIfOnlyRead + ", " + mayLock + ")"));
+        return "SELECT concordat.name_branch(" + evenIfOnlyRead + ", " + mayLock + ")";
+    }
+
+    private boolean keepReceipt(String text) throws SQLException {
         if (text != null) {
             setReceipt(text);
             pool.lastReceipts.put(connection.unwrap(Connection.class), receipt);
@@ -312,7 +368,13 @@ final class Postgres extends Dialect {
     }
 
     @Override
-    public void beforeStatement(SqlText text, boolean mayCarryBegin) throws SQLException {
+    public void beforeStatement(SqlText text, Work<?, SQLException> method) throws SQLException {
+        if (effects.changedRows) {
+            effects.texts.giveUp();
+        } else {
+            effects.texts.add(text.sql());
+        }
+
         // Before the statement changes any settings, save their values so that they can be restored.
         if (namesSettings(text)) {
             settings.isTracking = true;
@@ -324,36 +386,102 @@ final class Postgres extends Dialect {
         }
         keepLocks(text); // If this queries the database, it also sends the opening statements.
 
-        // Send the queued SQL now, unless execute() can combine it with the application's statement. When a combined
-        // round trip fails, it is harder to tell which part caused the error. The two are therefore combined only after
-        // a branch has begun successfully on this pool at this isolation level.
-        boolean canDeferBegin = pendingBegin != null && pool.provenLevels.contains(pendingBegin.isolation);
-        if (!mayCarryBegin || !canDeferBegin || text.changesSettings()) {
+        if (text.changesSettings() || !mayDefer(method)) {
             flush();
         }
     }
 
+    /**
+     * Returns whether {@link #execute} can send the queued SQL in one round trip with the statement or its wait. If that
+     * fails, it is hard to tell which part caused the error. So the queue must have the begin at a level that has already
+     * worked on this pool, or else nothing that can fail.
+     */
+    private boolean mayDefer(Work<?, SQLException> method) throws SQLException {
+        boolean waits = method instanceof AwaitedRead && KnownPools.pipelinesStatements(connection);
+        if (pendingBegin != null) {
+            return (waits || method instanceof Carrier) && pool.provenLevels.contains(pendingBegin.isolation);
+        }
+        return waits && begun && pending.stream().allMatch(Postgres::isHarmless);
+    }
+
+    private static boolean isHarmless(String sql) {
+        return sql.startsWith(SAVEPOINT) || sql.startsWith(RELEASE) || sql.equals(FORBID_WRITES);
+    }
+
     @Override
-    <T> T execute(BeginCarrier<T> carrier, Consumer<Statement> running) throws SQLException {
-        if (pendingBegin == null) {
-            return carrier.call();
+    <T> T execute(Work<T, SQLException> method, Statement statement, Consumer<Statement> running) throws SQLException {
+        if (!(method instanceof AwaitedRead<T>(ReadWait wait, Work<T, SQLException> read))) {
+            return pendingBegin != null && method instanceof Carrier<T> carrier
+                    ? carry(carrier, null, running)
+                    : method.call();
         }
 
-        try {
-            return sendBegin(takePending(), (statements, begin) -> {
-                // A space after the last semicolon would shift the error positions that PostgreSQL reports.
-                String prefix = String.join("; ", statements) + ";";
-                PreparedStatement combined = carrier.combiner().prepareAfter(prefix, BEGIN_PARAMETERS);
-                bindBegin(combined, begin);
-                running.accept(combined);
-                combined.execute();
+        // In a timed branch, the library must know how long the read itself has taken.
+        if (read instanceof Carrier<T> carrier && lockTimeout() == 0) {
+            return carry(carrier, wait, running);
+        }
+        sendQueued((statements, begin) -> {
+            String sql = String.join("; ", withWait(statements, wait));
+            try (PreparedStatement own = connection.unwrap(Connection.class).prepareStatement(sql)) {
+                running.accept(own);
+                executeUpToWait(own, statements.size(), begin, wait);
+                return null;
+            }
+        });
+        running.accept(statement);
+        return read.call();
+    }
 
-                // Skip the results of the library's statements, to reach the result of the application's.
-                for (int i = 0; i < statements.size(); i++) {
-                    combined.getMoreResults();
-                }
-                return carrier.result().call();
-            });
+    /** Sends the queued SQL, the wait unless it is null, and the application's statement in one round trip. */
+    private <T> T carry(Carrier<T> carrier, ReadWait wait, Consumer<Statement> running) throws SQLException {
+        return sendQueued((statements, begin) -> {
+            // A space after the last semicolon would shift the error positions that PostgreSQL reports.
+            String prefix = String.join("; ", withWait(statements, wait)) + ";";
+            int parameters =
+                    (begin == null ? 0 : BEGIN_PARAMETERS) + (wait == null ? 0 : AwaitWriters.countParameters(wait));
+            PreparedStatement combined = carrier.combiner().prepareAfter(prefix, parameters);
+            running.accept(combined);
+
+            executeUpToWait(combined, statements.size(), begin, wait);
+            if (wait != null) {
+                combined.getMoreResults();
+            }
+            return carrier.result().call();
+        });
+    }
+
+    private static List<String> withWait(List<String> statements, ReadWait wait) {
+        return wait == null
+                ? statements
+                : Stream.concat(statements.stream(), Stream.of(AwaitWriters.sql(wait)))
+                        .toList();
+    }
+
+    /** Binds the library's parameters, executes, skips the results of the queued statements, and reads the wait's. */
+    private void executeUpToWait(PreparedStatement trip, int queued, Begin begin, ReadWait wait) throws SQLException {
+        if (begin != null) {
+            bindBegin(trip, begin);
+        }
+        if (wait != null) {
+            AwaitWriters.bind(trip, begin == null ? 0 : BEGIN_PARAMETERS, wait, connection);
+        }
+
+        trip.execute();
+        for (int i = 0; i < queued; i++) {
+            trip.getMoreResults();
+        }
+        if (wait != null) {
+            AwaitWriters.collect(trip.getResultSet(), wait);
+        }
+    }
+
+    /** Hands the queued SQL to a round trip whose error counts as that of the application's statement. */
+    private <T> T sendQueued(Trip<T> trip) throws SQLException {
+        if (pendingBegin == null) {
+            return trip.send(takePending(), null);
+        }
+        try {
+            return sendBegin(takePending(), trip);
         } catch (SQLException e) {
             carrierError = e;
             throw e;
@@ -389,7 +517,7 @@ final class Postgres extends Dialect {
         // List the locks that the connection held before the branch began. Reading pg_locks is slow, so this is done at
         // the last possible moment: just before the branch takes an advisory lock of its own.
         if (sessionLocks.exempt == null && (changes || text.has(SqlText.Form.TRANSACTION_LOCK))) {
-            sessionLocks.exempt = query("SELECT concordat.exempt_locks()");
+            sessionLocks.exempt = sessionLocks.mayPrecedeBranch ? query(EXEMPT_LOCKS) : "";
         }
 
         sessionLocks.areUsed |= changes;
@@ -443,7 +571,7 @@ final class Postgres extends Dialect {
     @Override
     public void setSavepoint(String name) {
         queueRestore(); // Must come first, or a rollback to this savepoint would undo the restore.
-        pending.add("SAVEPOINT " + name);
+        pending.add(SAVEPOINT + name);
     }
 
     @Override
@@ -521,7 +649,7 @@ final class Postgres extends Dialect {
 
     @Override
     public boolean forbidWrites() {
-        pending.add("SET LOCAL transaction_read_only = on");
+        pending.add(FORBID_WRITES);
         return true;
     }
 
@@ -604,7 +732,7 @@ final class Postgres extends Dialect {
     }
 
     /** Sends the opening statements, followed by the given statements in the same round trip. */
-    private <T> T sendBegin(List<String> then, BeginTrip<T> trip) throws SQLException {
+    private <T> T sendBegin(List<String> then, Trip<T> trip) throws SQLException {
         Begin begin = pendingBegin;
         pendingBegin = null;
         settings.list = pool.settingsList;

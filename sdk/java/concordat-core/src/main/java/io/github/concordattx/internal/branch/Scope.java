@@ -6,6 +6,8 @@ import io.github.concordattx.Isolation;
 public final class Scope {
     private volatile Isolation isolation;
     private volatile boolean independent;
+    private volatile boolean readWaits = true;
+    private volatile boolean servesGet;
 
     public Scope(Isolation isolation) {
         this.isolation = isolation;
@@ -27,5 +29,22 @@ public final class Scope {
 
     public void declareIndependent() {
         independent = true;
+    }
+
+    boolean hasReadWaits() {
+        return readWaits;
+    }
+
+    public void setReadWaits(boolean on) {
+        readWaits = on;
+    }
+
+    /** Returns whether the request is a GET or HEAD. */
+    boolean servesGet() {
+        return servesGet;
+    }
+
+    public void setServesGet(boolean isGet) {
+        servesGet = isGet;
     }
 }

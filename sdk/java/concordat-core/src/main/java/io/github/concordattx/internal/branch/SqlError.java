@@ -39,8 +39,10 @@ public final class SqlError {
     private static final String RECONNECTED = "25S03";
 
     private static final String NO_SUCH_SAVEPOINT = "3B001";
+    private static final String NO_SUCH_SCHEMA = "3F000";
     private static final String SYNTAX_OR_ACCESS_RULE = "42";
     private static final String INSUFFICIENT_PRIVILEGE = "42501";
+    private static final String UNDEFINED_FUNCTION = "42883";
     private static final String INSUFFICIENT_RESOURCES = "53";
     private static final String OPERATOR_INTERVENTION = "57";
     private static final String SESSION_ENDED_BY_SERVER = "57P";
@@ -53,6 +55,11 @@ public final class SqlError {
     private static final Set<Integer> ENDS_SESSION = Set.of(1927, 2006, 2013, 4031);
     /** A deadlock, a read-only server, XA_RBROLLBACK, XA_RBTIMEOUT and XA_RBDEADLOCK. */
     private static final Set<Integer> REPORTS_ROLLBACK = Set.of(1213, 1290, 1402, 1613, 1614);
+
+    /** How MariaDB and MySQL report that NOWAIT has met a lock. */
+    private static final Set<Integer> DENIES_LOCK = Set.of(1205, 3572);
+    /** A procedure does not exist, or the user may not execute it. */
+    private static final Set<Integer> LACKS_ROUTINE = Set.of(1305, 1370);
 
     private static final Pattern SECOND_CALL = Pattern.compile("second call to participant ([a-z0-9-]{1,64}):");
 
@@ -90,6 +97,15 @@ public final class SqlError {
     /** Returns whether the driver rejected the result of a statement that succeeded, as when executeUpdate gets rows. */
     public static boolean isUnexpectedResult(SQLException error) {
         return hasState(error, WARNING, NO_DATA);
+    }
+
+    static boolean isLockDenied(SQLException error) {
+        return DENIES_LOCK.contains(error.getErrorCode());
+    }
+
+    /** Returns whether the call of a routine has failed because this user has no such routine. */
+    public static boolean lacksRoutine(SQLException error) {
+        return hasState(error, NO_SUCH_SCHEMA, UNDEFINED_FUNCTION) || LACKS_ROUTINE.contains(error.getErrorCode());
     }
 
     /** Returns whether PostgreSQL did not find a savepoint. */

@@ -109,6 +109,10 @@ public record SqlText(
         return new SqlText("", Set.of(Trait.SESSION), Set.of(), Set.of(), Set.of(name), List.of(), List.of());
     }
 
+    public SqlText withAccesses(List<Access> all) {
+        return new SqlText(sql, traits, forms, localSettings, sessionSettings, savepoints, all);
+    }
+
     public boolean has(Form form) {
         return forms.contains(form);
     }

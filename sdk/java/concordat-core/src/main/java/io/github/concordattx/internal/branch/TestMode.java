@@ -31,8 +31,25 @@ final class TestMode extends Dialect {
         this.inTestTransaction = inTestTransaction;
     }
 
+    /** A survey applies the rules for snapshots, so that it finds the requests that production would refuse. */
     @Override
-    void begin(Isolation isolation, boolean independent) throws SQLException {
+    public boolean takesSnapshotLate() {
+        return call.run.survey != null && syntax() == Syntax.MYSQL;
+    }
+
+    @Override
+    void begin(boolean independent) {
+        // Test mode has no routines to call.
+    }
+
+    @Override
+    void undoStart() throws SQLException {
+        settle(false);
+        isolationToRestore = null;
+    }
+
+    @Override
+    void start(Isolation isolation) throws SQLException {
         if (inTestTransaction) {
             start = connection.setSavepoint();
             return;
@@ -106,7 +123,7 @@ final class TestMode extends Dialect {
     }
 
     @Override
-    public void beforeStatement(SqlText text, boolean mayCarryBegin) {
+    public void beforeStatement(SqlText text, Work<?, SQLException> method) {
         if (text.has(SqlText.Trait.WRITE)) {
             writes++;
         }

@@ -13,8 +13,10 @@ public record Options(
         int maxRetries,
         Isolation isolation,
         boolean hold,
-        boolean onePhaseCommit) {
-    public static final Options DEFAULT = new Options(null, null, 10_000, 30_000, 0, Isolation.DEFAULT, false, false);
+        boolean onePhaseCommit,
+        boolean readWaits) {
+    public static final Options DEFAULT =
+            new Options(null, null, 10_000, 30_000, 0, Isolation.DEFAULT, false, false, true);
 
     /** Returns whether the transaction must be serializable across databases (L17). */
     public boolean isSerializable() {

@@ -99,6 +99,7 @@ final class Retry {
             Terms terms = new Terms(id, run, timeout, lockWait, now + timeout, waits, began, options.isSerializable());
             Tickets tickets = new Tickets(options.hold() ? Holding.ON : Holding.NOT_ASKED);
             Request request = new Request(RunState.Role.CALLER, terms, keys, options.isolation(), tickets, trace);
+            request.branches.scope.setReadWaits(options.readWaits());
             request.run.sendWarningsTo((errorName, remark) -> warnOnce(id, options.name(), errorName, remark));
 
             report.runBegins(id, status, request.calls);

@@ -1,11 +1,17 @@
 package io.github.concordattx.internal.localtx;
 
+import io.github.concordattx.internal.branch.SqlText;
 import io.github.concordattx.internal.branch.SqlText.Access;
+import io.github.concordattx.internal.branch.StoredCode;
 import io.github.concordattx.internal.localtx.SqlTokens.Kind;
 import io.github.concordattx.internal.localtx.SqlTokens.Token;
+import java.util.ArrayList;
+import java.util.Collection;
 import java.util.Collections;
 import java.util.List;
 import java.util.Set;
+import java.util.function.Supplier;
+import java.util.regex.Pattern;
 
 /** Finds how a statement of MariaDB or MySQL reaches rows, as specified by {@code sdk/testdata/accesses.json}. */
 final class Accesses {
@@ -64,6 +70,38 @@ final class Accesses {
         }
         boolean readsTable = words.contains("from") || words.contains("table") || mayCallStoredFunction(tokens);
         return readsTable ? List.of(Access.READ) : List.of();
+    }
+
+    /** Adds the accesses of the routines, views and triggers that the SQL may reach. */
+    static SqlText withStoredCode(SqlText text, StoredCode code, Supplier<Outline> outlines) {
+        boolean reads = false;
+        boolean joins = code.locks(text.sql());
+        if (text.has(SqlText.Trait.WRITE) && (code.reading() != null || code.gaps() != null)) {
+            Outline outline = outlines.get();
+            Collection<String> tables = joins || text.accesses().contains(Access.JOIN)
+                    ? outline.names()
+                    : outline.targets().stream().map(Outline.Target::table).toList();
+            reads = reaches(code.reading(), outline, tables);
+            joins |= reaches(code.gaps(), outline, tables);
+        }
+        if (!reads && !joins) {
+            return text;
+        }
+
+        List<Access> accesses = new ArrayList<>(text.accesses());
+        if (reads && !accesses.contains(Access.READ)) {
+            accesses.add(Access.READ);
+        }
+        if (joins && !accesses.contains(Access.JOIN)) {
+            accesses.add(Access.JOIN);
+        }
+        return text.withAccesses(accesses);
+    }
+
+    private static boolean reaches(Pattern code, Outline outline, Collection<String> tables) {
+        return code != null
+                && (code.matcher(outline.withoutStrings()).find()
+                        || tables.stream().anyMatch(code.asPredicate()));
     }
 
     private static boolean has(List<String> words, String... phrase) {

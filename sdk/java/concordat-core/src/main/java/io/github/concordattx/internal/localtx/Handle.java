@@ -26,6 +26,9 @@ public final class Handle {
     final long checkout = CHECKOUTS.incrementAndGet();
 
     public final Pool pool;
+    /** The memory that all connections of the pool share. */
+    public final DecidingReads decidingReads;
+
     /** The session's open statements, which the handle closes when the application closes the connection. */
     final Set<Statement> statements = ConcurrentHashMap.newKeySet(0);
 
@@ -38,6 +41,11 @@ public final class Handle {
     volatile boolean mayHoldLocks;
     /** Whether a transaction that began outside a run is still open. */
     boolean inOwnTransaction;
+
+    /** Whether that transaction may have done anything yet. */
+    private boolean hasOwnWork;
+    /** Whether a statement outside a run has left state that the start of a transaction would end, as LOCK TABLES does. */
+    private boolean hasFragileState;
 
     // The flags set by the application. They apply both inside and outside runs.
     Isolation isolation = Isolation.DEFAULT;
@@ -55,8 +63,9 @@ public final class Handle {
     private volatile boolean closed;
 
     /** Creates a handle. If {@code own} is null, a connection is acquired when one is needed outside a run. */
-    public Handle(Pool pool, Connection own) {
+    public Handle(Pool pool, DecidingReads decidingReads, Connection own) {
         this.pool = pool;
+        this.decidingReads = decidingReads;
         this.own = own;
     }
 
@@ -148,6 +157,21 @@ public final class Handle {
 
     public void setInOwnTransaction(boolean open) {
         inOwnTransaction = open;
+        hasOwnWork &= open;
+    }
+
+    /** Notes that the application has used its own connection, which may have begun a transaction. */
+    public void noteOwnWork() {
+        hasOwnWork |= !autoCommit();
+    }
+
+    public void noteFragileState() {
+        hasFragileState = true;
+    }
+
+    /** Returns whether a transaction of the library on the handle's own connection would disturb nothing. */
+    boolean isBeforeOwnWork() {
+        return !hasOwnWork && !hasFragileState;
     }
 
     public boolean isClosed() {

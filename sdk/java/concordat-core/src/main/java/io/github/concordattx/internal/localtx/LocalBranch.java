@@ -41,6 +41,8 @@ public final class LocalBranch {
 
     final Overlap overlap;
     final Settings settings;
+    /** Shared by all calls in a hold. */
+    ReadWaits readWaits = new ReadWaits();
     /** The statements that the application has not closed. */
     final Set<Statement> statements = ConcurrentHashMap.newKeySet(0);
 
@@ -155,6 +157,7 @@ public final class LocalBranch {
     public void handOver(LocalBranch successor) {
         branch.handOver(successor.branch);
         successor.overlap.continueAfter(overlap);
+        successor.readWaits = readWaits;
     }
 
     /**
@@ -181,7 +184,8 @@ public final class LocalBranch {
                 overlap.endOpenTransactions(early);
                 settings.verify(lender); // The lender gets the connection back, and expects its own settings.
                 if (watched && !branch.hasBegun()) {
-                    branch.begin(Isolation.DEFAULT, true, SqlText.of());
+                    branch.begin(Isolation.DEFAULT, true);
+                    branch.start(true, SqlText.of(), null);
                 }
             }
         });

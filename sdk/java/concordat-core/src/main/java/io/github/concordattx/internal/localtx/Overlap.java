@@ -1,10 +1,12 @@
 package io.github.concordattx.internal.localtx;
 
 import io.github.concordattx.ConcordatException;
+import io.github.concordattx.Isolation;
 import io.github.concordattx.Work;
-import io.github.concordattx.internal.branch.BeginCarrier;
+import io.github.concordattx.internal.branch.AwaitedRead;
 import io.github.concordattx.internal.branch.Branch;
 import io.github.concordattx.internal.branch.Dialect;
+import io.github.concordattx.internal.branch.ReadWait;
 import io.github.concordattx.internal.branch.SqlError;
 import io.github.concordattx.internal.branch.SqlText;
 import io.github.concordattx.internal.support.ErrorNames;
@@ -66,6 +68,7 @@ final class Overlap {
 
     private final Waiters waiters;
     private final LastValues lastValues;
+    private final Restart restart;
     private final Set<SavepointTransaction> open = new HashSet<>();
     /** Saves round trips by letting consecutive auto-commit queries use one savepoint. */
     private final SharedReads sharedReads;
@@ -90,6 +93,7 @@ final class Overlap {
         sharedState = new SharedState(branch);
         commits = new Committed(branch);
         lastValues = new LastValues(branch);
+        restart = new Restart(branch);
     }
 
     /** Inherits the state of the previous call in the same hold. */
@@ -136,6 +140,31 @@ final class Overlap {
         return current != null && current.isAborted();
     }
 
+    /**
+     * Starts the branch again if a statement needs that, and if nothing is lost by it.
+     *
+     * @param transaction the statement's local transaction, or null in auto-commit mode
+     * @param wait the statement's wait, or null
+     */
+    void restartIfNeeded(SavepointTransaction transaction, Isolation level, SqlText next, ReadWait wait) {
+        if (!branch.mayEverStartAgain()
+                || open.stream().anyMatch(other -> other.thread != null && !other.equals(transaction))) {
+            return;
+        }
+
+        switch (restart.before(transaction, level, next, wait != null)) {
+            case NONE -> {
+                return;
+            }
+            case WAIT -> branch.startAfter(wait);
+            case SNAPSHOT -> {
+                branch.startAfresh(level, transaction == null, next, wait);
+                sharedState.forgetSnapshot();
+            }
+        }
+        current = null; // so that the transaction sets its savepoints again
+    }
+
     /** Executes an application statement. {@code statement} is null for driver methods that do not use one. */
     <T> T execute(
             Session session,
@@ -155,6 +184,7 @@ final class Overlap {
         // Fail the run if the statement would inherit another transaction's setting or stale snapshot.
         sharedState.checkSettings(transaction);
         sharedState.checkSnapshot(session, transaction, text);
+        restart.record(transaction, text);
         transaction.hasRead |= !text.onlyChangesSettings() && text.savepoints().isEmpty();
 
         // Fetch all rows at once in two cases. First, a read beside a writer is rolled back immediately, which would
@@ -194,7 +224,8 @@ final class Overlap {
             Statement statement,
             Work<T, SQLException> method)
             throws SQLException {
-        if (!transaction.isAborted()) { // An aborted transaction accepts only ROLLBACK TO.
+        boolean isAborted = transaction.isAborted();
+        if (!isAborted) { // An aborted transaction accepts only ROLLBACK TO.
             beforeStatement(session, text, method);
             if (transaction.isFirstWrite(text)) {
                 countWriter();
@@ -208,7 +239,8 @@ final class Overlap {
             if (statement != null) {
                 branch.dialect().beforeExecution(statement);
             }
-            T result = watch(text, statement, method);
+            T result = watch(
+                    text, statement, isAborted && method instanceof AwaitedRead<T> awaited ? awaited.read() : method);
             transaction.statementSucceeded(text);
             commits.count(transaction, text, statement, result);
             branch.dialect().keepSettings(text);
@@ -253,8 +285,7 @@ final class Overlap {
     private void beforeStatement(Session session, SqlText text, Work<?, SQLException> method) {
         local.settings.beforeStatement(session, text);
 
-        // A BeginCarrier is a statement that can share a round trip with the SQL that begins the branch.
-        branch.ownRun(() -> branch.dialect().beforeStatement(text, method instanceof BeginCarrier));
+        branch.ownRun(() -> branch.dialect().beforeStatement(text, method));
         branch.dialect().watchReadOnlyDefault(text);
         lastValues.check(session, text);
     }

@@ -23,6 +23,18 @@ final class PlainReads {
             with zone
             """.split("\\s+"));
 
+    /** The same for MariaDB and MySQL. */
+    static final Set<String> MYSQL_WORDS = Set.of("""
+            abs against all and any as avg between bin_to_uuid binary by case cast ceil char char_length coalesce
+            concat concat_ws convert convert_tz count curdate current_date current_timestamp date date_add date_format
+            date_sub datediff datetime day decimal dense_rank distinct else escape except exists extract field
+            find_in_set floor from from_unixtime greatest group_concat having hex if ifnull in index instr intersect
+            isnull join json_array json_arrayagg json_contains json_extract json_length json_object json_unquote key
+            lateral least left length like limit locate lower match max min month not now nullif on or over partition
+            rank replace right round row row_number select some substr substring sum then timestamp timestampdiff trim
+            unhex union unix_timestamp upper using utc_timestamp uuid_to_bin when where year
+            """.split("\\s+"));
+
     private static final Set<String> COMMANDS = Set.of("select", "with", "values", "table");
 
     private PlainReads() {}
@@ -32,6 +44,19 @@ final class PlainReads {
      * as locking rows.
      */
     static boolean matches(List<Token> statement) {
+        return isQuery(statement) && onlyCalls(WORDS, statement);
+    }
+
+    /** Like {@link #matches}. A variable may be assigned to, and no schema holds the built-in functions. */
+    static boolean matchesInMysql(List<Token> statement) {
+        return isQuery(statement)
+                && onlyCalls(MYSQL_WORDS, statement)
+                && statement.stream()
+                        .map(Token::syntax)
+                        .noneMatch(word -> word.equals("@") || word.equals("pg_catalog"));
+    }
+
+    private static boolean isQuery(List<Token> statement) {
         int first = 0;
         while (syntax(statement, first).equals("(")) {
             first++;
@@ -45,7 +70,7 @@ final class PlainReads {
                 return false;
             }
         }
-        return onlyCalls(WORDS, statement);
+        return true;
     }
 
     /** Returns whether every name before a parenthesis is one of the given words. */

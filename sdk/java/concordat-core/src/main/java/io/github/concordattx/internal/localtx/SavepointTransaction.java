@@ -65,6 +65,8 @@ final class SavepointTransaction {
     Thread thread;
 
     boolean readOnly;
+    /** Whether a statement has had an access; see {@link Restart}. */
+    boolean hasAccess;
     /** Whether a statement has returned a result on which a later write may depend. */
     boolean hasRead;
     /** Whether another transaction has committed a write since this transaction read data. */

@@ -2,10 +2,13 @@ package io.github.concordattx.internal.localtx;
 
 import io.github.concordattx.Isolation;
 import io.github.concordattx.Work;
+import io.github.concordattx.internal.branch.AwaitedRead;
 import io.github.concordattx.internal.branch.Branch;
 import io.github.concordattx.internal.branch.Dialect;
 import io.github.concordattx.internal.branch.KnownPools;
 import io.github.concordattx.internal.branch.Maintenance;
+import io.github.concordattx.internal.branch.Parameters;
+import io.github.concordattx.internal.branch.ReadWait;
 import io.github.concordattx.internal.branch.SqlError;
 import io.github.concordattx.internal.branch.SqlText;
 import io.github.concordattx.internal.branch.SqlText.Trait;
@@ -13,6 +16,7 @@ import io.github.concordattx.internal.localtx.SavepointTransaction.Kind;
 import io.github.concordattx.internal.localtx.SavepointTransaction.Mark;
 import io.github.concordattx.internal.support.ErrorNames;
 import io.github.concordattx.internal.wire.RunState;
+import io.github.concordattx.internal.wire.Survey;
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.sql.Savepoint;
@@ -164,9 +168,14 @@ public final class Session {
         });
     }
 
-    /** Returns whether the next statement may be sent in the same round trip as the SQL that begins the branch. */
-    public boolean mayMergeBegin() throws SQLException {
-        return !branch.hasBegun() && KnownPools.pipelinesStatements(connection());
+    /** Returns whether a statement may be sent in the same round trip as the begin of the branch, or as its own wait. */
+    public boolean mayCombine(String sql) throws SQLException {
+        return (!branch.hasBegun() || mayWait(sql)) && KnownPools.pipelinesStatements(connection());
+    }
+
+    /** Returns false if a statement is sure not to wait, so that its parameters need not be recorded. */
+    public boolean mayWait(String sql) {
+        return branch.hasReadWaits() && !SqlTextScanner.beginsWithWrite(sql);
     }
 
     /** Tracks a statement, so that it is closed with its connection or, in a hold, at the end of the call. */
@@ -182,29 +191,65 @@ public final class Session {
 
     /** Executes an application statement. {@code statement} is null for driver methods that do not use one. */
     public <T> T execute(SqlText text, Statement statement, Work<T, SQLException> method) throws SQLException {
+        return execute(text, statement, null, method);
+    }
+
+    /** Executes a statement that may wait for undecided branches, unless its {@code parameters} are null. */
+    public <T> T execute(SqlText given, Statement statement, Parameters parameters, Work<T, SQLException> method)
+            throws SQLException {
+        if (Survey.isOn()) {
+            Survey.statement(run.survey, given.sql(), () -> outline(given).shape());
+        }
+
         T result = use(() -> {
-            admit(text);
-            checkSavepointsExist(text);
-            branch.beforeStatement(text);
-            local.calls.beforeStatement(branch, text);
-            if (handle.autoCommit()) {
-                return executeAutoCommit(text, statement, method);
+            boolean isFirst = !branch.hasBegun();
+            admit(given);
+            SqlText text = Accesses.withStoredCode(given, dialect.storedCode(), () -> outline(given));
+
+            ReadWaits.Planned planned = local.readWaits.plan(branch, handle.decidingReads, text, statement, parameters);
+            ReadWait wait = planned == null ? null : planned.readWait();
+            if (isFirst) {
+                branch.start(handle.autoCommit(), text, wait);
+            } else {
+                overlap.restartIfNeeded(handle.autoCommit() ? null : openTransaction(), handle.isolation, text, wait);
             }
 
-            SavepointTransaction open = openTransaction();
-
-            // Capture the read-only mode at the first statement (while open.thread is still null), because the
-            // application may call setReadOnly until then.
-            if (open.thread == null) {
-                open.readOnly = handle.readOnly();
+            try {
+                return executeInBranch(text, statement, wait == null ? method : new AwaitedRead<>(wait, method));
+            } finally {
+                if (planned != null) {
+                    local.readWaits.ended(planned);
+                }
             }
-            return overlap.execute(this, open, text, statement, method);
         });
 
-        if (text.savepoints().isEmpty()) { // An ORM rolls back to its savepoint after an error.
+        if (given.savepoints().isEmpty()) { // An ORM rolls back to its savepoint after an error.
             run.setInvalidSql(null);
         }
         return result;
+    }
+
+    private Outline outline(SqlText text) {
+        return SqlTextScanner.outline(text.sql(), dialect.syntax());
+    }
+
+    private <T> T executeInBranch(SqlText text, Statement statement, Work<T, SQLException> method) throws SQLException {
+        checkSessionLocks(text);
+        checkSavepointsExist(text);
+        local.readWaits.beforeWrite(branch, handle.decidingReads, text);
+        branch.beforeStatement(text);
+        local.calls.beforeStatement(branch, text);
+        if (handle.autoCommit()) {
+            return executeAutoCommit(text, statement, method);
+        }
+
+        SavepointTransaction open = openTransaction();
+        // Capture the read-only mode at the first statement (while open.thread is still null), because the
+        // application may call setReadOnly until then.
+        if (open.thread == null) {
+            open.readOnly = handle.readOnly();
+        }
+        return overlap.execute(this, open, text, statement, method);
     }
 
     private SavepointTransaction openTransaction() {
@@ -255,7 +300,10 @@ public final class Session {
                             + " begun. Set the isolation option of the route or of the transaction");
         }
 
-        branch.begin(handle.isolation, handle.autoCommit(), text);
+        branch.begin(handle.isolation, handle.autoCommit());
+    }
+
+    private void checkSessionLocks(SqlText text) {
         if (text.has(Trait.SESSION_LOCK)) {
             throw run.refuse(
                     "session-lock",

@@ -33,6 +33,10 @@ final class SharedState {
         snapshot = earlierCall.snapshot;
     }
 
+    void forgetSnapshot() {
+        snapshot = new Snapshot();
+    }
+
     void checkSnapshot(Session session, SavepointTransaction transaction, SqlText text) {
         snapshot.check(branch, transaction, session.handle.isolation, text);
     }

@@ -19,7 +19,8 @@ import io.github.concordattx.internal.localtx.SavepointTransaction.Kind;
  *   <li>In a local transaction, it leaves the level as it is. Only that transaction may then read from the snapshot.
  * </ul>
  *
- * <p>All calls in a hold share one instance. It requires the branch's lock.
+ * <p>A branch that has only read avoids both refusals with a {@link Restart}. All calls in a hold share one
+ * instance. It requires the branch's lock.
  */
 final class Snapshot {
     /** The first transaction that accessed rows, or null. */

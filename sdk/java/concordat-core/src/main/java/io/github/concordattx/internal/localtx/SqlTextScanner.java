@@ -40,6 +40,7 @@ public final class SqlTextScanner {
     /** The values with which an application gives up its own lock_timeout in PostgreSQL. */
     private static final Pattern NO_LIMIT = Pattern.compile("\\s*(default|[0.]+(\\s*[a-z]+)?)\\s*");
 
+    private static final Pattern WRITE = Pattern.compile("(?i)\\s*+(insert|update|delete|replace|merge)\\b");
     /** Limits the scanning of DO blocks within DO blocks, because each level reads its text again. */
     private static final int DEEPEST_BLOCK = 4;
 
@@ -91,6 +92,26 @@ public final class SqlTextScanner {
         return split(reader.read(sql, Map.of())).stream().allMatch(HandedOverReads::matches) && !reader.mayHideWrite();
     }
 
+    /** A cheap test that spares most writes, which can be long, the work that only a read needs. */
+    public static boolean beginsWithWrite(String sql) {
+        return WRITE.matcher(sql).lookingAt();
+    }
+
+    public static Outline outline(String sql, Syntax syntax) {
+        return (syntax == Syntax.MYSQL ? OutlineScanner.MYSQL : OutlineScanner.POSTGRES).scan(sql);
+    }
+
+    /** Returns whether SQL that consists of one statement is a plain read in its database. */
+    static boolean isPlainRead(String sql, List<Token> statement, boolean mysql) {
+        if (!(mysql ? PlainReads.matchesInMysql(statement) : PlainReads.matches(statement))) {
+            return false;
+        }
+        SqlText text = scan(sql, mysql ? Syntax.MYSQL : Syntax.POSTGRES, Map.of());
+        return text.traits().isEmpty()
+                && !text.has(Form.NEEDS_MODE)
+                && (!mysql || text.accesses().equals(List.of(SqlText.Access.READ)));
+    }
+
     private SqlText examine(String sql, Map<Integer, String> parameters) {
         for (List<Token> statement : split(reader.read(sql, parameters))) {
             tokens = statement;
@@ -122,7 +143,7 @@ public final class SqlTextScanner {
     }
 
     /** Returns the statements that are not empty. A semicolon in the body of BEGIN ATOMIC does not end one. */
-    private static List<List<Token>> split(List<Token> all) {
+    static List<List<Token>> split(List<Token> all) {
         List<List<Token>> statements = new ArrayList<>();
         int start = 0;
         boolean inBody = false;
@@ -393,11 +414,13 @@ public final class SqlTextScanner {
         return arguments;
     }
 
-    /** Reports the mode IMMEDIATE as a setting, so that the routines can first deal with earlier deferred triggers. */
+    /** Reports the mode as a setting, so that the routines can deal with earlier deferred triggers, and restore it. */
     private void examineSetConstraints(int start) {
         traits.add(Trait.WRITE);
         if (is(tokens.size() - 1, "immediate")) {
             addSetting(is(start, "all") ? "concordat.all_constraints" : "concordat.named_constraints", true);
+        } else if (is(tokens.size() - 1, "deferred")) {
+            addSetting("concordat.deferred_constraints", true);
         }
     }
 

@@ -48,6 +48,13 @@ final class SqlTokens {
         }
     }
 
+    /** A token, and the indexes at which it starts and ends in the text. */
+    record Located(Token token, int start, int end) {
+        boolean is(String syntax) {
+            return token.syntax().equals(syntax);
+        }
+    }
+
     private final String sql;
     private final boolean mysql;
     private final String escaping;
@@ -60,6 +67,7 @@ final class SqlTokens {
     /** Constants matter in the arguments of set_config. */
     private boolean constantsMatter;
 
+    private boolean keepsAll;
     private boolean inExecutableComment;
     private String disputedQuotes = "";
     private int position;
@@ -82,6 +90,21 @@ final class SqlTokens {
             scanner.scan();
         }
         return new Reading(scanner.tokens, scanner.disputedQuotes);
+    }
+
+    /** Returns every token with its place, even in a long list. Strings end as they do in the server's default mode. */
+    static List<Located> locate(String sql, boolean mysql) {
+        SqlTokens scanner = new SqlTokens(sql, mysql, mysql ? "'\"" : "", Map.of());
+        scanner.keepsAll = true;
+        List<Located> located = new ArrayList<>();
+        while (scanner.position < sql.length()) {
+            int start = scanner.position;
+            scanner.scan();
+            if (scanner.tokens.size() > located.size()) {
+                located.add(new Located(scanner.tokens.getLast(), start, Math.min(scanner.position, sql.length())));
+            }
+        }
+        return located;
     }
 
     /** Consumes one token, comment or whitespace character. */
@@ -210,7 +233,7 @@ final class SqlTokens {
                     tokens.size() > 1 && tokens.get(tokens.size() - 2).name().equals("set_config");
         } else if (symbol.equals(")")) {
             row = opened.isEmpty() ? 0 : opened.pop();
-        } else if (symbol.equals(",")) {
+        } else if (symbol.equals(",") && !keepsAll) {
             if (!constantsMatter && repeatsPreviousRow()) {
                 tokens.subList(row, tokens.size()).clear();
             }

@@ -348,6 +348,8 @@ public final class Admission {
         trace.span().attribute("concordat.id", terms.id());
 
         Request request = new Request(RunState.Role.SERVICE, terms, keys, arrival.route.isolation(), tickets, trace);
+        request.branches.scope.setReadWaits(arrival.route.readWaits());
+        request.branches.scope.setServesGet(OrdinaryRequest.isGetOrHead(arrival.method));
         if (arrival.route.independent()) {
             request.declareIndependent();
         }

@@ -29,6 +29,7 @@ public record Failure(Kind kind, String participant, String name, String text, T
     /** The name of a lock timeout that an error handler may have hidden. */
     public static final String SLOW_STATEMENT = "slow-statement";
 
+    private static final String STALE_READ = "stale-read";
     /** Bounds the search, because a chain of causes may have a cycle. */
     private static final int MAX_CAUSES = 20;
 
@@ -173,6 +174,13 @@ public record Failure(Kind kind, String participant, String name, String text, T
         String text = "a statement took as long as its lock timeout of " + limit
                 + " ms, which an error handler in stored code may have caught";
         return new Failure(Kind.LOCK_TIMEOUT, "", SLOW_STATEMENT, text, null);
+    }
+
+    /** Returns the failure for a write that may depend on a read whose wait has ended undecided. */
+    public static Failure staleRead(String table) {
+        String text = "this request has read " + table + " while an earlier transaction's changes to it were undecided,"
+                + " and must not write to it now: run the transaction again";
+        return new Failure(Kind.LOCK_TIMEOUT, "", STALE_READ, text, null);
     }
 
     /**

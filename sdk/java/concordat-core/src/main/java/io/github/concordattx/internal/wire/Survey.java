@@ -12,6 +12,9 @@ import java.security.CodeSource;
 import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
+import java.util.Set;
+import java.util.concurrent.ConcurrentHashMap;
+import java.util.function.Supplier;
 import java.util.regex.Pattern;
 
 /** Records what one test request shows, for the report of {@code concordat survey} (L13). */
@@ -23,11 +26,30 @@ public final class Survey {
     private static final Pattern FRAMEWORK = Pattern.compile(
             "(javax?|jakarta|jdk|sun|kotlin|com\\.zaxxer|org\\.(springframework|hibernate|apache|mybatis|jooq))\\..*");
 
+    private static final int LONGEST_STATEMENT = 64 << 10;
+
+    private record Seen(String file, String shape, boolean inRequest) {}
+
+    private static final Set<Seen> SEEN = ConcurrentHashMap.newKeySet();
+
     private final Path path = Path.of(file);
     private final String id;
 
     public Survey(String id) {
         this.id = id;
+    }
+
+    public static boolean isOn() {
+        return !file.isEmpty();
+    }
+
+    /** Records the first statement of each shape inside a request, and outside one, where {@code request} is null. */
+    public static void statement(Survey request, String sql, Supplier<String> shape) {
+        if (!sql.isEmpty()
+                && sql.length() <= LONGEST_STATEMENT
+                && SEEN.add(new Seen(file, shape.get(), request != null))) {
+            (request != null ? request : new Survey("")).write("statement", Map.of("sql", sql, "site", site()));
+        }
     }
 
     public void refusal(String message) {
@@ -64,8 +86,7 @@ public final class Survey {
     /** Returns the innermost line of the application's own classes, or else of a JAR that is not a known framework. */
     public static String site() {
         List<StackFrame> candidates = StackWalker.getInstance(StackWalker.Option.RETAIN_CLASS_REFERENCE)
-                .walk(frames -> frames.takeWhile(frame -> !frame.getClassName().endsWith(".ConcordatFilter")
-                                || !frame.getMethodName().equals("serve"))
+                .walk(frames -> frames.takeWhile(frame -> !beginsRequest(frame))
                         .filter(frame -> frame.getLineNumber() > 0
                                 && !LIBRARY_OR_PROXY
                                         .matcher(frame.getClassName())
@@ -82,6 +103,13 @@ public final class Survey {
                 .map(frame -> frame.getClassName() + "." + frame.getMethodName() + "(" + frame.getFileName() + ":"
                         + frame.getLineNumber() + ")")
                 .orElse("");
+    }
+
+    /** The frames beyond this one belong to the server or to the test. MockMvc may have no filters. */
+    private static boolean beginsRequest(StackFrame frame) {
+        return (frame.getClassName().endsWith(".ConcordatFilter")
+                        && frame.getMethodName().equals("serve"))
+                || frame.getClassName().equals("org.springframework.test.web.servlet.TestDispatcherServlet");
     }
 
     private static boolean isInDirectory(StackFrame frame) {

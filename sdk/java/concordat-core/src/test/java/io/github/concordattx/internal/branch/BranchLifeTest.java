@@ -64,8 +64,9 @@ class BranchLifeTest {
     void aFailedBeginIsFollowedOnlyByARollback() throws SQLException {
         Branch branch = newBranch("missing");
         branch.connect(60_000, null);
-        branch.begin(Isolation.DEFAULT, true, SqlText.of());
-        assertThatThrownBy(() -> branch.dialect().beforeStatement(SqlText.of(), false))
+        branch.begin(Isolation.DEFAULT, true);
+        branch.start(true, SqlText.of(), null);
+        assertThatThrownBy(() -> branch.dialect().beforeStatement(SqlText.of(), () -> null))
                 .hasMessage("no such table");
 
         branch.rollback();

@@ -5,16 +5,22 @@ import io.github.concordattx.Work;
 import io.github.concordattx.internal.branch.Dialect;
 import io.github.concordattx.internal.branch.IsolationLevels;
 import io.github.concordattx.internal.branch.Pool;
+import io.github.concordattx.internal.branch.SessionLocks;
 import io.github.concordattx.internal.branch.SqlText;
+import io.github.concordattx.internal.branch.Syntax;
+import io.github.concordattx.internal.localtx.DecidingReads;
 import io.github.concordattx.internal.localtx.Handle;
+import io.github.concordattx.internal.localtx.OrdinaryWaits;
 import io.github.concordattx.internal.localtx.Session;
 import io.github.concordattx.internal.localtx.SqlTextScanner;
 import io.github.concordattx.internal.request.Context;
 import io.github.concordattx.internal.request.LostContext;
+import io.github.concordattx.internal.request.OrdinaryRequest;
 import io.github.concordattx.internal.request.Request;
 import io.github.concordattx.internal.request.RunThread;
 import io.github.concordattx.internal.support.ErrorNames;
 import io.github.concordattx.internal.wire.RunState;
+import io.github.concordattx.internal.wire.Survey;
 import java.lang.reflect.InvocationHandler;
 import java.lang.reflect.Method;
 import java.sql.Connection;
@@ -59,7 +65,7 @@ public final class ConnectionHandle implements InvocationHandler {
      * Opens a connection for the application. In strict mode, the connection rejects statements that are neither in a
      * run nor marked as outside work.
      */
-    public static Connection open(Pool pool, boolean strict) throws SQLException {
+    public static Connection open(Pool pool, DecidingReads decidingReads, boolean strict) throws SQLException {
         Request request = Context.joinedRequest();
 
         // If an ORM's id generator is asking for the connection, return one that bypasses the run. The generator
@@ -72,14 +78,14 @@ public final class ConnectionHandle implements InvocationHandler {
         // In a plain pool, all connections have the same database, user and settings, so inside a run the branch's
         // connection can stand in for any of them.
         if (pool.isPlain()) {
-            return new ConnectionHandle(new Handle(pool, null), strict).connect();
+            return new ConnectionHandle(new Handle(pool, decidingReads, null), strict).connect();
         }
 
         // A routing data source whose target pools are already wrapped needs no second proxy.
         Connection connection = pool.dataSource.getConnection();
         return Pool.isWrapped(connection)
                 ? connection
-                : new ConnectionHandle(new Handle(pool, connection), strict).connect();
+                : new ConnectionHandle(new Handle(pool, decidingReads, connection), strict).connect();
     }
 
     /**
@@ -193,11 +199,20 @@ public final class ConnectionHandle implements InvocationHandler {
         }
         String sql = args != null && args[0] instanceof String text ? text : "";
 
-        // A branch's first statement may be able to share a round trip with the SQL that begins the branch.
-        boolean mayBeFirst = current != null && FirstStatement.isCreatedBy(method, args) && current.mayMergeBegin();
-        FirstStatement first = mayBeFirst ? new FirstStatement(current, statement, sql) : null;
+        boolean mayCombine = current != null && CombinedStatement.isCreatedBy(method, args) && current.mayCombine(sql);
+        CombinedStatement combined = mayCombine ? new CombinedStatement(current, statement, sql) : null;
+        boolean mayWait = current != null
+                ? current.mayWait(sql)
+                : ordinaryWaits() != null && !SqlTextScanner.beginsWithWrite(sql);
+        Bindings bindings = mayWait ? new Bindings(!method.getName().equals("createStatement")) : null;
         return Proxies.create(
-                method.getReturnType(), new StatementHandle(this, current, handle.ownIfAny(), statement, sql, first));
+                method.getReturnType(),
+                new StatementHandle(this, current, handle.ownIfAny(), statement, sql, combined, bindings));
+    }
+
+    /** Returns null unless a statement outside a run may have to wait. */
+    private OrdinaryWaits ordinaryWaits() {
+        return handle.decidingReads.hasAny() ? OrdinaryRequest.currentWaits() : null;
     }
 
     /**
@@ -221,12 +236,14 @@ public final class ConnectionHandle implements InvocationHandler {
         if (method.getName().equals("unwrap")) {
             LostContext.checkWork(); // The library would not see what the driver's own interface writes.
             handle.mayHaveTakenLock();
+            handle.noteOwnWork();
         }
         Object result = Proxies.call(handle.own(), method, args);
         switch (method.getName()) {
             case "setAutoCommit" -> handle.setInOwnTransaction(args[0].equals(false));
             case "commit", "rollback" -> handle.setInOwnTransaction(handle.isInOwnTransaction() && args != null);
             case "setSchema", "setCatalog" -> handle.changedSettings();
+            case "setSavepoint" -> handle.noteOwnWork();
             case "setTransactionIsolation" -> handle.setIsolation(IsolationLevels.fromJdbc((Integer) args[0]));
             default -> {}
         }
@@ -236,8 +253,11 @@ public final class ConnectionHandle implements InvocationHandler {
     /**
      * Tracks transactions and setting changes outside a run. This is called for every statement, so it parses only SQL
      * that looks as if it might change a setting.
+     *
+     * @param bindings null unless the statement may be a read that waits
      */
-    void beforeStatementOutside(Statement statement, String sql, boolean isBatch) throws SQLException {
+    void beforeStatementOutside(Statement statement, String sql, boolean isBatch, Bindings bindings)
+            throws SQLException {
         if (strict) {
             LostContext.checkStrict();
         }
@@ -251,9 +271,30 @@ public final class ConnectionHandle implements InvocationHandler {
             handle.changedSettings();
         }
 
+        noteTextOutside(sql);
+
+        OrdinaryWaits waits = bindings == null ? null : ordinaryWaits();
+        if (waits != null) {
+            waits.before(handle, sql, statement, bindings);
+        }
+        handle.noteOwnWork();
+    }
+
+    /** Notes SQL that is sent outside a run, by itself or in a batch. */
+    void noteTextOutside(String sql) throws SQLException {
         String lowerCase = sql.toLowerCase(Locale.ROOT);
         if (lowerCase.contains("advisory_lock") || lowerCase.contains("get_lock")) {
             handle.mayHaveTakenLock();
+            SessionLocks.mark(handle.own());
+        }
+        if (lowerCase.contains("lock table") || lowerCase.contains("set transaction")) {
+            handle.noteFragileState();
+        }
+
+        if (Survey.isOn()) {
+            Syntax syntax = Dialect.syntaxOf(handle.own());
+            Survey.statement(
+                    null, sql, () -> SqlTextScanner.outline(sql, syntax).shape());
         }
     }
 

@@ -48,7 +48,7 @@ final class MovableStatement implements InvocationHandler, Maintenance.Movable {
             if (session.beforeBegin(maintenance -> maintenance.add(movable))) {
                 return Proxies.create(method.getReturnType(), movable);
             }
-        } else if (!FirstStatement.isImmutable(result)) { // The metadata, for example, refers to its connection.
+        } else if (!CombinedStatement.isImmutable(result)) { // The metadata, for example, refers to its connection.
             session.beforeBegin(Maintenance::keepConnection);
         }
         return result;
@@ -69,7 +69,7 @@ final class MovableStatement implements InvocationHandler, Maintenance.Movable {
             if (!method.getReturnType().isPrimitive()) {
                 maintenance.keepConnection();
             }
-        } else if (invocation.args.stream().allMatch(FirstStatement::isImmutable)) {
+        } else if (invocation.args.stream().allMatch(CombinedStatement::isImmutable)) {
             configuration.add(invocation);
         } else { // The driver may have consumed a stream, and the application may change an array.
             maintenance.keepConnection();

@@ -38,8 +38,10 @@ final class StatementHandle implements InvocationHandler {
     private final Statement statement;
     /** The SQL of a prepared or callable statement, or "" for a plain statement. */
     private final String prepared;
-    /** Non-null only if the statement may be sent together with the SQL that begins its branch. */
-    private final FirstStatement first;
+    /** Non-null only if the statement may be sent together with the library's SQL. */
+    private final CombinedStatement combined;
+    /** Non-null only if the statement may be a read that waits. */
+    private final Bindings bindings;
     /**
      * Bound values by parameter index. The SQL scanner needs them to find the setting's name and scope in a call such
      * as set_config(?, ?, ?).
@@ -56,13 +58,15 @@ final class StatementHandle implements InvocationHandler {
             Connection connection,
             Statement statement,
             String prepared,
-            FirstStatement first) {
+            CombinedStatement combined,
+            Bindings bindings) {
         this.handle = handle;
         this.origin = origin;
         this.connection = connection;
         this.statement = statement;
         this.prepared = prepared;
-        this.first = first;
+        this.combined = combined;
+        this.bindings = bindings;
     }
 
     @Override
@@ -85,19 +89,37 @@ final class StatementHandle implements InvocationHandler {
                                 + " and would run there. Create it where you execute it"));
             }
             if (origin == null) {
-                handle.beforeStatementOutside(statement, sql, name.endsWith("Batch"));
+                handle.beforeStatementOutside(statement, sql, name.endsWith("Batch"), readBindings(name, args));
             }
         }
+
+        Work<Object, SQLException> driver = () -> callDriver(method, args);
         if (origin == null) {
-            return Proxies.call(statement, method, args);
+            Object result = driver.call();
+            if (name.equals("addBatch") && args != null) {
+                handle.noteTextOutside(sql);
+            }
+            return result;
         }
 
-        Work<Object, SQLException> driver =
-                () -> first != null ? first.call(method, args) : Proxies.call(statement, method, args);
         Object result = name.startsWith("execute")
                 ? RunThread.waitFor(() -> inside(name, sql, args, driver))
                 : inside(name, sql, args, driver);
         return result instanceof ResultSet rows ? wrap(rows, self) : result;
+    }
+
+    private Object callDriver(Method method, Object[] args) throws SQLException {
+        Object result = combined != null ? combined.call(method, args) : Proxies.call(statement, method, args);
+        if (bindings != null) {
+            bindings.record(method, args);
+        }
+        return result;
+    }
+
+    /** Returns the parameters for an execute method, or null unless it is a proper way to run a read. */
+    private Bindings readBindings(String method, Object[] args) {
+        boolean returnsRows = method.equals("executeQuery") || method.equals("execute");
+        return returnsRows && bindings != null && bindings.isPrepared() == (args == null) ? bindings : null;
     }
 
     /** Handles a method inside a run. {@code driver} invokes the same method on the underlying statement. */
@@ -106,8 +128,9 @@ final class StatementHandle implements InvocationHandler {
         switch (name) {
             case "execute", "executeQuery", "executeUpdate", "executeLargeUpdate" -> {
                 text = origin.parse(sql, parameters);
-                boolean mayBeFirst = first != null && args == null;
-                return origin.execute(text, statement, mayBeFirst ? first.execution(name, text, driver) : driver);
+                boolean mayCombine = combined != null && args == null;
+                Work<Object, SQLException> execution = mayCombine ? combined.execution(name, text, driver) : driver;
+                return origin.execute(text, statement, readBindings(name, args), execution);
             }
             case "executeBatch", "executeLargeBatch" -> {
                 // Scan the batch as one string. The newline keeps a trailing comment from hiding the next statement.

@@ -7,6 +7,7 @@ import io.github.concordattx.FakePostgres;
 import io.github.concordattx.Fixtures;
 import io.github.concordattx.IncomingRequest;
 import io.github.concordattx.internal.branch.Pool;
+import io.github.concordattx.internal.localtx.DecidingReads;
 import java.net.URL;
 import java.net.URLClassLoader;
 import java.nio.file.Files;
@@ -90,7 +91,8 @@ class IdGeneratorsTest {
             assertThat(IdGenerators.mayBeCalling(pool, withSpring)).isTrue();
 
             IncomingRequest request = Fixtures.incoming();
-            request.run(() -> ConnectionHandle.open(pool, false).close());
+            request.run(() ->
+                    ConnectionHandle.open(pool, new DecidingReads(), false).close());
             request.finish(200);
 
             assertThat(IdGenerators.mayBeCalling(pool, withSpring)).isFalse();

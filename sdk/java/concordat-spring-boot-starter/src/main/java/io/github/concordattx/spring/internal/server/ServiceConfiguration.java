@@ -35,6 +35,7 @@ public final class ServiceConfiguration {
                 .signingKeys(properties.keys())
                 .requireKey(properties.acceptsTransactions() && !isTrainingRun())
                 .testMode(TestModeConfiguration.isOn(beans))
+                .readWaits(options.readWaits())
                 .tracing(tracing)
                 .name(StringUtils.hasText(options.name()) ? options.name() : applicationName(environment))
                 .threads(options.threads() != null ? options.threads() : ServerThreads.count(environment));

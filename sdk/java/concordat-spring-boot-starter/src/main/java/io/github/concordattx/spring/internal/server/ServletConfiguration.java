@@ -78,7 +78,7 @@ public final class ServletConfiguration {
      * Returns a function that maps a request to its route options. These come from the first matching entry of
      * {@code concordat.routes}, or from the service's defaults if no entry matches.
      */
-    private static Function<HttpServletRequest, Route> routes(ConcordatProperties properties) {
+    static Function<HttpServletRequest, Route> routes(ConcordatProperties properties) {
         Route others = properties.service().toRoute();
         List<Rule> rules = properties.routes().stream()
                 .flatMap(entry -> entry.paths().stream().map(path -> Rule.of(path, entry, properties.service())))

@@ -76,6 +76,8 @@ public record ConcordatProperties(
      *     see each other's writes.
      * @param discardDeclinedWrites Whether a transaction may commit without the writes that a handler committed before it
      *     responded with a 4xx status. Such writes are always rolled back.
+     * @param readWaits Whether a read on which a write depends waits for the undecided transactions that may have changed
+     *     its result. Turn this off only if the handlers lock the rows that they decide on.
      * @param name Name of this service, used to identify its holds. Defaults to spring.application.name.
      * @param maxHolds Maximum number of connections per pool that can be held between calls, or 0 to disable holds.
      *     Defaults to three quarters of the pool size.
@@ -89,6 +91,7 @@ public record ConcordatProperties(
             @DefaultValue("60s") Duration maxTimeout,
             boolean independent,
             boolean discardDeclinedWrites,
+            @DefaultValue("true") boolean readWaits,
             String name,
             Integer maxHolds,
             Integer threads,
@@ -98,7 +101,7 @@ public record ConcordatProperties(
         public Route toRoute() {
             return incoming == null
                     ? null
-                    : new Route(incoming, isolation, maxTimeout, independent, discardDeclinedWrites);
+                    : new Route(incoming, isolation, maxTimeout, independent, discardDeclinedWrites, readWaits);
         }
     }
 
@@ -116,7 +119,8 @@ public record ConcordatProperties(
             Isolation isolation,
             Duration maxTimeout,
             Boolean independent,
-            Boolean discardDeclinedWrites) {
+            Boolean discardDeclinedWrites,
+            Boolean readWaits) {
 
         public RouteOverride {
             Assert.notEmpty(paths, "each entry of concordat.routes needs paths");
@@ -132,7 +136,8 @@ public record ConcordatProperties(
                     Objects.requireNonNullElse(isolation, defaults.isolation()),
                     Objects.requireNonNullElse(maxTimeout, defaults.maxTimeout()),
                     Objects.requireNonNullElse(independent, defaults.independent()),
-                    Objects.requireNonNullElse(discardDeclinedWrites, defaults.discardDeclinedWrites()));
+                    Objects.requireNonNullElse(discardDeclinedWrites, defaults.discardDeclinedWrites()),
+                    Objects.requireNonNullElse(readWaits, defaults.readWaits()));
         }
     }
 

@@ -205,6 +205,7 @@ public final class TransactionAdvice implements MethodInterceptor {
                     .maxRetries(options.maxRetries())
                     .hold(options.hold())
                     .onePhaseCommit(options.onePhaseCommit())
+                    .readWaits(options.readWaits())
                     .isolation(options.isolation());
             return new Definition(transaction, List.of(options.noRollbackFor()));
         } catch (IllegalArgumentException e) {

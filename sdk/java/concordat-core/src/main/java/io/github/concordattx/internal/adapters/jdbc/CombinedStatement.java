@@ -1,7 +1,7 @@
 package io.github.concordattx.internal.adapters.jdbc;
 
 import io.github.concordattx.Work;
-import io.github.concordattx.internal.branch.BeginCarrier;
+import io.github.concordattx.internal.branch.Carrier;
 import io.github.concordattx.internal.branch.SqlText;
 import io.github.concordattx.internal.localtx.Session;
 import java.lang.constant.Constable;
@@ -12,22 +12,19 @@ import java.sql.ResultSet;
 import java.sql.SQLException;
 import java.sql.Statement;
 import java.util.Arrays;
-import java.util.HashMap;
-import java.util.List;
 import java.util.Locale;
-import java.util.Map;
 import java.util.Set;
 import java.util.UUID;
 
 /**
- * Saves a round trip by sending the SQL that begins a branch together with the application's first {@code
- * PreparedStatement}.
+ * Saves a round trip by sending the library's SQL together with a {@code PreparedStatement} of the application: the
+ * begin with the branch's first statement, and a wait with its read.
  *
  * <p>The SQL of a prepared statement cannot change. For one execution, this class therefore substitutes another
  * statement, which has the library's SQL as a prefix, and binds the same parameters to it. The optimization applies
  * only if the application has done nothing with the original but bind immutable values.
  */
-final class FirstStatement {
+final class CombinedStatement {
     /**
      * The maximum number of parameters in an eligible statement. Even with the prefix's parameters added, the total
      * stays within the limit of every driver version.
@@ -44,20 +41,17 @@ final class FirstStatement {
             "clearWarnings",
             "cancel");
 
-    /** A recorded call such as {@code setInt(1, 42)}, to be replayed on the substitute. */
-    private record Binding(Method setter, List<Object> args) {}
-
     private final Session session;
     private final Statement original;
     private final String sql;
-    private final Map<Integer, Binding> bindings = new HashMap<>();
+    private final Bindings bindings = new Bindings(true);
 
     /** Whether the application has so far done nothing with the statement but bind immutable values. */
     private boolean onlyBound = true;
     /** The combined statement if the latest execution used it, or null. Another thread may cancel it. */
     private volatile PreparedStatement substitute;
 
-    FirstStatement(Session session, Statement original, String sql) {
+    CombinedStatement(Session session, Statement original, String sql) {
         this.session = session;
         this.original = original;
         this.sql = sql;
@@ -80,7 +74,7 @@ final class FirstStatement {
         Object result = Proxies.call(target(method.getName(), args), method, args);
 
         if (wasOnlyBound && bindsImmutableValue(method, args)) {
-            bindings.put((Integer) args[0], new Binding(method, Arrays.asList(args)));
+            bindings.record(method, args);
             onlyBound = true;
         }
         return result;
@@ -129,7 +123,7 @@ final class FirstStatement {
 
     private static boolean bindsImmutableValue(Method method, Object[] args) {
         boolean binds = method.getName().startsWith("set") && args.length >= 2;
-        return binds && Arrays.stream(args).allMatch(FirstStatement::isImmutable);
+        return binds && Arrays.stream(args).allMatch(CombinedStatement::isImmutable);
     }
 
     static boolean isImmutable(Object value) {
@@ -142,14 +136,14 @@ final class FirstStatement {
 
     /**
      * Returns the action that implements a no-argument execute method, such as {@code executeUpdate()}. If the
-     * statement is eligible for the optimization, the action is a {@link BeginCarrier}, which lets the branch add its
+     * statement is eligible for the optimization, the action is a {@link Carrier}, which lets the branch add its
      * prefix. Otherwise, this method returns the {@code alone} argument, which executes the original statement
      * unchanged.
      */
     Work<Object, SQLException> execution(String method, SqlText text, Work<Object, SQLException> alone)
             throws SQLException {
         boolean qualifies = onlyBound && isSingleAndFullyBound() && suitsMethod(method, text) && hasDefaultOptions();
-        return qualifies ? new BeginCarrier<>(alone, this::prepareSubstitute, () -> result(method)) : alone;
+        return qualifies ? new Carrier<>(alone, this::prepareSubstitute, () -> result(method)) : alone;
     }
 
     /** Returns the value that the named execute method would have returned on the original statement. */
@@ -169,7 +163,7 @@ final class FirstStatement {
      */
     private boolean isSingleAndFullyBound() {
         long placeholders = sql.chars().filter(c -> c == '?').count();
-        return !sql.contains(";") && placeholders == bindings.size() && placeholders <= MAX_PARAMETERS;
+        return !sql.contains(";") && placeholders == bindings.count() && placeholders <= MAX_PARAMETERS;
     }
 
     /**
@@ -204,11 +198,7 @@ final class FirstStatement {
         session.opened(combined);
         substitute = combined;
 
-        for (Binding binding : bindings.values()) {
-            Object[] args = binding.args.toArray();
-            args[0] = (Integer) args[0] + prefixParameters;
-            Proxies.call(combined, binding.setter, args);
-        }
+        bindings.bindTo(combined, prefixParameters);
         return combined;
     }
 }

@@ -5,7 +5,8 @@ import java.sql.PreparedStatement;
 import java.sql.SQLException;
 
 /**
- * An application statement that can be sent in the same round trip as the SQL that begins its branch.
+ * An application statement that can be sent in the same round trip as the SQL that begins its branch, or as
+ * its own {@link ReadWait}.
  *
  * <p>For example, the first UPDATE of a PostgreSQL branch can be sent as
  * {@code CALL begin_branch(...); SAVEPOINT ...; UPDATE ...}. The {@link Dialect} decides whether to combine the
@@ -16,7 +17,7 @@ import java.sql.SQLException;
  * @param result returns the value that {@code alone} would have returned. Call it after skipping the prefix's results
  *     in the combined statement
  */
-public record BeginCarrier<T>(Work<T, SQLException> alone, Combiner combiner, Work<T, SQLException> result)
+public record Carrier<T>(Work<T, SQLException> alone, Combiner combiner, Work<T, SQLException> result)
         implements Work<T, SQLException> {
     /** Prepares the statement with an SQL prefix and binds its own parameters. The combiner also closes it later. */
     public interface Combiner {
