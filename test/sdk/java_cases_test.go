@@ -186,6 +186,20 @@ var javaCases = []Case{
 		x, y := c.Rows()
 		c.Script(Op("annotated_rollback", x.Add(1), c.Call(y.Add(1)))).Fails("rollback-only", "rolled back")
 	}},
+	{Name: "Spring/Hibernate's check and write under a mutex loses no update", Layer: AdapterRule, Run: func(c *C) {
+		x := c.Row("a")
+		increment := Op("synchronized", Op("increment").With("row", x.ID))
+		first := leftUndecided(c, increment)
+		follows(c, c.App, func() { first.Commit(1) }, increment)
+		x.Is(102)
+
+		Concurrently(3, func(int) {
+			for range 5 {
+				c.Script(WithoutRetries(c.Call(increment))).OK()
+			}
+		})
+		x.Becomes(117)
+	}},
 	{Name: "Spring/Hibernate's entities from before the transaction forbid a retry", Layer: AdapterRule, Run: func(c *C) {
 		x := c.Row("a")
 		c.Script(Op("load").With("row", x.ID), Transaction(Op("increment").With("row", x.ID), c.InRun(1, c.Replies(409, "failed conflict")))).

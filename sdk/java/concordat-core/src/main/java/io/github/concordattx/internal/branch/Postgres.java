@@ -139,31 +139,28 @@ final class Postgres extends Dialect {
             hasDerivedReceipt = true;
             return true;
         }
-        boolean isCertain = isPreparedEvenIfOnlyRead(watched);
-        return isCertain || !checksNotifications ? askForReceipt(isCertain) : askForReceiptOrNotifications();
+        pending.add(nameBranch(isPreparedEvenIfOnlyRead(watched)) + ", concordat.notifying_code()");
+        List<String> cells = forgettingReceiptsOnError(this::flush);
+        return keepReceipt(cells.get(cells.size() - 2))
+                || (checksNotifications && mayHaveNotified(cells.getLast()) && askForReceipt());
     }
 
     /**
      * The commit of a branch that only read would deliver a notification that stored code has sent. A branch that may
      * have reached such code is therefore prepared, which PostgreSQL refuses if a notification is pending.
      */
-    private boolean askForReceiptOrNotifications() throws SQLException {
-        pending.add(nameBranch(false) + ", concordat.notifying_code()");
-        List<String> cells = forgettingReceiptsOnError(this::flush);
-        if (keepReceipt(cells.get(cells.size() - 2))) {
-            return true;
-        }
-
-        Pattern notifying = StoredCode.compile(cells.getLast(), pool.notifyingCode);
+    private boolean mayHaveNotified(String notifyingCode) {
+        Pattern notifying = StoredCode.compile(notifyingCode, pool.notifyingCode);
         pool.notifyingCode = notifying;
-        return notifying != null && effects.texts.mayMatch(notifying) && askForReceipt(true);
+        return notifying != null && effects.texts.mayMatch(notifying);
     }
 
-    /** Calls name_branch, which returns a receipt, or NULL if the branch needs no prepare. */
-    private boolean askForReceipt(boolean evenIfOnlyRead) throws SQLException {
-        return keepReceipt(forgettingReceiptsOnError(() -> query(nameBranch(evenIfOnlyRead))));
+    /** Asks for a receipt even if the branch has only read. */
+    private boolean askForReceipt() throws SQLException {
+        return keepReceipt(forgettingReceiptsOnError(() -> query(nameBranch(true))));
     }
 
+    /** Returns the call of name_branch, which returns a receipt, or NULL if the branch needs no prepare. */
     private String nameBranch(boolean evenIfOnlyRead) {
         // Unless a statement could have taken an advisory lock, the routine skips the search for locks.
         boolean mayLock = sessionLocks.areUsed || effects.sentWrite;
@@ -192,7 +189,7 @@ final class Postgres extends Dialect {
                 throw e;
             }
             run("ROLLBACK TO SAVEPOINT concordat_mark");
-            askForReceipt(true);
+            askForReceipt();
             markAndPrepare(watchedUntil);
         }
         restoreSession();
