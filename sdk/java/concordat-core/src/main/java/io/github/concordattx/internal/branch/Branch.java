@@ -609,8 +609,9 @@ public final class Branch {
      */
     public void start(boolean singleStatement, SqlText next, ReadWait wait) {
         asBegin(() -> {
+            await(wait);
             chooseLevel(singleStatement, next);
-            waitAndStart(wait);
+            startAtLevel();
         });
     }
 
@@ -619,8 +620,9 @@ public final class Branch {
         ownRun(() -> {
             dialect.undoStart();
             askFor(IsolationLevels.stricter(scope.isolation(), ofLocalTransaction));
+            await(wait);
             chooseLevel(singleStatement, next);
-            waitAndStart(wait);
+            startAtLevel();
         });
     }
 
@@ -628,7 +630,8 @@ public final class Branch {
     public void startAfter(ReadWait wait) {
         ownRun(() -> {
             dialect.undoStart();
-            waitAndStart(wait);
+            await(wait);
+            startAtLevel();
         });
     }
 
@@ -643,10 +646,13 @@ public final class Branch {
         }
     }
 
-    private void waitAndStart(ReadWait wait) throws SQLException {
+    private void await(ReadWait wait) throws SQLException {
         if (wait != null) {
             dialect.waitBeforeStart(wait);
         }
+    }
+
+    private void startAtLevel() throws SQLException {
         dialect.start(levels.isLowered ? Isolation.READ_COMMITTED : levels.ofBranch);
     }
 
