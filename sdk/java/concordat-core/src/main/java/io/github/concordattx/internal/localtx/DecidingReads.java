@@ -21,7 +21,7 @@ public final class DecidingReads {
     static final int TRIAL_RUNS = 20;
 
     /** A read's shape. An ORM sends the same text whether or not a write follows, so GET and HEAD have their own. */
-    record Key(String shape, boolean ofGet) {}
+    record ReadKey(String shape, boolean ofGet) {}
 
     private static final class Entry {
         int runs;
@@ -29,7 +29,7 @@ public final class DecidingReads {
     }
 
     /** In the order of their last use. */
-    private final SequencedMap<Key, Entry> shapes = new LinkedHashMap<>(16, 0.75f, true);
+    private final SequencedMap<ReadKey, Entry> shapes = new LinkedHashMap<>(16, 0.75f, true);
     /** The branches that an ordinary request has given up on. */
     private final SequencedSet<String> stuck = new LinkedHashSet<>();
 
@@ -41,19 +41,19 @@ public final class DecidingReads {
     }
 
     /** Counts a read's run in a branch. Returns its targets, which are none while it is on trial, or else null. */
-    synchronized List<Target> run(Key key) {
+    synchronized List<Target> run(ReadKey key) {
         Entry entry = entry(key);
         boolean isOnTrial = entry.runs < TRIAL_RUNS;
         entry.runs += isOnTrial ? 1 : 0;
         return isOnTrial || !entry.targets.isEmpty() ? entry.targets : null;
     }
 
-    synchronized List<Target> targets(Key key) {
+    synchronized List<Target> targets(ReadKey key) {
         Entry entry = shapes.get(key);
         return entry == null ? List.of() : entry.targets;
     }
 
-    synchronized void learn(Key key, Target target) {
+    synchronized void learn(ReadKey key, Target target) {
         Entry entry = entry(key);
         if (!entry.targets.contains(target)) {
             List<Target> targets = new ArrayList<>(entry.targets);
@@ -63,7 +63,7 @@ public final class DecidingReads {
         hasAny |= !key.ofGet;
     }
 
-    private Entry entry(Key key) {
+    private Entry entry(ReadKey key) {
         Entry entry = shapes.computeIfAbsent(key, _ -> new Entry());
         if (shapes.size() > MAX_SHAPES) {
             shapes.pollFirstEntry();

@@ -4,7 +4,7 @@ import io.github.concordattx.internal.branch.Parameters;
 import io.github.concordattx.internal.branch.ReadWait;
 import io.github.concordattx.internal.branch.SqlError;
 import io.github.concordattx.internal.branch.Writers;
-import io.github.concordattx.internal.localtx.DecidingReads.Key;
+import io.github.concordattx.internal.localtx.DecidingReads.ReadKey;
 import io.github.concordattx.internal.localtx.Outline.Target;
 import io.github.concordattx.internal.support.Log;
 import io.github.concordattx.internal.support.Timers;
@@ -33,7 +33,7 @@ public final class OrdinaryWaits {
         }
         Outline outline = SqlTextScanner.outline(sql, writers.syntax());
         DecidingReads memory = handle.decidingReads;
-        List<Target> targets = memory.targets(new Key(outline.shape(), false));
+        List<Target> targets = memory.targets(new ReadKey(outline.shape(), false));
         if (targets.isEmpty() || outline.read() == null || !ReadWaits.isFullyBound(outline, parameters)) {
             return;
         }

@@ -4,7 +4,7 @@ import io.github.concordattx.internal.branch.Branch;
 import io.github.concordattx.internal.branch.Parameters;
 import io.github.concordattx.internal.branch.ReadWait;
 import io.github.concordattx.internal.branch.SqlText;
-import io.github.concordattx.internal.localtx.DecidingReads.Key;
+import io.github.concordattx.internal.localtx.DecidingReads.ReadKey;
 import io.github.concordattx.internal.localtx.Outline.Target;
 import io.github.concordattx.internal.wire.Failure;
 import java.sql.Statement;
@@ -29,7 +29,7 @@ final class ReadWaits {
     record Planned(ReadWait readWait, Set<String> tables) {}
 
     /** The names in each of the branch's latest reads. */
-    private final SequencedMap<Key, Set<String>> reads = new LinkedHashMap<>();
+    private final SequencedMap<ReadKey, Set<String>> reads = new LinkedHashMap<>();
     /** The tables that the branch has read although its wait for their writers had ended undecided. */
     private final Set<String> stale = new HashSet<>();
 
@@ -64,7 +64,7 @@ final class ReadWaits {
             return null;
         }
 
-        Key key = new Key(outline.shape(), branch.servesGet());
+        ReadKey key = new ReadKey(outline.shape(), branch.servesGet());
         reads.putLast(key, outline.names());
         if (reads.size() > MAX_READS) {
             reads.pollFirstEntry();

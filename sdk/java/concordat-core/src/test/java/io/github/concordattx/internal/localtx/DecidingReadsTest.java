@@ -2,13 +2,13 @@ package io.github.concordattx.internal.localtx;
 
 import static org.assertj.core.api.Assertions.assertThat;
 
-import io.github.concordattx.internal.localtx.DecidingReads.Key;
+import io.github.concordattx.internal.localtx.DecidingReads.ReadKey;
 import io.github.concordattx.internal.localtx.Outline.Target;
 import java.util.Set;
 import org.junit.jupiter.api.Test;
 
 class DecidingReadsTest {
-    private static final Key READ = new Key("read", false);
+    private static final ReadKey READ = new ReadKey("read", false);
     private static final Target ORDERS = new Target("orders", "orders");
 
     private final DecidingReads memory = new DecidingReads();
@@ -26,19 +26,19 @@ class DecidingReadsTest {
 
     @Test
     void aGetTeachesNothingAboutOtherRequests() {
-        memory.learn(new Key("read", true), ORDERS);
+        memory.learn(new ReadKey("read", true), ORDERS);
         assertThat(memory.hasAny()).isFalse();
         assertThat(memory.targets(READ)).isEmpty();
     }
 
     @Test
     void theLeastRecentlyUsedShapeIsForgotten() {
-        Key unused = new Key("unused", false);
+        ReadKey unused = new ReadKey("unused", false);
         memory.learn(READ, ORDERS);
         memory.learn(unused, ORDERS);
         for (int n = 1; n < DecidingReads.MAX_SHAPES; n++) {
             memory.run(READ);
-            memory.run(new Key("other " + n, false));
+            memory.run(new ReadKey("other " + n, false));
         }
 
         assertThat(memory.targets(READ)).containsExactly(ORDERS);

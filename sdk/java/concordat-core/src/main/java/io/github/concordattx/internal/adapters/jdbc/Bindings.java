@@ -34,6 +34,7 @@ final class Bindings implements Parameters {
     }
 
     /** Drivers take a value when it is bound, so the application may change it before it executes the statement. */
+    @SuppressWarnings("JavaUtilDate")
     private static Object copy(Object value) {
         return switch (value) {
             case Date date -> date.clone();
