@@ -204,6 +204,8 @@ func (p *listPlanner) plan(up []*listProcess) *listPlan {
 	plan.transaction = Retrying(script...).With("name", "lists").With("hold", plan.hold).With("timeout", 5*time.Second).With("deadline", 15*time.Second)
 	if !p.withoutOption {
 		plan.transaction = plan.transaction.With("isolation", "serializable")
+	} else { // waits would make the cycles rare
+		plan.transaction = plan.transaction.With("no_read_waits", true)
 	}
 	return plan
 }

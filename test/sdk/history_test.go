@@ -175,7 +175,7 @@ func (b *historyBed) join(i int, language, variant string, env ...string) *listM
 			pools.A.Port = b.relayPort
 			pools.Strict.Port = b.relayPort
 		}
-		app := b.StartApp(b.t, language, variant, pools, append(env, fmt.Sprint("SERVICE_NAME=service-", i))...)
+		app := b.StartApp(b.t, language, variant, pools, append(env, noReadWaits, fmt.Sprint("SERVICE_NAME=service-", i))...)
 		m.process.Store(&listProcess{app, language, map[string]*Database{"a": first, "b": second}})
 	}
 	m.restart()

@@ -50,7 +50,9 @@ func TestIsolation(t *testing.T) {
 					d.SetMaxIdleConns(0) // only new sessions get the setting
 					d.SetMaxIdleConns(poolSize)
 				}
-				target := in.target(t, language, variant, setup.engine)
+
+				// These tests show what the database does by itself, which a read that waits would hide.
+				target := in.target(t, language, variant, setup.engine, noReadWaits)
 				target.Run(t, warmUp, false)
 				testHermitage(t, target, setup.name)
 				t.Run("long race", func(t *testing.T) { testLongRace(t, target, setup.name) })
@@ -69,7 +71,7 @@ func TestIsolation(t *testing.T) {
 			t.Run(fmt.Sprintf("%s/audit/%s+%s", language, engines[0], engines[1]), func(t *testing.T) {
 				a := in.databases[engines[0]][0]
 				b := in.databases[engines[1]][1]
-				app := in.StartApp(t, language, variant, Pools{A: a.Pool(12), B: b.Pool(12), Strict: a.Pool(1)})
+				app := in.StartApp(t, language, variant, Pools{A: a.Pool(12), B: b.Pool(12), Strict: a.Pool(1)}, noReadWaits)
 				target := &Target{System: in.System, App: app, A: a, B: b}
 				target.Run(t, Case{Run: auditWithoutLocks}, false)
 				target.Run(t, Case{Run: auditDuringTransfers}, false)
@@ -97,7 +99,7 @@ func testHermitage(t *testing.T, target *Target, database string) {
 // prevents plays the schedules of an anomaly with local and with global transactions, which must agree. It returns the
 // word for the guide's table.
 func prevents(c *C, level sql.IsolationLevel, anomaly string) string {
-	service := roundRobin(c, c.App, replica(c)) + "/" + strings.ReplaceAll(strings.ToLower(level.String()), " ", "-")
+	service := roundRobin(c, c.App, c.Peer(c.Pools, noReadWaits)) + "/" + strings.ReplaceAll(strings.ToLower(level.String()), " ", "-")
 
 	word := "yes"
 	for _, s := range schedules {

@@ -125,7 +125,7 @@ func (s *subject) run(t *testing.T, of shape, n int, inTransaction, withMemory b
 	s.post(t, harness.Op("store", r.steps...))
 	script := harness.Op("recall")
 	if inTransaction {
-		script = harness.Op("transaction", script).With("timeout", harness.Timeout).With("hold", r.holds).With("max_retries", 0)
+		script = harness.Op("transaction", script).With("timeout", harness.Timeout).With("hold", r.holds).With("max_retries", 0).With("no_read_waits", true)
 	}
 
 	memory := func() float64 { return 0 }
