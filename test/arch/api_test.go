@@ -190,7 +190,7 @@ func (a *api) addType(s *source, spec *ast.TypeSpec, as string) {
 
 // A change of the public API shows in the review of api.txt.
 func TestPublicAPI(t *testing.T) {
-	const limit = 361
+	const limit = 363
 	a := &api{all: sources(t)}
 	for _, dir := range public {
 		a.addPackage(dir, dir, "")

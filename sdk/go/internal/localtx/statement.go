@@ -183,26 +183,7 @@ func (scope *Scope) start(s *Statement, from Source, batch []sqltext.SQL) error 
 		return err
 	}
 
-	// Reject the statement if it would get weaker isolation than the application may expect. There are three cases:
-	//
-	//   - An earlier call in the hold locked some rows, but released the locks by rolling back its local transaction.
-	//     The rows may have changed since then, so writing now could cause a lost update.
-	//   - The statement could read from the snapshot of an earlier one, or lack the locks that it expects.
-	//   - It writes to a table that the branch has read while another's changes to it were undecided.
-	if err := s.checkReleasedLocks(); err != nil {
-		return err
-	}
-	s.planWait(scope, b.Branch)
-	if err := s.renewSnapshot(); err != nil {
-		return err
-	}
-	if err := s.checkSnapshot(); err != nil {
-		return err
-	}
-	if err := s.noteTables(); err != nil {
-		return err
-	}
-	if err := s.noteAccesses(); err != nil {
+	if err := s.ensureIsolation(); err != nil {
 		return err
 	}
 
@@ -222,6 +203,30 @@ func (scope *Scope) start(s *Statement, from Source, batch []sqltext.SQL) error 
 
 	// This check comes last, because any of the steps above may send SQL.
 	return s.checkLastValues(from.Handle)
+}
+
+// ensureIsolation starts the branch again if that helps, and rejects the statement if it would still get weaker isolation
+// than the application may expect. There are three cases:
+//
+//   - An earlier call in the hold locked some rows, but released the locks by rolling back its local transaction.
+//     The rows may have changed since then, so writing now could cause a lost update.
+//   - The statement could read from the snapshot of an earlier one, or lack the locks that it expects.
+//   - It writes to a table that the branch has read while another's changes to it were undecided.
+func (s *Statement) ensureIsolation() error {
+	if err := s.checkReleasedLocks(); err != nil {
+		return err
+	}
+	s.planWait(s.branch.scope, s.branch.Branch)
+	if err := s.renewSnapshot(); err != nil {
+		return err
+	}
+	if err := s.checkSnapshot(); err != nil {
+		return err
+	}
+	if err := s.noteTables(); err != nil {
+		return err
+	}
+	return s.noteAccesses()
 }
 
 // analyze scans statements, and asks the server how it reads them if their text does not tell.
