@@ -58,6 +58,15 @@ func TestReadIsStaleOnlyIfABranchCouldChangeIt(t *testing.T) {
 	}
 }
 
+// The writer's transaction keeps the row's earlier version in the index.
+func TestEarlierVersionOfAKeyIsNoInsert(t *testing.T) {
+	d := newPostgres(t)
+	d.withCoupons()
+	d.client("long", "UPDATE coupon SET n = 0 WHERE id = 2")
+	d.do(d.app, "UPDATE coupon SET code = 'new' WHERE id = 1")
+	d.want(d.app, awaitWriters(readCoupon, "'{}'", "'{coupon}'", 0), "")
+}
+
 const readCoupon = "SELECT n FROM coupon WHERE id = 1"
 
 func TestReadWaitsUntilThePreparedBranchCommits(t *testing.T) {
@@ -159,7 +168,8 @@ func TestProbeLeavesNoWrite(t *testing.T) {
 	d := newPostgres(t)
 	d.withCoupons()
 	d.do(d.app, "CREATE SEQUENCE visits", "CREATE VIEW counted AS SELECT nextval('visits')")
-	d.want(d.app, awaitWriters("SELECT * FROM coupon, counted WHERE id = 1", "'{}'", "'{coupon}'", 0), "")
+	d.client("long", "UPDATE coupon SET n = 0 WHERE id = 2")
+	d.want(d.app, awaitWriters("SELECT * FROM coupon, counted WHERE id = 1", "'{}'", "'{coupon}'", 0), "coupon")
 	d.want(d.app, "SELECT concat(nextval('visits'), count(*)) FROM pg_prepared_statements WHERE name ~ '^concordat'", "10")
 }
 

@@ -50,7 +50,7 @@ END
 $$;
 
 -- Notes a row if an open transaction has changed or locked it, and ends a probe that takes too long.
-CREATE OR REPLACE FUNCTION concordat.note_row(parent oid, partition oid, place tid, inserter xid, changer xid, deadline timestamptz)
+CREATE OR REPLACE FUNCTION concordat.note_row(parent oid, partition oid, place tid, changer xid, deadline timestamptz)
 RETURNS boolean STABLE SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 DECLARE
 	unused text;
@@ -59,8 +59,7 @@ BEGIN
 		RAISE program_limit_exceeded;
 	END IF;
 
-	-- A visible row whose insert is in progress belongs to this transaction, so no other can have changed it.
-	IF (concordat.is_in_progress(changer) OR concordat.has_update_in_progress(changer, partition)) AND NOT concordat.is_in_progress(inserter) THEN
+	IF concordat.is_in_progress(changer) OR concordat.has_update_in_progress(changer, partition) THEN
 		unused := set_config('concordat.changed_rows', concat(current_setting('concordat.changed_rows'), ' ', parent, '/', partition, '/', place), true);
 	END IF;
 	RETURN true;
@@ -70,13 +69,13 @@ $$;
 -- The filter that a probe adds to each table. Its low cost makes it the first, so that it also sees a row that the query
 -- rejects now but may accept later. horizon is the age of the oldest open transaction, and an id with a negative age is no
 -- multixact. A SET clause would make each row several times as expensive, so it qualifies every name.
-CREATE OR REPLACE FUNCTION concordat.visit_row(parent oid, partition oid, place tid, inserter xid, changer xid, horizon integer, deadline timestamptz)
+CREATE OR REPLACE FUNCTION concordat.visit_row(parent oid, partition oid, place tid, changer xid, horizon integer, deadline timestamptz)
 RETURNS boolean STABLE COST 0.001 LANGUAGE plpgsql AS $$
 BEGIN
 	RETURN pg_catalog.int4gt(pg_catalog.age(changer), horizon)
 			AND (pg_catalog.xideqint4(changer, 0) OR pg_catalog.int4le(pg_catalog.mxid_age(changer), 0))
 			AND pg_catalog.timestamptz_lt(pg_catalog.clock_timestamp(), deadline)
-		OR concordat.note_row(parent, partition, place, inserter, changer, deadline);
+		OR concordat.note_row(parent, partition, place, changer, deadline);
 END
 $$;
 
@@ -176,7 +175,7 @@ BEGIN
 			query := regexp_replace(query, format('(?<![\w"])("?)%s\1\s*\.\s*(?="?%s(?!\w))',
 				regexp_replace(btrim(t.schema, '"'), '\W', '\\\&', 'g'), regexp_replace(t.relname, '\W', '\\\&', 'g')), '', 'gi');
 		END IF;
-		substitutes := concat_ws(', ', substitutes, format('%1$I AS NOT MATERIALIZED (SELECT * FROM %2$s.%1$I WHERE concordat.visit_row(%3$L, tableoid, ctid, xmin, xmax, %4$s, %5$L))',
+		substitutes := concat_ws(', ', substitutes, format('%1$I AS NOT MATERIALIZED (SELECT * FROM %2$s.%1$I WHERE concordat.visit_row(%3$L, tableoid, ctid, xmax, %4$s, %5$L))',
 			t.relname, t.schema, t.oid, age(pg_snapshot_xmin(pg_current_snapshot())::xid),
 			to_json(clock_timestamp() + CASE WHEN is_thorough THEN interval '200 ms' ELSE interval '10 ms' END) #>> '{}')); -- whatever the DateStyle
 	END LOOP;
