@@ -708,7 +708,7 @@ public final class Branch {
     public ConcordatException requireDeclaredLevel(String problem) {
         // Name the option that applies to this request. An application can be both a service and a caller, and the
         // isolation level set on its routes does not apply to the transactions that it begins.
-        boolean isService = run.role == RunState.Role.SERVICE;
+        boolean isService = run.role == RunState.Role.SERVICE || run.survey != null;
         String owner = !isService ? "the outermost transaction" : hasEarlierCalls ? "the whole service" : "the route";
         String inSpring = isService
                 ? "concordat.service.isolation=read-committed"

@@ -9,6 +9,7 @@ import java.nio.file.Files;
 import java.nio.file.Path;
 import java.nio.file.StandardOpenOption;
 import java.security.CodeSource;
+import java.util.Arrays;
 import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
@@ -88,6 +89,7 @@ public final class Survey {
         List<StackFrame> candidates = StackWalker.getInstance(StackWalker.Option.RETAIN_CLASS_REFERENCE)
                 .walk(frames -> frames.takeWhile(frame -> !beginsRequest(frame))
                         .filter(frame -> frame.getLineNumber() > 0
+                                && !isOfAspect(frame)
                                 && !LIBRARY_OR_PROXY
                                         .matcher(frame.getClassName())
                                         .matches())
@@ -110,6 +112,13 @@ public final class Survey {
         return (frame.getClassName().endsWith(".ConcordatFilter")
                         && frame.getMethodName().equals("serve"))
                 || frame.getClassName().equals("org.springframework.test.web.servlet.TestDispatcherServlet");
+    }
+
+    /** An aspect around every repository would be the site of all statements. */
+    private static boolean isOfAspect(StackFrame frame) {
+        return Arrays.stream(frame.getDeclaringClass().getDeclaredAnnotations())
+                .anyMatch(annotation ->
+                        annotation.annotationType().getName().equals("org.aspectj.lang.annotation.Aspect"));
     }
 
     private static boolean isInDirectory(StackFrame frame) {
