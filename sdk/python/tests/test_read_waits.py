@@ -220,3 +220,10 @@ def test_a_survey_refuses_a_second_snapshot_where_mysql_would(
                 connection.commit()
         incoming.end(200)
     assert ("earlier one, and miss" in (tmp_path / "records").read_text()) == is_refused
+
+
+def test_an_ordinary_read_in_a_pipeline_does_not_wait() -> None:
+    server = OrdinaryServer()
+    vars(server)["pgconn"] = SimpleNamespace(pipeline_status=1)
+    with Service().ordinary("POST", "/"):
+        assert not server.before(CHECK)

@@ -155,3 +155,25 @@ for (const [sql, isMarked] of [
     assert.deepEqual([countOf(log, "exempt_locks"), countOf(log, "'checked'")], [Number(isMarked), Number(isMarked)]);
   });
 }
+
+test("an error of an ordinary wait restarts a transaction only if that is empty", async (t) => {
+  const send = await ordinaryRequests(t, (text) => {
+    if (text.includes("await_writers")) throw new Error();
+  });
+  const inTransaction = (statements: string[]) => async (pool: pg.Pool) => {
+    const client = await pool.connect();
+    for (const sql of statements) {
+      await client.query(sql);
+      client.getTransactionStatus = () => (sql === "COMMIT" ? "I" : "T");
+    }
+    client.release();
+  };
+
+  const first = await send("POST", inTransaction(["BEGIN", CHECK, "COMMIT"]));
+  assert.deepEqual(first, ["BEGIN", "wait", "ROLLBACK", "BEGIN", CHECK, "COMMIT"]);
+
+  // PostgreSQL ignores a second BEGIN.
+  const later = await send("POST", inTransaction(["BEGIN", WRITE, "BEGIN", CHECK, "COMMIT"]));
+  assert.deepEqual(later.slice(3, 5), ["SAVEPOINT concordat_wait", "wait"]);
+  assert.ok(!later.includes("ROLLBACK"));
+});

@@ -14,7 +14,7 @@ import { namedText } from "../../wire/errors.js";
 import { checkVersion, unsupportedVersion } from "../versions.js";
 import { markWrapped, overridden, wrapped } from "../wrapped.js";
 import { keepContext, refuseEscapes, textOf } from "./instrument.js";
-import { heldOn, noteOrdinary } from "./ordinary.js";
+import { heldOn, noteOrdinary, noteUnseen } from "./ordinary.js";
 import { type Callback, callBack, checkNotReplaced, type Driver, drainBefore, join, type PoolOptions } from "./pool.js";
 import { Values } from "./values.js";
 
@@ -182,6 +182,13 @@ export function instrumentMysql2(module: object): void {
     watchOrdinary(Connection, base, method);
     refuseEscapes(base, method, "mysql", (error, args) => deliver(Promise.reject(error), commandOf(Connection, args)));
   }
+
+  // A statement from `prepare` reaches the connection only as a command.
+  const { addCommand } = base;
+  base.addCommand = function (this: object, command: unknown) {
+    if (!isCommand(command)) noteUnseen(this);
+    return addCommand.call(this, command);
+  };
 
   // `keepContext` binds callback arguments to the async context. pool.query() passes its callback inside a Command
   // instead, so bind that callback here.

@@ -45,6 +45,12 @@ export function noteOrdinaryCheckout(pool: Pool, isVisible: boolean): void {
   if (surveyFile()) checkoutSite = site();
 }
 
+/** Records that a connection runs a command whose text is unknown, so that its transaction may no longer be empty. */
+export function noteUnseen(connection: object): void {
+  const use = uses.get(connection);
+  if (use) use.opening = undefined;
+}
+
 /** Returns the queue in which the application's work on a connection must be put, if a read is waiting there. */
 export function heldOn(connection: object): (() => void)[] | undefined {
   const use = uses.get(connection);
@@ -56,11 +62,14 @@ type Details = Omit<OrdinaryConnection, "query" | "opening">;
 /**
  * Records a statement that is about to reach a driver. If it must wait, returns a function that starts the wait. The
  * statement must then go into `heldOn`. `before` is called at the end of the wait, before that queue is emptied.
+ *
+ * `mayOpen` is false if a BEGIN could leave earlier work in the transaction.
  */
 export function noteOrdinary(
   connection: object,
   syntax: Syntax,
   text: string,
+  mayOpen = true,
 ): ((details: Details, before?: () => void) => void) | undefined {
   const use = useOf(connection);
   if (use.isBranch || use.isWaitSending) return undefined;
@@ -69,7 +78,7 @@ export function noteOrdinary(
   if (use.pool || pooledConnections.has(connection)) recordStatement(text, syntax, checkoutSite);
 
   const { opening } = use;
-  use.opening = OPENING.test(text) ? [...(opening ?? []), text] : undefined;
+  use.opening = (opening || mayOpen) && OPENING.test(text) ? [...(opening ?? []), text] : undefined;
 
   const waits = ordinaryWaits();
   const pool = use.pool ?? waits?.latestPool;

@@ -120,11 +120,11 @@ function watchOrdinary(prototype: Client): void {
 
   Reflect.set(prototype, "query", function (this: Client & { readyForQuery?: boolean }, ...args: unknown[]) {
     const [config] = args;
-    const startWait = noteOrdinary(this, "postgres", textOf(config));
 
     // Behind other statements, the state of the transaction is not known yet.
+    const status = this.readyForQuery ? this.getTransactionStatus?.() : undefined;
+    const startWait = noteOrdinary(this, "postgres", textOf(config), status === "I");
     if (startWait && this.readyForQuery && !isCursor(config)) {
-      const status = this.getTransactionStatus?.();
       startWait({ parameters: new Values(valuesIn(args)).copy, isInTransaction: status ? status !== "I" : undefined });
     }
 

@@ -89,6 +89,8 @@ def _wait_in_postgres(
 ) -> list[str]:
     """Return the branches that stayed undecided. An error leaves the application's transaction as it was."""
     driver = driver_of(connection)
+    if getattr(getattr(driver, "pgconn", None), "pipeline_status", 0):  # psycopg would report an error too late
+        return []
     has_work = driver.is_in_transaction() if hasattr(driver, "is_in_transaction") else driver.info.transaction_status
     if has_work:
         query(connection, "SAVEPOINT concordat_wait")

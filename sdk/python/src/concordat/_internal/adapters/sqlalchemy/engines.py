@@ -535,7 +535,7 @@ def _watch_ordinary(dialect: object, name: str, database: _Engine) -> None:
         if not isinstance(cursor, Cursor) and (connection := getattr(execution, "root_connection", None)):
             request = note_ordinary(database.dialect, statement, lambda: connection.connection.dbapi_connection)
             if request and name != "do_executemany":
-                parameters = args[0] if name == "do_execute" else None
+                parameters = args[0] if args and name == "do_execute" else options.get("parameters")
                 driver = connection.connection.dbapi_connection
                 request.before(database, driver, connection.get_transaction(), statement, parameters)
         return original(cursor, statement, *args, **options)
