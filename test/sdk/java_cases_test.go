@@ -30,7 +30,9 @@ var javaCases = []Case{
 		keepsOuterLock(c, func(steps ...Step) Result { return c.Script(Op("connection", steps...).With("db", "b")) })
 	}},
 	{Name: "JDBC/a session with an earlier session lock is not terminated", Layer: DatabaseRule, On: withSessions, Run: func(c *C) {
-		keepsLockedSession(c, func(steps ...Step) Result { return c.Script(OnConnection("a", steps...)) })
+		// In MariaDB and MySQL, the connection stays marked, which would change the wait policy of other cases.
+		app := c.StartApp(c.Pools)
+		keepsLockedSession(c, func(steps ...Step) Result { return c.PostTo(app, "/run", nil, OnConnection("a", steps...)) })
 	}},
 	{Name: "JDBC/the error of a replayed transaction is no rollback of its one-phase commit", On: []Engine{MariaDB}, Run: func(c *C) {
 		pools, arm := losesNextCommit(c)
