@@ -176,7 +176,9 @@ func (c code) row(prefix string, asTarget bool) string {
 	switch {
 	case c.kind == "function":
 		end = "("
-	case c.kind != "procedure" && asTarget:
+	case c.kind == "procedure":
+		start = `\bcall\b.*` + start
+	case asTarget:
 		start, end = "^", "$"
 	}
 

@@ -30,7 +30,7 @@ func TestRowsFollowCallsViewsAndTriggers(t *testing.T) {
 
 	want := []string{
 		`locks \bbalances\b`, `locks \brecursive(`, `locks \breport\b`, `locks \breserve(`, `locks \btouch(`,
-		`locks:gaps \badd_once\b`, `locks:gaps \bbalances\b`, `locks:gaps \breport\b`, `locks:gaps \breserve(`,
+		`locks:gaps \bbalances\b`, `locks:gaps \bcall\b.*\badd_once\b`, `locks:gaps \breport\b`, `locks:gaps \breserve(`,
 		`locks:gaps ^balances$`, `locks:gaps ^booking$`, `locks:gaps ^report$`, `locks:gaps ^visit$`,
 		`locks:read \bplain(`, `locks:read ^entries$`, `locks:read ^ledger$`, `locks:read ^orders$`,
 	}

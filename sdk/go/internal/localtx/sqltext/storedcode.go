@@ -11,7 +11,10 @@ import (
 // GainAccesses adds the accesses of the triggers, routines and views that the statements in batch reach in MariaDB or
 // MySQL. It reports whether they name code that locks rows.
 func (t *Traits) GainAccesses(code branch.StoredCode, batch []SQL) (locks bool) {
-	locks = code.Locking != nil && slices.ContainsFunc(batch, func(sql SQL) bool { return code.Locking.MatchString(sql.Text) })
+	names := func(pattern *regexp.Regexp) bool {
+		return pattern != nil && slices.ContainsFunc(batch, func(sql SQL) bool { return pattern.MatchString(sql.Text) })
+	}
+	locks = names(code.Locking)
 
 	var subjects []string
 	if t.Write && (code.Reading != nil || code.Gaps != nil) {
@@ -24,10 +27,13 @@ func (t *Traits) GainAccesses(code branch.StoredCode, batch []SQL) (locks bool) 
 	if matches(code.Reading) {
 		t.gain(SnapshotRead)
 	}
-	if locks || matches(code.Gaps) {
+	joins := matches(code.Gaps) || !t.Write && names(code.Gaps)
+	if joins {
 		t.gain(JoinedWrite)
+	} else if locks {
+		t.gain(LockingRead)
 	}
-	t.PlainRead = t.PlainRead && !locks
+	t.PlainRead = t.PlainRead && !locks && !joins
 	return locks
 }
 

@@ -16,7 +16,9 @@ export function accessesWith({ locking, reading, gaps }: StoredCode, statement: 
     const subjects = [tokens.map(({ text }) => text).join(" "), ...names];
     if (subjects.some((subject) => reading?.test(subject))) gained.add("read");
     if (subjects.some((subject) => gaps?.test(subject))) gained.add("join");
+  } else if (gaps?.test(statement.text)) {
+    gained.add("join");
   }
-  if (locking?.test(statement.text)) gained.add("join");
+  if (!gained.has("join") && locking?.test(statement.text)) gained.add("lock");
   return [...accesses, ...[...gained].filter((access) => !accesses.includes(access))];
 }

@@ -21,8 +21,10 @@ def accesses_with(code: StoredCode, statement: Statement) -> list[Access]:
             gained.append("read")
         if any(matches(code.gaps, subject) for subject in subjects):
             gained.append("join")
-    if matches(code.locking, statement.text):
+    elif matches(code.gaps, statement.text):
         gained.append("join")
+    if "join" not in gained and matches(code.locking, statement.text):
+        gained.append("lock")
     return statement.accesses + [access for access in dict.fromkeys(gained) if access not in statement.accesses]
 
 

@@ -75,16 +75,19 @@ final class Accesses {
     /** Adds the accesses of the routines, views and triggers that the SQL may reach. */
     static SqlText withStoredCode(SqlText text, StoredCode code, Supplier<Outline> outlines) {
         boolean reads = false;
-        boolean joins = code.locks(text.sql());
+        boolean joins;
         if (text.has(SqlText.Trait.WRITE) && (code.reading() != null || code.gaps() != null)) {
             Outline outline = outlines.get();
-            Collection<String> tables = joins || text.accesses().contains(Access.JOIN)
+            Collection<String> tables = text.accesses().contains(Access.JOIN)
                     ? outline.names()
                     : outline.targets().stream().map(Outline.Target::table).toList();
             reads = reaches(code.reading(), outline, tables);
-            joins |= reaches(code.gaps(), outline, tables);
+            joins = reaches(code.gaps(), outline, tables);
+        } else {
+            joins = code.gaps() != null && code.gaps().matcher(text.sql()).find();
         }
-        if (!reads && !joins) {
+        boolean locks = !joins && code.locks(text.sql());
+        if (!reads && !joins && !locks) {
             return text;
         }
 
@@ -94,6 +97,9 @@ final class Accesses {
         }
         if (joins && !accesses.contains(Access.JOIN)) {
             accesses.add(Access.JOIN);
+        }
+        if (locks && !accesses.contains(Access.LOCK)) {
+            accesses.add(Access.LOCK);
         }
         return text.withAccesses(accesses);
     }
