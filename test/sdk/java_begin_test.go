@@ -66,13 +66,14 @@ func (f firstStatements) post(steps ...Step) Result {
 }
 
 // observe runs a step after others, in a transaction that rolls back. It returns the step's result and round trips.
+// Read waits are off, because a read that waits carries its savepoint too.
 func (f firstStatements) observe(db string, step Step, earlier ...Step) (result string, trips int64) {
 	f.Helper()
 	start := f.Then(func() { f.counter.Trips.Store(0) })
 	stop := f.Then(func() { trips = f.counter.Trips.Load() })
 	steps := slices.Concat(earlier, []Step{start, step, stop, Fail(500)})
 
-	result = f.post(Transaction(Op("connection", steps...).With("db", db))).Fails("other", "failed on purpose").Last()
+	result = f.post(Transaction(Op("connection", steps...).With("db", db)).With("no_read_waits", true)).Fails("other", "failed on purpose").Last()
 	return result, trips
 }
 

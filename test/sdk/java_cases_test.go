@@ -250,12 +250,12 @@ var javaCases = []Case{
 	}},
 	{Name: "Spring/the advice to declare an isolation level fits the role, and works", Layer: AdapterRule, On: []Engine{MariaDB, MySQL}, Run: func(c *C) {
 		x := c.Row("a")
-		lookUp := Begin("a", x.Read()).With("isolation", "repeatable-read")
+		lookUp := Begin("a", x.Read(), x.Exec(0)).With("isolation", "repeatable-read")
 		c.Transaction(c.Call(lookUp, Begin("a", x.Read()))).Fails("rollback-only", "of the route", "concordat.service.isolation=read-committed")
 
 		SetSession(c, "SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ", "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED")
 		y := c.Row("strict")
-		work := []Step{Query("strict", y.Select()), Begin("strict", y.Exec(1), Query("strict", y.Select()))}
+		work := []Step{y.Exec(0), Begin("strict", y.Exec(1), Query("strict", y.Select()))}
 		c.Transaction(work...).Fails("rollback-only", "@ConcordatTransaction(isolation = Isolation.READ_COMMITTED)")
 		c.Script(Op("annotated_read_committed", work...)).OK()
 		y.Is(101)

@@ -4,7 +4,6 @@ import java.sql.Connection;
 import java.sql.PreparedStatement;
 import java.sql.ResultSet;
 import java.sql.SQLException;
-import java.sql.Types;
 import java.util.Collection;
 import java.util.Collections;
 import java.util.Locale;
@@ -17,7 +16,12 @@ final class AwaitWriters implements Writers {
     /** A read's values may be bound twice in one statement, for which older drivers allow 32,767 parameters. */
     private static final int MAX_VALUES = 10_000;
 
-    private static final int OWN_PARAMETERS = 4;
+    /**
+     * The driver has the server describe a statement with an untyped parameter. It then learns that the rows have no
+     * fixed size, and gives that statement a round trip of its own.
+     */
+    private static final String TEXT_ARRAY = "CAST(? AS pg_catalog.text[])";
+
     private static final String SAVEPOINT = "SAVEPOINT concordat_wait";
 
     private AwaitWriters() {}
@@ -35,14 +39,16 @@ final class AwaitWriters implements Writers {
     }
 
     static int countParameters(ReadWait wait) {
-        return OWN_PARAMETERS + values(wait);
+        return 3 + values(wait) + (wait.skipped.isEmpty() ? 0 : 1);
     }
 
     /** Returns the call. It depends only on the number of values, so that the driver can keep it prepared. */
     static String sql(ReadWait wait) {
         String casts = String.join(", ", Collections.nCopies(values(wait), "CAST(? AS pg_catalog.text)"));
         String values = casts.isEmpty() ? "'{}'" : "ARRAY[" + casts + "]";
-        return "SELECT branch, table_name FROM concordat.await_writers(?, " + values + ", ?, ?, ?)";
+        String skipped = wait.skipped.isEmpty() ? "'{}'" : TEXT_ARRAY;
+        return "SELECT branch, table_name FROM concordat.await_writers(?, " + values + ", " + TEXT_ARRAY + ", ?, "
+                + skipped + ")";
     }
 
     /** Binds the call's parameters, after the first {@code offset} of the statement. */
@@ -52,10 +58,12 @@ final class AwaitWriters implements Writers {
             wait.parameters.bindTo(call, offset + 1);
         }
 
-        int last = offset + countParameters(wait);
-        call.setObject(last - 2, tables(wait), Types.OTHER);
-        call.setInt(last - 1, Math.toIntExact(wait.limitOn(connection)));
-        call.setObject(last, array(wait.skipped), Types.OTHER);
+        int next = offset + 2 + values(wait);
+        call.setString(next, tables(wait));
+        call.setInt(next + 1, Math.toIntExact(wait.limitOn(connection)));
+        if (!wait.skipped.isEmpty()) {
+            call.setString(next + 2, array(wait.skipped));
+        }
     }
 
     /** Without the query, the routine cannot find the read's tables. It ignores the names that are not tables. */
