@@ -29,6 +29,7 @@ func (t trx) name() string {
 // graph has sessions by their ids.
 type graph struct {
 	listed       time.Time // when InnoDB made its list
+	isBlind      bool      // that list was stale, so the graph has no transactions
 	sessions     map[string]*sqldb.Session
 	transactions map[string]trx    // of all sessions in that list
 	locks        map[string]string // what each waiter waits for
@@ -134,6 +135,7 @@ func waitOf(t trx, edges []rowWait, byID map[string][]trx) *sqldb.Wait {
 func (m *manager) readBlindGraph(ctx context.Context) (*graph, error) {
 	all, err := m.readMonitor(ctx)
 	g := newGraph()
+	g.isBlind = true
 	for session, t := range all {
 		if t.isWaiting {
 			g.add(strconv.FormatUint(session, 10)).Wait = &sqldb.Wait{Duration: t.waited, IsBlind: true}

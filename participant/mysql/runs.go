@@ -55,8 +55,14 @@ func (m *manager) readBranches(ctx context.Context, sessions []uint64) (map[uint
 	return branches, err
 }
 
-// probeTime lets a probe outlast the next list of transactions.
-const probeTime = listEvery + 45*time.Millisecond
+// probeTime returns how long a probe must wait to outlast the next list of transactions, given the time since the previous
+// one. On a busy machine, an agent misses some moments, and gets a stale list at others.
+func probeTime(sinceList time.Duration) time.Duration {
+	if sinceList > time.Second { // nothing has waited meanwhile
+		sinceList = 0
+	}
+	return max(sinceList, listEvery) + 45*time.Millisecond
+}
 
 // probes finds the runs of prepared branches. The lock of waitReader guards it.
 type probes struct {
@@ -64,6 +70,7 @@ type probes struct {
 	sent    map[string]string    // the markers of the last round's probes, by the comments of their statements
 	markers map[string]time.Time // the uncommitted markers, and when each was first seen or last probed
 	found   map[string]string    // the markers of prepared transactions, by InnoDB's id
+	listed  time.Time            // when the last fresh list was made
 }
 
 // runKeyOf returns the receipt.RunKey of a marker, or 0.
@@ -133,8 +140,14 @@ func (m *manager) probe(slots chan struct{}, comment, marker string, deadline ti
 	}
 }
 
-// advance forgets the transactions that have ended, and takes the results of the last probes.
-func (r *waitReader) advance(g *graph) {
+// advance forgets the transactions that have ended, and takes the results of the last probes. It returns the time since
+// the previous list.
+func (r *waitReader) advance(g *graph) (sinceList time.Duration) {
+	if g.isBlind { // it does not show which have ended
+		return 0
+	}
+	sinceList, r.probes.listed = g.listed.Sub(r.probes.listed), g.listed
+
 	known := map[string]sqldb.Session{}
 	found := map[string]string{}
 	for _, t := range g.transactions {
@@ -151,11 +164,12 @@ func (r *waitReader) advance(g *graph) {
 		}
 	}
 	r.branches, r.probes.found, r.probes.sent = known, found, map[string]string{}
+	return sinceList
 }
 
 // identifyBranches fills in the branches among the sessions, as far as they are known, and asks for the others.
 func (m *manager) identifyBranches(ctx context.Context, g *graph, processes map[uint64]process) error {
-	m.waits.advance(g)
+	sinceList := m.waits.advance(g)
 	known, found := m.waits.branches, m.waits.probes.found
 
 	// Only the chains that begin at this database's branches matter. The longest waits come first.
@@ -209,7 +223,7 @@ func (m *manager) identifyBranches(ctx context.Context, g *graph, processes map[
 		}
 	}
 	if needsProbe {
-		m.sendProbes(markers, g.listed.Add(probeTime))
+		m.sendProbes(markers, g.listed.Add(probeTime(sinceList)))
 	}
 
 	if err := m.addUnknown(ctx, g, unknown); err != nil || !isBlind {

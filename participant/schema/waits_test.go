@@ -163,6 +163,20 @@ func TestAgentFindsThePreparedBranchThatBlocks(t *testing.T) {
 	})
 }
 
+// On a busy machine, the agent misses some of the moments at which InnoDB's list is read.
+func TestSlowAgentFindsThePreparedBranchThatBlocks(t *testing.T) {
+	d := newMySQL(t)
+	a := d.withRows()
+	holder, waiter := d.client("long", lockRow(1)), d.client("long")
+	holder.prepare()
+	defer d.commit(a, holder.branch)
+
+	waiter.send(lockRow(1))
+	waiter.awaitWait(a, func(own sqldb.Session, all map[string]sqldb.Session) bool {
+		return waitsFor(holder)(own, all) || retry.Sleep(t.Context(), 300*time.Millisecond) != nil
+	})
+}
+
 // A victim that is merely ahead in a queue would free nothing.
 func TestSessionAheadInAQueueIsNoHolder(t *testing.T) {
 	onBoth(t, func(d *database) {
