@@ -38,6 +38,10 @@ func TestReadIsStaleOnlyIfABranchCouldChangeIt(t *testing.T) {
 		{"UPDATE coupon SET n = 0 WHERE id = 1", "SELECT EXISTS (SELECT FROM coupon WHERE code = $1 AND n = 0)", "{c1}", "coupon"},
 		{"UPDATE coupon SET n = 0 WHERE id = 1", "WITH a AS (SELECT sum(n) FROM coupon WHERE code = $1) TABLE a", `{"c2''); --"}`, ""},
 		{"UPDATE coupon SET n = 0 WHERE id = 1", "SELECT n FROM coupon WHERE id = 2 GROUP BY id", "{}", "coupon"}, // cannot be judged
+		{"UPDATE coupon SET n = 0 WHERE id = 1", "SELECT 1 / (n - 1) FROM coupon WHERE id = $1", "{1}", "coupon"},
+		{"UPDATE coupon SET n = 0 WHERE id = 1", "SELECT 1 / (n - 1) FROM coupon WHERE id = $1", "{2}", ""},
+		{"UPDATE coupon SET n = 0 WHERE id = 1", "SELECT (SELECT n FROM coupon WHERE id IN (2, 3))", "{}", ""},
+		{"UPDATE coupon SET n = 0 WHERE id = 1", "SELECT n FROM coupon WHERE id < $1", "{1.5}", "coupon"}, // only the probe fails
 		{"UPDATE coupon SET code = 'new' WHERE id = 1", "SELECT count(*) FROM coupon WHERE code = 'new'", "{}", "coupon"},
 		{"DELETE FROM coupon WHERE id = 1", "SELECT count(*) FROM coupon WHERE id = ANY ($1)", `{"{1,2}"}`, "coupon"},
 		{"INSERT INTO coupon VALUES (6, 'c6')", "SELECT n FROM coupon WHERE id = 6", "{}", "coupon"},

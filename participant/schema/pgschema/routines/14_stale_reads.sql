@@ -1,14 +1,17 @@
 -- Whether a read could return other rows once the open transactions have committed. docs/design/libraries/reads.md has
 -- the rules. The routines run the application's query with the privileges of their caller, and roll back all that it does.
 --
---   concordat.changed_rows  " TABLE/PARTITION/CTID" for each row of the query that an open transaction has changed or locked
+--   concordat.changed_rows  " TABLE/PARTITION/CTID" for each row of the query that an open transaction has changed or locked,
+--                           or '' if the probe stops at the first
 
--- Returns the tables and views that these names denote for the caller. If names is NULL, it takes those of the query.
+-- Returns the application's tables and views that these names denote for the caller. If names is NULL, it takes those of
+-- the query.
 CREATE OR REPLACE FUNCTION concordat.tables_named(names text[], query text, caller_path text)
 RETURNS oid[] SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 DECLARE
 	part CONSTANT text := '(?:"(?:[^"]|"")+"|[[:alpha:]_][\w$]*)';
 	name text;
+	id oid;
 	tables oid[] := '{}';
 BEGIN
 	IF names IS NULL THEN
@@ -17,7 +20,10 @@ BEGIN
 
 	name := set_config('search_path', caller_path, true); -- so the rest qualifies every name
 	FOREACH name IN ARRAY names LOOP
-		tables := pg_catalog.array_append(tables, pg_catalog.to_regclass(name)::pg_catalog.oid);
+		id := pg_catalog.to_regclass(name);
+		IF pg_catalog.oidge(id, 16384) AND id OPERATOR(pg_catalog.<>) ALL (tables) THEN
+			tables := pg_catalog.array_append(tables, id);
+		END IF;
 	END LOOP;
 	RETURN tables;
 EXCEPTION WHEN insufficient_privilege OR invalid_name OR syntax_error OR feature_not_supported THEN
@@ -53,14 +59,19 @@ $$;
 CREATE OR REPLACE FUNCTION concordat.note_row(parent oid, partition oid, place tid, changer xid, deadline timestamptz)
 RETURNS boolean STABLE SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 DECLARE
-	unused text;
+	noted text;
 BEGIN
 	IF clock_timestamp() >= deadline THEN
 		RAISE program_limit_exceeded;
 	END IF;
 
 	IF concordat.is_in_progress(changer) OR concordat.has_update_in_progress(changer, partition) THEN
-		unused := set_config('concordat.changed_rows', concat(current_setting('concordat.changed_rows'), ' ', parent, '/', partition, '/', place), true);
+		noted := concat(' ', parent, '/', partition, '/', place);
+		IF current_setting('concordat.changed_rows', true) <> '' THEN
+			noted := set_config('concordat.changed_rows', current_setting('concordat.changed_rows') || noted, true);
+		ELSE
+			RAISE SQLSTATE 'YC000' USING MESSAGE = noted;
+		END IF;
 	END IF;
 	RETURN true;
 END
@@ -107,105 +118,138 @@ BEGIN
 END
 $$;
 
--- Prepares and runs a query with the caller's search path, and undoes all its effects except those on the statistics.
--- changed_rows is NULL if the query has failed.
-CREATE OR REPLACE FUNCTION concordat.probe(query text, parameters text[], caller_path text, explains boolean, OUT changed_rows text, OUT plan jsonb)
-SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
+-- Runs a query with the caller's search path, and undoes all its effects except those on the statistics. changed_rows is
+-- NULL if the query has failed. Only a thorough probe goes on after the first changed row, returns the plan, and tells
+-- whether the query fails on its data, as by a division by zero.
+CREATE OR REPLACE FUNCTION concordat.probe(query text, parameters text[], caller_path text, is_thorough boolean,
+	OUT changed_rows text, OUT plan jsonb, OUT fails_on_data boolean)
+SET search_path = pg_catalog, pg_temp SET plan_cache_mode = force_custom_plan LANGUAGE plpgsql AS $$
 DECLARE
-	preparation CONSTANT text := 'PREPARE concordat_probe AS ' || query;
-	execution text;
+	preparation text;
+	is_prepared boolean;
 	parameter text;
 	unused text;
 BEGIN
-	FOREACH parameter IN ARRAY parameters LOOP
-		execution := concat_ws(', ', execution, quote_nullable(parameter));
-	END LOOP;
-	execution := concat('EXECUTE concordat_probe', '(' || execution || ')');
+	IF parameters <> '{}' THEN -- only PREPARE infers their types
+		preparation := 'PREPARE concordat_probe AS ' || query;
+		FOREACH parameter IN ARRAY parameters LOOP
+			unused := concat_ws(', ', unused, quote_nullable(parameter));
+		END LOOP;
+		query := 'EXECUTE concordat_probe(' || unused || ')';
+	END IF;
 
 	BEGIN
-		-- Only a plain index scan in this process counts its entries and its rows alike.
-		unused := concat(set_config('enable_seqscan', 'off', true), set_config('enable_bitmapscan', 'off', true), set_config('jit', 'off', true),
-			set_config('max_parallel_workers_per_gather', '0', true), set_config('plan_cache_mode', 'force_custom_plan', true),
-			set_config('concordat.changed_rows', '', true),
-			set_config('transaction_read_only', 'on', true), set_config('search_path', caller_path, true)); -- so the block qualifies every name
-		EXECUTE preparation;
-		IF explains THEN
-			EXECUTE pg_catalog.textcat('EXPLAIN (ANALYZE, TIMING OFF, FORMAT JSON) ', execution) INTO plan;
-		ELSE
-			EXECUTE execution;
+		unused := concat(set_config('transaction_read_only', 'on', true), set_config('search_path', caller_path, true)); -- so the block qualifies every name
+		IF preparation IS NOT NULL THEN
+			EXECUTE preparation;
+			is_prepared := true;
 		END IF;
-		DEALLOCATE concordat_probe;
-		changed_rows := pg_catalog.current_setting('concordat.changed_rows');
-		RAISE SQLSTATE 'YC000';
-	EXCEPTION
-		WHEN SQLSTATE 'YC000' THEN
-		WHEN OTHERS OR query_canceled THEN
-			IF EXISTS (SELECT FROM pg_prepared_statements WHERE name = 'concordat_probe') THEN -- no rollback removes it
-				DEALLOCATE concordat_probe;
-			END IF;
-			IF SQLSTATE IN ('57014', '55P03', '40P01') THEN -- the read itself would have been canceled, or have waited for the lock
-				RAISE;
-			END IF;
+		IF is_thorough THEN
+			EXECUTE pg_catalog.textcat('EXPLAIN (FORMAT JSON) ', query) INTO plan;
+			unused := pg_catalog.set_config('concordat.changed_rows', ' ', true);
+		END IF;
+		EXECUTE query;
+		RAISE SQLSTATE 'YC000' USING MESSAGE = pg_catalog.concat(pg_catalog.current_setting('concordat.changed_rows', true));
+	EXCEPTION WHEN OTHERS OR query_canceled THEN
+		IF is_prepared OR SQLSTATE = '42P05' THEN -- no rollback removes it, and a cancellation may have left one
+			DEALLOCATE concordat_probe;
+		END IF;
+
+		IF SQLSTATE = 'YC000' THEN
+			changed_rows := ltrim(SQLERRM);
+		ELSIF SQLSTATE IN ('57014', '55P03', '40P01') THEN -- the read itself would have been canceled, or have waited for the lock
+			RAISE;
+		ELSE
+			fails_on_data := plan IS NOT NULL AND left(SQLSTATE, 2) IN ('21', '22');
+		END IF;
 	END;
 END
 $$;
 
 -- Returns the tables in which the query has met a row that is being changed, and those in which it may have missed a new
--- one. Without is_thorough, it is faster and may return more.
-CREATE OR REPLACE FUNCTION concordat.stale_tables(query text, parameters text[], tables oid[], caller_path text, is_thorough boolean, OUT changed oid[], OUT suspect oid[])
+-- one. Without is_thorough, it is faster and may return other tables, but returns none only if the result is current.
+--
+-- It runs before every read that may decide a write, so it uses loops where a query would cost several times as much. The
+-- caller must have turned off the plans that await_writers does.
+CREATE OR REPLACE FUNCTION concordat.stale_tables(query text, parameters text[], tables oid[], caller_path text, is_thorough boolean,
+	OUT changed oid[], OUT suspect oid[], OUT fails_on_data boolean)
 SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 DECLARE
+	parent oid;
+	id oid;
 	t record;
 	substitutes text;
-	before record;
 	result record;
+	-- For each table, partition and index: its parent table, and its statistics before the probe.
+	parents oid[];
+	ids oid[];
+	indexes oid[];
+	scans bigint[];
+	entries bigint[];
+	rows bigint[];
 BEGIN
 	changed := '{}';
 	suspect := tables;
-	IF query IS NULL OR parameters IS NULL OR NOT current_setting('track_counts')::boolean THEN
+	IF query IS NULL OR parameters IS NULL OR current_setting('track_counts') = 'off' THEN
 		RETURN;
 	END IF;
 
-	-- A common table expression hides the table of its name, unless that is qualified.
-	FOR t IN SELECT oid, relname, relkind, relnamespace::regnamespace::text AS schema FROM pg_class WHERE oid = ANY (tables) LOOP
-		IF t.relkind NOT IN ('r', 'p') THEN -- the rows of a view have no xmax
+	FOREACH parent IN ARRAY tables LOOP
+		SELECT relname, relkind, relhassubclass, relnamespace::regnamespace::text AS schema,
+			ARRAY[oid] AS parts, ARRAY(SELECT indexrelid FROM pg_index WHERE indrelid = parent) AS indexes
+		INTO t FROM pg_class WHERE oid = parent;
+		IF (t.relkind IN ('r', 'p')) IS NOT TRUE THEN -- the rows of a view have no xmax
 			RETURN;
+		ELSIF t.relhassubclass THEN
+			t.parts := ARRAY(
+				WITH RECURSIVE parts (part) AS (VALUES (parent) UNION ALL SELECT inhrelid FROM parts JOIN pg_inherits ON inhparent = part) TABLE parts);
+			t.indexes := ARRAY(SELECT indexrelid FROM pg_index WHERE indrelid = ANY (t.parts));
 		END IF;
+
+		indexes := indexes || t.indexes;
+		FOREACH id IN ARRAY t.parts || t.indexes LOOP
+			parents := parents || parent;
+			ids := ids || id;
+			scans := scans || pg_stat_get_xact_numscans(id);
+			entries := entries || pg_stat_get_xact_tuples_returned(id);
+			rows := rows || pg_stat_get_xact_tuples_fetched(id);
+		END LOOP;
+
+		-- A common table expression hides the table of its name, unless that is qualified.
 		IF strpos(lower(query), lower(btrim(t.schema, '"'))) > 0 THEN
 			query := regexp_replace(query, format('(?<![\w"])("?)%s\1\s*\.\s*(?="?%s(?!\w))',
 				regexp_replace(btrim(t.schema, '"'), '\W', '\\\&', 'g'), regexp_replace(t.relname, '\W', '\\\&', 'g')), '', 'gi');
 		END IF;
 		substitutes := concat_ws(', ', substitutes, format('%1$I AS NOT MATERIALIZED (SELECT * FROM %2$s.%1$I WHERE concordat.visit_row(%3$L, tableoid, ctid, xmax, %4$s, %5$L))',
-			t.relname, t.schema, t.oid, age(pg_snapshot_xmin(pg_current_snapshot())::xid),
-			to_json(clock_timestamp() + CASE WHEN is_thorough THEN interval '200 ms' ELSE interval '10 ms' END) #>> '{}')); -- whatever the DateStyle
+			t.relname, t.schema, parent, age(pg_snapshot_xmin(pg_current_snapshot())::xid),
+			btrim(to_json(clock_timestamp() + CASE WHEN is_thorough THEN interval '200 ms' ELSE interval '10 ms' END)::text, '"'))); -- whatever the DateStyle
 	END LOOP;
 
-	-- A sequential scan does not count the rows that it cannot see. An index scan counts their entries.
-	WITH RECURSIVE parts (parent, id) AS (
-		SELECT id, id FROM unnest(tables) AS id UNION ALL SELECT parent, inhrelid FROM parts JOIN pg_inherits ON inhparent = id
-	), scanned (parent, id, is_index) AS (
-		SELECT parent, id, false FROM parts UNION ALL SELECT parent, indexrelid, true FROM parts JOIN pg_index ON indrelid = id
-	)
-	SELECT array_agg(parent) AS parents, array_agg(id) AS ids, array_agg(is_index) AS are_indexes, array_agg(pg_stat_get_xact_numscans(id)) AS scans,
-		array_agg(pg_stat_get_xact_tuples_returned(id)) AS entries, array_agg(pg_stat_get_xact_tuples_fetched(id)) AS rows
-	INTO before FROM scanned;
-
-	result := concordat.probe(format(E'WITH %s SELECT pg_catalog.count(q.*) FROM (%s\n) AS q', substitutes, query), parameters, caller_path, is_thorough);
-	IF result.changed_rows IS NULL THEN
-		RETURN;
+	query := format(E'WITH %s SELECT pg_catalog.count(q.*) FROM (%s\n) AS q', substitutes, query);
+	result := concordat.probe(query, parameters, caller_path, is_thorough);
+	fails_on_data := result.fails_on_data;
+	IF fails_on_data THEN -- the error has erased the noted rows, and one of them may be its cause
+		result := concordat.probe(query, parameters, caller_path, false);
+	ELSIF result.changed_rows IS NOT NULL THEN
+		-- A sequential scan does not count the rows that it cannot see. An index scan counts their entries.
+		suspect := '{}';
+		FOR i IN 1 .. cardinality(ids) LOOP
+			id := ids[i];
+			IF id <> ALL (indexes) THEN
+				CONTINUE WHEN pg_stat_get_xact_numscans(id) = scans[i];
+			ELSIF pg_stat_get_xact_tuples_returned(id) - entries[i] = pg_stat_get_xact_tuples_fetched(id) - rows[i] THEN
+				CONTINUE;
+			ELSIF is_thorough AND pg_stat_get_xact_tuples_fetched(id) - rows[i] >= pg_stat_get_xact_numscans(id) - scans[i] THEN
+				-- If each lookup of a unique key has found its row, the other entries are other versions of that row.
+				CONTINUE WHEN concordat.looks_up_keys(result.plan, id);
+			END IF;
+			suspect := suspect || parents[i];
+		END LOOP;
 	END IF;
 
-	suspect := ARRAY(
-		SELECT parent FROM unnest(before.parents, before.ids, before.are_indexes, before.scans, before.entries, before.rows) AS b (parent, id, is_index, scans, entries, rows)
-		WHERE CASE WHEN NOT is_index THEN pg_stat_get_xact_numscans(id) > scans
-			WHEN pg_stat_get_xact_tuples_returned(id) - entries = pg_stat_get_xact_tuples_fetched(id) - rows THEN false
-			-- If each lookup of a unique key has found its row, the other entries are other versions of that row.
-			WHEN is_thorough AND pg_stat_get_xact_tuples_fetched(id) - rows >= pg_stat_get_xact_numscans(id) - scans THEN NOT concordat.looks_up_keys(result.plan, id)
-			ELSE true
-		END);
 	IF result.changed_rows <> '' THEN
 		changed := ARRAY(
-			SELECT DISTINCT split_part(noted, '/', 1)::oid FROM string_to_table(ltrim(result.changed_rows), ' ') AS noted
+			SELECT DISTINCT split_part(noted, '/', 1)::oid FROM string_to_table(result.changed_rows, ' ') AS noted
 			WHERE CASE WHEN is_thorough THEN concordat.is_changed_by_another(split_part(noted, '/', 2)::oid, split_part(noted, '/', 3)::tid) ELSE true END);
 	END IF;
 END

@@ -90,10 +90,10 @@ BEGIN
 		EXIT WHEN blocked @> awaited OR clock_timestamp() >= deadline;
 	END LOOP;
 
-	-- A branch that queues behind this one for a row has locked the table even if it has written nothing. Without other
-	-- evidence, that is no reason to refuse a write.
+	-- A branch that queues behind this one for a row has locked the table even if it has written nothing, and a read that
+	-- fails on its data returns no rows. Without other evidence, neither is a reason to refuse a write.
 	RETURN QUERY SELECT w.branch, w.written FROM concordat.writers_of(tables) w WHERE w.branch = ANY (awaited)
-		AND (w.written = ANY (stale.changed) OR w.written = ANY (stale.suspect) AND NOT (is_queued AND w.branch = ANY (blocked)));
+		AND (w.written = ANY (stale.changed) OR w.written = ANY (stale.suspect) AND (stale.fails_on_data OR is_queued AND w.branch = ANY (blocked)) IS NOT TRUE);
 END
 $$;
 
@@ -102,7 +102,9 @@ $$;
 -- returned. Returns the writers that are still undecided.
 CREATE OR REPLACE FUNCTION concordat.await_writers(query text, parameters text[], tables text[], limit_ms integer, skipped text[],
 	caller_path text DEFAULT pg_catalog.current_setting('search_path'))
-RETURNS TABLE (branch text, table_name text) SET search_path = pg_catalog, pg_temp SET plan_cache_mode = force_generic_plan SET enable_seqscan = off SET jit = off
+RETURNS TABLE (branch text, table_name text) SET search_path = pg_catalog, pg_temp SET plan_cache_mode = force_generic_plan SET jit = off
+-- Only a plain index scan in this process counts its entries and its rows alike.
+SET enable_seqscan = off SET enable_bitmapscan = off SET max_parallel_workers_per_gather = 0
 LANGUAGE plpgsql AS $$
 DECLARE
 	ids oid[];
@@ -117,7 +119,6 @@ BEGIN
 
 	BEGIN
 		ids := concordat.tables_named(tables, query, caller_path);
-		ids := ARRAY(SELECT DISTINCT id FROM unnest(ids) AS id WHERE id >= 16384);
 		IF ids <> '{}' THEN
 			stale := concordat.stale_tables(query, parameters, ids, caller_path, false);
 			IF stale.changed || stale.suspect <> '{}' THEN
