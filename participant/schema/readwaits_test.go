@@ -41,7 +41,10 @@ func TestReadIsStaleOnlyIfABranchCouldChangeIt(t *testing.T) {
 		{"UPDATE coupon SET n = 0 WHERE id = 1", "SELECT 1 / (n - 1) FROM coupon WHERE id = $1", "{1}", "coupon"},
 		{"UPDATE coupon SET n = 0 WHERE id = 1", "SELECT 1 / (n - 1) FROM coupon WHERE id = $1", "{2}", ""},
 		{"UPDATE coupon SET n = 0 WHERE id = 1", "SELECT (SELECT n FROM coupon WHERE id IN (2, 3))", "{}", ""},
-		{"UPDATE coupon SET n = 0 WHERE id = 1", "SELECT n FROM coupon WHERE id < $1", "{1.5}", "coupon"}, // only the probe fails
+		{"UPDATE coupon SET n = 0 WHERE id = 1", "SELECT n FROM coupon WHERE id < $1", "{1.5}", "coupon"},  // only the probe fails
+		{"UPDATE coupon SET n = 0 WHERE id = 1", "SELECT xmin FROM coupon WHERE id = $1", "{1}", "coupon"}, // likewise
+		{"UPDATE coupon SET n = 0 WHERE id = 1", "SELECT missing FROM coupon WHERE id = $1", "{1}", ""},
+		{"UPDATE coupon SET n = 0 WHERE id = 1", "SELECT n FROM coupon JOIN missing USING (id)", "{}", ""},
 		{"UPDATE coupon SET code = 'new' WHERE id = 1", "SELECT count(*) FROM coupon WHERE code = 'new'", "{}", "coupon"},
 		{"DELETE FROM coupon WHERE id = 1", "SELECT count(*) FROM coupon WHERE id = ANY ($1)", `{"{1,2}"}`, "coupon"},
 		{"INSERT INTO coupon VALUES (6, 'c6')", "SELECT n FROM coupon WHERE id = 6", "{}", "coupon"},

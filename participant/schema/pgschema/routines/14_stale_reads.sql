@@ -118,11 +118,10 @@ BEGIN
 END
 $$;
 
--- Runs a query with the caller's search path, and undoes all its effects except those on the statistics. changed_rows is
--- NULL if the query has failed. Only a thorough probe goes on after the first changed row, returns the plan, and tells
--- whether the query fails on its data, as by a division by zero.
+-- Runs a query with the caller's search path, and undoes all its effects except those on the statistics. It returns either
+-- changed_rows or the SQLSTATE of an error. Only a thorough probe returns the plan, and goes on after the first changed row.
 CREATE OR REPLACE FUNCTION concordat.probe(query text, parameters text[], caller_path text, is_thorough boolean,
-	OUT changed_rows text, OUT plan jsonb, OUT fails_on_data boolean)
+	OUT changed_rows text, OUT plan jsonb, OUT error text)
 SET search_path = pg_catalog, pg_temp SET plan_cache_mode = force_custom_plan LANGUAGE plpgsql AS $$
 DECLARE
 	preparation text;
@@ -160,7 +159,7 @@ BEGIN
 		ELSIF SQLSTATE IN ('57014', '55P03', '40P01') THEN -- the read itself would have been canceled, or have waited for the lock
 			RAISE;
 		ELSE
-			fails_on_data := plan IS NOT NULL AND left(SQLSTATE, 2) IN ('21', '22');
+			error := SQLSTATE;
 		END IF;
 	END;
 END
@@ -178,6 +177,7 @@ DECLARE
 	parent oid;
 	id oid;
 	t record;
+	watched text := query;
 	substitutes text;
 	result record;
 	-- For each table, partition and index: its parent table, and its statistics before the probe.
@@ -217,7 +217,7 @@ BEGIN
 
 		-- A common table expression hides the table of its name, unless that is qualified.
 		IF strpos(lower(query), lower(btrim(t.schema, '"'))) > 0 THEN
-			query := regexp_replace(query, format('(?<![\w"])("?)%s\1\s*\.\s*(?="?%s(?!\w))',
+			watched := regexp_replace(watched, format('(?<![\w"])("?)%s\1\s*\.\s*(?="?%s(?!\w))',
 				regexp_replace(btrim(t.schema, '"'), '\W', '\\\&', 'g'), regexp_replace(t.relname, '\W', '\\\&', 'g')), '', 'gi');
 		END IF;
 		substitutes := concat_ws(', ', substitutes, format('%1$I AS NOT MATERIALIZED (SELECT * FROM %2$s.%1$I WHERE concordat.visit_row(%3$L, tableoid, ctid, xmax, %4$s, %5$L))',
@@ -225,12 +225,9 @@ BEGIN
 			btrim(to_json(clock_timestamp() + CASE WHEN is_thorough THEN interval '200 ms' ELSE interval '10 ms' END)::text, '"'))); -- whatever the DateStyle
 	END LOOP;
 
-	query := format(E'WITH %s SELECT pg_catalog.count(q.*) FROM (%s\n) AS q', substitutes, query);
-	result := concordat.probe(query, parameters, caller_path, is_thorough);
-	fails_on_data := result.fails_on_data;
-	IF fails_on_data THEN -- the error has erased the noted rows, and one of them may be its cause
-		result := concordat.probe(query, parameters, caller_path, false);
-	ELSIF result.changed_rows IS NOT NULL THEN
+	watched := format(E'WITH %s SELECT pg_catalog.count(q.*) FROM (%s\n) AS q', substitutes, watched);
+	result := concordat.probe(watched, parameters, caller_path, is_thorough);
+	IF result.error IS NULL THEN
 		-- A sequential scan does not count the rows that it cannot see. An index scan counts their entries.
 		suspect := '{}';
 		FOR i IN 1 .. cardinality(ids) LOOP
@@ -245,6 +242,13 @@ BEGIN
 			END IF;
 			suspect := suspect || parents[i];
 		END LOOP;
+	ELSIF result.plan IS NOT NULL AND left(result.error, 2) IN ('21', '22') THEN -- such as a division by zero
+		fails_on_data := true;
+		result := concordat.probe(watched, parameters, caller_path, false); -- the error has erased the noted rows, which may be its cause
+	ELSIF result.error IN ('42703', '42P01', '42501') THEN -- a column, table or privilege is missing, perhaps only for the probe
+		IF (concordat.probe(format(E'SELECT FROM (%s\n) AS q LIMIT 0', query), parameters, caller_path, false)).error = result.error THEN
+			suspect := '{}';
+		END IF;
 	END IF;
 
 	IF result.changed_rows <> '' THEN
