@@ -15,16 +15,12 @@ import java.util.List;
 import java.util.Map;
 import java.util.Set;
 import java.util.StringJoiner;
-import java.util.concurrent.ConcurrentHashMap;
 import java.util.stream.Collectors;
 
-/** Finds the {@link Outline} of SQL in one syntax. Applications repeat their texts, so it keeps recent results. */
+/** Finds the {@link Outline} of SQL in one syntax. */
 final class OutlineScanner {
     static final OutlineScanner POSTGRES = new OutlineScanner(false);
     static final OutlineScanner MYSQL = new OutlineScanner(true);
-
-    private static final int MAX_CACHED = 1024;
-    private static final int LONGEST_CACHED = 8192;
 
     private static final Set<String> VERBS = Set.of("insert", "update", "delete", "merge", "replace");
     private static final Set<String> MODIFIERS =
@@ -34,26 +30,14 @@ final class OutlineScanner {
     private static final List<String> TWO_ROWS = List.of("(", "?", ")", ",", "(", "?", ")");
 
     private final boolean mysql;
-    private final Map<String, Outline> cache = new ConcurrentHashMap<>();
+    private final ScanCache<Outline> cache = new ScanCache<>(this::examine);
 
     private OutlineScanner(boolean mysql) {
         this.mysql = mysql;
     }
 
     Outline scan(String sql) {
-        if (sql.length() > LONGEST_CACHED) {
-            return examine(sql);
-        }
-
-        Outline outline = cache.get(sql);
-        if (outline == null) {
-            if (cache.size() >= MAX_CACHED) {
-                cache.clear();
-            }
-            outline = examine(sql);
-            cache.put(sql, outline);
-        }
-        return outline;
+        return cache.get(sql);
     }
 
     private Outline examine(String sql) {

@@ -44,6 +44,12 @@ public final class SqlTextScanner {
     /** Limits the scanning of DO blocks within DO blocks, because each level reads its text again. */
     private static final int DEEPEST_BLOCK = 4;
 
+    // The results for texts without their parameters, and without the session's mode.
+    private static final ScanCache<SqlText> UNBOUND_IN_POSTGRES =
+            new ScanCache<>(sql -> scan(sql, Syntax.POSTGRES, Map.of(), null));
+    private static final ScanCache<SqlText> UNBOUND_IN_MYSQL =
+            new ScanCache<>(sql -> scan(sql, Syntax.MYSQL, Map.of(), null));
+
     private final Set<Trait> traits = EnumSet.noneOf(Trait.class);
     private final Set<Form> forms = EnumSet.noneOf(Form.class);
     /** The settings changed for the current transaction only, as with SET LOCAL. */
@@ -72,7 +78,21 @@ public final class SqlTextScanner {
      * name or scope is passed as a parameter.
      */
     static SqlText scan(String sql, Syntax syntax, Map<Integer, String> parameters) {
+        if (ScanCache.accepts(sql)) {
+            SqlText unbound = (syntax == Syntax.MYSQL ? UNBOUND_IN_MYSQL : UNBOUND_IN_POSTGRES).get(sql);
+            if (parameters.isEmpty() || ignoresParameters(unbound)) {
+                return unbound;
+            }
+        }
         return scan(sql, syntax, parameters, null);
+    }
+
+    /** In a single query or row change, only the arguments of set_config can affect the result. */
+    private static boolean ignoresParameters(SqlText unbound) {
+        return (unbound.has(Form.QUERY) || unbound.has(Form.ROW_CHANGE))
+                && !unbound.has(Form.NOT_FIRST)
+                && unbound.localSettings().isEmpty()
+                && !unbound.has(Trait.SESSION);
     }
 
     /** Scans SQL that has {@link Form#NEEDS_MODE}, given the session's mode for strings, or null. */

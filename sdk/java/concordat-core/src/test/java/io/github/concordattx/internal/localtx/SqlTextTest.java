@@ -87,6 +87,47 @@ class SqlTextTest {
     }
 
     @Test
+    void aShortTextIsScannedOnce() {
+        String sql = "UPDATE accounts SET name = ? WHERE id = ?";
+        SqlText first = SqlTextScanner.scan(sql, Syntax.POSTGRES, Map.of(1, "a"));
+        assertThat(SqlTextScanner.scan(sql, Syntax.POSTGRES, Map.of(1, "b"))).isSameAs(first);
+        assertThat(SqlTextScanner.scan(sql, Syntax.MYSQL, Map.of(1, "b"))).isNotEqualTo(first);
+    }
+
+    @Test
+    void aRememberedScanEqualsANewOne() throws IOException {
+        List<String> texts = Stream.concat(
+                        Fixtures.shared("statements.json")
+                                .at("/cases")
+                                .elements()
+                                .map(c -> c.at("/sql").text()),
+                        Stream.of("DO 'BEGIN END'", "SELECT 1; DO 'BEGIN END'", "SET lock_timeout = '0'"))
+                .map(sql -> sql.replaceAll("'[^']*'", "?"))
+                .toList();
+
+        for (String value : List.of("lock_timeout", "true", "false", "0", "BEGIN NOTIFY a; END")) {
+            Map<Integer, String> parameters = Map.of(1, value, 2, value, 3, value);
+            for (Syntax syntax : Syntax.values()) {
+                assertThat(texts)
+                        .allSatisfy(sql -> assertThat(SqlTextScanner.scan(sql, syntax, parameters))
+                                .isEqualTo(SqlTextScanner.scan(sql, syntax, parameters, null)));
+            }
+        }
+    }
+
+    @Test
+    void theCacheIsBounded() {
+        ScanCache<Object> cache = new ScanCache<>(_ -> new Object());
+        String longest = " ".repeat(ScanCache.LONGEST_TEXT);
+        Object first = cache.get(longest);
+        assertThat(cache.get(longest)).isSameAs(first);
+        assertThat(cache.get(longest + " ")).isNotSameAs(cache.get(longest + " "));
+
+        IntStream.range(0, ScanCache.MAX_TEXTS).forEach(i -> cache.get("SELECT " + i));
+        assertThat(cache.get(longest)).isNotSameAs(first);
+    }
+
+    @Test
     void anEscapedCallMayWrite() {
         assertThat(SqlTextScanner.scan("{? = call debit(?)}", Syntax.POSTGRES, Map.of())
                         .traits())
