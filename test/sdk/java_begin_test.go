@@ -2,13 +2,14 @@ package sdk
 
 import (
 	"fmt"
+	"math"
 	"slices"
 	"strings"
 
 	. "github.com/concordat-tx/concordat/test/sdk/harness"
 )
 
-// javaBeginCases check that an application cannot tell when its first statement has carried the begin.
+// javaBeginCases check that an application cannot tell when a statement has carried the begin or its savepoint.
 var javaBeginCases = []Case{
 	{Name: "JDBC/the first statement behaves like a later one", Only: "jdbc+servlet+httpclient", On: []Engine{Postgres, Pgbouncer}, Run: func(c *C) {
 		f := startFirstStatements(c)
@@ -18,6 +19,19 @@ var javaBeginCases = []Case{
 		f.checkCancellation()
 		f.checkAtMostOnce()
 		f.checkLostSession()
+	}},
+	{Name: "JDBC/a statement carries its savepoint", Only: "jdbc+servlet+httpclient", On: []Engine{Postgres}, Run: func(c *C) {
+		f := startFirstStatements(c)
+		f.checkTenWrites()
+		f.checkFailuresBetweenWrites()
+		f.checkChangedTable()
+
+		y := c.Row("b")
+		f.checkCancellation(y.Add(1))
+		f.checkLostSession(y.Add(1))
+		y.Is(101)
+
+		f.checkFailureBeforeSavepoint()
 	}},
 	{Name: "JDBC/the first statement meets a begin that has started to fail", Only: "jdbc+servlet+httpclient", On: []Engine{Postgres}, Run: checkFailingBegin},
 	{Name: "JDBC/the first statement passes through Druid's firewall", On: []Engine{Postgres}, Run: func(c *C) {
@@ -66,7 +80,7 @@ func (f firstStatements) post(steps ...Step) Result {
 }
 
 // observe runs a step after others, in a transaction that rolls back. It returns the step's result and round trips.
-// Read waits are off, because a read that waits carries its savepoint too.
+// Read waits are off, because they may add a round trip.
 func (f firstStatements) observe(db string, step Step, earlier ...Step) (result string, trips int64) {
 	f.Helper()
 	start := f.Then(func() { f.counter.Trips.Store(0) })
@@ -77,8 +91,8 @@ func (f firstStatements) observe(db string, step Step, earlier ...Step) (result 
 	return result, trips
 }
 
-// compare runs a step as the first and as the second of a branch. The second spends a round trip on its savepoint, as the
-// first does on the begin unless it carries that.
+// compare runs a step as the first of a branch, after a statement, and after a change of a setting. It can carry the begin
+// in the first case and its savepoint in the second. In the third, the library's SQL has a round trip of its own.
 //
 // A count can be too high, but never too low. HikariCP tests a connection that has been idle, and older versions of pgjdbc
 // flush each simple query of a pipeline, so the server may answer between two writes. After a mismatch, compare therefore
@@ -86,22 +100,85 @@ func (f firstStatements) observe(db string, step Step, earlier ...Step) (result 
 func (f firstStatements) compare(step Step, want string, savedTrips int64) {
 	f.Helper()
 	db := step["db"].(string)
-	count := func() (int64, int64) {
+	first, later, alone := int64(math.MaxInt64), int64(math.MaxInt64), int64(math.MaxInt64)
+	count := func() (isExpected bool) {
 		f.Helper()
-		first, firstTrips := f.observe(db, step)
-		later, laterTrips := f.observe(db, step, Exec(db, "SHOW work_mem"))
-		f.Check(first == later && strings.Contains(first, want), "%v: got %q as the first statement and %q later, want %q in both", step, first, later, want)
-		return firstTrips, laterTrips
+		asFirst, firstTrips := f.observe(db, step)
+		asLater, laterTrips := f.observe(db, step, Exec(db, "SHOW work_mem"))
+		asAlone, aloneTrips := f.observe(db, step, Exec(db, "SET LOCAL work_mem = '8MB'"))
+		f.Check(asFirst == asAlone && asLater == asAlone && strings.Contains(asAlone, want),
+			"%v: got %q as the first statement, %q later and %q alone, want %q in each", step, asFirst, asLater, asAlone, want)
+
+		first, later, alone = min(first, firstTrips), min(later, laterTrips), min(alone, aloneTrips)
+		return alone-first == savedTrips && later == first
 	}
 
 	const maxRepeats = 50
-	firstTrips, laterTrips := count()
-	for repeats := 0; laterTrips-firstTrips != savedTrips && repeats < maxRepeats && !f.Failed(); repeats++ {
-		first, later := count()
-		firstTrips = min(firstTrips, first)
-		laterTrips = min(laterTrips, later)
+	for repeats := 0; !count() && !f.Failed(); repeats++ {
+		f.Check(repeats < maxRepeats, "%v: got %d round trips as the first statement, %d later and %d alone, want %d saved", step, first, later, alone, savedTrips)
 	}
-	f.Check(laterTrips-firstTrips == savedTrips, "%v: got %d round trips as the first statement and %d later, want %d fewer", step, firstTrips, laterTrips, savedTrips)
+}
+
+// checkTenWrites counts a round trip for each write, and one for the rollback.
+func (f firstStatements) checkTenWrites() {
+	write := prepared("b", f.Row("b").Update(1), "executeUpdate")
+	for _, step := range []Step{write, Begin("b", write)} {
+		got := fewestTrips(func() int {
+			f.counter.Trips.Store(0)
+			f.post(Transaction(append(slices.Repeat([]Step{step}, 10), Fail(500))...)).Fails("other", "failed on purpose")
+			return int(f.counter.Trips.Load())
+		})
+		f.Check(got == 11, "got %d round trips for ten writes, want 11", got)
+	}
+}
+
+// checkFailuresBetweenWrites fails at each stage of a statement, under both names of the savepoint.
+func (f firstStatements) checkFailuresBetweenWrites() {
+	for code, failing := range map[string]Step{
+		"42601": prepared("b", "UPDATE accounts SET", "executeUpdate"),
+		"42P01": prepared("b", "DELETE FROM nowhere", "executeUpdate"),
+		"22012": prepared("b", evaluating("1 / ?"), "setInt 1 0, executeUpdate"),
+		"23502": prepared("b", "INSERT INTO accounts VALUES (1, ?)", "setNull 1 4, executeUpdate"),
+		"22023": prepared("b", evaluating("1 / ?"), "executeUpdate"),
+	} {
+		y := f.Row("b")
+		write := prepared("b", y.Update(1), "executeUpdate")
+		f.post(Transaction(write, failing, write, write, failing, failing, write, Begin("b", failing).With("end", "rollback"))).OK().Says(code)
+		y.Is(104)
+	}
+}
+
+// checkChangedTable invalidates a statement that the driver has prepared on the server. HikariCP closes the connection
+// after that error, as it does without the library.
+func (f firstStatements) checkChangedTable() {
+	const db = "b?prepareThreshold=1"
+	y, table := f.Row("b"), Unique("changing")
+	f.B.Define(f, "CREATE TABLE "+table+" AS SELECT 7 AS n")
+	steps := []Step{prepared(db, y.Update(1), "executeUpdate"), prepared(db, "SELECT * FROM "+table, "executeQuery")}
+	run := Transaction(steps...).With("no_read_waits", true)
+
+	f.post(run).OK("1", "[7]")
+	f.post(run).OK("1", "[7]")
+	f.B.Do(f, "ALTER TABLE "+table+" ADD m int")
+	f.post(run).FailsWith(Any, "connection-lost").Says("cached plan must not change result type")
+	f.post(run).OK("1", "[7]")
+	y.Is(103)
+}
+
+// checkFailureBeforeSavepoint drops the prepared RELEASE behind the driver's back. The failing write's savepoint is then
+// never set, and a rollback to one with the same name would undo the write before it.
+func (f firstStatements) checkFailureBeforeSavepoint() {
+	const db = "b?prepareThreshold=1"
+	y, drop := f.Row("b"), Unique("drop_releases")
+	f.B.Define(f, "CREATE FUNCTION "+drop+`() RETURNS int LANGUAGE plpgsql AS $$ DECLARE n text; BEGIN
+		FOR n IN SELECT name FROM pg_prepared_statements WHERE statement LIKE 'RELEASE%' LOOP EXECUTE format('DEALLOCATE %I', n); END LOOP;
+		RETURN 0; END $$`)
+	write := prepared(db, y.Update(1), "executeUpdate")
+	dropping := prepared(db, y.Update(1)+" AND "+drop+"() = 0", "executeUpdate")
+
+	f.post(Transaction(write, write, write)).OK()
+	f.post(Transaction(write, dropping, write)).Fails("rollback-only").Says("26000")
+	y.Is(103)
 }
 
 // checkCarried checks that a step with one statement needs no round trip for the begin.
@@ -200,7 +277,7 @@ func (f firstStatements) checkDriverProperties() {
 	}
 }
 
-func (f firstStatements) checkCancellation() {
+func (f firstStatements) checkCancellation(earlier ...Step) {
 	y := f.Row("b")
 	sleep := evaluating("SELECT pg_sleep(20) AS " + Unique("nap"))
 	f.Go(func() {
@@ -210,7 +287,7 @@ func (f firstStatements) checkCancellation() {
 		f.post(Op("cancel_prepared")).OK()
 	})
 
-	f.post(Transaction(prepared("b", sleep, "executeUpdate"), y.Add(1))).OK().Says("57014", "user request")
+	f.post(Transaction(append(earlier, prepared("b", sleep, "executeUpdate"), y.Add(1))...)).OK().Says("57014", "user request")
 	y.Is(101)
 }
 
@@ -235,9 +312,9 @@ func (f firstStatements) checkAtMostOnce() {
 	f.post(Query("b", "SELECT "+next)).OK("9")
 }
 
-func (f firstStatements) checkLostSession() {
+func (f firstStatements) checkLostSession(earlier ...Step) {
 	terminate := prepared("b", evaluating("pg_terminate_backend(pg_backend_pid()), pg_sleep(20)"), "executeUpdate")
-	got := f.post(WithoutRetries(terminate)).FailsWith(Any, "connection-lost").Last()
+	got := f.post(WithoutRetries(append(earlier, terminate)...)).FailsWith(Any, "connection-lost").Last()
 	f.Check(strings.HasPrefix(got, "57P01 org.postgresql.util.PSQLException"), "got %q, want the driver's own exception", got)
 }
 

@@ -97,9 +97,14 @@ func (want trips) check(c *C) {
 		c.Logf("%s on %s, with reads that wait: %d round trips", c.Variant, c.Engine, got)
 		c.Check(got <= want.caller+10, "ten reads that wait have added %d round trips", got-want.caller)
 
-		// The first three reads after the write set a savepoint each, and the others share the third.
+		// The first three reads after the write set a savepoint each, and the others share the third. In Java, the first two
+		// carry theirs.
+		trips := 107
+		if c.Language == "java" {
+			trips -= 2
+		}
 		steps = append([]Step{y.Exec(1)}, slices.Repeat([]Step{Query("b", y.Select())}, 100)...)
-		measure("with 100 reads after the write", 107, func() { c.PostTo(app, "/run", nil, Transaction(steps...).With("no_read_waits", true)).OK() })
+		measure("with 100 reads after the write", trips, func() { c.PostTo(app, "/run", nil, Transaction(steps...).With("no_read_waits", true)).OK() })
 	}
 	y.Is(100 + requests)
 }

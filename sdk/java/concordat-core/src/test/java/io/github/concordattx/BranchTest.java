@@ -57,7 +57,7 @@ class BranchTest {
         serve(() -> execute(source.getConnection(), "UPDATE 1"));
         assertThat(database.texts)
                 .startsWith(
-                        "CALL concordat.begin_branch(?, ?, ?, ?, ?, 9, ?, waits => ?, began => ?); SAVEPOINT concordat_1");
+                        "CALL concordat.begin_branch(?, ?, ?, ?, ?, 9, ?, waits => ?, began => ?); SAVEPOINT concordat_a");
     }
 
     @Test
@@ -72,8 +72,8 @@ class BranchTest {
         serve(() -> execute(source.getConnection(), "SET LOCAL app.tenant = 'a'"));
 
         assertThat(database.trips)
-                .containsSequence("ROLLBACK", "remember_settings; begin_branch; SAVEPOINT s1", "UPDATE 1")
-                .containsSequence("ROLLBACK", "remember_settings; begin_branch; SAVEPOINT s1; save_settings");
+                .containsSequence("ROLLBACK", "remember_settings; begin_branch; SAVEPOINT sa", "UPDATE 1")
+                .containsSequence("ROLLBACK", "remember_settings; begin_branch; SAVEPOINT sa; save_settings");
     }
 
     @Test
@@ -109,7 +109,7 @@ class BranchTest {
         });
         assertThat(database.trips)
                 .containsSequence(
-                        "UPDATE 1", "RELEASE SAVEPOINT s3; SAVEPOINT s1; SAVEPOINT \"mine\"", "ROLLBACK TO mine");
+                        "UPDATE 1", "RELEASE SAVEPOINT sb; SAVEPOINT sa; SAVEPOINT \"mine\"", "ROLLBACK TO mine");
     }
 
     @Test
@@ -191,7 +191,7 @@ class BranchTest {
             }
         });
         assertThat(receipts).startsWith("1 ");
-        assertThat(database.trips).startsWith("begin_branch; SAVEPOINT s1", "UPDATE 1");
+        assertThat(database.trips).startsWith("begin_branch; SAVEPOINT sa", "UPDATE 1");
     }
 
     @Test

@@ -5,8 +5,8 @@ import java.sql.PreparedStatement;
 import java.sql.SQLException;
 
 /**
- * An application statement that can be sent in the same round trip as the SQL that begins its branch, or as
- * its own {@link ReadWait}.
+ * An application statement that can be sent in the same round trip as the SQL that begins its branch, as its
+ * savepoint, or as its own {@link ReadWait}.
  *
  * <p>For example, the first UPDATE of a PostgreSQL branch can be sent as
  * {@code CALL begin_branch(...); SAVEPOINT ...; UPDATE ...}. The {@link Dialect} decides whether to combine the

@@ -23,6 +23,12 @@ import java.util.function.Consumer;
  * may defer its SQL and send it with a later statement, to save round trips.
  */
 public abstract sealed class Dialect permits Postgres, Mysql, TestMode {
+    /**
+     * Local transactions take these names in turn. A round trip can fail before it has replaced the previous savepoint.
+     * With one name, the rollback would then undo the previous transaction. With two, it fails.
+     */
+    static final List<String> TRANSACTION_SAVEPOINTS = List.of("concordat_a", "concordat_b");
+
     /** The database product. {@code OTHER} is allowed only in test mode. */
     enum Product {
         POSTGRES,
@@ -56,6 +62,8 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestMode {
 
     /** The driver's auto-commit mode before the branch, which is restored before the connection is returned. */
     final boolean hadAutoCommit;
+    /** An index into {@link #TRANSACTION_SAVEPOINTS}. */
+    private int lastTransactionSavepoint = 1;
     /** The number of open savepoints that mark the start of a call in a hold. */
     int callDepth;
     /** The branch's receipt. It is set as soon as the branch's name is known, which may be before the prepare. */
@@ -444,6 +452,12 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestMode {
         // In MariaDB and MySQL, the scanner reports every setting as unknown.
         boolean isRuledOut = product == Product.MYSQL && !text.has(SqlText.Form.NAMES_READ_ONLY);
         settings.readOnlyMayDiffer |= text.mayChangeReadOnlyDefault() && !isRuledOut;
+    }
+
+    /** Returns the name for the savepoint with which the next local transaction starts or resumes. */
+    public final String nextTransactionSavepoint() {
+        lastTransactionSavepoint = 1 - lastTransactionSavepoint;
+        return TRANSACTION_SAVEPOINTS.get(lastTransactionSavepoint);
     }
 
     /** Sets a savepoint. Sending it may be deferred until the application's next statement. */

@@ -31,12 +31,12 @@ import java.util.stream.Stream;
 
 /**
  * Implements a branch in PostgreSQL. To save round trips, the library's own statements are queued in {@code pending},
- * and sent as one batch when a result is needed or the application executes a statement.
+ * and sent as one batch when a result is needed or the application executes a statement. If they are only savepoints,
+ * they can share that statement's round trip (see {@link Carrier}).
  *
  * <p>A branch is an ordinary transaction that ends with PREPARE TRANSACTION. Most of the logic lives in the routines
  * that Concordat installs in the database, such as begin_branch and keep_locks. The <em>opening statements</em>, BEGIN
- * and the call to begin_branch, are deferred too, and can share a round trip with the application's first statement
- * (see {@link Carrier}).
+ * and the call to begin_branch, are deferred too, and can share a round trip with the application's first statement.
  *
  * <p>Two kinds of session state need special care. The application's local transactions are savepoints, and a SET LOCAL
  * survives the release of a savepoint, so Concordat's routines save and restore such settings. Session-level advisory
@@ -52,6 +52,10 @@ final class Postgres extends Dialect {
     private static final String END_SHARED_READS = "CALL concordat.end_shared_reads()";
     private static final String SAVEPOINT = "SAVEPOINT ";
     private static final String RELEASE = "RELEASE SAVEPOINT ";
+    private static final List<String> STARTS =
+            TRANSACTION_SAVEPOINTS.stream().map(SAVEPOINT::concat).toList();
+    private static final List<String> ENDS =
+            TRANSACTION_SAVEPOINTS.stream().map(RELEASE::concat).toList();
     private static final String FORBID_WRITES = "SET LOCAL transaction_read_only = on";
     /** The number of bind parameters in the call to begin_branch. */
     private static final int BEGIN_PARAMETERS = 8;
@@ -398,19 +402,29 @@ final class Postgres extends Dialect {
         if (pendingBegin != null) {
             return (waits || method instanceof Carrier) && pool.provenLevels.contains(pendingBegin.isolation);
         }
-        return waits && begun && pending.stream().allMatch(Postgres::isHarmless);
+        // A second transaction in the queue would reuse the name of a savepoint that the database still has.
+        if (!begun || pending.stream().filter(STARTS::contains).count() > 1) {
+            return false;
+        }
+        return waits
+                ? pending.stream().allMatch(Postgres::isHarmless)
+                : method instanceof Carrier && pending.stream().allMatch(Postgres::recurs);
     }
 
     private static boolean isHarmless(String sql) {
         return sql.startsWith(SAVEPOINT) || sql.startsWith(RELEASE) || sql.equals(FORBID_WRITES);
     }
 
+    /** The names of other savepoints do not recur, so they would push statements out of the driver's cache. */
+    private static boolean recurs(String sql) {
+        return STARTS.contains(sql) || ENDS.contains(sql) || sql.equals(FORBID_WRITES);
+    }
+
     @Override
     <T> T execute(Work<T, SQLException> method, Statement statement, Consumer<Statement> running) throws SQLException {
         if (!(method instanceof AwaitedRead<T>(ReadWait wait, Work<T, SQLException> read))) {
-            return pendingBegin != null && method instanceof Carrier<T> carrier
-                    ? carry(carrier, null, running)
-                    : method.call();
+            boolean hasQueue = pendingBegin != null || !pending.isEmpty();
+            return hasQueue && method instanceof Carrier<T> carrier ? carry(carrier, null, running) : method.call();
         }
 
         // In a timed branch, the library must know how long the read itself has taken.

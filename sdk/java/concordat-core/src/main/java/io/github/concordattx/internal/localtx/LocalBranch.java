@@ -52,7 +52,7 @@ public final class LocalBranch {
     /** The session whose connection the branch has borrowed, or null if it has taken one from the pool. */
     private Session lender;
 
-    /** The counter from which unique savepoint names are generated. */
+    /** The counter from which the application's savepoints get their ids and names. */
     private int savepoints;
 
     /** Creates the underlying branch too. No connection is acquired until the first session opens. */

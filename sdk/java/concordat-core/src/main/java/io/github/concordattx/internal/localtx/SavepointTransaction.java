@@ -94,7 +94,7 @@ final class SavepointTransaction {
     private final Branch branch;
 
     private final SharedReads sharedReads;
-    /** The name of the savepoint that marks the start of this transaction. */
+    /** The name of the savepoint that marks the start of this transaction, while it is current. */
     private String start;
     /** The text of this auto-commit read if it may share a savepoint, and otherwise null; see {@link SharedReads}. */
     private String plainRead;
@@ -139,7 +139,6 @@ final class SavepointTransaction {
         this.sharedReads = sharedReads;
         this.kind = kind;
         scope = local.beginScope();
-        start = "concordat_" + local.nextSavepoint();
     }
 
     /**
@@ -185,6 +184,7 @@ final class SavepointTransaction {
         }
 
         dialect.runEarlierTriggers(next);
+        start = dialect.nextTransactionSavepoint();
         if (needsSavepoint()) {
             dialect.setSavepoint(start);
         }

@@ -168,9 +168,9 @@ public final class Session {
         });
     }
 
-    /** Returns whether a statement may be sent in the same round trip as the begin of the branch, or as its own wait. */
-    public boolean mayCombine(String sql) throws SQLException {
-        return (!branch.hasBegun() || mayWait(sql)) && KnownPools.pipelinesStatements(connection());
+    /** Returns whether a statement may be sent in the same round trip as the library's SQL. */
+    public boolean mayCombine() throws SQLException {
+        return KnownPools.pipelinesStatements(connection());
     }
 
     /** Returns false if a statement is sure not to wait, so that its parameters need not be recorded. */

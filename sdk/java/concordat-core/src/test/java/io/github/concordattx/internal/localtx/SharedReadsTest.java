@@ -39,16 +39,16 @@ class SharedReadsTest {
         serve(() -> execute("SELECT 1", "SELECT 2", "UPDATE 1", "SELECT 3", "SELECT 4", "SELECT 5", "SELECT 6"));
         assertThat(database.trips)
                 .startsWith(
-                        "begin_branch; SAVEPOINT s1",
+                        "begin_branch; SAVEPOINT sa",
                         "SELECT 1",
                         "SELECT 2",
-                        "RELEASE SAVEPOINT s1; SAVEPOINT s3",
+                        "RELEASE SAVEPOINT sa; SAVEPOINT sb",
                         "UPDATE 1",
-                        "RELEASE SAVEPOINT s3; SAVEPOINT s4",
+                        "RELEASE SAVEPOINT sb; SAVEPOINT sa",
                         "SELECT 3",
-                        "RELEASE SAVEPOINT s4; SAVEPOINT s5",
+                        "RELEASE SAVEPOINT sa; SAVEPOINT sb",
                         "SELECT 4",
-                        "RELEASE SAVEPOINT s5; begin_shared_reads; SAVEPOINT s6",
+                        "RELEASE SAVEPOINT sb; begin_shared_reads; SAVEPOINT sa",
                         "SELECT 5",
                         "SELECT 6");
     }
@@ -58,7 +58,7 @@ class SharedReadsTest {
         database.listsSettings = true;
         serve(() -> execute("SELECT 1", "SELECT 2", "UPDATE 1"));
         assertThat(database.trips)
-                .containsSequence("SELECT 1", "SELECT 2", "RELEASE SAVEPOINT s1; end_shared_reads; SAVEPOINT s3");
+                .containsSequence("SELECT 1", "SELECT 2", "RELEASE SAVEPOINT sa; end_shared_reads; SAVEPOINT sb");
     }
 
     @Test
@@ -67,7 +67,7 @@ class SharedReadsTest {
         serve(() -> execute("SELECT f()", "SELECT 0", "SELECT 1", "SELECT 2", "SELECT 3"));
         assertThat(database.trips)
                 .containsSequence(
-                        "RELEASE SAVEPOINT s3; restore_settings; begin_shared_reads; SAVEPOINT s4",
+                        "RELEASE SAVEPOINT sa; restore_settings; begin_shared_reads; SAVEPOINT sb",
                         "SELECT 2",
                         "SELECT 3");
     }
@@ -80,7 +80,7 @@ class SharedReadsTest {
         assertThat(receipts).doesNotStartWith("failed");
         assertThat(database.trips)
                 .containsSequence(
-                        "TABLE missing", "ROLLBACK TO SAVEPOINT s1", "RELEASE SAVEPOINT s1; shared_reads_have_written");
+                        "TABLE missing", "ROLLBACK TO SAVEPOINT sa", "RELEASE SAVEPOINT sa; shared_reads_have_written");
     }
 
     @Test
@@ -125,8 +125,8 @@ class SharedReadsTest {
         assertThat(database.trips)
                 .containsSequence(
                         "SET application_name",
-                        "RELEASE SAVEPOINT s1; SAVEPOINT s2",
+                        "RELEASE SAVEPOINT sa; SAVEPOINT sb",
                         "TABLE missing",
-                        "ROLLBACK TO SAVEPOINT s2");
+                        "ROLLBACK TO SAVEPOINT sb");
     }
 }

@@ -18,7 +18,7 @@ import java.util.UUID;
 
 /**
  * Saves a round trip by sending the library's SQL together with a {@code PreparedStatement} of the application: the
- * begin with the branch's first statement, and a wait with its read.
+ * begin with the branch's first statement, a savepoint with the statement that needs it, and a wait with its read.
  *
  * <p>The SQL of a prepared statement cannot change. For one execution, this class therefore substitutes another
  * statement, which has the library's SQL as a prefix, and binds the same parameters to it. The optimization applies

@@ -199,7 +199,7 @@ public final class ConnectionHandle implements InvocationHandler {
         }
         String sql = args != null && args[0] instanceof String text ? text : "";
 
-        boolean mayCombine = current != null && CombinedStatement.isCreatedBy(method, args) && current.mayCombine(sql);
+        boolean mayCombine = current != null && CombinedStatement.isCreatedBy(method, args) && current.mayCombine();
         CombinedStatement combined = mayCombine ? new CombinedStatement(current, statement, sql) : null;
         boolean mayWait = current != null
                 ? current.mayWait(sql)
