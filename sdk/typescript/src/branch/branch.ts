@@ -50,6 +50,9 @@ export const STEP_TIMEOUT = 5000;
 /** The time between attempts to begin in a database that is briefly unavailable, in milliseconds. */
 const MAINTENANCE_PAUSE = 100;
 
+/** The pools on which a begin has succeeded. Before that, one may well fail, or have to be repeated. */
+const provenPools = new WeakSet<Pool>();
+
 const EXHAUSTED = Symbol("exhausted");
 
 /** The outcome of a one-phase commit. If it is unknown, `cause` is the error that the commit returned. */
@@ -374,16 +377,21 @@ export class Branch extends StateMachine implements BranchState {
     return this.send((connection) => this.pool.query(connection, sql, options));
   };
 
-  async #sendBatch(statements: string[], options?: QueryOptions): Promise<string> {
+  /** `firstAttempt` replaces the usual way of sending the batch. A begin that must be repeated goes by itself. */
+  async #sendBatch(
+    statements: string[],
+    options?: QueryOptions,
+    firstAttempt?: (batch: string[]) => Promise<string>,
+  ): Promise<string> {
     let batch = [...this.#deferred, ...statements];
     this.#deferred = [];
 
     let reserve: number | undefined; // the time that a wait for maintenance leaves for the work itself
-    for (;;) {
+    for (let attempt = firstAttempt; ; attempt = undefined) {
       const left = timeLeft(this.scope);
       try {
-        const rows = await this.#sendAll(batch, options);
-        if (this.begin && batch.length > 0) this.begin = "confirmed";
+        const rows = await (attempt?.(batch) ?? this.#sendAll(batch, options));
+        if (batch.length > 0) this.#confirmBegin();
         return rows;
       } catch (error) {
         reserve ??= left / 4;
@@ -399,6 +407,12 @@ export class Branch extends StateMachine implements BranchState {
         batch = corrected;
       }
     }
+  }
+
+  #confirmBegin(): void {
+    if (this.begin !== "queued") return;
+    this.begin = "confirmed";
+    provenPools.add(this.pool);
   }
 
   /** Waits between two attempts to begin. Meanwhile, ordinary requests can use the connection. */
@@ -429,10 +443,48 @@ export class Branch extends StateMachine implements BranchState {
    * Sends library SQL between application statements. Unlike `sql`, this marks the branch as lost on any error, because
    * the state of its transaction is then unknown.
    */
-  async step(...statements: string[]): Promise<string> {
+  step(...statements: string[]): Promise<string> {
+    return this.#step(() => this.sql(...statements));
+  }
+
+  /**
+   * Sends the queued statements as `step` does, and returns the function that yields the result of `query`. With
+   * `mayCarry`, the query may have started in the same round trip. It has not run if this method throws.
+   */
+  async stepBefore<T>(query: () => Promise<T>, mayCarry: boolean): Promise<() => Promise<T>> {
+    const { connection, pool } = this;
+
+    // In a timed branch, the library must know how long the query itself has taken.
+    const isWorthwhile = mayCarry && this.#deferred.length > 0 && provenPools.has(pool) && !this.protocol.lockTimeout;
+    const ahead = isWorthwhile && connection && pool.ahead?.isPossible(connection) ? pool.ahead : undefined;
+    if (!ahead) return this.step().then(() => query);
+
+    let finish = query;
+    const carry = (connection: EventEmitter, batch: string[]) =>
+      new Promise<string>((resolve, reject) => {
+        ahead.send(connection, batch, {
+          succeeded: () => {
+            this.#confirmBegin(); // at once, because the next message may report the loss of the session
+            finish = () => result;
+            resolve("");
+          },
+          // Nothing may be rolled back while the application's wrappers around the driver could still send the query.
+          failed: (error) => void settled.then((queryError) => reject(error ?? queryError)),
+        });
+        const result = query();
+        const settled = result.then(
+          () => this.lost,
+          (error: unknown) => error,
+        );
+      });
+    await this.#step(() => this.#sendBatch([], undefined, (batch) => this.send((used) => carry(used, batch))));
+    return finish;
+  }
+
+  async #step(send: () => Promise<string>): Promise<string> {
     if (this.lost) throw this.lost;
     try {
-      return await this.sql(...statements);
+      return await send();
     } catch (cause) {
       // The begin may have been among the queued statements. MariaDB and MySQL report an unknown savepoint like a
       // missing procedure.

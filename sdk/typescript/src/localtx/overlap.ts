@@ -56,6 +56,8 @@ export interface Job<T = unknown> {
   /** Called just before the statement runs. It may throw to reject the statement. */
   admit(): void;
   query(): Promise<T>;
+  /** Whether the library's queued SQL may be sent in the round trip of `query`. */
+  mayCarry?: boolean;
 }
 
 /** The result of one attempt to run a statement. */
@@ -238,7 +240,9 @@ export class Scheduler {
 
       const waitsFirst = readWait && branch.protocol.readWait === "routine";
       const query = waitsFirst ? () => statements.readWaits.awaitWriters(readWait).then(job.query) : job.query;
-      const result = await (runsBeside ? this.#runBeside({ ...job, query }) : savepoints.run(scope, statement, query));
+      const result = await (runsBeside
+        ? this.#runBeside({ ...job, query })
+        : savepoints.run(scope, statement, query, job.mayCarry));
       return { state: "done", result };
     } finally {
       this.turns.progress++;

@@ -6,7 +6,7 @@
 // that is. A transaction that has nothing to undo can be "suspended", which releases its savepoints so that another
 // transaction can use the connection.
 //
-// Savepoint commands are usually queued with `branch.defer`, and sent before the next statement. `branch.step` sends
+// Savepoint commands are usually queued with `branch.defer`, and sent before or with the next statement. `branch.step` sends
 // SQL immediately.
 
 import type { Branch } from "../branch/branch.js";
@@ -107,7 +107,7 @@ export class Savepoints {
   }
 
   /** Makes the scope's transaction current, and runs the statement in it. No other transaction may be current. */
-  async run<T>(scope: Scope, statement: Statement, query: () => Promise<T>): Promise<T> {
+  async run<T>(scope: Scope, statement: Statement, query: () => Promise<T>, mayCarry?: boolean): Promise<T> {
     const { branch, statements } = this;
     const { dialect } = branch;
     const { transaction } = scope;
@@ -136,7 +136,7 @@ export class Savepoints {
     }
 
     try {
-      const result = await statements.execute(statement, query);
+      const result = await statements.execute(statement, query, mayCarry);
       this.settings.keep(statement);
       if (statement.traits.has("write") && !statement.isLockingRead) transaction.keptWrites++;
       return result;

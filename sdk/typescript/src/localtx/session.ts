@@ -32,6 +32,8 @@ export interface Query<T> {
   values: { readonly copy: unknown; readonly changed: boolean };
   /** Sends the statement on the branch's connection. */
   send(): Promise<T>;
+  /** Whether the library's queued SQL may be sent in the statement's round trip. */
+  mayCarry?: boolean;
   /** In MariaDB and MySQL, sends another text with the same parameters and options. */
   sendAs?(text: string): Promise<unknown>;
   /** Returns the number of rows that the statement changed, if the result has a single such count. */
@@ -162,7 +164,7 @@ export class Session {
   /** Sends a statement to the database. In autocommit mode, the statement gets a local transaction of its own. */
   async #run<T>(
     statement: Statement,
-    { send, sendAs, changedRows, values }: Query<T>,
+    { send, mayCarry, sendAs, changedRows, values }: Query<T>,
     sender: Pick<Job, "inside" | "ancestors">,
     site?: string,
   ): Promise<T> {
@@ -201,6 +203,7 @@ export class Session {
         statement,
         repeatable,
         query,
+        mayCarry,
         ...sender,
         admit: () => this.#admit(statement),
       });

@@ -32,7 +32,7 @@ export class Statements {
   }
 
   /** Sends an application statement. Conflicts are recorded here, before an ORM can wrap or swallow the error. */
-  async execute<T>(statement: Statement, query: () => Promise<T>): Promise<T> {
+  async execute<T>(statement: Statement, query: () => Promise<T>, mayCarry = false): Promise<T> {
     const { traits, localSettings, sessionSettings } = statement;
     const { branch } = this;
     const { rollbackUndoesSettings } = branch.dialect;
@@ -40,7 +40,7 @@ export class Statements {
 
     // Preserve advisory locks until the global commit, and then send the queued commands, such as SAVEPOINT.
     await branch.protocol.keepLocks?.(statement.changesSessionLocks);
-    await branch.step();
+    const finish = await branch.stepBefore(query, mayCarry);
 
     // Record changes to the session. In PostgreSQL (`rollbackUndoesSettings`), the library can restore any setting
     // whose name it knows. In MariaDB and MySQL, it does not know what a SET has changed, so it assumes that the change
@@ -51,7 +51,7 @@ export class Statements {
     this.readOnlyMayDiffer ||=
       traits.has("session") && (rollbackUndoesSettings ? namesReadOnly : /only/i.test(statement.text));
 
-    // Record reads and writes before sending, because even a statement that fails may have had an effect.
+    // Record reads and writes now, because even a statement that fails may have had an effect.
     branch.effects.queried ||= !statement.onlyModifiesRows;
     if (traits.has("write")) branch.effects.writeStatements++;
     branch.call.wrote ||= traits.has("write");
@@ -62,7 +62,7 @@ export class Statements {
 
     branch.call.statementSent = performance.now();
     try {
-      const result = await branch.send(query);
+      const result = await branch.send(finish);
       branch.failIfSlow(performance.now() - branch.call.statementSent);
       branch.effects.changedRows ||= statement.modifiesRows;
       if (traits.has("default-wait")) {

@@ -13,6 +13,7 @@ import { checkVersion } from "../versions.js";
 import { markWrapped, overridden, wrapped } from "../wrapped.js";
 import { keepContext, refuseEscapes, textOf } from "./instrument.js";
 import { heldOn, noteOrdinary } from "./ordinary.js";
+import { canSendAhead, endsWithSync, sendAhead } from "./pg-ahead.js";
 import { type Callback, callBack, checkNotReplaced, type Driver, drainBefore, join, type PoolOptions } from "./pool.js";
 import { introduced, refuseUnwrappedClient, withDateStyle } from "./prisma.js";
 import { Values } from "./values.js";
@@ -48,6 +49,7 @@ function withoutCallback(config: string | object, text: string): string | QueryC
 
 export const pgDriver: Driver<Client> = {
   dialect: POSTGRES,
+  ahead: { isPossible: canSendAhead, send: sendAhead },
 
   async query(client, text, { values, allColumns } = {}) {
     // pg takes a string faster than an options object, which it would copy.
@@ -79,6 +81,7 @@ export const pgDriver: Driver<Client> = {
           text,
           values,
           send: () => client().query(copy, values.copy),
+          mayCarry: endsWithSync(config, values.copy),
           changedRows: ({ rowCount }) => rowCount,
           reply: (command): QueryResult => ({ command, rowCount: null, oid: 0, rows: [], fields: [] }),
         });

@@ -32,7 +32,7 @@ export interface PoolOptions {
 }
 
 /** The operations that the library needs from a database driver. */
-export interface Driver<Connection extends EventEmitter> extends Pick<Pool<Connection>, "dialect" | "query"> {
+export interface Driver<Connection extends EventEmitter> extends Pick<Pool<Connection>, "dialect" | "query" | "ahead"> {
   /** Returns the methods that override a connection's own methods during a run. The branch's begin may still change its connection. */
   methods(session: Session, connection: () => Connection): object;
 }
