@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
+from ..branch.carrier import Carrier, can_carry
 from ..branch.dialect import UNSUPPORTED
 from ..branch.driver import UNBOUND
 from ..branch.isolation import Isolation, parse_level
@@ -320,11 +321,13 @@ class Connection:
         autocommit: bool = False,
         rows: Callable[[], int] = lambda: -1,
         parameters: object = UNBOUND,
+        carrier: Carrier | None = None,
     ) -> AbstractContextManager[None]:
         """Return a context manager in which the driver may run a statement. Raise if the statement is forbidden.
 
         With ``autocommit``, the statement runs in a local transaction of its own, whatever the connection's mode.
-        ``rows`` returns the driver's row count afterwards. ``parameters`` are needed for a read to wait.
+        ``rows`` returns the driver's row count afterwards. ``parameters`` are needed for a read to wait. If
+        there is a ``carrier``, the block must run the statement through it.
         """
         request = self.request
         request.state.check()
@@ -344,7 +347,7 @@ class Connection:
         transaction = self._new_transaction(None) if autocommit or self._commits_each_statement else self.begin()
         if transaction.scope:
             transaction.scope.enter()
-        return self._scheduler.statement(transaction, statement, rows, parameters)
+        return self._scheduler.statement(transaction, statement, rows, parameters, carrier)
 
     def ask_mode(self) -> str | None:
         """Return the session's mode for strings. If it cannot answer, the next statement will report the problem."""
@@ -530,8 +533,13 @@ class Cursor:
     def _run(self, statement: Statement, method: str, /, *args: Any, **options: Any) -> Any:
         vars(self)["_last"] = statement
         parameters = _parameters(args[0], args[1:], options) if method == "execute" else UNBOUND
-        with self._connection.statement(statement, rows=self._changed_rows, parameters=parameters):
-            result = getattr(self._current(), method)(*args, **options)
+
+        def call() -> object:
+            return getattr(self._current(), method)(*args, **options)
+
+        carrier = Carrier(call) if can_carry(self._cursor, statement, parameters) else None
+        with self._connection.statement(statement, rows=self._changed_rows, parameters=parameters, carrier=carrier):
+            result = carrier.finish() if carrier else call()
 
         if self._should_stream:
             note_buffered(self._changed_rows(), self._connection.request.id)

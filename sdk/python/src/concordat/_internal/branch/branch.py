@@ -44,6 +44,7 @@ from ..wire.failure import (
 from ..wire.names import PARTICIPANT, milliseconds
 from ..wire.problem import Problem
 from .call import Call
+from .carrier import Carrier
 from .driver import Lease, PoolTimeoutError
 from .effects import Effects
 from .error_table import Kind, Step, classify
@@ -82,6 +83,7 @@ class FirstStatement:
 
     is_autocommit: bool = False
     before_start: BeforeStart = tuple
+    carrier: Carrier | None = None  # set if it may share the round trip of the begin
 
 
 def _savepoint_of(step: int) -> str:
@@ -181,6 +183,11 @@ class Branch(StateMachine, ABC):
     def lock_timeout_ms(self) -> int | None:
         """The lock timeout that the begin sets in the database. Most branches have none that fires within their run."""
         return None
+
+    @property
+    def accepts_carriers(self) -> bool:
+        """Whether the library's SQL may share a round trip with an application statement."""
+        return False
 
     @property
     def _wait_policy(self) -> str:
@@ -514,7 +521,7 @@ class Branch(StateMachine, ABC):
                 notify()
 
     @contextmanager
-    def executing(self, statement: Statement) -> Iterator[None]:
+    def executing(self, statement: Statement, carrier: Carrier | None = None) -> Iterator[None]:
         """Wrap the execution of an application statement, recording its effects and errors."""
         self._before_statement(statement)
         self.call.wrote |= "write" in statement.traits
@@ -529,7 +536,7 @@ class Branch(StateMachine, ABC):
             # The statement may change the session's default level, so remember the level that the branch began with.
             self.isolation.level = self.level()
 
-        self.flush()
+        self.flush(carrier)
         self._interrupt = self.database.interrupter(self.lease.connection)
         self.call.statement_sent = time.monotonic()
         try:
@@ -619,13 +626,13 @@ class Branch(StateMachine, ABC):
         """Release a savepoint, keeping the work done since it was set."""
         self.defer(f"RELEASE SAVEPOINT {name}")
 
-    def flush(self) -> None:
+    def flush(self, carrier: Carrier | None = None) -> None:
         statements, self._deferred = self._deferred, []
         if statements:
             self.call.sent_own_sql = True
             try:
                 with self.breaking_on_error():
-                    self._batch(*statements)
+                    self._batch_before(carrier, *statements)
             except Exception as error:
                 self.notice(error, "statement")  # they may have run a deferred trigger, which can have a conflict
                 raise
@@ -784,11 +791,14 @@ class Branch(StateMachine, ABC):
     # Helpers shared by all subclasses.
 
     def _send(self, sql: str, is_batch: bool = False) -> list[tuple[Any, ...]]:
+        return self._own(lambda: self.lease.send(sql, is_batch))
+
+    def _own[T](self, send: Callable[[], T]) -> T:
         """Send the library's own SQL. Fail the run if a routine rejects the application's use of a lock or setting."""
         if self._broken:
             raise self._lost()
         try:
-            return self.lease.send(sql, is_batch)
+            return send()
         except BaseException as error:
             if not isinstance(error, Exception):  # a cancellation
                 self._broken = error
@@ -797,6 +807,21 @@ class Branch(StateMachine, ABC):
             elif self.is_open and not (self.receipt or self.one_phase):
                 self.notice_loss(error)
             raise
+
+    def _batch_before(self, carrier: Carrier | None, *statements: str) -> None:
+        """Like ``_batch``, but start the carrier's statement in the same round trip, unless that has failed before."""
+        if carrier and carrier.has_run:
+            raise self.scope.forbid(Problem("internal-error", f"a statement has run before {statements[0]}"))
+        if not (carrier and carrier.is_unused):
+            self._batch(*statements)
+            return
+
+        self._interrupt = self.database.interrupter(self.lease.connection)
+        try:
+            self._own(lambda: carrier.follow(self.lease.connection, statements))
+        finally:
+            with self.scope.mutex:
+                self._interrupt = None
 
     def _batch(self, *statements: str) -> None:
         """Send statements in order, in a single round trip if the driver allows."""

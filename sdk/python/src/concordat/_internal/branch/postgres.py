@@ -21,6 +21,7 @@ from ..wire.names import milliseconds
 from ..wire.problem import Problem
 from ..wire.signing import Waits
 from .branch import Branch, FirstStatement
+from .carrier import Carrier
 from .dialect import Dialect, Query
 from .driver import Lease
 from .error_table import Kind, classify
@@ -122,6 +123,12 @@ class PostgresBranch(Branch):
     @property
     def lock_timeout_ms(self) -> int | None:
         return self.scope.header.lock_timeout_ms if self._wait_policy in ("checked", Waits.SHORT) else None
+
+    @property
+    def accepts_carriers(self) -> bool:
+        # In a timed branch, the library must know how long the statement itself has taken. The locks of a marked
+        # connection must be listed before any statement.
+        return self.lock_timeout_ms is None and not self.session_locks.may_predate
 
     def _limit_lock_waits(self) -> None:
         if limit := self.lock_timeout_ms:
@@ -268,7 +275,7 @@ class PostgresBranch(Branch):
     def _begin(self, isolation: Isolation | None, first: FirstStatement, then: list[str]) -> None:
         assumed = self.database.known_settings.case
         try:
-            self._send_begin(isolation, assumed, then)
+            self._send_begin(isolation, assumed, then, first.carrier)
         except Exception as error:
             if self.scope.header.serializable and error_code(error) == NOT_SUPPORTED:  # the server is a standby
                 raise self.refuse_read_only() from None
@@ -286,7 +293,9 @@ class PostgresBranch(Branch):
         digest = hashlib.sha256(f"{self.scope.id}:{self.scope.run}".encode()).digest()
         return int.from_bytes(digest[:8], "big", signed=True)
 
-    def _send_begin(self, isolation: Isolation | None, settings: SettingsList, then: list[str]) -> None:
+    def _send_begin(
+        self, isolation: Isolation | None, settings: SettingsList, then: list[str], carrier: Carrier | None
+    ) -> None:
         begin = "BEGIN"
         if level := isolation or parse_level(self.lease.setting("isolation_level")):
             begin += f" ISOLATION LEVEL {level}"
@@ -302,7 +311,7 @@ class PostgresBranch(Branch):
         statements = begin, *remember, f"CALL concordat.begin_branch({arguments})"
 
         self.is_open = True
-        self._batch(*statements, *then)
+        self._batch_before(carrier, *statements, *then)
 
         # Stored code could take a lock unnoticed, so this cannot wait for a statement that names one.
         if self.session_locks.may_predate and not self._find_exempt_locks():

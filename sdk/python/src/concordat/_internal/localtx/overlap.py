@@ -26,6 +26,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 
 from ..branch.branch import Branch, FirstStatement
+from ..branch.carrier import Carrier
 from ..branch.driver import UNBOUND
 from ..branch.scope import RunState
 from ..branch.sql_error import READ_ONLY_VIOLATION, error_code
@@ -94,14 +95,19 @@ class Scheduler:
 
     @contextmanager
     def statement(
-        self, transaction: LocalTransaction, statement: Statement, rows: Callable[[], int], parameters: object = UNBOUND
+        self,
+        transaction: LocalTransaction,
+        statement: Statement,
+        rows: Callable[[], int],
+        parameters: object = UNBOUND,
+        carrier: Carrier | None = None,
     ) -> Iterator[None]:
         """Return a context manager in which the driver may execute one application statement.
 
         It waits for the connection, checks that the statement is allowed, and sets the right savepoint. An autocommit
         statement arrives as a transaction whose ``scope`` is None, and is committed on exit. ``rows`` then returns
         the number of rows that the statement changed, or -1 if that is unknown. ``parameters`` are those that the
-        driver will get.
+        driver will get. A ``carrier`` may have run by the time that the block is entered.
         """
         with self._exclusive_use(transaction, statement):
             # The request may have ended during the wait, in which case ``check`` raises.
@@ -120,9 +126,13 @@ class Scheduler:
                 )
 
             wait = None
-            if not transaction.aborted:
+            if transaction.aborted:
+                carrier = None
+            else:
                 wait = self._history.read_waits.plan(self.branch, statement, parameters)
-                self._begin_branch(transaction, statement, wait)
+                if wait or not self.branch.accepts_carriers:
+                    carrier = None
+                self._begin_branch(transaction, statement, wait, carrier)
             self._check_allowed(transaction, statement)
 
             # If another transaction is still current after the wait, it must have uncommitted writes. This statement
@@ -143,7 +153,7 @@ class Scheduler:
             if writer:
                 savepoint = self._beside(writer, transaction, statement)
             else:
-                savepoint = self.savepoints.inside(transaction, statement)
+                savepoint = self.savepoints.inside(transaction, statement, carrier)
 
             try:
                 with savepoint:
@@ -251,7 +261,9 @@ class Scheduler:
 
     # Checks and bookkeeping before each statement.
 
-    def _begin_branch(self, transaction: LocalTransaction, statement: Statement, wait: Wait | None) -> None:
+    def _begin_branch(
+        self, transaction: LocalTransaction, statement: Statement, wait: Wait | None, carrier: Carrier | None
+    ) -> None:
         """Begin the branch. In MariaDB and MySQL, start it again if the statement needs a new snapshot or must wait."""
         branch, snapshot, read_waits = self.branch, self._history.snapshot, self._history.read_waits
 
@@ -260,7 +272,10 @@ class Scheduler:
                 read_waits.probe(branch, wait)
             return accesses_with(branch.stored_code, statement)
 
-        first, was_open = FirstStatement(not transaction.scope, before_start), branch.is_open
+        # The access mode and the application's savepoints are queued later, and must precede the statement too.
+        follows_begin = not (transaction.read_only or transaction.savepoints)
+        first = FirstStatement(not transaction.scope, before_start, carrier if follows_begin else None)
+        was_open = branch.is_open
         self.savepoints.begin_branch(transaction, first)
         if not (was_open and branch.keeps_first_snapshot and self.savepoints.open <= {transaction}):
             return

@@ -7,13 +7,15 @@ connection, and are set again when it resumes.
 
 In the database, the current transaction is the savepoint concordat_0, and the savepoints that the application sets
 inside it are concordat_1, concordat_2 and so on. An autocommit statement is treated as a transaction whose ``scope`` is
-None. Most commands are only queued, with ``branch.defer``, and are sent before the next statement.
+None. Most commands are only queued, with ``branch.defer``, and are sent before or with the next
+statement.
 """
 
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
 from ..branch.branch import Branch, FirstStatement
+from ..branch.carrier import Carrier
 from ..branch.sql_error import error_code
 from ..branch.statement import Statement
 from ..wire.problem import Problem
@@ -149,7 +151,7 @@ class Savepoints:
         return transaction is self.current and self._branch.running
 
     @contextmanager
-    def inside(self, transaction: LocalTransaction, statement: Statement) -> Iterator[None]:
+    def inside(self, transaction: LocalTransaction, statement: Statement, carrier: Carrier | None) -> Iterator[None]:
         """Make a transaction current, and run the enclosed statement inside its savepoint."""
         transaction.wrote |= "write" in statement.traits
         if transaction is not self.current:
@@ -167,7 +169,7 @@ class Savepoints:
             values_before = self._settings.session_values(statement)
 
         try:
-            with self._branch.executing(statement):
+            with self._branch.executing(statement, carrier):
                 yield
         except Exception as error:
             transaction.wrote = True  # assume a write, because the database cannot be queried after an error
