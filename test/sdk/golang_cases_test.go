@@ -8,7 +8,7 @@ import (
 )
 
 func init() {
-	addCases("go", goCases, roundTripCases("go"))
+	addCases("go", goCases, pgxBatchCases, roundTripCases("go"))
 }
 
 // goCases use steps that only the Go application has:

@@ -12,7 +12,7 @@ import (
 )
 
 func init() {
-	addCases("python", pythonCases, pythonHoldCases, pythonSessionCases, pythonGuardCases, roundTripCases("python"))
+	addCases("python", pythonCases, pythonHoldCases, pythonSessionCases, pythonGuardCases, carryCases, roundTripCases("python"))
 }
 
 func firstRunLoses(c *C) Step { return c.InRun(1, c.Replies(409, "failed conflict")) }
@@ -29,6 +29,8 @@ func insertMany(rows ...[]int64) Step {
 
 var pythonCases = []Case{
 	jobQueueCase("Procrastinate", "django+wsgi+requests"),
+	tracerCase("Django/a hook sees each statement that shares a round trip", "django+wsgi+requests", Op("traced"), true),
+	tracerCase("Django/a statement on a traced cursor has its own round trip", "django+wsgi+requests", Op("traced").With("driver", true), false),
 	{Name: "replay/an error of the driver alone undoes nothing", Only: "sqlalchemy-psycopg2+*", BothRoles: true, Run: func(c *C) {
 		x, y := c.Row("a"), c.AbsentRow("a")
 		tooShort := []int64{0}

@@ -7,12 +7,13 @@ import (
 )
 
 func init() {
-	addCases("typescript", typeScriptCases, sharedQueueCases(), roundTripCases("typescript"))
+	addCases("typescript", typeScriptCases, carryCases, sharedQueueCases(), roundTripCases("typescript"))
 }
 
 // typeScriptCases use steps that only the TypeScript application has:
 //
 //	unwrapped  runs "sql" through a Knex instance with a pool of its own
+//	traced     runs "steps" with a tracer around pg's query; see tracerCase
 //	queued     runs "steps" as a job of the in-memory queue "name", which all requests share
 //	special    with callbacks, streams the rows of "sql". With Prisma, reads "row" outside the run, and in the same tick
 //	           reads it inside, or runs "sql" and adds 1 in the array form of $transaction. With mysql2, runs "sql"
@@ -22,6 +23,7 @@ func init() {
 // PRISMA=unwrapped wraps only the pool of a Prisma client, and PRISMA=url lets Prisma 8 create its own pool.
 var typeScriptCases = []Case{
 	jobQueueCase("pg-boss", "drizzle+express"),
+	tracerCase("TypeScript/a tracer around query sees each statement that shares a round trip", "drizzle+express", Op("traced"), true),
 	{Name: "replay/a ROLLBACK without a transaction does nothing", BothRoles: true, Run: func(c *C) {
 		x := c.Row("a")
 		rollback := Exec("a", "ROLLBACK")

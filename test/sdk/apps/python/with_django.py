@@ -3,10 +3,14 @@
 import contextlib
 import contextvars
 import datetime
+import functools
 import importlib.util
 import json
 import os
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+from unittest import mock
 
 import django
 import pymysql
@@ -245,6 +249,36 @@ class Database:
     async def tenant(self, scope, step):
         """Choose the schema of the alias tenants."""
         await orm(scope, lambda: setattr(connections["tenants"], "schema", step["schema"]))
+
+    async def traced(self, scope: script.Scope, step: dict) -> None:
+        """Run steps, and give the row count or the SQLSTATE of each statement that names the table accounts.
+
+        The tracer is one of Django's hooks, or with "driver" a wrapper around the method of psycopg's cursors.
+        """
+
+        def trace(cursor: Any, sql: str, execute: Callable[[], object]) -> object:
+            give = scope.give if "accounts" in sql else lambda outcome: None
+            try:
+                result = execute()
+            except Exception as error:
+                give((error.__cause__ or error).sqlstate)
+                raise
+            give(cursor.rowcount)
+            return result
+
+        def hook(execute: Callable[..., object], sql: str, parameters: object, many: bool, context: dict) -> object:
+            return trace(context["cursor"], sql, lambda: execute(sql, parameters, many, context))
+
+        cursor_class = importlib.import_module("psycopg").Cursor
+        original = cursor_class.execute
+
+        @functools.wraps(original)
+        def wrapper(cursor: Any, sql: str, *args: object, **options: object) -> object:
+            return trace(cursor, sql, lambda: original(cursor, sql, *args, **options))
+
+        in_driver = mock.patch.object(cursor_class, "execute", wrapper)
+        with in_driver if step.get("driver") else connections[step["db"]].execute_wrapper(hook):
+            await scope.run(step["steps"])
 
     async def close_all(self, scope, step):
         await orm(scope, connections.close_all)

@@ -9,6 +9,7 @@ import { wrap } from "concordat/axios";
 import { enableTestMode } from "concordat/testing";
 import { type Access, type Config, type Db, unwrapped } from "./access.js";
 import { queues } from "./queues.js";
+import { traced } from "./traced.js";
 
 export interface Step extends concordat.Payload {
   op: string;
@@ -148,6 +149,8 @@ async function database(step: Step, scope: Scope): Promise<unknown> {
       else for (const value of await db.query(step.sql)) size += String(value).length;
       return yields(size);
     }
+    case "traced":
+      return traced(yields, () => run(step.steps, scope));
     case "special":
       return yields(await pools[step.db].special?.(step.sql, row));
     case "unwrapped":
