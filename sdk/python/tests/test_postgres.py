@@ -1,12 +1,15 @@
 """Tests of the SQL that a branch sends to PostgreSQL around application statements. test/sdk checks the effects."""
 
 import asyncio
+import itertools
 import re
 import time
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
+from types import SimpleNamespace
 from typing import Any
 
+import psycopg
 import pytest
 from support import named, signed
 
@@ -275,3 +278,56 @@ def test_a_marked_connection_is_asked_for_its_locks_once(service: Service, is_ma
         Call(service, server).send(READ).incoming.end(200)
     assert server.routines().count("exempt_locks") == is_marked
     assert sum("'checked'" in sql for sql in server.sent) == is_marked
+
+
+class PipelineServer(Server):
+    """Has psycopg's pipeline, whose end raises ``errors``, each in place of the one before."""
+
+    closed = False
+
+    def __init__(self, *errors: Exception, answers: bool = True, is_left_open: bool = False) -> None:
+        super().__init__()
+        self.pgresult = object() if answers else None
+        self.pgconn = SimpleNamespace(pipeline_status=int(is_left_open))
+        self.returned: list[str] = []
+        self._errors = errors
+
+    def lease(self, wait: float) -> Lease:
+        return Lease(self, lambda: self.returned.append("released"), lambda: self.returned.append("discarded"))
+
+    def execute(self, sql: str, parameters: object = None, prepare: bool = True) -> None:
+        super().execute(sql, parameters)
+
+    @contextmanager
+    def pipeline(self) -> Iterator[None]:
+        yield
+        for earlier, later in itertools.pairwise(self._errors):
+            later.__context__ = earlier
+        raise self._errors[-1]
+
+
+@pytest.fixture
+def _carries(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("concordat._internal.adapters.dbapi.can_carry", lambda *args: True)
+
+
+@pytest.mark.usefixtures("_carries")
+@pytest.mark.parametrize(("has_begun", "undo"), [(True, f"ROLLBACK TO {SAVEPOINT}"), (False, "ROLLBACK")])
+def test_a_pipeline_reports_its_first_error(service: Service, has_begun: bool, undo: str) -> None:
+    server = PipelineServer(psycopg.errors.SyntaxError(), psycopg.errors.PipelineAborted(), answers=has_begun)
+    call = Call(service, server)
+    with pytest.raises(psycopg.errors.SyntaxError):
+        call.connection.execute(WRITE)
+    assert server.since(WRITE) == [WRITE, undo]
+    call.incoming.end(500)
+
+
+@pytest.mark.usefixtures("_carries")
+@pytest.mark.parametrize(("is_left_open", "returned"), [(True, "discarded"), (False, "released")])
+def test_a_pipeline_with_unread_results_is_not_used_again(service: Service, is_left_open: bool, returned: str) -> None:
+    server = PipelineServer(TimeoutError("from a signal handler"), is_left_open=is_left_open)
+    call = Call(service, server)
+    with pytest.raises(TimeoutError):
+        call.connection.execute(WRITE)
+    call.incoming.end(500)
+    assert (server.since(WRITE) == [WRITE], server.returned) == (is_left_open, [returned])

@@ -44,7 +44,7 @@ from ..wire.failure import (
 from ..wire.names import PARTICIPANT, milliseconds
 from ..wire.problem import Problem
 from .call import Call
-from .carrier import Carrier
+from .carrier import Carrier, is_out_of_step
 from .driver import Lease, PoolTimeoutError
 from .effects import Effects
 from .error_table import Kind, Step, classify
@@ -819,6 +819,10 @@ class Branch(StateMachine, ABC):
         self._interrupt = self.database.interrupter(self.lease.connection)
         try:
             self._own(lambda: carrier.follow(self.lease.connection, statements))
+        except Exception as error:
+            if is_out_of_step(self.lease.connection):
+                self._broken = self._broken or error
+            raise
         finally:
             with self.scope.mutex:
                 self._interrupt = None

@@ -48,7 +48,7 @@ class Carrier:
         # The answers that would tell where a connection broke may be lost with it, so that counts as the statement's.
         may_have_run = was_sent and (cursors[-1].pgresult is not None or connection.closed)
         cause = min(errors, key=_remoteness, default=None)
-        if cause is None or (may_have_run and isinstance(cause, Exception)):
+        if cause is None or (may_have_run and isinstance(cause, Exception) and not is_out_of_step(connection)):
             self._outcome = result, cause
         else:
             raise cause
@@ -59,6 +59,11 @@ class Carrier:
         if error is not None:
             raise error
         return result
+
+
+def is_out_of_step(connection: Any) -> bool:
+    """Return whether a pipeline has unread results, as after an exception from a signal handler."""
+    return not connection.closed and bool(connection.pgconn.pipeline_status)
 
 
 def _in_order(error: BaseException, handled: BaseException | None) -> Iterator[BaseException]:
