@@ -287,7 +287,7 @@ func TestCallerAndAgentSettleTogether(t *testing.T) {
 	t.Parallel()
 	a := newApplication(t)
 	for i := range 60 {
-		d := sqldb.ApplicationDecision{Branch: a.prepare(), Commit: i%2 == 0}
+		d := sqldb.ApplicationDecision{Branch: a.prepare(), Commit: i%2 == 0, ExpectPrepared: i%8 < 4}
 		c := a.conn()
 		var caller sync.WaitGroup
 		a.m.options.writeHook = func(write func() error) error {
@@ -325,7 +325,7 @@ func TestAcknowledgementIsNoProof(t *testing.T) {
 	a := newApplication(t)
 	b := a.prepare()
 	a.m.options.writeHook = func(func() error) error { return nil }
-	a.mustSettle(pb.Settled_SETTLED_UNSPECIFIED, commitOf(b), abortOf(b))
+	a.mustSettle(pb.Settled_SETTLED_UNSPECIFIED, commitOf(b), abortOf(b), expected(commitOf(b)), expected(abortOf(b)))
 	a.m = open(t, a.options)
 	a.mustSettle(done, commitOf(b))
 }
@@ -448,16 +448,18 @@ func TestConfirmedCommitIsDurable(t *testing.T) {
 		return lsn
 	}
 	a := newApplication(t)
-	b := a.prepare()
-	mustExec(t, mariaDB.Admin(), "SET GLOBAL innodb_flush_log_at_timeout = 2700, GLOBAL innodb_flush_log_at_trx_commit = 0")
-	_, err := a.db.Exec("XA COMMIT " + xidOf(b))
-	mustExec(t, mariaDB.Admin(), "SET GLOBAL innodb_flush_log_at_trx_commit = 1")
 	defer mustExec(t, mariaDB.Admin(), "SET GLOBAL innodb_flush_log_at_timeout = DEFAULT")
-	must(t, err)
-	committed := position("Log sequence number")
-	a.mustSettle(done, commitOf(b))
-	if flushed := position("Log flushed up to"); flushed < committed {
-		t.Errorf("the log is flushed up to %d, and the commit ends at %d", flushed, committed)
+	for _, expectPrepared := range []bool{false, true} {
+		b := a.prepare()
+		mustExec(t, mariaDB.Admin(), "SET GLOBAL innodb_flush_log_at_timeout = 2700, GLOBAL innodb_flush_log_at_trx_commit = 0")
+		_, err := a.db.Exec("XA COMMIT " + xidOf(b))
+		mustExec(t, mariaDB.Admin(), "SET GLOBAL innodb_flush_log_at_trx_commit = 1")
+		must(t, err)
+		committed := position("Log sequence number")
+		a.mustSettle(done, sqldb.ApplicationDecision{Branch: b, Commit: true, ExpectPrepared: expectPrepared})
+		if flushed := position("Log flushed up to"); flushed < committed {
+			t.Errorf("the log is flushed up to %d, and the commit ends at %d", flushed, committed)
+		}
 	}
 }
 

@@ -93,6 +93,13 @@ func (s *store) SettleApplications(ctx context.Context, decisions []sqldb.Applic
 		calls[i] = &applicationCall{ApplicationDecision: d, result: &results[i]}
 	}
 
+	calls, err := s.settleDirectly(ctx, calls)
+	if err != nil {
+		return nil, err
+	} else if len(calls) == 0 {
+		return results, nil
+	}
+
 	prepared, err := s.findPrepared(ctx, calls)
 	if err == nil && len(prepared) > 0 {
 		err = s.options.writeHook(func() error {
@@ -117,6 +124,14 @@ func scanAdmitted(row pgx.Row) (uncheckedBelow uint32, _ error) {
 		return uncheckedBelow, err
 	}
 	return 0, errNotAdmitted
+}
+
+// verb returns the first word of the statement that applies the decision.
+func (c *applicationCall) verb() sqlbranch.Decision {
+	if c.Commit {
+		return sqlbranch.Commit
+	}
+	return sqlbranch.Rollback
 }
 
 func branchNames(calls []*applicationCall) []string {
@@ -187,22 +202,33 @@ func (s *store) finishApplications(ctx context.Context, calls []*applicationCall
 	all.Wait()
 }
 
-func (s *store) finishApplication(ctx context.Context, c *applicationCall) (none resource.Settlement, _ error) {
-	conn, err := s.acquireSettler(ctx)
+// acquireAsAnyRole gets a session that may assume an application's role, until release is called.
+func (s *store) acquireAsAnyRole(ctx context.Context) (_ *pgx.Conn, release func(), _ error) {
+	if conn, err := s.acquireSettler(ctx); err == nil {
+		return conn.Conn(), conn.Release, nil
+	}
+
+	conn, err := s.acquire(ctx, s.control)
 	if err != nil {
-		if conn, err = s.acquire(ctx, s.control); err != nil {
-			return none, err
-		}
+		return nil, nil, err
 	}
-	defer conn.Release()
-	if conn.pool == s.control {
-		defer resetRole(ctx, conn.Conn())
+	return conn.Conn(), func() {
+		resetRole(ctx, conn.Conn())
+		conn.Release()
+	}, nil
+}
+
+func (s *store) finishApplication(ctx context.Context, c *applicationCall) (none resource.Settlement, _ error) {
+	conn, release, err := s.acquireAsAnyRole(ctx)
+	if err != nil {
+		return none, err
 	}
+	defer release()
 
 	// A restore brings committed branches back as prepared. So the session that rolls back makes sure that the cluster
 	// has looked for those on its server (F5).
 	if c.Presumed {
-		if err := setRole(ctx, conn.Conn(), agentRole); err != nil {
+		if err := setRole(ctx, conn, agentRole); err != nil {
 			return none, err
 		}
 		uncheckedBelow, err := scanAdmitted(conn.QueryRow(ctx, sqlPresumable, s.options.Name))
@@ -214,11 +240,7 @@ func (s *store) finishApplication(ctx context.Context, c *applicationCall) (none
 		}
 	}
 
-	d := sqlbranch.Rollback
-	if c.Commit {
-		d = sqlbranch.Commit
-	}
-	switch err := s.finishAs(ctx, conn.Conn(), c.role, d, "'"+c.Name+"'"); {
+	switch err := s.finishAs(ctx, conn, c.role, c.verb(), "'"+c.Name+"'"); {
 	case isCode(err, insufficientPrivilege):
 		return none, fmt.Errorf("the agent's role is no member of the role that prepared the branch; see 'concordat doctor': %w", err)
 	case err != nil:

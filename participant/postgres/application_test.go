@@ -143,6 +143,12 @@ func mustList(t testing.TB, want ...receipt.Branch) func([]receipt.Branch, error
 // Each decision meets each state of a branch, all in one message.
 func TestSettleApplications(t *testing.T) {
 	t.Parallel()
+	for _, expectPrepared := range []bool{false, true} {
+		t.Run(fmt.Sprint("ExpectPrepared=", expectPrepared), func(t *testing.T) { testSettleApplications(t, expectPrepared) })
+	}
+}
+
+func testSettleApplications(t *testing.T, expectPrepared bool) {
 	b, s := openStore(t, Options{})
 	a, _ := b.newApp(true)
 	cases := []struct {
@@ -166,7 +172,7 @@ func TestSettleApplications(t *testing.T) {
 		if c.before != "" {
 			a.do(c.before + " PREPARED '" + branch.Name + "'")
 		}
-		decisions = append(decisions, sqldb.ApplicationDecision{Branch: branch, Commit: c.commit, Presumed: !c.commit})
+		decisions = append(decisions, sqldb.ApplicationDecision{Branch: branch, Commit: c.commit, Presumed: !c.commit && !expectPrepared, ExpectPrepared: expectPrepared})
 	}
 	mustList(t, decisions[0].Branch, decisions[1].Branch)(s.PreparedApplications(within(t)))
 	for _, endpoint := range []*store{s, b.second()} {
@@ -200,7 +206,7 @@ func TestCallerAndAgentsRace(t *testing.T) {
 		for _, agent := range []*store{s, other} {
 			agents.Go(func() {
 				for {
-					got, err := agent.SettleApplications(within(t), []sqldb.ApplicationDecision{commitOf(branch)})
+					got, err := agent.SettleApplications(within(t), []sqldb.ApplicationDecision{{Branch: branch, Commit: true, ExpectPrepared: i%4 < 2}})
 					if err == nil && got[0].Settled == pb.Settled_SETTLED_UNSPECIFIED && strings.Contains(got[0].Message, "busy") {
 						continue
 					}

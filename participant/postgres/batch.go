@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"maps"
+	"math"
 	"slices"
 	"sync"
 	"time"
@@ -215,23 +216,35 @@ func (s *store) finishAs(ctx context.Context, conn *pgx.Conn, role roleID, d sql
 	if err == nil {
 		err = conn.PgConn().Exec(ctx, string(d)+" PREPARED "+gid).Close()
 	}
-	if err != nil && isConnLost(err) {
-		s.settlers.Reset() // the other connections are probably broken too
-	}
+	s.resetSettlersIfLost(err)
 	return err
+}
+
+// resetSettlersIfLost closes all settlers if err shows that one has lost its connection. The others probably have too.
+func (s *store) resetSettlersIfLost(err error) {
+	if err != nil && isConnLost(err) {
+		s.settlers.Reset()
+	}
 }
 
 // roleID is the OID of a role. Unlike the role's name, it does not depend on an encoding.
 type roleID = uint32
 
-// agentRole stands for the role with which the agent's sessions begin.
-const agentRole roleID = 0
+const (
+	// agentRole stands for the role with which the agent's sessions begin.
+	agentRole roleID = 0
+	// unknownRole stands for a role that the server has chosen.
+	unknownRole roleID = math.MaxUint32
+)
+
+// roleKey is the key under which a connection's custom data has the roleID of its session.
+const roleKey = "role"
 
 // setRole makes a session act as role. Only the role that has prepared a transaction may settle it. The session keeps
 // the role, because the next branch usually needs the same one.
 func setRole(ctx context.Context, conn *pgx.Conn, role roleID) error {
 	data := conn.PgConn().CustomData()
-	if current, _ := data["role"].(roleID); current == role {
+	if current, _ := data[roleKey].(roleID); current == role {
 		return nil
 	}
 	statement := "RESET ROLE"
@@ -240,7 +253,7 @@ func setRole(ctx context.Context, conn *pgx.Conn, role roleID) error {
 	}
 	err := conn.PgConn().Exec(ctx, statement).Close()
 	if err == nil {
-		data["role"] = role
+		data[roleKey] = role
 	}
 	return err
 }

@@ -25,9 +25,10 @@ const (
 	// in which the pool hands them out, so with a shorter period an idle agent would keep two alive in turn.
 	maxUnused        = 8 * time.Second
 	closeUnusedEvery = 10 * time.Second
-	// testControlAfter is how long a control connection may be unused before the pool tests it with an extra statement.
-	// It exceeds the time between the pings of an idle database, which are such a test already.
-	testControlAfter = 5 * time.Second
+	// testAfter is how long a control connection or a settler may be unused before the pool tests it with an extra
+	// statement. It exceeds the time between the pings of an idle database, which are such a test already, and between the
+	// calls of KeepWarm, so that a rare decision does not wait for a test either.
+	testAfter = 5 * time.Second
 )
 
 // poolSizes holds the maximum size of each of a store's pools.

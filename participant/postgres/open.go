@@ -101,8 +101,8 @@ func (s *store) open(ctx context.Context) error {
 	config.AfterConnect = s.initBranchSession
 	journal.AfterConnect = s.initJournalSession
 	s.work = s.newPool(ctx, config, s.sizes.work)
+	journal.ShouldPing = func(_ context.Context, p pgxpool.ShouldPingParams) bool { return p.IdleDuration > testAfter }
 	s.settlers = s.newPool(ctx, journal, s.sizes.settlers)
-	journal.ShouldPing = func(_ context.Context, p pgxpool.ShouldPingParams) bool { return p.IdleDuration > testControlAfter }
 	s.control = s.newPool(ctx, journal, s.sizes.control)
 	_, err = s.Identity(ctx)
 	return err

@@ -208,9 +208,12 @@ type ApplicationDecision struct {
 	Presumed bool `protobuf:"varint,3,opt,name=presumed,proto3" json:"presumed,omitempty"`
 	// The W3C Trace Context of the leader's span, if it records one. It is not in the call's metadata, because one call
 	// has the decisions of many transactions.
-	Traceparent   string `protobuf:"bytes,4,opt,name=traceparent,proto3" json:"traceparent,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Traceparent string `protobuf:"bytes,4,opt,name=traceparent,proto3" json:"traceparent,omitempty"`
+	// The leader knows of nobody else who would settle the branch, and has not sent this decision before. The receiver
+	// may then apply it without checking that the branch is prepared (A5). The result must not depend on this field.
+	ExpectPrepared bool `protobuf:"varint,5,opt,name=expect_prepared,json=expectPrepared,proto3" json:"expect_prepared,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *ApplicationDecision) Reset() {
@@ -269,6 +272,13 @@ func (x *ApplicationDecision) GetTraceparent() string {
 		return x.Traceparent
 	}
 	return ""
+}
+
+func (x *ApplicationDecision) GetExpectPrepared() bool {
+	if x != nil {
+		return x.ExpectPrepared
+	}
+	return false
 }
 
 type SettleApplicationsRequest struct {
@@ -2835,12 +2845,13 @@ var File_concordat_v1_participant_proto protoreflect.FileDescriptor
 
 const file_concordat_v1_participant_proto_rawDesc = "" +
 	"\n" +
-	"\x1econcordat/v1/participant.proto\x12\fconcordat.v1\x1a\x18concordat/v1/types.proto\x1a\x18concordat/v1/waits.proto\"\x9c\x01\n" +
+	"\x1econcordat/v1/participant.proto\x12\fconcordat.v1\x1a\x18concordat/v1/types.proto\x1a\x18concordat/v1/waits.proto\"\xc5\x01\n" +
 	"\x13ApplicationDecision\x12\x16\n" +
 	"\x06branch\x18\x01 \x01(\tR\x06branch\x12/\n" +
 	"\aoutcome\x18\x02 \x01(\x0e2\x15.concordat.v1.OutcomeR\aoutcome\x12\x1a\n" +
 	"\bpresumed\x18\x03 \x01(\bR\bpresumed\x12 \n" +
-	"\vtraceparent\x18\x04 \x01(\tR\vtraceparent\"\x87\x01\n" +
+	"\vtraceparent\x18\x04 \x01(\tR\vtraceparent\x12'\n" +
+	"\x0fexpect_prepared\x18\x05 \x01(\bR\x0eexpectPrepared\"\x87\x01\n" +
 	"\x19SettleApplicationsRequest\x12)\n" +
 	"\x05fence\x18\x01 \x01(\v2\x13.concordat.v1.FenceR\x05fence\x12?\n" +
 	"\tdecisions\x18\x02 \x03(\v2!.concordat.v1.ApplicationDecisionR\tdecisions\"\xbc\x01\n" +

@@ -235,6 +235,88 @@ func TestApplicationBranchesCommit(t *testing.T) {
 	})
 }
 
+// A5. A wrong expectation would put an error into PostgreSQL's log.
+func TestLeaderExpectsOnlyBranchesThatNobodyElseSettles(t *testing.T) {
+	t.Parallel()
+	inVirtualTime(t, func(t *testing.T) {
+		env := newApplicationEnv(t, options{nodes: 3})
+		bank := env.dbs["bank"]
+		step := func(name string, want int64, run func()) {
+			env.step(name, func() {
+				run()
+				env.awaitFinished()
+				if got := env.participants["bank"].expected.Swap(0); got != want {
+					t.Errorf("%s: %d decisions expect a prepared branch, want %d", name, got, want)
+				}
+			})
+		}
+		awaitBatches := func(n int64) {
+			batches := &env.participants["bank"].batches
+			want := batches.Load() + n
+			env.waitUntil("the decision is repeated", func() bool { return batches.Load() >= want })
+		}
+
+		step("a service's branch beside the caller's own", 1, func() {
+			r := env.begin("mixed", "bank", "bank", "bank")
+			req := r.request()
+			req.Receipts, req.OwnReceipts = r.receipts[:1], r.receipts[1:]
+			env.mustCommit(req)
+		})
+		step("an abort", 1, func() {
+			env.mustAbort(env.begin("no", "bank").request(branch("seats", addMin("k", -2, 0))), pb.Reason_CONDITION, "seats")
+		})
+		step("a Release, which may list the caller's own", 0, func() {
+			r := env.begin("released", "bank")
+			r.release(pb.Outcome_ABORT)
+			env.await(appdb.RolledBack, r.receipts...)
+		})
+		step("neither a retry nor the next leader", 1, func() {
+			req := env.begin("repeated", "bank").request()
+			req.Wait = pb.Wait_DECIDED
+			bank.SetBusy(true)
+			env.mustCommit(req)
+			awaitBatches(2)
+			_, err := env.client.TransferLeadership(env.ctx(), env.members[env.follower()].id)
+			env.must(err)
+			awaitBatches(2)
+			bank.SetBusy(false)
+		})
+	})
+}
+
+// A5. An agent that asks about a slow run must not compete with the leader's own call, unless that takes long.
+func TestInquiryLeavesANewDecisionToTheLeader(t *testing.T) {
+	t.Parallel()
+	inVirtualTime(t, func(t *testing.T) {
+		env := newApplicationEnv(t, options{})
+		r := env.begin("slow", "bank")
+		unlisted := r.prepare("bank")
+		answerAbout := func(receipt string) pb.Outcome {
+			resp, err := env.ask(&pb.ApplicationOutcomesRequest{Prepared: []string{nameOf(receipt)}})
+			env.must(err)
+			if len(resp.GetDecisions()) == 0 {
+				return pb.Outcome_OUTCOME_UNSPECIFIED
+			}
+			return resp.GetDecisions()[0].GetOutcome()
+		}
+
+		env.dbs["bank"].SetBusy(true)
+		req := r.request()
+		req.Wait = pb.Wait_DECIDED
+		env.mustCommit(req)
+		if listed, other := answerAbout(r.receipts[0]), answerAbout(unlisted); listed != pb.Outcome_OUTCOME_UNSPECIFIED || other != pb.Outcome_ABORT {
+			t.Errorf("at first, the answers are %v about the listed branch and %v about the other", listed, other)
+		}
+		<-time.After(time.Second)
+		if listed := answerAbout(r.receipts[0]); listed != pb.Outcome_COMMIT {
+			t.Errorf("after a second, the answer is %v", listed)
+		}
+
+		env.dbs["bank"].SetBusy(false)
+		env.await(appdb.Committed, r.receipts...)
+	})
+}
+
 // L10. If Check called a committed id free, its caller would repeat the work.
 func TestCheckReturnsTheTransactionOfAUsedID(t *testing.T) {
 	t.Parallel()

@@ -28,18 +28,19 @@ import (
 
 // testParticipant is a KV participant that can be stopped and restarted.
 type testParticipant struct {
-	env     *testEnv
-	name    string
-	path    string
-	address string // where it serves
-	change  func(*agent.Config)
-	hooks   sync.Map     // by method
-	latency atomic.Int64 // added to every call, in nanoseconds
-	batches atomic.Int64 // calls of SettleApplications with decisions
-	batched atomic.Int64 // decisions in calls of SettleBatch
-	noBatch atomic.Bool  // it does not implement SettleBatch
-	conn    *rpc.Conn    // of a node; it bypasses the network's faults
-	stop    func()       // cancels the calls in flight, closes the store and clears the hooks
+	env      *testEnv
+	name     string
+	path     string
+	address  string // where it serves
+	change   func(*agent.Config)
+	hooks    sync.Map     // by method
+	latency  atomic.Int64 // added to every call, in nanoseconds
+	batches  atomic.Int64 // calls of SettleApplications with decisions
+	expected atomic.Int64 // their decisions with expect_prepared
+	batched  atomic.Int64 // decisions in calls of SettleBatch
+	noBatch  atomic.Bool  // it does not implement SettleBatch
+	conn     *rpc.Conn    // of a node; it bypasses the network's faults
+	stop     func()       // cancels the calls in flight, closes the store and clears the hooks
 	// beforeBatch delays each SettleBatch until it is closed.
 	beforeBatch atomic.Pointer[chan struct{}]
 	answer      atomic.Pointer[answerFunc]
@@ -119,6 +120,11 @@ func (p *testParticipant) record(ctx context.Context, req any, _ *grpc.UnaryServ
 	}
 	if r, ok := req.(*pb.SettleApplicationsRequest); ok && len(r.GetDecisions()) > 0 {
 		p.batches.Add(1)
+		for _, d := range r.GetDecisions() {
+			if d.GetExpectPrepared() {
+				p.expected.Add(1)
+			}
+		}
 	}
 	if r, ok := req.(*pb.SettleBatchRequest); ok {
 		if p.noBatch.Load() {

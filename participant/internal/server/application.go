@@ -82,7 +82,7 @@ func (s *Server) SettleApplications(ctx context.Context, req *pb.SettleApplicati
 
 // decisionFrom converts p, the leader's decision for b. ok is false if p contains no decision.
 func decisionFrom(b receipt.Branch, p *pb.ApplicationDecision) (_ sqldb.ApplicationDecision, ok bool) {
-	d := sqldb.ApplicationDecision{Branch: b, Commit: p.GetOutcome() == pb.Outcome_COMMIT, Presumed: p.GetPresumed()}
+	d := sqldb.ApplicationDecision{Branch: b, Commit: p.GetOutcome() == pb.Outcome_COMMIT, Presumed: p.GetPresumed(), ExpectPrepared: p.GetExpectPrepared()}
 	return d, d.Commit && !d.Presumed || p.GetOutcome() == pb.Outcome_ABORT
 }
 

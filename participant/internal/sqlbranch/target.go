@@ -7,6 +7,7 @@ import (
 	"sync/atomic"
 
 	"github.com/concordat-tx/concordat/participant"
+	"github.com/concordat-tx/concordat/participant/internal/sqldb"
 	"github.com/concordat-tx/concordat/participant/resource"
 )
 
@@ -42,6 +43,13 @@ func (t *Target) Check(found string) error {
 			"If it lasts, the DSN leads to a copy, a replica or a former primary: see 'concordat alerts list'", found, wanted))
 	}
 	return nil
+}
+
+// MaySettleDirectly reports whether d may be sent to the database without reading anything first. With a target, every
+// connection has shown that it reaches that instance (F2). Without one, the DSN may lead to a copy, which only the
+// participant's row reveals. A presumed abort always depends on that row (F5).
+func (t *Target) MaySettleDirectly(d sqldb.ApplicationDecision) bool {
+	return d.ExpectPrepared && !d.Presumed && t.Instance() != ""
 }
 
 // RequireWatermark raises the watermark that a server must have before evidence of commits is deleted there.

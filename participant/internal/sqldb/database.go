@@ -140,6 +140,9 @@ type ApplicationDecision struct {
 	Commit bool
 	// Presumed means that the abort comes only from a refusal of the run (A7).
 	Presumed bool
+	// ExpectPrepared means that probably nobody else has settled the branch. It may change the cost of applying the
+	// decision, but never the result.
+	ExpectPrepared bool
 }
 
 // Kept is the Settlement of an application branch that waits for an operator.

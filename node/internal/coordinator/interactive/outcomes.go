@@ -3,6 +3,7 @@ package interactive
 import (
 	"cmp"
 	"context"
+	"time"
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/fsm/fsmpb"
@@ -60,6 +61,9 @@ func (rs *Runs) ApplicationOutcomes(ctx context.Context, req *pb.ApplicationOutc
 
 	for _, b := range append(prepared, timedOut...) {
 		rec, refusal := rs.State.Run(b.ID, b.Run)
+		if isBeingDelivered(participant, b, rec) {
+			continue
+		}
 		if d, lost := rs.DecisionOf(participant, b, rec, refusal); d != nil && (mayPresume || !d.GetPresumed()) {
 			out.Decisions = append(out.Decisions, d)
 			if runCommitted := rec != nil && rec.State.Commit(); runCommitted && d.GetOutcome() == pb.Outcome_ABORT {
@@ -70,6 +74,20 @@ func (rs *Runs) ApplicationOutcomes(ctx context.Context, req *pb.ApplicationOutc
 		}
 	}
 	return out, nil
+}
+
+// deliveryTime is how long after a decision the agents' inquiries leave its branches to the caller and the leader.
+const deliveryTime = time.Second
+
+// isBeingDelivered reports whether the decision is probably on its way to a branch. All agents ask about the branches of a
+// slow run. Only one session can settle each, and PostgreSQL would log an error for the others (A5). A wrong clock
+// cannot make a branch wait for longer than deliveryTime.
+func isBeingDelivered(participant string, b receipt.Branch, rec *fsm.Txn) bool {
+	if rec == nil || !rec.State.Decided() || rec.State.Finished() || !rec.Lists(participant, b.Name) {
+		return false
+	}
+	age := time.Since(time.UnixMilli(rec.BegunMS + int64(rec.DecidedAfterMS)))
+	return age >= 0 && age < deliveryTime
 }
 
 // refuseTimedOut refuses the unknown runs of branches whose timeout has passed. The runs beyond the participant's

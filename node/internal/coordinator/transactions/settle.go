@@ -19,8 +19,15 @@ func (t *transaction) settle(i int, op twophase.Op) {
 	ref := participants.BranchRef(t.shared.driver.Record(), i)
 	c, response := t.participants[i].SettleCall(ref, b.Name(), op)
 
-	// The caller is about to settle its own branch, so the first call waits instead of competing with it.
-	c.Own = slices.Contains(t.own, b.Digest) && t.shared.driver.Branch(i).Failed == 0 && !t.runner.Pauses.Awaits(t)
+	// The caller is about to settle its own branch, so the first call waits instead of competing with it. Any other branch
+	// is still prepared, unless an earlier call or an earlier leader has delivered the decision (A5).
+	isOwn := slices.Contains(t.own, b.Digest)
+	isFirstCall := t.shared.driver.Branch(i).Failed == 0
+	c.Own = isOwn && isFirstCall && !t.runner.Pauses.Awaits(t)
+	if c.Decision != nil {
+		c.Decision.ExpectPrepared = !isOwn && isFirstCall && !t.resumed
+	}
+
 	c.Done = func(err error) {
 		ack, err := t.runner.readAck(ref, response, err)
 		t.onResponse(i, c, err, func(now time.Duration) []twophase.Effect { return t.shared.driver.OnAck(now, i, ack) })
