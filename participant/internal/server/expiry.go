@@ -25,9 +25,12 @@ func (s *Server) expiryLoop(ctx context.Context, db sqldb.SessionEnder) {
 }
 
 // lostHoldLoop ends the branches whose holding run has ended, until ctx ends (A9). While all branches are short, it
-// sends the leader nothing.
+// sends the leader nothing. The search needs a leader, so a standby can leave it to the endpoint that this leader uses.
 func (s *Server) lostHoldLoop(ctx context.Context, db sqldb.HoldEnder) {
 	s.endSessions(ctx, lostHoldPause, "lost holds, whose transactions had already ended", func(ctx context.Context) ([]uint64, error) {
+		if s.standsBy() {
+			return nil, nil
+		}
 		tags, err := db.LongRunning(ctx)
 		if err != nil {
 			return nil, err

@@ -18,8 +18,8 @@ import (
 // watched is a database that counts the calls of the background loops, and that a test can take down.
 type watched struct {
 	*applications
-	reads, writes, sessionSearches, warmings atomic.Int64
-	down, running                            atomic.Bool
+	reads, writes, sessionSearches, holdSearches, warmings atomic.Int64
+	down, running                                          atomic.Bool
 }
 
 func runWatched(t *testing.T, test func(w *watched)) {
@@ -82,7 +82,10 @@ func (w *watched) EndExpired(context.Context) ([]uint64, error) {
 	return read[[]uint64](w, nil, nil)
 }
 
-func (w *watched) LongRunning(context.Context) ([]uint32, error) { return read[[]uint32](w, nil, nil) }
+func (w *watched) LongRunning(context.Context) ([]uint32, error) {
+	w.holdSearches.Add(1)
+	return read[[]uint32](w, nil, nil)
+}
 
 func (w *watched) EndRuns(context.Context, []string) ([]uint64, error) { return nil, nil }
 
@@ -166,6 +169,19 @@ func TestStandbyOfABusyDatabaseStaysReady(t *testing.T) {
 		w.answers.put(b, decide(b, pb.Outcome_COMMIT))
 		advance(400 * time.Millisecond)
 		w.wantPrepared("after two lists")
+	})
+}
+
+// A standby still ends expired branches, which must not depend on a leader (L9).
+func TestStandbyLeavesLostHoldsToTheEndpointInUse(t *testing.T) {
+	runWatched(t, func(w *watched) {
+		w.readsPerMinute(true, true)
+		want(w.fixture, "searches for holds by a standby", w.holdSearches.Load(), 0)
+		wantRange(w.fixture, "its searches for expired sessions", w.sessionSearches.Load(), 235, 241)
+
+		w.probe(false, true)
+		advance(500 * time.Millisecond)
+		want(w.fixture, "searches for holds once it is in use", w.holdSearches.Load(), 1)
 	})
 }
 
