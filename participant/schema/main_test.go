@@ -314,6 +314,7 @@ func (d *database) beginAs(user string) (prepare func() (receipt.Branch, error))
 func (d *database) receipt(session *sql.Conn, query string) (branch receipt.Branch, err error) {
 	var text string
 	if err = session.QueryRowContext(d.Context(), d.expand(query)).Scan(&text); err == nil {
+		text, _, _ = strings.Cut(text, "\t")
 		_, branch, err = receipt.Parse("receipt", text)
 	}
 	return branch, err

@@ -1,6 +1,7 @@
 package schema_test
 
 import (
+	"regexp"
 	"strings"
 	"testing"
 
@@ -23,8 +24,36 @@ func (d *database) awaitScan(a agent, want string, read func() string) {
 
 func (d *database) describedCode(begin string) string {
 	defer d.do(d.app, "CALL $.end_branch_2(false)")
-	result := d.text(d.app, begin)
-	return result[strings.IndexAny(result+" ", " \t"):]
+	return beforeCode.ReplaceAllString(d.text(d.app, begin), "")
+}
+
+// beforeCode matches the receipt, and the description of the session.
+var beforeCode = regexp.MustCompile(`^\S+(\t[A-Z-]+\t(ON|OFF)\t\d+)?`)
+
+func TestBeginDescribesTheSession(t *testing.T) {
+	d := newMySQL(t)
+	d.withRows()
+	counters := "SELECT CAST(SUM(variable_value) AS CHAR) FROM /*M! information_schema.session_status */ /*!80000 performance_schema.session_status */" +
+		" WHERE variable_name IN ('Handler_write', 'Handler_update', 'Handler_delete') LIMIT 1"
+	wantDescription := func(want string) {
+		t.Helper()
+		_, got, _ := strings.Cut(d.text(d.app, d.beginWith(newRun(), 1000, "long")), "\t")
+		if want += "\t" + d.text(d.app, counters); got != want {
+			t.Errorf("got %q, want %q", got, want)
+		}
+		d.do(d.app, "CALL $.end_branch_2(false)")
+	}
+
+	hasSnapshotIsolation := d.try(d.app, "SET innodb_snapshot_isolation = OFF") == nil
+	d.do(d.app, "SET SESSION TRANSACTION ISOLATION LEVEL SERIALIZABLE")
+	wantDescription("SERIALIZABLE\tOFF")
+
+	d.do(d.app, lockRow(1), "SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ", "SET autocommit = 0, sql_select_limit = 0")
+	wantDescription("REPEATABLE-READ\tOFF")
+	if hasSnapshotIsolation {
+		d.do(d.app, "SET innodb_snapshot_isolation = ON")
+		wantDescription("REPEATABLE-READ\tON")
+	}
 }
 
 func TestAgentNoticesAMigrationOfMySQL(t *testing.T) {

@@ -20,7 +20,8 @@ var levels = []string{"READ UNCOMMITTED", "READ COMMITTED", "REPEATABLE READ", "
 type isolation struct {
 	level             string // empty if it is the session's default and has not been queried
 	maybeLowered      bool   // a local transaction chose it, so it may be weaker than the default
-	sessionLevel      string // the session's default, once it has been queried
+	sessionLevel      string // the session's default, once it is known
+	snapshotIsolation string // the result of Dialect.selectSnapshotIsolation, from begin_branch until the transaction starts
 	runsReadCommitted bool   // see RunsReadCommitted
 }
 
@@ -124,6 +125,8 @@ func (b *Branch) PreventsLostUpdates() (bool, error) {
 	switch {
 	case b.isolation.level == "READ UNCOMMITTED", b.isolation.level == "READ COMMITTED":
 		return false, nil
+	case b.isolation.level == "REPEATABLE READ" && b.isolation.snapshotIsolation != "":
+		return b.isolation.snapshotIsolation == "ON", nil
 	case b.isolation.level == "REPEATABLE READ" && b.Dialect.selectSnapshotIsolation != "":
 		// At this level, MySQL allows lost updates, and MariaDB prevents them only with innodb_snapshot_isolation.
 		value, err := b.Ask(b.Dialect.selectSnapshotIsolation)
@@ -177,5 +180,8 @@ func (b *Branch) askIsolation(query string) (string, error) {
 	if b.Dialect.mayBeMock {
 		err = nil
 	}
-	return strings.ToUpper(strings.ReplaceAll(value, "-", " ")), b.LoseAfter(err)
+	return parseLevel(value), b.LoseAfter(err)
 }
+
+// parseLevel converts a level as a database shows it.
+func parseLevel(value string) string { return strings.ToUpper(strings.ReplaceAll(value, "-", " ")) }

@@ -9,6 +9,7 @@ package branch
 // its caller, so that a later write to the same database fails instead of breaking that promise.
 
 import (
+	"cmp"
 	"context"
 	"strings"
 	"sync"
@@ -60,7 +61,8 @@ func (r *ProtectedReads) Failure() *wire.Failure {
 //   - The application accepted that risk by declaring the branch independent.
 //   - The run will not write again.
 func (b *Branch) mustReportReads() bool {
-	weakLevel := b.isolation.level == "READ COMMITTED" || b.isolation.level == "READ UNCOMMITTED"
+	level := cmp.Or(b.isolation.level, b.isolation.sessionLevel)
+	weakLevel := level == "READ COMMITTED" || level == "READ UNCOMMITTED"
 	return !weakLevel && !b.independent && b.scope.Reads.WriteMayFollow()
 }
 
@@ -73,8 +75,8 @@ func (b *Branch) reportReads(ctx context.Context) error {
 	// Ask the database whether the level prevents lost updates, because that depends on its configuration. A NULL level
 	// means the session's default.
 	level := "NULL"
-	if b.isolation.level != "" {
-		level = "'" + strings.ToLower(b.isolation.level) + "'"
+	if known := cmp.Or(b.isolation.level, b.isolation.sessionLevel); known != "" {
+		level = "'" + strings.ToLower(known) + "'"
 	}
 
 	participants, err := b.protocol.protectedReads(ctx, level)

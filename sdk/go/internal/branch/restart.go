@@ -33,6 +33,13 @@ func (b *Branch) StartAfresh(declared string, first FirstUse) error {
 	return b.StartAgain(first)
 }
 
+// BeforeLockTest precedes the test of a read that waits, which may fill an internal temporary table too.
+func (b *Branch) BeforeLockTest() {
+	if p, ok := b.protocol.(*mysqlProtocol); ok {
+		p.firstCounters = nil
+	}
+}
+
 // BeforeTemporaryTable precedes a plain read that may fill an internal temporary table. MySQL counts such rows as
 // written, so from here on HasOnlyRead counts statements. An error makes the branch unusable.
 func (b *Branch) BeforeTemporaryTable() error {

@@ -105,6 +105,7 @@ func (s *Statement) awaitUnlocked(scope *Scope, b *branch.Branch) error {
 	wait.Limit = scope.LockWait
 	isLocked := func() (bool, error) { return wait.IsLocked(s.Ctx, b.Conn, "START TRANSACTION READ ONLY", "ROLLBACK") }
 
+	b.BeforeLockTest()
 	locked, err := isLocked()
 	if locked && err == nil {
 		_, locked, err = wait.AwaitUnlocked(s.Ctx, b.Pool, b.Conn, isLocked)

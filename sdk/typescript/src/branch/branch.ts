@@ -563,8 +563,9 @@ export class Branch extends StateMachine implements BranchState {
 
   /** Replaces a transaction that has only read with a new one, which has no snapshot and chooses its own level. */
   async startAgain(wanted: IsolationLevel | undefined, first: FirstStatement): Promise<void> {
-    const { level, maybeLowered } = this.knownIsolation;
+    const { level, ofSession, maybeLowered } = this.knownIsolation;
     this.knownIsolation = new KnownIsolation();
+    this.knownIsolation.ofSession = ofSession;
     const chosen = this.#chooseIsolation(wanted);
     if (!chosen && !maybeLowered) this.knownIsolation.level = level; // that is the session's default
 
@@ -600,7 +601,7 @@ export class Branch extends StateMachine implements BranchState {
 
   /** Returns the level of the running branch. */
   async isolation(): Promise<IsolationLevel> {
-    this.knownIsolation.level ??= await this.#defaultIsolation();
+    this.knownIsolation.level ??= this.knownIsolation.ofSession ?? (await this.#defaultIsolation());
     return this.knownIsolation.level;
   }
 
@@ -609,7 +610,7 @@ export class Branch extends StateMachine implements BranchState {
     const level = await this.isolation();
     const { selectSnapshotIsolation } = this.dialect;
     if (level === "repeatable read" && selectSnapshotIsolation) {
-      return (await this.step(selectSnapshotIsolation)) === "ON";
+      return this.knownIsolation.hasSnapshotIsolation ?? (await this.step(selectSnapshotIsolation)) === "ON";
     }
     return isStricter(level, "read committed");
   }
@@ -624,11 +625,12 @@ export class Branch extends StateMachine implements BranchState {
     if (statements !== undefined) return statements;
 
     const { selectWriteCounters } = this.dialect;
-    return selectWriteCounters ? this.step(selectWriteCounters) : "";
+    return selectWriteCounters ? (this.call.countersAtBegin ?? this.step(selectWriteCounters)) : "";
   }
 
   /** Compares the write counters with an earlier result of `writeCounters`. Unreadable counters count as a write. */
   async hasWrittenSince(counters?: string, readOnly = false): Promise<boolean> {
+    this.call.countersAtBegin = undefined;
     const current = await this.writeCounters(readOnly);
     const isUnreadable = current === "" && this.dialect.selectWriteCounters !== undefined;
     return isUnreadable || current !== counters;

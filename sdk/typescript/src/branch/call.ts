@@ -4,6 +4,8 @@ export class Call {
   wrote = false;
   /** In MariaDB and MySQL, the write counters before the call's first read. A later change means that it has written. */
   counters?: string;
+  /** The write counters that begin_branch has returned, until the first statement. */
+  countersAtBegin?: string;
   /** The application has set its own lock timeout, and so handles its errors itself. They do not fail the run. */
   ownLockTimeout = false;
   /** The library has sent SQL since the application's last statement, which overwrites values such as ROW_COUNT(). */

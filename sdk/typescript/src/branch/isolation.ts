@@ -23,6 +23,10 @@ export function isolationIn(text: string): IsolationLevel | undefined {
 export class KnownIsolation {
   /** Undefined if the branch uses the session's default, and that has not been queried yet. */
   level?: IsolationLevel;
+  /** The session's default, if begin_branch has returned it. */
+  ofSession?: IsolationLevel;
+  /** Whether REPEATABLE READ prevents lost updates, from begin_branch until the transaction starts. */
+  hasSnapshotIsolation?: boolean;
   /** An earlier local transaction or call chose the level, so it may be weaker than the session's default. */
   maybeLowered = false;
   /**

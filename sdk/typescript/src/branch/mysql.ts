@@ -7,7 +7,7 @@
 
 import { millis, participantOf } from "../wire/names.js";
 import type { BranchState, Dialect, FirstStatement, Protocol } from "./dialect.js";
-import type { IsolationLevel } from "./isolation.js";
+import { type IsolationLevel, isolationIn } from "./isolation.js";
 import { awaitUnlocked, isLocked } from "./lock-probe.js";
 import { timeLeft } from "./scope.js";
 import { parseStoredCode, type StoredCode } from "./stored-code.js";
@@ -54,7 +54,7 @@ export const MYSQL: Dialect = {
     "/*M! SET STATEMENT sql_select_limit = 1 FOR SHOW VARIABLES LIKE 'innodb_snapshot_isolation' */" +
     " /*!80000 SELECT 'OFF' LIMIT 1 */",
   selectWriteCounters:
-    "SELECT SUM(variable_value) FROM /*M! information_schema.session_status */" +
+    "SELECT CAST(SUM(variable_value) AS CHAR) FROM /*M! information_schema.session_status */" +
     " /*!80000 performance_schema.session_status */" +
     " WHERE variable_name IN ('Handler_write', 'Handler_update', 'Handler_delete') HAVING COUNT(*) = 3 LIMIT 1",
   // Each branch's session holds a lock named after the branch's qualifier (the last part of its XA id), so IS_USED_LOCK
@@ -112,8 +112,11 @@ class MysqlProtocol implements Protocol {
 
     try {
       const result = await branch.step(this.#beginBranch());
-      const [receipt = "", ...patterns] = result.split("\t");
+      const [receipt = "", level = "", snapshotIsolation, counters, ...patterns] = result.split("\t");
       branch.setReceipt(receipt);
+      branch.knownIsolation.ofSession = isolationIn(level);
+      branch.knownIsolation.hasSnapshotIsolation = snapshotIsolation === "ON";
+      branch.call.countersAtBegin = counters;
       this.storedCode = parseStoredCode(patterns);
     } catch (error) {
       const { failures } = branch.scope;
@@ -123,6 +126,7 @@ class MysqlProtocol implements Protocol {
     participants.set(branch.pool, participantOf(branch.receipt));
 
     await this.#start(isolation, first);
+    branch.knownIsolation.hasSnapshotIsolation = undefined; // the application can change it
   }
 
   async startAgain(isolation: IsolationLevel | undefined, first: FirstStatement): Promise<void> {
@@ -144,7 +148,8 @@ class MysqlProtocol implements Protocol {
   }
 
   async probe(send: (clause: string) => Promise<unknown>, limit: number): Promise<boolean> {
-    const { pool, query, scope } = this.branch;
+    const { call, pool, query, scope } = this.branch;
+    call.countersAtBegin = undefined; // the test may fill a temporary table
     const deadline = performance.now() + limit;
     const probe = {
       query,
@@ -294,7 +299,10 @@ class MysqlProtocol implements Protocol {
     await this.branch.sql(`XA ${verb} ${this.#xid}`);
   }
 
-  protectedReads(level: string): Promise<string> {
+  async protectedReads(level: string): Promise<string> {
+    const { pool, knownIsolation } = this.branch;
+    const mayHaveSnapshotIsolation = mariadbPools.has(pool) && !knownIsolation.runsReadCommitted;
+    if (level === "'repeatable read'" && !mayHaveSnapshotIsolation) return "";
     return this.branch.sql(this.#call(`protected_reads(${level})`));
   }
 

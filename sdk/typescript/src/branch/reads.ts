@@ -13,7 +13,7 @@ import { isStricter } from "./isolation.js";
 /** Adds the database to `scope.protectedReads` if the branch that just ended made protected reads. */
 export async function noteProtectedReads(branch: Branch): Promise<void> {
   const { failures, protectedReads } = branch.scope;
-  const { level } = branch.knownIsolation;
+  const level = branch.knownIsolation.level ?? branch.knownIsolation.ofSession;
   const mayBeProtected = !level || isStricter(level, "read committed");
   const writeMayFollow = protectedReads !== undefined && !failures.failure;
   if (!mayBeProtected || !writeMayFollow || branch.independent) return;

@@ -55,6 +55,7 @@ export class Statements {
     branch.effects.queried ||= !statement.onlyModifiesRows;
     if (traits.has("write")) branch.effects.writeStatements++;
     branch.call.wrote ||= traits.has("write");
+    branch.call.countersAtBegin = undefined;
     branch.dirtySession ||= traits.has("session");
     branch.call.ownLockTimeout ||= traits.has("own-wait") && (traits.has("session") || localSettings.length > 0);
 

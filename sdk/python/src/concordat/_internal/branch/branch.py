@@ -723,6 +723,8 @@ class Branch(StateMachine, ABC):
 
     def prevents_lost_updates(self) -> bool:
         """Return whether the branch's isolation level guarantees that no update is lost."""
+        if self.isolation.has_snapshot_isolation is not None and self.level() == "REPEATABLE READ":
+            return self.isolation.has_snapshot_isolation
         with self.breaking_on_error():
             return self.dialect.prevents_lost_updates(self.level(), self.query)
 
@@ -880,8 +882,9 @@ class Branch(StateMachine, ABC):
         # There is nothing to record if no write can follow, if the application has declared the branch independent, or
         # if the branch was prepared and so has not ended.
         is_exempt = not scope.reports_reads or scope.failure or self._independent or self.receipt
-        level = self.isolation.level or parse_level(self.lease.setting("isolation_level"))
-        if is_exempt or level in ("READ UNCOMMITTED", "READ COMMITTED"):
+        level = self.isolation.level or self.isolation.default_level
+        level = level or parse_level(self.lease.setting("isolation_level"))
+        if is_exempt or not self._may_protect_reads(level):
             return
 
         # If the level prevents lost updates in this database, the ``protected_reads`` routine returns the database's
@@ -895,6 +898,9 @@ class Branch(StateMachine, ABC):
                 Problem(CONNECTION_LOST, f"the isolation level of the request's reads is unknown: {error}"), error
             ) from error
         scope.protected_reads.update(filter(None, participants.split("+")))
+
+    def _may_protect_reads(self, level: Isolation | None) -> bool:
+        return level not in ("READ UNCOMMITTED", "READ COMMITTED")
 
     def _begin_arguments(self) -> str:
         scope = self.scope

@@ -34,7 +34,9 @@ class KnownIsolation:
     """What a branch knows about its level."""
 
     level: Isolation | None = None  # None means the session's default level
-    default_level: Isolation | None = None  # the session's default level, if the begin has asked for it
+    default_level: Isolation | None = None  # the session's default level, if the begin has found it
+    # Whether REPEATABLE READ prevents lost updates, from begin_branch until the transaction starts.
+    has_snapshot_isolation: bool | None = None
     # The session's level is REPEATABLE READ, which the branch also reports, but it runs at READ COMMITTED to give
     # autocommit statements a snapshot each.
     runs_read_committed: bool = False

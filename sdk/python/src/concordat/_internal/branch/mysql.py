@@ -30,7 +30,7 @@ from .stored_code import StoredCode, matches
 
 # Returns the sum of the session's write counters, or no row if any counter is missing.
 _COUNTERS = (
-    "SELECT SUM(variable_value) FROM /*M! information_schema.session_status */"
+    "SELECT CAST(SUM(variable_value) AS CHAR) FROM /*M! information_schema.session_status */"
     " /*!80000 performance_schema.session_status */"
     " WHERE variable_name IN ('Handler_write', 'Handler_update', 'Handler_delete') HAVING COUNT(*) = 3 LIMIT 1"
 )
@@ -152,6 +152,11 @@ class MySQLBranch(Branch):
         """
         return self.database.call(f"end_branch_2({str(self._may_have_earlier_locks).lower()})")
 
+    def _may_protect_reads(self, level: Isolation | None) -> bool:
+        if level == "REPEATABLE READ":  # only MariaDB can prevent lost updates at this level
+            return self.database.is_mariadb and not self.isolation.runs_read_committed
+        return super()._may_protect_reads(level)
+
     def _routine_query(self, routine: str, argument: str) -> str:
         return self.database.call(f"{routine}({argument})")
 
@@ -162,12 +167,16 @@ class MySQLBranch(Branch):
             self.database.name = name or ""
 
         arguments = f"{self._begin_arguments()}, '{self._wait_policy}', {self.scope.header.began_ms}"
-        receipt = self.query(self.database.call(f"begin_branch_4({arguments})"))[0][0]
-        receipt, *patterns = receipt.split("\t")
+        result = self.query(self.database.call(f"begin_branch_4({arguments})"))[0][0]
+        receipt, level, snapshot_isolation, counters, *patterns = result.split("\t")
+        self.isolation.default_level = parse_level(level)
+        self.isolation.has_snapshot_isolation = snapshot_isolation == "ON"
+        self.call.counters = [(counters,)] if counters else None
         self.stored_code = StoredCode(*patterns)
         self._participant, self.name = receipt.split("=")
         self.database.reported_participant = self._participant
         self._start(isolation, first)
+        self.isolation.has_snapshot_isolation = None  # the application can change it
         self.defer(*then)
 
     def _only_read(self) -> bool:
@@ -201,6 +210,7 @@ class MySQLBranch(Branch):
 
     def await_unlocked(self, probe: str, parameters: object, limit_ms: int) -> bool:
         self.call.sent_own_sql = True
+        self.call.counters = None  # the test may fill a temporary table
         begin = "START TRANSACTION READ ONLY" if self._has_autocommit() else ""
         lock_probe = LockProbe(self.database, self.lease.connection, probe, parameters, begin)
         return bool(lock_probe.wait(limit_ms / 1000, is_wanted=self.scope.may_commit))

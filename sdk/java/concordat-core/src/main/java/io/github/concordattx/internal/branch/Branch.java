@@ -734,6 +734,12 @@ public final class Branch {
         return dialect.rollsBackRowLocks() && !IsolationLevels.isStricter(actualIsolation(), Isolation.READ_COMMITTED);
     }
 
+    /** Returns the branch's level, or DEFAULT if finding it would cost a round trip. */
+    private Isolation knownIsolation() {
+        Isolation ofSession = dialect == null ? null : dialect.knownSessionLevel();
+        return levels.ofBranch == Isolation.DEFAULT && ofSession != null ? ofSession : levels.ofBranch;
+    }
+
     private Isolation actualIsolation() {
         return levels.ofBranch != Isolation.DEFAULT ? levels.ofBranch : own(this::connectionIsolation);
     }
@@ -745,7 +751,7 @@ public final class Branch {
 
     private Isolation connectionIsolation() throws SQLException {
         if (levels.ofConnection == null) {
-            levels.ofConnection = IsolationLevels.fromJdbc(dialect.connection.getTransactionIsolation());
+            levels.ofConnection = dialect.sessionLevel();
         }
         return levels.ofConnection;
     }
@@ -946,7 +952,7 @@ public final class Branch {
      */
     private void inspectEndedBranch() throws SQLException {
         if (mayHaveProtectedRead()) {
-            run.receipts.addProtectedReads(dialect.protectedReads(levels.ofBranch));
+            run.receipts.addProtectedReads(dialect.protectedReads(knownIsolation()));
         }
         if (call.lost != null && call.lost.participant().isEmpty()) {
             run.locate(call.lost, dialect.participant());
@@ -971,8 +977,9 @@ public final class Branch {
         }
 
         boolean leavesOnlyReads = hasBegun() && receipt == null && (isFinished() || effects.queried);
+        Isolation level = knownIsolation();
         boolean levelMayProtect =
-                levels.ofBranch != Isolation.READ_COMMITTED && levels.ofBranch != Isolation.READ_UNCOMMITTED;
+                level != Isolation.READ_COMMITTED && level != Isolation.READ_UNCOMMITTED && !levels.isLowered;
         boolean runGoesOn = run.role == RunState.Role.SERVICE && run.failure() == null;
 
         // Once a hold is being prepared, no further call can act on its reads.

@@ -171,8 +171,19 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestMode {
         return false;
     }
 
-    Isolation sessionLevel() throws SQLException {
-        return IsolationLevels.fromJdbc(connection.getTransactionIsolation());
+    /** Returns the session's isolation level if the begin has found it, and otherwise null. */
+    Isolation knownSessionLevel() {
+        return null;
+    }
+
+    final Isolation sessionLevel() throws SQLException {
+        Isolation known = knownSessionLevel();
+        return known == null ? IsolationLevels.fromJdbc(connection.getTransactionIsolation()) : known;
+    }
+
+    /** Returns whether REPEATABLE READ prevents lost updates in a session of MariaDB or MySQL. */
+    boolean hasSnapshotIsolation() throws SQLException {
+        return run(Mysql.SNAPSHOT_ISOLATION).contains("ON");
     }
 
     /**
@@ -191,7 +202,7 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestMode {
 
     final boolean preventsLostUpdates(Isolation level) throws SQLException {
         if (level == Isolation.REPEATABLE_READ && product == Product.MYSQL) {
-            return run(Mysql.SNAPSHOT_ISOLATION).contains("ON");
+            return hasSnapshotIsolation();
         }
         return IsolationLevels.isStricter(level, Isolation.READ_COMMITTED);
     }

@@ -29,7 +29,7 @@ import java.util.List;
 final class Mysql extends Dialect {
     /** Selects the sum of the session's write counters. It returns no row if any counter is unavailable. */
     private static final String WRITE_COUNTERS =
-            "SELECT SUM(variable_value) FROM /*M! information_schema.session_status */"
+            "SELECT CAST(SUM(variable_value) AS CHAR) FROM /*M! information_schema.session_status */"
                     + " /*!80000 performance_schema.session_status */"
                     + " WHERE variable_name IN ('Handler_write', 'Handler_update', 'Handler_delete') HAVING COUNT(*) = 3 LIMIT 1";
 
@@ -56,6 +56,13 @@ final class Mysql extends Dialect {
 
     /** The server does not list a session's locks, so the library goes by the names in a statement. */
     private StoredCode storedCode = StoredCode.NONE;
+
+    /** The session's isolation level, from begin_branch. A driver's own record of it can be out of date. */
+    private Isolation sessionLevel;
+
+    /** The result of {@link #SNAPSHOT_ISOLATION}, from begin_branch until the transaction starts. Otherwise null. */
+    private String snapshotIsolation;
+
     /**
      * The baseline for detecting hidden writes, or null if it has not been recorded yet. It holds the write counters as
      * they were just before the first statement that looked like a read.
@@ -98,12 +105,14 @@ final class Mysql extends Dialect {
                 + ") AS UNSIGNED)");
     }
 
-    /** Asks the server for the session's isolation level. A driver's own record of it can be out of date. */
     @Override
-    Isolation sessionLevel() throws SQLException {
-        String level = run("SELECT /*M! @@tx_isolation */ /*!80000 @@transaction_isolation */ LIMIT 1")
-                .get(0);
-        return Isolation.valueOf(level.replace('-', '_'));
+    Isolation knownSessionLevel() {
+        return sessionLevel;
+    }
+
+    @Override
+    boolean hasSnapshotIsolation() throws SQLException {
+        return snapshotIsolation == null ? super.hasSnapshotIsolation() : snapshotIsolation.equals("ON");
     }
 
     /** Returns the XA transaction id as SQL: the run as its global part, followed by the branch qualifier. */
@@ -146,9 +155,12 @@ final class Mysql extends Dialect {
 
         String[] result = run(callOf("begin_branch_4", beginArguments(independent)))
                 .get(0)
-                .split("\t", 2);
+                .split("\t", 5);
         setReceipt(result[0]);
-        storedCode = result.length == 1 ? StoredCode.NONE : StoredCode.parse(result[1], pool.storedCode);
+        sessionLevel = Isolation.valueOf(result[1].replace('-', '_'));
+        snapshotIsolation = result[2];
+        counters = result[3].isEmpty() ? null : List.of(result[3]);
+        storedCode = result.length == 4 ? StoredCode.NONE : StoredCode.parse(result[4], pool.storedCode);
         pool.storedCode = storedCode;
         pool.writers = new LockTest(routines, isMariadb());
         pool.onlyParticipant = receipt.participant();
@@ -218,6 +230,7 @@ final class Mysql extends Dialect {
 
     @Override
     void start(Isolation isolation) throws SQLException {
+        snapshotIsolation = null; // The application can change it.
         if (isolation != Isolation.DEFAULT) {
             run("SET TRANSACTION ISOLATION LEVEL " + IsolationLevels.sql(isolation));
         }
@@ -397,6 +410,9 @@ final class Mysql extends Dialect {
     /** Returns the participants that the run must no longer write to; see {@link Dialect#protectedReads}. */
     @Override
     List<String> protectedReads(Isolation level) throws SQLException {
+        if (level == Isolation.REPEATABLE_READ && !isMariadb()) {
+            return List.of();
+        }
         return ResponseHeader.parseParticipants(
                 run(callOf("protected_reads", IsolationLevels.literal(level))).get(0));
     }
