@@ -35,9 +35,10 @@ _ESCAPE = re.compile("|".join(map(re.escape, _ESCAPES)))
 
 
 def _quoted(quote: str, escaping: str = "") -> str:
+    # A repetition that could backtrack would need memory for each escape.
     if quote in escaping:
-        return rf"{quote}[^{quote}\\]*(?:(?:\\.|{quote}{quote})[^{quote}\\]*)*{quote}"
-    return f"{quote}[^{quote}]*(?:{quote}{quote}[^{quote}]*)*{quote}"
+        return rf"{quote}[^{quote}\\]*+(?:(?:\\.|{quote}{quote})[^{quote}\\]*+)*+{quote}"
+    return f"{quote}[^{quote}]*+(?:{quote}{quote}[^{quote}]*+)*+{quote}"
 
 
 @functools.cache
