@@ -20,24 +20,24 @@ type trips struct {
 var roundTrips = map[string][]trips{
 	"go": {
 		{variant: "gorm+gin", engine: Postgres, without: 11, caller: 15, service: 14},
-		{variant: "gorm+gin", engine: MySQL, without: 11, caller: 19, service: 19},
-		{variant: "gorm+gin", engine: MariaDB, without: 11, caller: 17, service: 16},
+		{variant: "gorm+gin", engine: MySQL, without: 11, caller: 17, service: 17},
+		{variant: "gorm+gin", engine: MariaDB, without: 11, caller: 15, service: 14},
 	},
 	"java": {
 		{variant: "jdbc+servlet+httpclient", engine: Postgres, without: 11, caller: 14, service: 13},
-		{variant: "jdbc+servlet+httpclient", engine: MySQL, without: 12, caller: 23, service: 23},
-		{variant: "jdbc+servlet+httpclient", engine: MariaDB, without: 11, caller: 19, service: 18},
+		{variant: "jdbc+servlet+httpclient", engine: MySQL, without: 12, caller: 21, service: 21},
+		{variant: "jdbc+servlet+httpclient", engine: MariaDB, without: 11, caller: 17, service: 16},
 	},
 	"python": {
 		{variant: "django+wsgi+requests", engine: Postgres, without: 11, caller: 15, service: 14},
 		// SQLAlchemy puts each of the eleven statements into a local transaction.
-		{variant: "sqlalchemy-asyncio+fastapi+httpx", engine: MySQL, without: 33, caller: 40, service: 40},
-		{variant: "sqlalchemy-asyncio+fastapi+httpx", engine: MariaDB, without: 33, caller: 40, service: 37},
+		{variant: "sqlalchemy-asyncio+fastapi+httpx", engine: MySQL, without: 33, caller: 38, service: 38},
+		{variant: "sqlalchemy-asyncio+fastapi+httpx", engine: MariaDB, without: 33, caller: 38, service: 35},
 	},
 	"typescript": {
 		{variant: "drizzle+express", engine: Postgres, without: 11, caller: 15, service: 14},
-		{variant: "drizzle+express", engine: MySQL, without: 11, caller: 19, service: 19},
-		{variant: "drizzle+express", engine: MariaDB, without: 11, caller: 17, service: 16},
+		{variant: "drizzle+express", engine: MySQL, without: 11, caller: 17, service: 17},
+		{variant: "drizzle+express", engine: MariaDB, without: 11, caller: 15, service: 14},
 		{variant: "prisma8+express", engine: Postgres, without: 11, caller: 15, service: 14},
 	},
 }
