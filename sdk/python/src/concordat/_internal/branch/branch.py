@@ -66,6 +66,7 @@ from .sql_error import (
 from .state import State, StateMachine
 from .statement import Access, Statement
 from .stored_code import StoredCode
+from .subtransactions import Subtransactions
 from .tracked_settings import TrackedSettings
 
 MARKER_LIFE = 60  # a watched branch's commit marker is kept for this many seconds after the run's timeout
@@ -131,6 +132,7 @@ class Branch(StateMachine, ABC):
         self.effects = Effects()
         self.settings = TrackedSettings()
         self.session_locks = SessionLocks()
+        self.subtransactions = Subtransactions()
         self.call = Call()
 
         self.isolation = KnownIsolation()
@@ -382,6 +384,7 @@ class Branch(StateMachine, ABC):
                 with self.breaking_on_error():
                     if not succeeded:  # keep the snapshot, because the caller may rely on what the failed call read
                         self.defer(f"ROLLBACK TO {_savepoint_of(self._steps[-1])}")
+                        self.subtransactions.roll_back(self.open_calls)
                     wrote = succeeded and (self.call.wrote or self.call_has_written())
                     self._end_call(wrote)
                     self.flush()
@@ -405,6 +408,7 @@ class Branch(StateMachine, ABC):
         with self.lock:
             savepoint = _savepoint_of(min(later for later in self._steps if later >= step))
             self._steps = [later for later in self._steps if later < step]
+            self.subtransactions.roll_back(self.open_calls + 1)
             return self._send_if_open(f"ROLLBACK TO {savepoint}", f"RELEASE {savepoint}")
 
     def ping(self) -> bool:

@@ -59,7 +59,6 @@ class _History:
     shared_reads: SharedReads = field(default_factory=SharedReads)
     read_waits: ReadWaits = field(default_factory=ReadWaits)
     snapshot: Snapshot = field(default_factory=Snapshot)
-    subtransactions: int = 0  # the number of local transactions that have sent a write
 
 
 class Scheduler:
@@ -315,15 +314,6 @@ class Scheduler:
         only_sets = not self._dialect.set_may_read and statement.outline.startswith("set ")
         if not transaction.first_read and not only_sets:
             transaction.first_read = transaction.last_statement
-
-        # In PostgreSQL, each savepoint that writes is a subtransaction. The server slows down once a session's
-        # subtransaction cache overflows, so the request logs a warning when that cache is full.
-        if "write" in statement.traits and not transaction.sent_write:
-            transaction.sent_write = True
-            self._history.subtransactions += 1
-            cached = self.branch.cached_subtransactions
-            if cached and self._history.subtransactions + self.branch.open_calls >= cached:
-                self._state.has_many_subtransactions = True
 
     def _note_session_lock(self, checkout: Checkout) -> None:
         """Fail the run if two of the application's open connections (checkouts) take session-level advisory locks.

@@ -60,7 +60,7 @@ class Savepoints:
         with self._branch.lock:
             self._close_savepoints(transaction, index, rolled_back=False)
             if self.has_savepoints(transaction):
-                self._branch.release_savepoint(f"concordat_{index + 1}")
+                self._release(index + 1)
 
     def roll_back_to(self, transaction: LocalTransaction, index: int) -> None:
         """Emulate ROLLBACK TO SAVEPOINT. As in SQL, the savepoint itself remains, and all later ones are removed."""
@@ -160,6 +160,8 @@ class Savepoints:
             is_plain_autocommit = not transaction.scope and not transaction.read_only
             transaction.shares_savepoint = is_plain_autocommit and statement.is_plain_read and self._branch.shares_reads
             self._resume(transaction, statement)
+        if "write" in statement.traits:
+            self._count_subtransactions(transaction)
 
         # Preserve advisory locks until the global commit, and save any settings that the statement will change.
         values_before = None
@@ -185,6 +187,16 @@ class Savepoints:
             self._branch.keep_settings(statement)
             if values_before is None or values_before != self._settings.session_values(statement):
                 self._settings.note_session_change(transaction.checkout)
+
+    def _count_subtransactions(self, transaction: LocalTransaction) -> None:
+        """Record a write, and make the request log a warning if the server's cache is full."""
+        subtransactions, cached = self._branch.subtransactions, self._branch.cached_subtransactions
+        subtransactions.write(self._depth_in_branch(len(transaction.savepoints)))
+        if cached and subtransactions.count >= cached:
+            self._state.has_many_subtransactions = True
+
+    def _depth_in_branch(self, depth: int) -> int:
+        return self._branch.open_calls + 1 + depth
 
     def _survives(self, error: Exception) -> bool:
         """Return whether PostgreSQL still accepts statements, as it does if only the driver has raised the error."""
@@ -233,7 +245,7 @@ class Savepoints:
 
     def suspend(self, transaction: LocalTransaction) -> None:
         """Suspend a transaction that has not written, so that another can use the connection."""
-        self._branch.release_savepoint("concordat_0")
+        self._release(0)
         self._settings.suspend(transaction)
         self.current = None
 
@@ -286,7 +298,7 @@ class Savepoints:
             self._shared.keep_open()
             return
         if self._needs_savepoint(transaction):
-            self._branch.release_savepoint("concordat_0")
+            self._release(0)
         self._settings.restore(transaction)
 
     def _roll_back(self, transaction: LocalTransaction) -> None:
@@ -304,9 +316,14 @@ class Savepoints:
         only_locked = transaction.locked_rows and not transaction.changed_rows and not transaction.aborted
         self._branch.call.released_locks |= only_locked
         self._undo(transaction, 0)
-        self._branch.release_savepoint("concordat_0")
+        self._release(0)
         if transaction.shares_savepoint:
             self._shared.check_rollback(self._branch)
+
+    def _release(self, depth: int) -> None:
+        """Release the savepoint at ``depth``, where 0 is the start of the transaction."""
+        self._branch.release_savepoint(f"concordat_{depth}")
+        self._branch.subtransactions.release(self._depth_in_branch(depth))
 
     def _undo(self, transaction: LocalTransaction, depth: int) -> None:
         """Roll back to the savepoint at ``depth``, where 0 is the start of the transaction."""
@@ -318,6 +335,7 @@ class Savepoints:
             )
 
         self._branch.defer(f"ROLLBACK TO SAVEPOINT concordat_{depth}")
+        self._branch.subtransactions.roll_back(self._depth_in_branch(depth))
         with suppress(Exception):  # an error marks the branch as broken, so all of it will be rolled back
             self._branch.flush()
 

@@ -99,9 +99,6 @@ class LocalTransaction:
     wrote: bool = False
     # In MariaDB and MySQL, the session's count of written rows before the transaction. A change reveals a write.
     counters: object = None
-    # True once the transaction has sent a write, which makes its savepoint a PostgreSQL subtransaction. The library
-    # counts subtransactions, and warns when there are enough to slow down the server.
-    sent_write: bool = False
     # True for a simple autocommit SELECT. Consecutive SELECTs of this kind reuse one savepoint.
     shares_savepoint: bool = False
     aborted: bool = False  # the database refuses statements until a rollback

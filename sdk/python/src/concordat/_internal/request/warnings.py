@@ -7,10 +7,10 @@ from ..wire.problem import Problem
 
 MANY_SUBTRANSACTIONS: Final = Problem(
     "many-subtransactions",
-    "%s wrote data in 64 or more local transactions, single statements or calls in transaction %s. In PostgreSQL "
-    "these are subtransactions, and having this many slows down snapshots in other sessions, especially on standbys: "
-    "put one local transaction around the loop, or send a batch. This is logged once for each route or "
-    "transaction name",
+    "%s wrote data in 64 or more local transactions, savepoints, single statements or calls in transaction %s. In "
+    "PostgreSQL these are subtransactions, and having this many slows down snapshots in other sessions, especially on "
+    "standbys: put one local transaction around the loop, with no savepoints in it, or send a batch. This is logged "
+    "once for each route or transaction name",
 )
 NO_WORK: Final = Problem(
     "not-wrapped",
