@@ -12,7 +12,7 @@ import (
 )
 
 func init() {
-	addCases("python", pythonCases, pythonHoldCases, pythonSessionCases, pythonGuardCases, carryCases, roundTripCases("python"))
+	addCases("python", pythonCases, pythonHoldCases, pythonSessionCases, pythonGuardCases, pythonStreamCases, carryCases, roundTripCases("python"))
 }
 
 func firstRunLoses(c *C) Step { return c.InRun(1, c.Replies(409, "failed conflict")) }
@@ -341,7 +341,8 @@ var pythonCases = []Case{
 	{Name: "Django/an open iterator does not hinder the commit", BothRoles: true, Run: func(c *C) {
 		x := c.Row("a")
 		c.Request(x.Read().With("op", "iterate"), x.Add(1)).OK("100")
-		x.Is(101)
+		c.Request(x.Add(1), Begin("a", x.Read().With("op", "iterate"))).OK("102")
+		x.Is(102)
 	}},
 	{Name: "Django/on_commit of a block that is rolled back is dropped", Run: func(c *C) {
 		x := c.Row("a")
@@ -351,5 +352,7 @@ var pythonCases = []Case{
 	}},
 }
 
-// streamRows has a step for each row, and so uses a server-side cursor.
-func streamRows(query string) Step { return Query("a", query, Op("active")) }
+// streamRows has a step for each row, and so asks for a server-side cursor. Outside a local transaction, it gets none.
+func streamRows(query string) Step {
+	return OnConnection("a", Query("a", query, Op("active"))).With("autocommit", true)
+}

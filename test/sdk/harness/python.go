@@ -35,7 +35,7 @@ func init() {
 		Build: buildPython,
 		// apps/python/with_sqlalchemy.py names the drivers.
 		Variants: []Variant{
-			{Name: "sqlalchemy-asyncio+fastapi+httpx", Main: true, On: []Engine{MySQL, Postgres, MariaDB}, Skip: skip(sqlalchemy, asgi, inDependency)},
+			{Name: "sqlalchemy-asyncio+fastapi+httpx", Main: true, On: []Engine{MySQL, Postgres, MariaDB}, Skip: skip(sqlalchemy, asgi, inDependency, Skip{"streams/*": "the results of asyncpg are buffered"})},
 			{Name: "django+wsgi+requests", Main: true, On: []Engine{Postgres, Pgbouncer}, Skip: skip(django, wsgi, blocking)},
 			{Name: "sqlalchemy+flask+requests", On: []Engine{Postgres, Pgbouncer, MySQL, MariaDB}, Skip: skip(sqlalchemy, wsgi, blocking, flask)},
 			{Name: "sqlalchemy-psycopg2+fastapi+httpx2", On: []Engine{Postgres}, Skip: skip(sqlalchemy, asgi, blocking)},

@@ -21,6 +21,7 @@ from django.core.asgi import get_asgi_application
 from django.core.wsgi import get_wsgi_application
 from django.db import connections, models, transaction
 from django.db.backends.signals import connection_created
+from django.db.backends.utils import CursorWrapper
 from django.http import HttpResponse, JsonResponse, StreamingHttpResponse
 from django.urls import get_script_prefix, path, set_script_prefix
 from django.utils import timezone, translation
@@ -46,6 +47,9 @@ def entry(name, pool):
         "DISABLE_SERVER_SIDE_CURSORS": bool(pool.get("pooler")),
         "CONCORDAT": {"PARTICIPANT": pool.get("participant") or None, "STRICT": name == "strict"},
     }
+
+
+streams: dict[str, CursorWrapper] = {}
 
 
 async def orm(scope, function, *args, **options):
@@ -203,6 +207,18 @@ class Database:
                 await scope.run(step.get("steps"))
         finally:
             await orm(scope, result.close)
+
+    async def open_stream(self, scope: script.Scope, step: dict) -> None:
+        cursor = streams[step["id"]] = await orm(scope, lambda: connections[step["db"]].chunked_cursor())
+        await orm(scope, cursor.execute, step["sql"])
+
+    async def fetch(self, scope: script.Scope, step: dict) -> None:
+        cursor = streams[step["id"]]
+        rows = await orm(scope, lambda: cursor.fetchmany(step["n"]) if step.get("n") else cursor.fetchall())
+        scope.give(",".join(str(row[0]) for row in rows))
+
+    async def close_stream(self, scope: script.Scope, step: dict) -> None:
+        await orm(scope, streams.pop(step["id"]).close)
 
     async def begin(self, scope, step):
         if step.get("separate"):

@@ -4,8 +4,8 @@ import contextlib
 import contextvars
 
 from script import LEVELS, Scope, done, hook_tenant, set_tenant_sql
-from sqlalchemy import URL, BigInteger, NullPool, create_engine, event, insert, select, text, update, util
-from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from sqlalchemy import URL, BigInteger, NullPool, Result, create_engine, event, insert, select, text, update, util
+from sqlalchemy.ext.asyncio import AsyncResult, AsyncSession, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Session, mapped_column
 
 import concordat.sqlalchemy
@@ -20,6 +20,7 @@ DRIVERS = {
 
 schema = contextvars.ContextVar("schema", default="public")
 destination = contextvars.ContextVar("destination")
+streams: dict[str, Result | AsyncResult] = {}
 
 
 class Base(DeclarativeBase):
@@ -214,6 +215,19 @@ class Database:
             while row := await done(result.fetchone()):
                 scope.give(row[0])
                 await scope.run(step.get("steps"))
+
+    async def open_stream(self, scope: Scope, step: dict) -> None:
+        async with self.connect(scope, step) as connection:
+            execute = connection.stream if self.asynchronous else connection.execute
+            streams[step["id"]] = await done(execute(raw(step), execution_options={"yield_per": 1}))
+
+    async def fetch(self, scope: Scope, step: dict) -> None:
+        result = streams[step["id"]]
+        rows = await done(result.fetchmany(step["n"]) if step.get("n") else result.fetchall())
+        scope.give(",".join(str(row[0]) for row in rows))
+
+    async def close_stream(self, scope: Scope, step: dict) -> None:
+        await done(streams.pop(step["id"]).close())
 
     async def begin(self, scope, step):
         nested = step["db"] in scope.begun and not step.get("separate")

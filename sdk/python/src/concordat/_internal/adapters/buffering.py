@@ -1,7 +1,8 @@
 """Replaces cursors that stream their rows, and says so when that costs memory.
 
 An unbuffered cursor would block the request's other statements. A server-side one would compute its later rows with the
-settings of other local transactions, and PostgreSQL cannot prepare a transaction that has declared one WITH HOLD.
+settings of other local transactions, and PostgreSQL cannot prepare a transaction that has declared one WITH HOLD. The
+``streaming`` module decides when a query may use a server-side cursor after all.
 """
 
 import sys
@@ -17,8 +18,8 @@ _FEW_ROWS: Final = 1000  # an ORM fetches about this many at a time anyway
 
 _BUFFERED: Final = Problem(
     "buffered-result",
-    "%s asked to stream a large result in transaction %s, but all of its rows were read into memory: read it in "
-    "pages, or before the transaction. This is logged once for each place",
+    "%s asked to stream a large result in transaction %s, but its rows were read into memory: read it in pages, "
+    "or before the transaction. This is logged once for each place",
 )
 _warnings: Final = Warnings()
 
@@ -49,8 +50,8 @@ def buffered_cursor(driver: Any, args: tuple[Any, ...], options: dict[str, Any])
     return driver.cursor(*args, **{key: value for key, value in options.items() if key not in _SERVER_SIDE_OPTIONS})
 
 
-def note_buffered(rows: int, id: str) -> None:
-    """Warn if a result that the application meant to stream is large."""
+def note_buffered(rows: int, id: str, place: str | None = None) -> None:
+    """Warn if a result that the application meant to stream is large. ``place`` defaults to the calling line."""
     if rows > _FEW_ROWS:
-        place = call_site()
+        place = place or call_site()
         _warnings.log_once(_BUFFERED, place, place, id)

@@ -10,7 +10,7 @@ import functools
 import re
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from typing import Any
 
 from ..branch.carrier import Carrier, can_carry
@@ -24,12 +24,15 @@ from ..localtx.overlap import Scheduler
 from ..localtx.scope import Scope
 from ..localtx.sqltext.quoting import select_mode
 from ..localtx.sqltext.sqltext import analyze
+from ..localtx.stream import Stream
 from ..localtx.transaction import Checkout, LocalTransaction
 from ..request.request import Request
 from ..request.surveyed import record_statement
 from ..wire.errors import Error
 from ..wire.problem import Problem
 from .buffering import asks_to_stream, buffered_cursor, note_buffered
+from .call_site import call_site
+from .streaming import OpenServerCursor, can_stream, cursor_name
 
 CursorCall = tuple[str, tuple[Any, ...], dict[str, Any]]  # the name of a method, and its arguments
 
@@ -349,6 +352,19 @@ class Connection:
             transaction.scope.enter()
         return self._scheduler.statement(transaction, statement, rows, parameters, carrier)
 
+    def stream(self, statement: Statement, execute: Callable[[Any], Any]) -> Stream | None:
+        """Stream a query's rows if it runs in its own local transaction's savepoint. Call this inside ``statement``.
+
+        ``execute`` runs the query on the driver's connection, and returns its server-side cursor.
+        """
+        transaction = self._transaction
+        has_own_factory = vars(self).get("row_factory") or vars(self).get("cursor_factory")
+        if not transaction or transaction is not self._scheduler.savepoints.current or has_own_factory:
+            return None
+
+        on_buffered = functools.partial(note_buffered, id=self.request.id, place=call_site())
+        return self._scheduler.stream(transaction, statement, execute(self._driver), on_buffered)
+
     def ask_mode(self) -> str | None:
         """Return the session's mode for strings. If it cannot answer, the next statement will report the problem."""
         with self.branch.lock:
@@ -398,6 +414,7 @@ class Connection:
     def _savepoint(self, verb: str, name: str) -> bool:
         """Emulate SAVEPOINT, RELEASE or ROLLBACK TO. Return False if the database should reject it instead."""
         savepoints, transaction = self._scheduler.savepoints, self.begin()
+        savepoints.streams.finish()
         if transaction.aborted and verb != "rollback":
             return False  # let PostgreSQL report the error
         if verb == "savepoint":
@@ -420,6 +437,8 @@ class Cursor:
     _cursor: Any
     _last: Statement | None
     _should_stream: bool
+    _open_server_cursor: OpenServerCursor | None
+    _stream: Stream | None  # the latest result, if it was streamed
     # What is needed to open the cursor again, if the begin replaces its connection.
     _driver: Any
     _reopen: Callable[[], Any]
@@ -429,18 +448,23 @@ class Cursor:
         # Bypass __setattr__, which forwards to the driver's cursor.
         vars(self).update(_connection=connection, _cursor=cursor, _last=None, _should_stream=False)
         vars(self).update(_driver=connection._driver, _reopen=reopen, _assigned={})
+        vars(self).update(_open_server_cursor=None, _stream=None)
 
     def _current(self) -> Any:
         """Return the driver's cursor, after moving it to the branch's present connection."""
         if self._driver is not self._connection._driver:
-            cursor = self._reopen()
-            for name, value in self._assigned.items():
-                setattr(cursor, name, value)
-            vars(self).update(_cursor=cursor, _driver=self._connection._driver)
+            vars(self).update(_cursor=self._configure(self._reopen()), _driver=self._connection._driver)
         return self._cursor
 
+    def _configure(self, cursor: Any) -> Any:
+        for name, value in self._assigned.items():
+            setattr(cursor, name, value)
+        return cursor
+
     def __getattr__(self, name: str) -> Any:
-        attribute = getattr(self._cursor, name)
+        attribute = getattr(self._stream or self._cursor, name)
+        if name == "adapters":  # another cursor would lack those that the application registers
+            vars(self)["_open_server_cursor"] = None
         if name == "connection":
             return self._connection.for_cursor(lambda: self._current().connection, is_used=self._last is not None)
         if name in _COPY_METHODS:
@@ -454,10 +478,10 @@ class Cursor:
         self._assigned[name] = value
 
     def __iter__(self) -> Iterator[Any]:
-        yield from self._cursor
+        yield from self._stream or self._cursor
 
     def __next__(self) -> Any:
-        return next(self._cursor)
+        return next(self._stream or self._cursor)
 
     def __enter__(self) -> Cursor:
         return self
@@ -465,9 +489,9 @@ class Cursor:
     def __exit__(self, *exception: object) -> None:
         self.close()
 
-    def expect_streaming(self) -> None:
-        """Record that the application has asked for a cursor that streams its rows."""
-        vars(self)["_should_stream"] = True
+    def expect_streaming(self, open_server_cursor: OpenServerCursor | None = None) -> None:
+        """Record that the application has asked for a cursor that streams its rows. Only an ORM's cursors really do."""
+        vars(self).update(_should_stream=True, _open_server_cursor=open_server_cursor)
 
     def execute(self, query: Any, *args: Any, **options: Any) -> Any:
         statement = vars(self)["_last"] = self._analyze(query, args[0] if args else options.get("params"))
@@ -495,6 +519,7 @@ class Cursor:
             yield copy
 
     def close(self) -> None:
+        self._close_stream()
         branch = self._connection.branch
         may_have_more_results = branch.dialect.has_late_results and self._last and "write" in self._last.traits
         if not may_have_more_results:
@@ -517,6 +542,11 @@ class Cursor:
                     Problem("ignored-error", f"a statement failed after its first result: {error}"), error
                 ) from error
 
+    def _close_stream(self) -> None:
+        if self._stream:
+            self._stream.close()
+            vars(self)["_stream"] = None
+
     def _analyze(self, query: Any, parameters: object = None) -> Statement:
         sql, dialect = sql_text(query, self._cursor), self._connection.branch.dialect
         record_statement(sql, dialect.has_postgres_syntax)
@@ -537,11 +567,27 @@ class Cursor:
         def call() -> object:
             return getattr(self._current(), method)(*args, **options)
 
-        carrier = Carrier(call) if can_carry(self._cursor, statement, parameters) else None
-        with self._connection.statement(statement, rows=self._changed_rows, parameters=parameters, carrier=carrier):
-            result = carrier.finish() if carrier else call()
+        def call_on_server(driver: Any) -> Any:
+            assert self._open_server_cursor
+            cursor = self._configure(self._open_server_cursor(driver, cursor_name()))
+            try:
+                cursor.execute(*args, **options)
+            except Exception:
+                with suppress(Exception):
+                    cursor.close()
+                raise
+            return cursor
 
-        if self._should_stream:
+        self._close_stream()
+        may_stream = self._open_server_cursor and method == "execute" and can_stream(self._driver, statement)
+        carrier = Carrier(call) if not may_stream and can_carry(self._cursor, statement, parameters) else None
+        with self._connection.statement(statement, rows=self._changed_rows, parameters=parameters, carrier=carrier):
+            if may_stream and (stream := self._connection.stream(statement, call_on_server)):
+                vars(self)["_stream"], result = stream, self._cursor
+            else:
+                result = carrier.finish() if carrier else call()
+
+        if self._should_stream and not self._stream:
             note_buffered(self._changed_rows(), self._connection.request.id)
         if self._connection.on_statement:
             self._connection.on_statement(statement, (method, args, options))

@@ -84,7 +84,7 @@ def _remoteness(error: BaseException) -> int:
 def can_carry(cursor: Any, statement: Statement, parameters: object) -> bool:
     """Return whether a statement behaves in a pipeline as it does alone, and needs nothing else from the library."""
     psycopg = sys.modules.get("psycopg")
-    if not (psycopg and issubclass(type(cursor), psycopg.Cursor) and _is_untraced(type(cursor).execute)):
+    if not (psycopg and issubclass(type(cursor), psycopg.Cursor) and is_untraced(type(cursor).execute)):
         return False
 
     # Django's cursors fill the parameters in themselves. A pipeline would then report a stray $1 in other words.
@@ -94,7 +94,9 @@ def can_carry(cursor: Any, statement: Statement, parameters: object) -> bool:
     return has_parameters and is_usual and is_simple and psycopg.Pipeline.is_supported()
 
 
-def _is_untraced(execute: Any) -> bool:
+def is_untraced(execute: Any) -> bool:
     """Return whether a cursor's method is the driver's own, apart from this library's guard."""
     module = execute.__globals__.get("__name__", "") if type(execute) is FunctionType else ""
-    return _is_untraced(execute.__wrapped__) if module.startswith("concordat.") else module == "psycopg.cursor"
+    if module.startswith("concordat."):
+        return is_untraced(execute.__wrapped__)
+    return module in ("psycopg.cursor", "psycopg.cursor_async")

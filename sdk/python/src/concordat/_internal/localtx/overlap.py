@@ -18,12 +18,14 @@ inside B's savepoint, where it sees B's uncommitted update. This is called readi
 has made a dirty read, so the run cannot commit. Only reads can run beside B; a write would fail the run.
 """
 
+import functools
 import itertools
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from typing import Any
 
 from ..branch.branch import Branch, FirstStatement
 from ..branch.carrier import Carrier
@@ -42,6 +44,7 @@ from .settings import Settings
 from .shared_reads import SharedReads
 from .snapshot import Snapshot
 from .sqltext.stored_code import accesses_with
+from .stream import Stream
 from .transaction import LEFT_OPEN, Checkout, LocalTransaction, describe_overlap, forbid_overlap
 
 _RECHECK = 0.1  # seconds between checks for a failed run while waiting for a writer
@@ -109,9 +112,9 @@ class Scheduler:
         driver will get. A ``carrier`` may have run by the time that the block is entered.
         """
         with self._exclusive_use(transaction, statement):
-            # The request may have ended during the wait, in which case ``check`` raises.
-            if self.savepoints.finished or not self.branch.connected:
-                self._state.check()
+            self._check_not_ended()  # the request may have ended during the wait
+            if transaction.aborted and transaction.stream:  # its error says more than PostgreSQL's refusal would
+                transaction.stream.raise_unseen_error()
             self._settings.check(transaction, self.savepoints.open)
 
             is_current = transaction is self.savepoints.current
@@ -168,6 +171,31 @@ class Scheduler:
                 if not transaction.scope:
                     self.savepoints.finish(transaction, commit=True)
 
+    def stream(
+        self, transaction: LocalTransaction, statement: Statement, cursor: Any, on_buffered: Callable[[int], None]
+    ) -> Stream:
+        """Leave the rows of the current transaction's query on the server. Call this inside ``statement``."""
+        fetching = functools.partial(self._fetching, transaction, statement)
+        transaction.stream = Stream(self.branch, cursor, fetching, on_buffered)
+        self.savepoints.streams.add(transaction.stream)
+        return transaction.stream
+
+    @contextmanager
+    def _fetching(self, transaction: LocalTransaction, statement: Statement) -> Iterator[None]:
+        """Continue a statement that streams. Nothing else has used the connection since it began."""
+        self.branch.check()
+        self._check_not_ended()
+        try:
+            with self.savepoints.inside(transaction, statement, None):
+                yield
+        except Exception:
+            self.savepoints.commits.failed = True
+            raise
+
+    def _check_not_ended(self) -> None:
+        if self.savepoints.finished or not self.branch.connected:
+            self._state.check()
+
     @contextmanager
     def ending_transactions(self, succeeded: bool = True) -> Iterator[None]:
         """End the request's local transactions, and give the enclosed block exclusive use of the connection.
@@ -179,7 +207,7 @@ class Scheduler:
         for transaction in self._sending.copy() if succeeded else ():
             self._await_end(transaction, time.monotonic() + self._state.connection_timeout)
 
-        with self.branch.lock:
+        with self.savepoints.streams.exclusive():
             self.branch.check()
             self.savepoints.finished = True
             if left_open := self.savepoints.current:
@@ -191,7 +219,7 @@ class Scheduler:
 
     def has_committed_write(self) -> bool:
         """Return whether a local transaction of this request has written and committed. This may query the database."""
-        with self.branch.lock:
+        with self.savepoints.streams.exclusive():
             return self.savepoints.commits.has_write()
 
     def end_call(self, succeeded: bool) -> bool:
@@ -207,7 +235,7 @@ class Scheduler:
         place: Future[None] | None = None
         try:
             while True:
-                with self.branch.lock:
+                with self.savepoints.streams.exclusive():
                     if not (writer := self._writer_to_await(transaction, statement)):
                         if place:
                             self._waiting.leave(place)
@@ -249,7 +277,7 @@ class Scheduler:
     def _await_end(self, writer: LocalTransaction, deadline: float) -> bool:
         """Wait for a writer to end. Return False if it is still the current transaction at the deadline."""
         while True:
-            with self.branch.lock:
+            with self.savepoints.streams.exclusive():
                 self.branch.check()
                 if not self.savepoints.has_savepoints(writer) or not self.savepoints.has_written(writer):
                     return True

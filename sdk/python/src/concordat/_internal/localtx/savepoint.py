@@ -22,6 +22,7 @@ from ..wire.problem import Problem
 from .committed import CommitLog
 from .settings import Settings
 from .shared_reads import SharedReads
+from .stream import Streams
 from .transaction import LOST_WRITES, LocalTransaction, Savepoint, forbid_overlap
 
 
@@ -35,6 +36,7 @@ class Savepoints:
         self._settings = settings
         self._shared = shared
         self.commits = CommitLog(branch)
+        self.streams = Streams(branch)
 
         self.open: set[LocalTransaction] = set()  # the open transactions that have sent a statement
         self.current: LocalTransaction | None = None
@@ -45,7 +47,7 @@ class Savepoints:
     # Operations requested by the application. These acquire the branch's lock.
 
     def set_savepoint(self, transaction: LocalTransaction, name: str) -> None:
-        with self._branch.lock:
+        with self.streams.exclusive():
             assert transaction.scope
             for older in transaction.savepoints:
                 if older.name == name and self._dialect.replaces_savepoints:
@@ -57,14 +59,14 @@ class Savepoints:
                 self._branch.defer(f"SAVEPOINT concordat_{len(transaction.savepoints)}")
 
     def release_savepoint(self, transaction: LocalTransaction, index: int) -> None:
-        with self._branch.lock:
+        with self.streams.exclusive():
             self._close_savepoints(transaction, index, rolled_back=False)
             if self.has_savepoints(transaction):
                 self._release(index + 1)
 
     def roll_back_to(self, transaction: LocalTransaction, index: int) -> None:
         """Emulate ROLLBACK TO SAVEPOINT. As in SQL, the savepoint itself remains, and all later ones are removed."""
-        with self._branch.lock:
+        with self.streams.exclusive():
             savepoint = transaction.savepoints[index]
             self._close_savepoints(transaction, index, rolled_back=not transaction.read_only)
             transaction.kept_writes, transaction.work = savepoint.earlier_writes, savepoint.earlier_work
@@ -89,6 +91,8 @@ class Savepoints:
 
     def end(self, transaction: LocalTransaction, commit: bool) -> None:
         """Commit or roll back. A commit raises an error if the transaction's writes are lost."""
+        if transaction.stream:
+            self.streams.finish()
         committed = commit and not transaction.aborted  # PostgreSQL's COMMIT rolls back after an error
         if commit and transaction.aborted:
             self.note_silent_rollback(transaction)
@@ -104,7 +108,7 @@ class Savepoints:
         self._close_savepoints(transaction, 0, rolled_back=False)
 
         if self._branch.connected and transaction.last_statement:
-            with self._branch.lock:
+            with self.streams.exclusive():
                 self.finish(transaction, commit)
 
         # Do not report a successful commit if the request has already ended, or the branch has failed.

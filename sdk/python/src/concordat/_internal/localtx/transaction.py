@@ -16,6 +16,7 @@ from ..branch.statement import Access
 from ..wire.errors import Error
 from ..wire.problem import Problem
 from .scope import Scope
+from .stream import Stream
 
 LEFT_OPEN: Final = Problem(
     "transaction-left-open",
@@ -102,6 +103,7 @@ class LocalTransaction:
     # True for a simple autocommit SELECT. Consecutive SELECTs of this kind reuse one savepoint.
     shares_savepoint: bool = False
     aborted: bool = False  # the database refuses statements until a rollback
+    stream: Stream | None = None  # the latest result that it has streamed
 
     # The branch numbers its statements in order. These are the numbers of this transaction's first read and latest
     # statement, or 0 if there is none yet.

@@ -372,13 +372,21 @@ class _Mixin(_Backend):  # type: ignore[misc]
         return super().cursor(*args, **options)
 
     def chunked_cursor(self) -> Any:
-        if current():  # Django may declare the cursor WITH HOLD, which would make PREPARE TRANSACTION fail
+        if current():  # the proxy decides for each query whether it may stream
             cursor = self.cursor()
             if self.vendor == "postgresql" and getattr(cursor, "concordat_joined", False):  # Django streams only there
-                cursor.expect_streaming()
+                cursor.expect_streaming(self._open_server_cursor)
             return cursor
         self._notice_other_session()
         return super().chunked_cursor()
+
+    def _open_server_cursor(self, driver: Any, name: str) -> Any:
+        """Let the backend make its usual cursor, which it does not always request from the connection."""
+        proxy, self.connection = self.connection, driver
+        try:
+            return self.create_cursor(name)
+        finally:
+            self.connection = proxy
 
     def _notice_other_session(self) -> None:
         """Clear the backend's cached session state whenever the thread switches between a run and other work.

@@ -105,6 +105,7 @@ def wrap[EngineT: (Engine, AsyncEngine)](
         _intercept(dialect, "set_readonly", _set_readonly)
     for name in "do_execute", "do_execute_no_params", "do_executemany":
         _watch_ordinary(dialect, name, database)
+    _allow_streaming(dialect)
     return engine
 
 
@@ -541,6 +542,22 @@ def _watch_ordinary(dialect: object, name: str, database: _Engine) -> None:
         return original(cursor, statement, *args, **options)
 
     vars(dialect)[name] = method
+
+
+def _allow_streaming(dialect: Any) -> None:
+    """Tell the library's cursors how to stream the results of ``stream_results`` and ``yield_per``."""
+    base = dialect.execution_ctx_cls
+    # The branch's connection is in autocommit mode, in which psycopg2 refuses any other server-side cursor.
+    options = {"withhold": True} if dialect.driver == "psycopg2" else {}
+
+    def create_server_side_cursor(execution: Any) -> Any:
+        cursor = base.create_server_side_cursor(execution)
+        if isinstance(cursor, Cursor):
+            cursor.expect_streaming(lambda driver, name: driver.cursor(name, **options))
+        return cursor
+
+    members = {"create_server_side_cursor": create_server_side_cursor, "__module__": base.__module__}
+    dialect.execution_ctx_cls = type(base.__name__, (base,), members)
 
 
 def _begin(connection: Connection) -> None:
