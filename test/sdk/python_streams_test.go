@@ -90,6 +90,11 @@ var pythonStreamCases = []Case{
 		}
 		x.Is(109)
 	}},
+	{Name: "SQLAlchemy/psycopg2 streams with a cursor WITH HOLD, which is closed before the prepare", Only: "sqlalchemy-psycopg2+*", On: onPostgres, Run: func(c *C) {
+		x, failing, s := c.Row("a"), failingStream(), streamOf("n")
+		c.Transaction(Try(Begin("a", failing.open(), failing.next(), failing.rest())), Begin("a", x.Add(1), s.open(), s.next())).OK("3", "other", "1")
+		x.Is(101)
+	}},
 	{Name: "streams/several can be open, also beside a writer", Layer: AdapterRule, On: onPostgres, Run: func(c *C) {
 		x, s, t := c.Row("a"), streamOf("n"), streamOf("-n")
 		reads := []Step{s.next(), t.next(), s.rest(), t.rest()}
