@@ -219,14 +219,6 @@ var subtransactionCases = []Case{
 		x.Is(250)
 	}},
 	{Name: "L1/subtransactions: 64 local transactions that write are logged once for each route", Layer: ProtocolRule, On: onPostgres, Alone: true, Run: func(c *C) {
-		warnings := func(route string) (n int) {
-			for line := range strings.Lines(c.App.Tail(math.MaxInt32)) {
-				if strings.Contains(line, "subtransactions") && strings.Contains(line, route) {
-					n++
-				}
-			}
-			return n
-		}
 		x := c.Row("a")
 		name := Unique("import")
 		writes := func(n int) []Step { return slices.Repeat([]Step{x.Exec(1)}, n) }
@@ -241,11 +233,65 @@ var subtransactionCases = []Case{
 
 		// The calls of a hold add up, and each has a savepoint of its own. This warning also shows that the log has all earlier ones.
 		c.Holding(onRoute("/required", writes(31)...), onRoute("/required", writes(31)...)).OK()
-		c.Eventually("the last warning is logged", func() bool { return warnings("/required") > 0 })
+		c.Eventually("the last warning is logged", func() bool { return subtransactionWarnings(c, "/required") > 0 })
 
 		for route, want := range map[string]int{"/idle": 0, "/default": 1, name: 1} {
-			c.Check(warnings(route) == want, "%s: got %d warnings, want %d", route, warnings(route), want)
+			got := subtransactionWarnings(c, route)
+			c.Check(got == want, "%s: got %d warnings, want %d", route, got, want)
 		}
 		x.Is(100 + 65 + 4*64 + 62)
 	}},
+	{Name: "L1/subtransactions: nested savepoints count from their first write until they are rolled back", Layer: ProtocolRule, On: onPostgres, Alone: true, Run: func(c *C) {
+		x := c.Row("a")
+		write := x.Exec(1)
+		kept := func(steps ...Step) Step { return Begin("a", steps...) }
+		undone := func(steps ...Step) Step { return rolledBack("a", steps...) }
+		times := func(n int, steps ...Step) []Step { return slices.Repeat(steps, n) }
+
+		// Each loop makes 63 subtransactions, or 64 after one more write.
+		loops := map[string][]Step{
+			"nested":     append(times(31, kept(kept(write))), write),
+			"deep":       times(21, kept(kept(kept(write, write), write), write)),
+			"siblings":   {kept(times(62, kept(write))...)},
+			"reading":    append(times(3, kept(write, kept(x.Read()))), times(60, write)...),
+			"undone":     append([]Step{undone(kept(write), kept(write)), kept(kept(write), undone(kept(write)))}, times(61, write)...),
+			"only-outer": append([]Step{kept(undone(write)), kept(kept(write), undone(x.Read()))}, times(60, write)...),
+		}
+		run := Unique("loop")
+		for name, loop := range loops {
+			c.Script(Transaction(loop...).With("name", run+"-below-"+name)).OK()
+		}
+		for name, loop := range loops {
+			c.Script(Transaction(append(loop, write)...).With("name", run+"-full-"+name)).OK()
+			c.Eventually(name+" is logged", func() bool { return subtransactionWarnings(c, run+"-full-"+name) == 1 })
+		}
+		for name := range loops {
+			c.Check(subtransactionWarnings(c, run+"-below-"+name) == 0, "%s was logged with 63 subtransactions", name)
+		}
+		x.Is(100 + 2*(32+84+62+63+62+61) + 6)
+	}},
+	{Name: "L1/subtransactions: those of a call that is rolled back do not count", Layer: ProtocolRule, On: onPostgres, Alone: true, Run: func(c *C) {
+		x := c.Row("a")
+		writes := func(n int) []Step { return slices.Repeat([]Step{x.Exec(1)}, n) }
+		const route = "/no_read_waits" // no other case writes that much there
+		failing := Try(Call(c.App.URL+route, append(writes(40), Fail(404))...))
+		c.Holding(Call(c.App.URL+route, writes(1)...), failing, Call(c.App.URL+route, writes(40)...)).OK()
+
+		// This warning shows that the log has all earlier ones.
+		name := Unique("last")
+		c.Script(Transaction(writes(64)...).With("name", name)).OK()
+		c.Eventually("the last warning is logged", func() bool { return subtransactionWarnings(c, name) > 0 })
+		c.Check(subtransactionWarnings(c, route) == 0, "the hold was logged")
+		x.Is(100 + 41 + 64)
+	}},
+}
+
+// subtransactionWarnings counts the warnings for a route, or for the name of a transaction.
+func subtransactionWarnings(c *C, subject string) (n int) {
+	for line := range strings.Lines(c.App.Tail(math.MaxInt32)) {
+		if strings.Contains(line, "subtransactions") && strings.Contains(line, subject) {
+			n++
+		}
+	}
+	return n
 }

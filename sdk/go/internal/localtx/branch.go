@@ -69,9 +69,10 @@ type Branch struct {
 	deferred  []string       // SQL that cleans up settings, to send once that savepoint is released
 	session   sessionState   // the application's changes to the session; see session.go
 	shared    sharedReads    // the queries that share the open savepoint; see sharedreads.go
-	writers   int            // the number of local transactions that have sent a write
 	snapshot  snapshot       // who may have taken the branch's snapshot; see snapshot.go
 	reads     branchReads    // see readwaits.go
+
+	subtransactions subtransactions
 
 	// LostLocks reports whether an earlier call in the hold locked rows and then rolled back its local transaction,
 	// which releases the locks in PostgreSQL. The caller believes that the rows are still locked, so a later write

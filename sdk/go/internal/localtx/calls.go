@@ -90,6 +90,7 @@ func (b *Branch) rollbackToCall(ctx context.Context, depth int, then ...string) 
 	b.kept = nil
 	b.deferred = nil
 	b.shared = sharedReads{}
+	b.subtransactions.rollBack(depth)
 
 	if b.Dialect.RollbackUndoesSettings {
 		b.session.unrestorable = false

@@ -63,6 +63,7 @@ func TestCallThatCannotRestoreItsVariablesFailsTheRun(t *testing.T) {
 func TestTransactionEndsWithTheRollbackOfItsCall(t *testing.T) {
 	scope := newScope()
 	b := beginBranch(t, scope, mariaDB{})
+	b.Depth = 1
 	scope.Branch = func(context.Context, *branch.Pool, branch.FirstUse) (*Branch, error) { return b, nil }
 	tx := &Tx{scope: scope, branch: b, ended: make(chan struct{})}
 	b.open = append(b.open, tx)

@@ -48,11 +48,10 @@ type Tx struct {
 	nested    []savepoint     // the application's savepoints, such as GORM's and pgx's nested transactions
 
 	branch.Writes
-	sentWrite bool          // a statement looked like a write
-	read      bool          // it has sent a query
-	aborted   bool          // a statement has failed, and the database accepts only a rollback
-	settings  localSettings // its SET LOCAL values
-	work      work          // what its commit would keep; see committed.go
+	read     bool          // it has sent a query
+	aborted  bool          // a statement has failed, and the database accepts only a rollback
+	settings localSettings // its SET LOCAL values
+	work     work          // what its commit would keep; see committed.go
 
 	sentStatement bool
 	accessed      bool             // it has reached rows, in MariaDB or MySQL
@@ -214,6 +213,7 @@ func (tx *Tx) rollback() error {
 	if b.current != tx { // only the current transaction can have written
 		return nil
 	}
+	b.subtransactions.rollBack(b.txDepth(0))
 	return b.Send("ROLLBACK TO SAVEPOINT " + txSavepoint)
 }
 
@@ -222,6 +222,7 @@ func (tx *Tx) leave() {
 	b := tx.branch
 	if b.current == tx {
 		b.current = nil
+		b.subtransactions.release(b.txDepth(0))
 	}
 	b.open = slices.DeleteFunc(b.open, func(other *Tx) bool { return other == tx })
 }
@@ -239,23 +240,6 @@ func (tx *Tx) rewind(to savepoint) {
 	}
 	if tx.readsBeside > to.readsBeside {
 		tx.scope.Failures.ForbidSuccess(Overlap("one was rolled back after another may have read its writes (a dirty read)"))
-	}
-}
-
-// countWriter adds tx to the branch's count of local transactions that have written, unless tx is already counted. In
-// PostgreSQL, each such transaction is a subtransaction, and so is each call of a hold up to this one. Too many slow
-// down other sessions. When they reach the number that PostgreSQL caches per session, countWriter sets a flag that makes
-// the request log a warning.
-func (tx *Tx) countWriter() {
-	if tx.sentWrite {
-		return
-	}
-	tx.sentWrite = true
-
-	b := tx.branch
-	b.writers++
-	if cached := b.Dialect.CachedSubtransactions; cached > 0 && b.writers+b.Depth >= cached {
-		tx.scope.ManySubtransactions.Store(true)
 	}
 }
 
@@ -295,21 +279,28 @@ func lastNamed(savepoints []savepoint, name string) int {
 // planSavepoints returns the application's savepoints as they will be if these statements succeed. A ROLLBACK TO is
 // recorded immediately, because it takes effect even if a later statement in the same string fails.
 func (tx *Tx) planSavepoints(statements []sqltext.Savepoint) ([]savepoint, error) {
+	b := tx.branch
 	nested := slices.Clone(tx.nested)
 	for _, s := range statements {
 		switch i := lastNamed(nested, s.Name); {
 		case s.Action == sqltext.Set:
 			nested = append(nested, tx.mark(s.Name))
-		case i < 0 && tx.branch.Dialect.NestsSavepoints: // unknown name, which PostgreSQL reports itself
+		case i < 0 && b.Dialect.NestsSavepoints: // unknown name, which PostgreSQL reports itself
 		case i < 0: // reject an unknown name, which in MariaDB or MySQL could match an earlier transaction's savepoint
 			return nil, wire.Errorf("unsupported-driver-feature", "concordat: savepoint %s does not exist in this transaction", s.Name)
 		case s.Action == sqltext.Release:
 			nested = nested[:i]
+			if b.current == tx {
+				b.subtransactions.release(b.txDepth(i + 1))
+			}
 		case nested[i].inexact:
 			return nil, tx.scope.Failures.Fail(Overlap("one rolled back a setting that it had changed before another ran a statement"))
 		default: // ROLLBACK TO
 			tx.rewind(nested[i])
 			nested = nested[:i+1]
+			if b.current == tx {
+				b.subtransactions.rollBack(b.txDepth(i + 1))
+			}
 		}
 	}
 	return nested, nil

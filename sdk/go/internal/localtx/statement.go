@@ -315,7 +315,7 @@ func (s *Statement) record() error {
 		b.Call.Writes.Wrote = true
 		b.Effects.SentWrite = true
 		b.scope.WriteStatements.Add(1)
-		tx.countWriter()
+		tx.countSubtransactions()
 		return nil
 	}
 

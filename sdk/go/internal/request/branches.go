@@ -120,9 +120,9 @@ func (bs *Branches) HasManySubtransactions() bool { return bs.scope.ManySubtrans
 
 // WarnOfSubtransactions logs a warning about too many subtransactions. The who argument names the route or transaction.
 func WarnOfSubtransactions(who string) {
-	log.Printf("concordat: %s wrote data in so many local transactions or single statements that PostgreSQL no "+
+	log.Printf("concordat: %s wrote data in so many local transactions, savepoints or single statements that PostgreSQL no "+
 		"longer caches their subtransactions. Until it ends, snapshots in other sessions are slower, especially on "+
-		"standbys: put one local transaction around the loop, or write in a batch; see "+
+		"standbys: put one local transaction around the loop, with no savepoints in it, or write in a batch; see "+
 		"docs/operate/databases.md#subtransactions. This is logged once [many-subtransactions]", who)
 }
 

@@ -102,6 +102,7 @@ export class HeldBranch {
   async rollBackCall(): Promise<void> {
     const { branch } = this;
     if (this.#lostLocksAt === branch.depth) this.#lostLocksAt = undefined;
+    this.#statements.subtransactions.rollBack(branch.depth);
 
     try {
       if (branch.state === "not-begun") await branch.ensureRunning();

@@ -19,7 +19,6 @@ import { Settings } from "./settings.js";
 import { SharedReads } from "./shared-reads.js";
 import type { Statement } from "./sqltext/sqltext.js";
 import type { Statements } from "./statement.js";
-import { countSubtransaction } from "./subtransactions.js";
 import { type LocalTransaction, overlapMessage, type Scope } from "./transaction.js";
 import type { Turns } from "./turns.js";
 
@@ -121,7 +120,7 @@ export class Savepoints {
     else if (dialect.errorAborts || !singleStatement) this.#setSavepoints(scope);
     transaction.written ||= statement.traits.has("write") && !mode.readOnly;
 
-    if (statement.traits.has("write")) this.#noteWrite(transaction, statement);
+    if (statement.traits.has("write")) this.#noteWrite(scope, statement);
     transaction.changedSession ||= dialect.rollbackUndoesSettings && statement.traits.has("session");
 
     if (mode.readOnly && dialect.setReadOnly) branch.defer(dialect.setReadOnly);
@@ -157,8 +156,12 @@ export class Savepoints {
    * Updates the subtransaction count, so that the library can warn if it gets too high. Also records whether the
    * transaction has locked rows without modifying any.
    */
-  #noteWrite(transaction: LocalTransaction, { isLockingRead }: Statement): void {
-    if (countSubtransaction(this.statements, transaction)) this.turns.hasManySubtransactions = true;
+  #noteWrite({ transaction, path }: Scope, { isLockingRead }: Statement): void {
+    const { subtransactions } = this.statements;
+    subtransactions.write(this.#depthOf(path.length - 1));
+    const cached = this.branch.dialect.cachedSubtransactions;
+    if (cached && subtransactions.count >= cached) this.turns.hasManySubtransactions = true;
+
     if (this.branch.dialect.rollbackReleasesLocks) {
       transaction.onlyLocked = isLockingRead && transaction.onlyLocked !== false;
     }
@@ -199,10 +202,16 @@ export class Savepoints {
     }
   }
 
+  /** Returns the depth of the savepoint with this index, which the calls of a hold enclose. */
+  #depthOf(index: number): number {
+    return this.branch.depth + 1 + index;
+  }
+
   #releaseSavepoints(from: number): void {
     // MariaDB and MySQL need no RELEASE, because the next savepoint with the same name replaces this one.
     if (this.branch.dialect.nestsSavepoints) this.branch.defer(`RELEASE SAVEPOINT concordat_${from}`);
     this.#savepoints.length = from;
+    this.statements.subtransactions.release(this.#depthOf(from));
   }
 
   /** Reports whether the transaction has written. This may query the database, because a SELECT can write too. */
@@ -339,6 +348,7 @@ export class Savepoints {
     if (scope.seenByReader) {
       this.turns.failures.forbidSuccess(overlapMessage("one was rolled back after another may have read its writes"));
     }
+    this.statements.subtransactions.rollBack(this.#depthOf(index));
     try {
       if (!this.#doomed) await branch.step(`ROLLBACK TO SAVEPOINT concordat_${index}`);
     } finally {

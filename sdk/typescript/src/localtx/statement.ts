@@ -8,14 +8,14 @@ import { named } from "../wire/errors.js";
 import { ReadWaits } from "./read-waits.js";
 import { Snapshot } from "./snapshot.js";
 import { type Statement, UNKNOWN_SETTING } from "./sqltext/sqltext.js";
+import { Subtransactions } from "./subtransactions.js";
 
 /** Sends the application's statements on one branch, and tracks their effects across all calls. */
 export class Statements {
   /** Detects a local transaction that would inherit an outdated snapshot in MariaDB or MySQL. */
   readonly snapshot: Snapshot;
   readonly readWaits: ReadWaits;
-  /** The number of local transactions and autocommit statements that appeared to write. */
-  subtransactions = 0;
+  readonly subtransactions = new Subtransactions();
   /** Whether the session's read-only default may have changed since the branch began. */
   readOnlyMayDiffer = false;
   /**

@@ -33,8 +33,6 @@ export class LocalTransaction {
    * because even a SELECT can write through a stored function.
    */
   written = false;
-  /** Whether the transaction has been counted toward the warning about too many PostgreSQL subtransactions. */
-  isSubtransaction = false;
   /**
    * Whether the transaction has locked rows without changing any, as with SELECT FOR UPDATE. The value is undefined
    * until the transaction first locks or changes a row.

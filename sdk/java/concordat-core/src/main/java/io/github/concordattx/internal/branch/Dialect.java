@@ -66,6 +66,8 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestMode {
     private int lastTransactionSavepoint = 1;
     /** The number of open savepoints that mark the start of a call in a hold. */
     int callDepth;
+
+    public final Subtransactions subtransactions = new Subtransactions();
     /** The branch's receipt. It is set as soon as the branch's name is known, which may be before the prepare. */
     Receipt receipt;
 

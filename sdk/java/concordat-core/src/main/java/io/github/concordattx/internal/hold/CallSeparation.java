@@ -157,6 +157,7 @@ final class CallSeparation implements CallBoundary {
     /** Rolls back the current call. The branch keeps its snapshot, even if this call established it. */
     void rollBackCall(Dialect dialect) throws SQLException {
         dialect.rollbackTo(savepoint(step));
+        dialect.subtransactions.rollBack(dialect.callDepth());
 
         // The caller knows that this call has failed, and does not expect the call's locks to last.
         stepsWithLostLocks.removeIf(other -> other == step);
@@ -228,6 +229,7 @@ final class CallSeparation implements CallBoundary {
             dialect.releaseSavepoint(savepoint(undone.get(0)));
             stepsWithSavepoint.removeAll(undone);
             dialect.setCallDepth(stepsWithSavepoint.size());
+            dialect.subtransactions.rollBack(dialect.callDepth() + 1);
         }
     }
 

@@ -45,11 +45,6 @@ final class Overlap {
     private static final String ERROR_NAME = "transactions-overlap";
     /** The name of the temporary savepoint around a read that runs beside a writer. */
     private static final String BESIDE = "concordat_read";
-    /**
-     * The number of subtransactions that PostgreSQL caches per transaction. Exceeding this number slows down other
-     * sessions.
-     */
-    private static final int CACHED_SUBTRANSACTIONS = 64;
 
     private static final System.Logger WARNINGS = System.getLogger("io.github.concordattx.Transaction");
     private static final AtomicBoolean HAS_WARNED_OF_BUFFERING = new AtomicBoolean();
@@ -72,8 +67,6 @@ final class Overlap {
     private final Set<SavepointTransaction> open = new HashSet<>();
     /** Saves round trips by letting consecutive auto-commit queries use one savepoint. */
     private final SharedReads sharedReads;
-    /** The number of local transactions that have sent a write, over all calls of a hold. */
-    private int writers;
 
     /** The transaction that has savepoints on the connection, or null. */
     private SavepointTransaction current;
@@ -99,7 +92,6 @@ final class Overlap {
     /** Inherits the state of the previous call in the same hold. */
     void continueAfter(Overlap earlierCall) {
         sharedState.continueAfter(earlierCall.sharedState);
-        writers = earlierCall.writers;
     }
 
     /**
@@ -227,8 +219,8 @@ final class Overlap {
         boolean isAborted = transaction.isAborted();
         if (!isAborted) { // An aborted transaction accepts only ROLLBACK TO.
             beforeStatement(session, text, method);
-            if (transaction.isFirstWrite(text)) {
-                countWriter();
+            if (text.has(SqlText.Trait.WRITE)) {
+                countSubtransactions(transaction, text);
             }
             transaction.beforeStatement(text);
             sharedState.recordSettings(transaction);
@@ -269,15 +261,39 @@ final class Overlap {
         }
     }
 
-    private void countWriter() {
-        writers++;
+    /** Records a write, which is assumed to follow the savepoints that its own text sets. */
+    private void countSubtransactions(SavepointTransaction transaction, SqlText text) {
+        int nested = transaction.marks.size();
+        for (SqlText.SavepointCommand command : text.savepoints()) {
+            nested += command.verb().equals("savepoint") ? 1 : 0;
+        }
+
         Dialect dialect = branch.dialect();
-        if (dialect.hasSubtransactions() && writers + dialect.callDepth() >= CACHED_SUBTRANSACTIONS) {
+        dialect.subtransactions.write(depthOf(nested));
+        if (dialect.hasSubtransactions() && dialect.subtransactions.fillCache()) {
             branch.run.warnOnce(
                     "many-subtransactions",
-                    "wrote data in 64 local transactions, single statements or calls, which are"
+                    "wrote data in 64 local transactions, savepoints, single statements or calls, which are"
                             + " subtransactions in PostgreSQL. Exceeding that number slows down snapshots in other sessions,"
-                            + " especially on standbys. Put one local transaction around the loop, or use a batch");
+                            + " especially on standbys. Put one local transaction around the loop, with no savepoints in it,"
+                            + " or use a batch");
+        }
+    }
+
+    /** Returns the depth of the current transaction's nth savepoint, or of its start if n is 0. */
+    private int depthOf(int n) {
+        return branch.dialect().callDepth() + 1 + n;
+    }
+
+    /** Records the end of a transaction's nth savepoint, or of the transaction if n is 0. */
+    private void endSubtransaction(SavepointTransaction transaction, int n, boolean rolledBack) {
+        if (!isCurrent(transaction)) {
+            return;
+        }
+        if (rolledBack) {
+            branch.dialect().subtransactions.rollBack(depthOf(n));
+        } else {
+            branch.dialect().subtransactions.release(depthOf(n));
         }
     }
 
@@ -454,6 +470,7 @@ final class Overlap {
 
     /** Records that the application released or rolled back to one of its own savepoints. */
     void endMark(SavepointTransaction transaction, SavepointTransaction.Mark mark, boolean rolledBack) {
+        endSubtransaction(transaction, transaction.marks.lastIndexOf(mark) + 1, rolledBack);
         transaction.endMark(mark, rolledBack);
         if (rolledBack) {
             checkDirtyRead(transaction);
@@ -483,7 +500,7 @@ final class Overlap {
             branch.ownRun(transaction::commit);
         }
         commits.commit(transaction);
-        end(transaction);
+        end(transaction, false);
     }
 
     /**
@@ -512,7 +529,7 @@ final class Overlap {
                 sharedState.rolledBack(transaction);
             }
         } finally {
-            end(transaction);
+            end(transaction, true);
         }
     }
 
@@ -527,7 +544,8 @@ final class Overlap {
         }
     }
 
-    private void end(SavepointTransaction transaction) {
+    private void end(SavepointTransaction transaction, boolean rolledBack) {
+        endSubtransaction(transaction, 0, rolledBack);
         open.remove(transaction);
         if (transaction.equals(current)) {
             current = null;

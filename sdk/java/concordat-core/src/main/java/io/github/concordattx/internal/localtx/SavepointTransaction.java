@@ -101,8 +101,6 @@ final class SavepointTransaction {
     /** Whether this read reuses an earlier read's savepoint. */
     private boolean sharesSavepoint;
 
-    /** Whether the SQL of any statement looked as if it writes or takes locks. */
-    private boolean sentWrite;
     /**
      * Whether the transaction is assumed to have written. This is set when a statement looks like a write, when a
      * statement fails (it may have taken locks), or when {@code writeProbe} detects a write.
@@ -252,13 +250,7 @@ final class SavepointTransaction {
         return readOnly && !writesAreForbidden && branch.own(writeProbe);
     }
 
-    /** Returns whether {@code text} would be the transaction's first statement that looks like a write. */
-    boolean isFirstWrite(SqlText text) {
-        return !sentWrite && text.has(SqlText.Trait.WRITE);
-    }
-
     void beforeStatement(SqlText text) {
-        sentWrite |= text.has(SqlText.Trait.WRITE);
         hasLockingRead |= text.has(SqlText.Form.QUERY) && text.has(SqlText.Trait.WRITE);
         written |= text.has(SqlText.Trait.WRITE);
         changedRows |= text.mayChangeRows();
