@@ -140,8 +140,8 @@ type ApplicationDecision struct {
 	Commit bool
 	// Presumed means that the abort comes only from a refusal of the run (A7).
 	Presumed bool
-	// ExpectPrepared means that probably nobody else has settled the branch. It may change the cost of applying the
-	// decision, but never the result.
+	// ExpectPrepared means that the leader expects the branch to be still prepared, so the agent may skip its lookup.
+	// That changes the cost of applying the decision, but never the result.
 	ExpectPrepared bool
 }
 
