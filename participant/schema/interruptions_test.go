@@ -1,7 +1,10 @@
 package schema_test
 
 import (
+	"database/sql"
 	"strings"
+	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -13,7 +16,10 @@ import (
 
 // tryBegin returns the error of a begin in a new session.
 func (d *database) tryBegin(begin string) error {
-	session := d.connect(d.name)
+	return d.tryBeginOn(d.connect(d.name), begin)
+}
+
+func (d *database) tryBeginOn(session *sql.Conn, begin string) error {
 	defer d.do(session, either(d, "ROLLBACK", "CALL $.end_branch_2(false)"))
 	d.do(session, either(d, "BEGIN", "DO 0"))
 	return d.try(session, begin)
@@ -44,6 +50,51 @@ func TestLibraryWaitsOnlyForTheStartOfABriefDrain(t *testing.T) {
 			}
 			d.mentions(d.tryBegin(beginBranch(oldestLibrary)), "40001")
 			must(d, lock.Release(d.Context()))
+		}
+	})
+}
+
+// A drain may end after it has refused a branch, and before the routine has looked up its age.
+func TestLibraryWaitsAtTheEndOfABriefDrain(t *testing.T) {
+	onBoth(t, func(d *database) {
+		d.setUpAndServe()
+		admin := d.admin()
+		defer admin.Close()
+
+		var waits, failures atomic.Int64
+		var stop atomic.Bool
+		var clients sync.WaitGroup
+		defer clients.Wait()
+		defer stop.Store(true)
+		for range 8 {
+			session := d.connect(d.name)
+			clients.Go(func() {
+				for !stop.Load() {
+					switch err := d.tryBeginOn(session, d.beginWith(newRun(), 1000, "long")); {
+					case err == nil:
+					case strings.Contains(err.Error(), "YC009"):
+						waits.Add(1)
+					default:
+						failures.Add(1)
+					}
+				}
+			})
+		}
+
+		for range 20 {
+			start := time.Now()
+			lock, err := admin.LockForDrain(d.Context(), start.Add(time.Hour), true)
+			must(d, err)
+			before := waits.Load() + failures.Load()
+			eventually.True(d, "the drain refuses branches", func() bool { return waits.Load()+failures.Load() > before+8 })
+			must(d, lock.Release(d.Context()))
+
+			if time.Since(start) > 2500*time.Millisecond { // on a busy machine, the drain may have become too old
+				return
+			}
+			if n := failures.Load(); n > 0 {
+				d.Fatalf("%d begins have failed, and %d could wait", n, waits.Load())
+			}
 		}
 	})
 }

@@ -108,7 +108,8 @@ func (a *admin) LockForDrain(ctx context.Context, expiry time.Time, isBrief bool
 	}
 
 	// The two timeouts end the request, and then the session, at the expiry. The lock must outlast ctx, until Release.
-	statements := fmt.Sprintf(`SET LOCAL lock_timeout = %[1]d; SELECT pg_advisory_xact_lock(%[2]s, 0);
+	// The savepoint makes the server release it before the lock of sqlNoteStart, without which the drain would seem old.
+	statements := fmt.Sprintf(`SAVEPOINT drain; SET LOCAL lock_timeout = %[1]d; SELECT pg_advisory_xact_lock(%[2]s, 0);
 SELECT set_config('idle_in_transaction_session_timeout',
 	greatest(1, %[1]d - 1000 * date_part('epoch', clock_timestamp() - statement_timestamp()))::integer::text, true)`,
 		max(1, time.Until(expiry).Milliseconds()), drainKey)

@@ -40,17 +40,20 @@ RETURNS text LANGUAGE sql AS $$
 $$;
 
 -- Refuses a branch during a drain. The library may wait for one that began less than 3 s ago and will reopen the database.
--- Such a drain holds a lock whose key is "conb" in ASCII and its start, in tenths of a second.
+-- Such a drain also holds a lock whose key is "conb" in ASCII and its start, in tenths of a second. The library may try
+-- again too if the drain has ended in the meantime, so one query looks for both locks.
 CREATE OR REPLACE PROCEDURE concordat.refuse_during_drain(may_wait boolean)
 SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 DECLARE
 	tenths CONSTANT bigint := floor(10 * date_part('epoch', clock_timestamp()));
-	is_recent CONSTANT boolean := may_wait AND EXISTS (SELECT FROM pg_locks
-		WHERE locktype = 'advisory' AND classid = 1668247138 AND objsubid = 2 AND (tenths - objid::bigint) & 2147483647 < 30
-			AND database = (SELECT datid FROM pg_stat_get_activity(pg_backend_pid())));
+	ends_soon CONSTANT boolean := may_wait AND (
+		SELECT bool_or(classid = 1668247138 AND (tenths - objid::bigint) & 2147483647 < 30)
+			OR bool_or(classid = concordat.drain_lock() AND objid = 0 AND mode = 'ExclusiveLock') IS NOT TRUE
+		FROM pg_locks
+		WHERE locktype = 'advisory' AND objsubid = 2 AND database = (SELECT datid FROM pg_stat_get_activity(pg_backend_pid())));
 BEGIN
 	RAISE 'concordat: the database is being drained for maintenance, and takes no new branches for a few seconds. Run the transaction again [database-interrupted]'
-		USING ERRCODE = CASE WHEN is_recent THEN 'YC009' ELSE '40001' END;
+		USING ERRCODE = CASE WHEN ends_soon THEN 'YC009' ELSE '40001' END;
 END
 $$;
 
