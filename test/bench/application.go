@@ -6,6 +6,7 @@ import (
 	"database/sql"
 	"fmt"
 	"net"
+	"runtime"
 	"strings"
 	"sync/atomic"
 
@@ -22,7 +23,7 @@ func (c *cluster) environment() []string {
 	return []string{"CONCORDAT_HTTP_NODES=" + strings.Join(urls, ","), "CONCORDAT_CREDENTIALS=" + localcluster.CredentialsIn(c.bed.dir).File(auth.Admin)}
 }
 
-// applicationHost is where applications get their requests. Unlike 127.0.0.1, delayLoopback does not slow it down.
+// applicationHost is where applications get their requests. Unlike 127.0.0.1, a link does not slow it down.
 const applicationHost = "127.0.0.2"
 
 // transaction is what an application does for a request.
@@ -53,15 +54,11 @@ func (bed *testbed) startApplication(ctx context.Context, s *system, ledgers [2]
 	defer listener.Close()
 	env = append(env, fmt.Sprint("BENCH_CLIENTS=", callers), fmt.Sprint("BENCH_PORT=", listener.Addr().(*net.TCPAddr).Port))
 
-	a := &application{system: s, ledgers: ledgers, process: localcluster.NewProcess(s.name, command[0], bed.dir, command[1:], env)}
-	a.counts = map[transaction]*counts{transfer: {}, checkout: {}}
-	check(a.process.Start())
-	bed.atEnd(func() error {
-		if !a.process.Running() {
-			return a.process.Crashed()
-		}
-		return a.process.Kill()
-	})
+	a := &application{system: s, ledgers: ledgers, counts: map[transaction]*counts{transfer: {}, checkout: {}}}
+	// An application exits when a connection closes, so the garbage collector must not close one before the process is killed.
+	bed.atEnd(func() error { runtime.KeepAlive(a); return nil })
+	a.process = bed.launch(s.name, command, env)
+	s.applications = append(s.applications, a.process.PID())
 
 	defer context.AfterFunc(ctx, func() { _ = listener.Close() })()
 	go func() { _, _ = a.process.Wait(), listener.Close() }()
@@ -71,10 +68,22 @@ func (bed *testbed) startApplication(ctx context.Context, s *system, ledgers [2]
 	return a
 }
 
+// launch starts a process that is killed when the experiment ends.
+func (bed *testbed) launch(name string, command, env []string) *localcluster.Process {
+	p := localcluster.NewProcess(name, command[0], bed.dir, command[1:], env)
+	check(p.Start())
+	bed.atEnd(func() error {
+		if !p.Running() {
+			return p.Crashed()
+		}
+		return p.Kill()
+	})
+	return p
+}
+
 // running returns the system in which the application runs a transaction, for so many accounts or customers in turn.
 func (a *application) running(kind transaction, accounts uint64) *system {
 	s := *a.system
-	s.application = a.process.PID()
 	s.do = func(ctx context.Context, caller int, number uint64) error {
 		a.counts[kind].tried.Add(1)
 		answer, err := a.ask(ctx, caller, fmt.Sprint(kind, " ", number%accounts))

@@ -24,10 +24,20 @@ type bar struct{ label, system string }
 
 var (
 	springBars   = []bar{{"Concordat", withJava}, {withReplicatedLog, withReplicatedLog}, {withDatabaseLog, withDatabaseLog}, {withFileLog, withFileLog}}
+	serviceBars  = []bar{{withServices, withServices}, {withSeataXA, withSeataXA}, {withSeataAT, withSeataAT}}
 	databaseBars = []bar{{"PostgreSQL", "PostgreSQL"}, {"MariaDB", "MariaDB"}, {"MySQL", "MySQL"}}
 )
 
 var charts = []chart{
+	{
+		file: "docs/images/performance-services.svg", figure: perSecond,
+		title: "A checkout through two services", subtitle: "Commits per second, 16 clients. Higher is better.",
+		groups: []barGroup{
+			{"1 ms round trip", throughServices(roundTrips[0]), "", serviceBars},
+			{"5 ms round trip", throughServices(roundTrips[1]), "", serviceBars},
+			{"CPU-bound, no network", throughServices(0), "", serviceBars},
+		},
+	},
 	{
 		file: "docs/images/performance-latency.svg", figure: p50,
 		title: "Latency of a checkout over a network", subtitle: "Milliseconds, 4 clients. Lower is better.",
@@ -53,12 +63,12 @@ var charts = []chart{
 
 // chartFrame is narrow enough for a phone, or for two charts side by side. It has a background of its own, because the
 // theme of a site may differ from the color scheme that its images see.
-const chartFrame = `<svg xmlns="http://www.w3.org/2000/svg" width="336" height="304" viewBox="0 0 336 304" font-family="Helvetica, Arial, sans-serif" font-size="12">
+const chartFrame = `<svg xmlns="http://www.w3.org/2000/svg" width="336" height="%[1]d" viewBox="0 0 336 %[1]d" font-family="Helvetica, Arial, sans-serif" font-size="12">
 <style>
 text { fill: #1f2328 } .card { fill: #ffffff; stroke: #8c959f } .concordat { fill: #3b82f6 } .other { fill: #8c959f }
 @media (prefers-color-scheme: dark) { text { fill: #e6edf3 } .card { fill: #161b22 } }
 </style>
-<rect class="card" x="0.5" y="0.5" width="335" height="303" rx="6"/>
+<rect class="card" x="0.5" y="0.5" width="335" height="%d" rx="6"/>
 <text x="12" y="26" font-size="15" font-weight="bold">%s</text>
 <text x="12" y="44">%s</text>
 %s</svg>
@@ -66,7 +76,7 @@ text { fill: #1f2328 } .card { fill: #ffffff; stroke: #8c959f } .concordat { fil
 
 // draw returns the chart as SVG. All its bars have one scale, which starts at zero.
 func (c chart) draw(r *results) string {
-	const top, groupHeight, rowHeight, left, longestBar = 70, 120, 20, 156, 132
+	const top, gap, rowHeight, left, longestBar = 70, 40, 20, 156, 132
 	value := func(g barGroup, b bar) float64 { return median(r.values(b.system+g.suffix, g.condition, c.figure)) }
 
 	highest := 0.0
@@ -79,14 +89,15 @@ func (c chart) draw(r *results) string {
 	}
 
 	var svg strings.Builder
-	for i, g := range c.groups {
-		y := top + i*groupHeight
+	y := top - gap
+	for _, g := range c.groups {
+		y += gap
 		fmt.Fprintf(&svg, `<text x="12" y="%d" font-weight="bold">%s</text>`+"\n", y, g.title)
 		for _, b := range g.bars {
 			class := "concordat"
 			length := 0
 			text := "not measured"
-			if strings.Contains(b.system, "Narayana") {
+			if strings.Contains(b.system, "Narayana") || strings.Contains(b.system, "Seata") {
 				class = "other"
 			}
 			if v := value(g, b); !math.IsNaN(v) {
@@ -100,5 +111,6 @@ func (c chart) draw(r *results) string {
 			fmt.Fprintf(&svg, `<text x="%d" y="%d">%s</text>`+"\n", left+length+5, y, text)
 		}
 	}
-	return fmt.Sprintf(chartFrame, c.title, c.subtitle, svg.String())
+	height := y + gap - 6
+	return fmt.Sprintf(chartFrame, height, height-1, c.title, c.subtitle, svg.String())
 }

@@ -37,11 +37,13 @@ var shopTables = [2]string{
 		INSERT INTO stock SELECT id, 0 FROM product`, products),
 }
 
-// createShop adds the checkout's tables to two ledgers on PostgreSQL.
-func createShop(ctx context.Context, pools [2]*sql.DB) {
+// openShop opens two ledgers on PostgreSQL, and adds the checkout's tables to them.
+func (b *bench) openShop(ctx context.Context, db *server, dsns [2]string) [2]*sql.DB {
+	pools := b.openPools(db, dsns)
 	for i, pool := range pools {
 		must(pool.ExecContext(ctx, shopTables[i]))
 	}
+	return pools
 }
 
 // auditCheckouts checks that the databases have the checkouts that their applications have reported, that each purchase

@@ -65,6 +65,18 @@ func (c *cluster) findLeader(ctx context.Context) {
 	})
 }
 
+// changeLeader makes another node lead. A cluster's first leader keeps the agents that registered first, which by chance
+// costs a round trip. Every later one uses its own.
+func (c *cluster) changeLeader(ctx context.Context) {
+	cl := must(c.Client())
+	defer cl.Close()
+	until(ctx, "another node leads", func(ctx context.Context) (bool, error) {
+		_, err := cl.TransferLeadership(ctx, "")
+		return true, err
+	})
+	c.findLeader(ctx)
+}
+
 func (c *cluster) atLeader() []*client.Client { return c.clients[c.leader] }
 
 func (c *cluster) awaitReachable(ctx context.Context, names ...string) {

@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"context"
 	"runtime"
-	"sync/atomic"
 	"time"
 
 	"golang.org/x/sys/unix"
@@ -12,9 +11,9 @@ import (
 	"github.com/concordat-tx/concordat/test/support/skip"
 )
 
-// delayLoopback routes every packet for 127.0.0.1 in this network namespace through a TUN device, and holds it there for the
-// returned number of nanoseconds, until the process ends. Unlike netem, this works with every kernel.
-func delayLoopback(ctx context.Context) *atomic.Int64 {
+// startDelayDevice sets this network namespace up with a TUN device, which holds each packet for its delay, until the
+// process ends. Unlike netem, this works with every kernel.
+func startDelayDevice(ctx context.Context, delayOf func(packet []byte) time.Duration) {
 	check(skip.NeedsProgram("ip", "iproute2"))
 	tun := must(unix.Open("/dev/net/tun", unix.O_RDWR|unix.O_NONBLOCK|unix.O_CLOEXEC, 0))
 	device := must(unix.NewIfreq("delay"))
@@ -26,8 +25,8 @@ func delayLoopback(ctx context.Context) *atomic.Int64 {
 		ip link set lo up; ip link set delay up mtu 65000
 		ip address add `+applicationHost+`/32 dev lo # its connections then come from it too, and have no delay
 		ip route add 127.0.0.1 dev delay src 127.0.0.1 table 100
-		ip rule add pref 1 iif lo lookup 100; ip rule add pref 2 lookup local; ip rule del pref 0`))
-	delay := new(atomic.Int64)
+		ip route add `+seataHost+` dev delay src 127.0.0.1 table 100
+		ip rule add pref 2 lookup local; ip rule del pref 0`))
 	go func() {
 		runtime.LockOSThread() // Go's timers are too coarse
 		_ = unix.Prctl(unix.PR_SET_TIMERSLACK, 1, 0, 0, 0)
@@ -42,7 +41,11 @@ func delayLoopback(ctx context.Context) *atomic.Int64 {
 				_, _ = unix.Write(tun, held[0].data) // TCP repeats what is lost
 				held = held[1:]
 			} else if n, err := unix.Read(tun, buffer); err == nil {
-				held = append(held, packet{time.Now().Add(time.Duration(delay.Load())), bytes.Clone(buffer[:n])})
+				if delay := delayOf(buffer[:n]); delay > 0 {
+					held = append(held, packet{time.Now().Add(delay), bytes.Clone(buffer[:n])})
+				} else {
+					_, _ = unix.Write(tun, buffer[:n])
+				}
 			} else {
 				timeout := unix.Timespec{Sec: 1}
 				if len(held) > 0 {
@@ -52,5 +55,14 @@ func delayLoopback(ctx context.Context) *atomic.Int64 {
 			}
 		}
 	}()
-	return delay
+}
+
+// routeThroughDelayDevice starts or stops sending the packets for 127.0.0.1 and seataHost through the device. Open
+// connections follow.
+func routeThroughDelayDevice(ctx context.Context, through bool) {
+	verb := "del"
+	if through {
+		verb = "add"
+	}
+	must(output(ctx, "/", "ip", "rule", verb, "pref", "1", "iif", "lo", "lookup", "100"))
 }

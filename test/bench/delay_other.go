@@ -5,9 +5,11 @@ package main
 import (
 	"context"
 	"errors"
-	"sync/atomic"
+	"time"
 )
 
-func delayLoopback(context.Context) *atomic.Int64 {
-	return must[*atomic.Int64](nil, errors.New("delaying packets needs Linux"))
-}
+var errNeedsLinux = errors.New("delaying packets needs Linux")
+
+func startDelayDevice(context.Context, func([]byte) time.Duration) { check(errNeedsLinux) }
+
+func routeThroughDelayDevice(context.Context, bool) { check(errNeedsLinux) }

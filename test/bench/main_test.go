@@ -11,6 +11,7 @@ import (
 	"sync"
 	"testing"
 
+	"github.com/concordat-tx/concordat/internal/localcluster"
 	"github.com/concordat-tx/concordat/test/support/ramdisk"
 )
 
@@ -153,6 +154,28 @@ func TestPagesNameTemplatesAndExperimentsThatExist(t *testing.T) {
 	}
 }
 
+// TestQuickRun does not run the experiment services, so this checks the names in its templates and its chart.
+func TestPagesShowEveryFigureOfServices(t *testing.T) {
+	var r results
+	for _, roundTrip := range serviceRoundTrips {
+		r.addRounds(here, "echo", roundTrip.String(), roundTripTime, milliseconds(roundTrip))
+		for system, rate := range map[string]float64{withServices: 300, withSeataXA: 200, withSeataAT: 400} {
+			r.addRounds(here, system, throughServices(roundTrip), perSecond, rate)
+		}
+	}
+
+	for text, want := range map[string]string{
+		r.render("services-headline"):   "| 300 | 200 (1.50) | 400 (0.75) |",
+		r.render("services-comparison"): "| 300 | 200 (1.50) | 400 (0.75) |",
+		r.render("services"):            "| 1.50 (0.00–+Inf) | 0.75 (0.00–+Inf) |",
+		charts[0].draw(&r):              `class="other" x="156"`,
+	} {
+		if strings.Count(text, want) < len(serviceRoundTrips) || strings.Contains(text, "NaN") || strings.Contains(text, "not measured") {
+			t.Errorf("want %s for each condition:\n%s", want, text)
+		}
+	}
+}
+
 // measured returns results with a figure of each experiment.
 func measured(from origin, experiments string) (all results) {
 	for _, e := range experimentsNamed(experiments) {
@@ -201,13 +224,25 @@ func TestPagesDescribeOneProductOnOneMachine(t *testing.T) {
 	}
 }
 
+func TestAuditOfSeata(t *testing.T) {
+	for log, fails := range map[string]bool{
+		"WARN io.seata.server.Server experimental\nERROR com.alipay.sofa.jraft.core.Replicator no peer\n":  false,
+		"WARN io.seata.server.Server experimental\nERROR io.seata.server.coordinator.DefaultCore failed\n": true,
+	} {
+		p := localcluster.NewProcess("seata", "java", t.TempDir(), nil, nil)
+		check(os.WriteFile(p.Log, []byte(log), 0o600))
+		if err := try(func() { auditSeata([]*localcluster.Process{p}) }); (err != nil) != fails {
+			t.Errorf("%q: %v", log, err)
+		}
+	}
+}
+
 func TestAuditOfCheckouts(t *testing.T) {
 	b := new(bench)
 	b.Dir = t.TempDir()
 	check(b.experiment(func() {
 		ctx, db := t.Context(), b.postgres()
-		pools := b.openPools(db, [2]string{db.createLedger(ctx, 1), db.createLedger(ctx, 1)})
-		createShop(ctx, pools)
+		pools := b.openShop(ctx, db, [2]string{db.createLedger(ctx, 1), db.createLedger(ctx, 1)})
 		a := &application{system: &system{name: "shop"}, ledgers: pools, counts: map[transaction]*counts{checkout: {}}}
 
 		expect := func(want string) {

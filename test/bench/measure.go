@@ -200,10 +200,7 @@ type usage struct {
 }
 
 func usageOf(s *system) usage {
-	u := usage{others: processorTime(s.others()), byNode: map[int]time.Duration{}}
-	if s.application != 0 {
-		u.application = processorTime([]int{s.application})
-	}
+	u := usage{application: processorTime(s.applications), others: processorTime(s.others()), byNode: map[int]time.Duration{}}
 	for _, pid := range s.nodes() {
 		u.byNode[pid] = processorTime([]int{pid})
 		u.nodes += u.byNode[pid]
@@ -225,6 +222,9 @@ func processorTime(pids []int) (sum time.Duration) {
 	return sum
 }
 
+// tick is the unit of the times in /proc.
+const tick = 10 * time.Millisecond
+
 // timeOfExitedChildren returns cutime + cstime of proc_pid_stat(5), or 0 if the process itself has exited.
 func timeOfExitedChildren(pid int) time.Duration {
 	process, err := procfs.NewProc(pid)
@@ -235,8 +235,6 @@ func timeOfExitedChildren(pid int) time.Duration {
 	if err != nil {
 		return 0
 	}
-
-	const tick = 10 * time.Millisecond
 	return time.Duration(stat.CUTime+stat.CSTime) * tick
 }
 

@@ -52,10 +52,8 @@ func (b *bench) replicatedLog(ctx context.Context) narayanaLog {
 	return narayanaLog{withReplicatedLog, primary.DSN(name, name), joinPIDs(primary.Processes, standby.Processes)}
 }
 
-// startWithNarayana starts the application with a driver that sends an XA branch's BEGIN together with its first
-// statement, and with further options for the JVM.
+// startWithNarayana starts the application with further options for the JVM.
 func (s spring) startWithNarayana(ctx context.Context, log narayanaLog, databases func() []int, dsns [2]string, pools [2]*sql.DB, options ...string) *application {
-	s.classPath = filepath.Join(s.Source, "test/bench/spring/target/xa-driver.jar") + ":" + s.classPath
 	node := rand.Text()[:8]
 	options = append(options, "-Dspring.profiles.active=narayana", "-Dnarayana.node-identifier="+node, "-Dnarayana.log-dir="+filepath.Join(s.dir, node))
 	if log.dsn != "" {
@@ -63,7 +61,7 @@ func (s spring) startWithNarayana(ctx context.Context, log narayanaLog, database
 	}
 
 	sys := &system{name: log.system, nodes: pids(), others: joinPIDs(databases, log.processes)}
-	return s.startApplication(ctx, sys, pools, s.callers, s.command(dsns, options...), nil)
+	return s.startApplication(ctx, sys, pools, s.callers, s.withXADriver().command(dsns, options...), nil)
 }
 
 // audit ends the application, and checks that a JDBC store has logged each of its commits. Narayana deletes each record

@@ -2,19 +2,19 @@ package main
 
 import (
 	"context"
-	"database/sql"
 	"errors"
 	"fmt"
-	"io"
 	"math/rand/v2"
-	"net"
 	"slices"
-	"sync/atomic"
 	"time"
 )
 
-// networkCallers is the number of clients in the loads with contention.
-const networkCallers = 4
+const (
+	// networkCallers is the number of clients in the loads with contention.
+	networkCallers = 4
+	// concurrentCallers are enough for a commit to find another one in flight. With more, the processors would decide.
+	concurrentCallers = 8
+)
 
 // networkLoad is a closed loop of one kind of transaction.
 type networkLoad struct {
@@ -26,13 +26,14 @@ type networkLoad struct {
 	allLanguages bool   // otherwise only Java runs it
 }
 
-const hotRow = "hot row"
+const hotRow, concurrentTransfers = "hot row", "concurrent transfers"
 
 var (
 	roundTrips   = []time.Duration{time.Millisecond, 5 * time.Millisecond}
 	networkLoads = []networkLoad{
 		{name: string(checkout), transaction: checkout, callers: networkCallers, accounts: accounts, length: 2},
 		{name: string(transfer), transaction: transfer, callers: 1, accounts: accounts, length: 1, allLanguages: true},
+		{name: concurrentTransfers, transaction: transfer, callers: concurrentCallers, accounts: accounts, length: 1},
 		{name: hotRow, transaction: transfer, callers: networkCallers, accounts: 1, length: 1},
 	}
 )
@@ -45,8 +46,7 @@ func over(load string, roundTrip time.Duration) string {
 // network compares Concordat with Narayana while a round trip between any two processes takes 1 ms or 5 ms. The
 // loads are light, so that round trips and syncs decide rather than the processors.
 func network(ctx context.Context, b *bench) {
-	delay := delayLoopback(ctx)
-	echo := b.startEcho()
+	link := b.newLink(ctx)
 	java, others := b.startNetworkApplications(ctx)
 	all := slices.Concat(java, others)
 
@@ -60,7 +60,7 @@ func network(ctx context.Context, b *bench) {
 	for round := range b.Rounds {
 		for _, roundTrip := range roundTrips {
 			b.turn(round)
-			b.calibrate(delay, echo, roundTrip)
+			link.setRoundTrip(ctx, roundTrip, java[0].nodes())
 			for _, load := range networkLoads {
 				apps := java
 				if load.allLanguages {
@@ -73,7 +73,7 @@ func network(ctx context.Context, b *bench) {
 		}
 	}
 
-	delay.Store(0)
+	link.setRoundTrip(ctx, 0, nil)
 	auditTransfers(ctx, all...)
 	auditCheckouts(ctx, java...)
 }
@@ -83,11 +83,10 @@ func network(ctx context.Context, b *bench) {
 func (b *bench) startNetworkApplications(ctx context.Context) (java, others []*application) {
 	servers := [2]*server{b.postgres(), b.postgres()}
 	c, dsns := b.newTestbed("network").startLedgersOn(ctx, servers, accounts)
-	pools := [2]*sql.DB{b.openPool(servers[0], dsns[0]), b.openPool(servers[1], dsns[1])}
-	createShop(ctx, pools)
+	pools := b.openShop(ctx, servers[0], dsns)
 
 	// With the optimizing compiler, each JVM would need a minute of warm-up.
-	spring := b.newSpring(ctx, networkCallers, "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Xmn128m")
+	spring := b.newSpring(ctx, concurrentCallers, "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Xmn128m")
 	java = append(java, spring.startWithConcordat(ctx, c, pids(), dsns, pools))
 	if b.Tree == here {
 		for _, log := range b.narayanaLogs(ctx, servers[0]) {
@@ -100,7 +99,7 @@ func (b *bench) startNetworkApplications(ctx context.Context) (java, others []*a
 // warmUpByCount opens all connections of an application. It counts transactions rather than time, as a JIT compiler does.
 func (b *bench) warmUpByCount(ctx context.Context, a *application, kind transaction) {
 	const transactions = 500
-	running := startLoad(ctx, a.running(kind, accounts), networkCallers, 0)
+	running := startLoad(ctx, a.running(kind, accounts), len(a.connections), 0)
 	defer running.stop()
 	until(ctx, a.name+" is warm", func(context.Context) (bool, error) { return running.answered(0, transactions), nil })
 	running.stop()
@@ -167,35 +166,5 @@ func (r *results) networkTable() (table string) {
 		return ""
 	}
 
-	measured := func(i int) string { return spread(r.values("echo", roundTrips[i].String(), roundTripTime)) }
-	return "| load | system | p50 ms | worst ms | speed relative to the replicated log (95 % confidence) |\n|---|---|---:|---:|---:|\n" + table +
-		fmt.Sprintf("\nThe measured round trips were %s ms and %s ms.\n", measured(0), measured(1))
-}
-
-// calibrate adjusts the delay of each packet so that a round trip takes the wanted time, and records how long one then takes.
-func (b *bench) calibrate(delay *atomic.Int64, roundTrip func(n int) time.Duration, wanted time.Duration) {
-	for range 3 { // the kernel and the processes need a part of that time
-		delay.Store(max(0, delay.Load()+int64(wanted-roundTrip(15))/2))
-	}
-	b.add("echo", wanted.String(), roundTripTime, milliseconds(roundTrip(25)))
-}
-
-// startEcho returns a function that measures the median of n round trips over TCP.
-func (b *bench) startEcho() func(n int) time.Duration {
-	listener := must(net.Listen("tcp", "127.0.0.1:0"))
-	defer listener.Close()
-	client := must(net.Dial("tcp", listener.Addr().String()))
-	server := must(listener.Accept())
-	b.atEnd(client.Close)
-	go func() { _, _ = io.Copy(server, server) }()
-	return func(n int) time.Duration {
-		var times []float64
-		for message := []byte{0}; len(times) < n; {
-			start := time.Now()
-			must(client.Write(message))
-			must(client.Read(message))
-			times = append(times, float64(time.Since(start)))
-		}
-		return time.Duration(median(times))
-	}
+	return "| load | system | p50 ms | worst ms | speed relative to the replicated log (95 % confidence) |\n|---|---|---:|---:|---:|\n" + table + r.measuredRoundTrips()
 }

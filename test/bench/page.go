@@ -29,7 +29,7 @@ func (r *results) rates(system, reference, condition string) []float64 {
 // summary is what is printed after an experiment.
 func (r *results) summary() string {
 	tables := []string{
-		r.table(perSecond, p50, p99, applicationCPU, nodeCPU, otherCPU), r.networkTable(), r.branchTable(), r.serializableTable(),
+		r.table(perSecond, p50, p99, applicationCPU, nodeCPU, otherCPU), r.servicesTable(), r.networkTable(), r.branchTable(), r.serializableTable(),
 		r.table(untilCommit, longestCall, failedCalls), r.table(shareOfCapacity, capacityRate, untilRecovered, longest, unknownOutcomes),
 		r.table(peakUnderLoad, peakAtRestart, untilRestarted), r.comparison(),
 	}
@@ -79,7 +79,7 @@ func (r *results) render(name string) string {
 		"list":     func(items ...string) []string { return items },
 		"compared": func() []string { return []string{withJava, withReplicatedLog, withDatabaseLog, withFileLog} },
 		"join":     strings.Join, "table": r.table,
-		"networkTable": r.networkTable, "branchTable": r.branchTable, "serializableTable": r.serializableTable,
+		"servicesTable": r.servicesTable, "networkTable": r.networkTable, "branchTable": r.branchTable, "serializableTable": r.serializableTable,
 	}
 
 	var text strings.Builder

@@ -29,8 +29,8 @@ type system struct {
 	do func(ctx context.Context, caller int, number uint64) error
 	// nodes are the replicas; others are the processes that they need: participants, databases.
 	nodes, others func() []int
-	// application is the process that runs the operations, or 0 for this one.
-	application int
+	// applications are the processes that run the operations, unless this one does.
+	applications []int
 	// findLeader is called before each measurement, since calls go to the leader; may be nil.
 	findLeader func(context.Context)
 	// unfinished returns the number of transactions that are still in phase 2; may be nil.
@@ -110,7 +110,11 @@ func (b *bench) freeAddresses(n int) (found []string) {
 
 // until polls ok until it returns true. It fails after startTimeout.
 func until(ctx context.Context, what string, ok func(context.Context) (bool, error)) {
-	ctx, cancel := context.WithTimeout(ctx, startTimeout)
+	untilWithin(ctx, startTimeout, what, ok)
+}
+
+func untilWithin(ctx context.Context, limit time.Duration, what string, ok func(context.Context) (bool, error)) {
+	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
 	for {
 		poll, cancelPoll := context.WithTimeout(ctx, pollTimeout)

@@ -24,6 +24,14 @@
       <artifactId>spring-boot-starter-jdbc</artifactId>
     </dependency>
     <dependency>
+      <groupId>org.springframework.boot</groupId>
+      <artifactId>spring-boot-starter-webmvc</artifactId>
+    </dependency>
+    <dependency>
+      <groupId>org.springframework.boot</groupId>
+      <artifactId>spring-boot-starter-restclient</artifactId>
+    </dependency>
+    <dependency>
       <groupId>org.springframework</groupId>
       <artifactId>spring-orm</artifactId>
     </dependency>
@@ -54,6 +62,22 @@
       <groupId>io.agroal</groupId>
       <artifactId>agroal-narayana</artifactId>
       <version>${agroal.version}</version>
+    </dependency>
+    <!-- Seata's starter needs Spring Boot 3. -->
+    <dependency>
+      <groupId>org.apache.seata</groupId>
+      <artifactId>seata-all</artifactId>
+      <version>2.5.0</version>
+    </dependency>
+    <!-- Seata needs these two to find its leader, and Jackson 2 for its undo log. -->
+    <dependency>
+      <groupId>org.apache.httpcomponents</groupId>
+      <artifactId>httpclient</artifactId>
+      <version>4.5.14</version>
+    </dependency>
+    <dependency>
+      <groupId>com.fasterxml.jackson.core</groupId>
+      <artifactId>jackson-databind</artifactId>
     </dependency>
   </dependencies>
 

@@ -10,11 +10,11 @@ import io.agroal.narayana.NarayanaTransactionIntegration;
 import java.io.BufferedReader;
 import java.io.IOException;
 import java.io.InputStreamReader;
-import java.lang.management.ManagementFactory;
 import java.net.Socket;
 import java.nio.charset.StandardCharsets;
 import java.sql.SQLException;
 import java.util.Map;
+import java.util.Optional;
 import java.util.function.IntConsumer;
 import javax.sql.DataSource;
 import org.jboss.tm.XAResourceRecoveryRegistry;
@@ -27,13 +27,13 @@ import org.springframework.context.annotation.Bean;
 import org.springframework.context.annotation.Profile;
 import org.springframework.transaction.jta.JtaTransactionManager;
 
-/** Runs transfers and checkouts, with the profile concordat or narayana. See spring.go and application.go. */
+/**
+ * Runs transfers and checkouts, with the profile concordat, narayana or seata. It has both databases, unless the profile
+ * sales or warehouse makes it one of two services. See spring.go, services.go and application.go.
+ */
 @SpringBootApplication
 public class Application {
     private static final int POOL_SIZE = Integer.getInteger("bench.connections");
-
-    @Value("${bench.clients}")
-    private int threads;
 
     public static void main(String[] args) {
         String store = System.getProperty("bench.store");
@@ -65,13 +65,15 @@ public class Application {
     @Bean
     @Profile("concordat")
     Pools hikari() {
-        return (name, url) -> {
-            HikariDataSource pool = new HikariDataSource();
-            pool.setPoolName(name);
-            pool.setJdbcUrl(url);
-            pool.setMaximumPoolSize(POOL_SIZE);
-            return pool;
-        };
+        return Application::hikariPool;
+    }
+
+    static DataSource hikariPool(String name, String url) {
+        HikariDataSource pool = new HikariDataSource();
+        pool.setPoolName(name);
+        pool.setJdbcUrl(url);
+        pool.setMaximumPoolSize(POOL_SIZE);
+        return pool;
     }
 
     /** Narayana's starter recommends Agroal. */
@@ -92,18 +94,23 @@ public class Application {
     }
 
     @Bean
+    @Profile("!warehouse")
     DataSource ledger1(Pools pools, @Value("${bench.ledger1}") String url) throws SQLException {
         return pools.of("ledger1", url);
     }
 
     @Bean
+    @Profile("!sales")
     DataSource ledger2(Pools pools, @Value("${bench.ledger2}") String url) throws SQLException {
         return pools.of("ledger2", url);
     }
 
     @Bean
-    ApplicationRunner workers(Bank bank, Shop shop, @Value("${bench.port}") int port) {
-        Map<String, IntConsumer> transactions = Map.of("transfer", bank::transfer, "checkout", shop::checkout);
+    @Profile("!warehouse")
+    ApplicationRunner workers(
+            Optional<Bank> bank, Shop shop, @Value("${bench.port}") int port, @Value("${bench.clients}") int threads) {
+        Map<String, IntConsumer> transactions =
+                Map.of("transfer", account -> bank.orElseThrow().transfer(account), "checkout", shop::checkout);
         return args -> {
             for (int i = 0; i < threads; i++) {
                 new Thread(() -> work(transactions, port), "worker").start();
@@ -125,9 +132,6 @@ public class Application {
     }
 
     private static String answer(Map<String, IntConsumer> transactions, String request) {
-        if (request.equals("jit")) {
-            return ManagementFactory.getCompilationMXBean().getTotalCompilationTime() + "ms";
-        }
         try {
             String[] words = request.split(" ");
             transactions.get(words[0]).accept(Integer.parseInt(words[1]));

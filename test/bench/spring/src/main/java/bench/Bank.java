@@ -3,6 +3,7 @@ package bench;
 import io.github.concordattx.spring.ConcordatTransaction;
 import java.util.Optional;
 import javax.sql.DataSource;
+import org.springframework.context.annotation.Profile;
 import org.springframework.jdbc.core.JdbcTemplate;
 import org.springframework.stereotype.Service;
 import org.springframework.transaction.jta.JtaTransactionManager;
@@ -11,6 +12,7 @@ import org.springframework.transaction.support.TransactionTemplate;
 
 /** The transfer: one UPDATE in each of two databases. */
 @Service
+@Profile("!sales & !warehouse")
 public class Bank {
     private final JdbcTemplate source;
     private final JdbcTemplate target;

@@ -7,7 +7,7 @@ import jakarta.persistence.ManyToOne;
 import java.util.List;
 import java.util.UUID;
 
-/** The entities of {@link Shop}. checkout.go creates their tables. */
+/** The entities of {@link Shop} and {@link LocalWarehouse}. checkout.go creates their tables. */
 final class Entities {
     static final List<Class<?>> OF_SALES =
             List.of(Customer.class, Address.class, CartItem.class, Purchase.class, Line.class);

@@ -13,9 +13,6 @@ import org.springframework.orm.jpa.JpaTransactionManager;
 import org.springframework.orm.jpa.LocalContainerEntityManagerFactoryBean;
 import org.springframework.orm.jpa.persistenceunit.PersistenceManagedTypes;
 import org.springframework.orm.jpa.vendor.HibernateJpaVendorAdapter;
-import org.springframework.transaction.PlatformTransactionManager;
-import org.springframework.transaction.jta.JtaTransactionManager;
-import org.springframework.transaction.support.TransactionTemplate;
 
 /** Sets Hibernate up for two databases: with JTA, or with a transaction manager each, as docs/guides/from-jta.md does. */
 @Configuration
@@ -25,13 +22,6 @@ class Persistence {
             "hibernate.transaction.jta.platform", "Narayana",
             "hibernate.connection.handling_mode", "DELAYED_ACQUISITION_AND_RELEASE_BEFORE_TRANSACTION_COMPLETION");
 
-    /** The transactions of the two persistence units. */
-    record Transactions(TransactionTemplate sales, TransactionTemplate warehouse) {
-        Transactions(PlatformTransactionManager sales, PlatformTransactionManager warehouse) {
-            this(new TransactionTemplate(sales), new TransactionTemplate(warehouse));
-        }
-    }
-
     private final boolean usesJta;
 
     Persistence(Environment environment) {
@@ -39,11 +29,13 @@ class Persistence {
     }
 
     @Bean
+    @Profile("!warehouse")
     LocalContainerEntityManagerFactoryBean sales(DataSource ledger1) {
         return unit("sales", ledger1, Entities.OF_SALES);
     }
 
     @Bean
+    @Profile("!sales")
     LocalContainerEntityManagerFactoryBean warehouse(DataSource ledger2) {
         return unit("warehouse", ledger2, Entities.OF_WAREHOUSE);
     }
@@ -64,26 +56,14 @@ class Persistence {
     }
 
     @Bean
-    @Profile("concordat")
+    @Profile("!narayana & !warehouse")
     JpaTransactionManager salesManager(@Qualifier("sales") EntityManagerFactory entities) {
         return new JpaTransactionManager(entities);
     }
 
     @Bean
-    @Profile("concordat")
+    @Profile("!narayana & !sales")
     JpaTransactionManager warehouseManager(@Qualifier("warehouse") EntityManagerFactory entities) {
         return new JpaTransactionManager(entities);
-    }
-
-    @Bean
-    @Profile("concordat")
-    Transactions localTransactions(JpaTransactionManager salesManager, JpaTransactionManager warehouseManager) {
-        return new Transactions(salesManager, warehouseManager);
-    }
-
-    @Bean
-    @Profile("narayana")
-    Transactions jtaTransactions(JtaTransactionManager jta) {
-        return new Transactions(jta, jta);
     }
 }

@@ -4,38 +4,40 @@ import bench.Entities.Address;
 import bench.Entities.CartItem;
 import bench.Entities.Customer;
 import bench.Entities.Line;
-import bench.Entities.Price;
-import bench.Entities.Product;
 import bench.Entities.Purchase;
-import bench.Entities.Stock;
+import bench.Warehouse.Item;
+import bench.Warehouse.Order;
+import bench.Warehouse.Sale;
 import io.github.concordattx.spring.ConcordatTransaction;
 import jakarta.persistence.EntityManager;
-import jakarta.persistence.LockModeType;
 import jakarta.persistence.PersistenceContext;
 import java.util.List;
+import org.apache.seata.spring.annotation.GlobalTransactional;
+import org.springframework.context.annotation.Profile;
 import org.springframework.stereotype.Service;
+import org.springframework.transaction.PlatformTransactionManager;
+import org.springframework.transaction.support.TransactionTemplate;
 
 /** The checkout: with a cart of two items, it sends ten queries, three INSERTs and two UPDATEs to two databases. */
 @Service
+@Profile("!warehouse")
 public class Shop {
-    private final Persistence.Transactions transactions;
+    private final TransactionTemplate transaction;
+    private final Warehouse warehouse;
 
     @PersistenceContext(unitName = "sales")
     private EntityManager sales;
 
-    @PersistenceContext(unitName = "warehouse")
-    private EntityManager warehouse;
-
-    Shop(Persistence.Transactions transactions) {
-        this.transactions = transactions;
+    Shop(PlatformTransactionManager salesManager, Warehouse warehouse) {
+        this.transaction = new TransactionTemplate(salesManager);
+        this.warehouse = warehouse;
     }
 
-    /** With Narayana, the annotation has no effect, and the inner transaction joins the outer one. */
+    /** Each annotation has an effect only in its own profile. With Narayana, the warehouse joins this transaction. */
     @ConcordatTransaction
+    @GlobalTransactional
     public void checkout(int customer) {
-        transactions
-                .sales()
-                .executeWithoutResult(_ -> transactions.warehouse().executeWithoutResult(_ -> buyCart(customer)));
+        transaction.executeWithoutResult(_ -> buyCart(customer));
     }
 
     private void buyCart(int customerId) {
@@ -47,36 +49,26 @@ public class Shop {
         List<CartItem> cart = sales.createQuery("from CartItem where customer = ?1 order by product", CartItem.class)
                 .setParameter(1, customerId)
                 .getResultList();
-        List<Line> lines = cart.stream().map(item -> lineFor(item, customer)).toList();
+
+        List<Item> items = cart.stream().map(item -> new Item(item.product, item.quantity)).toList();
+        List<Sale> sold = warehouse.sell(new Order(customer.currency, items));
 
         Purchase purchase = new Purchase();
         purchase.customer = customerId;
         purchase.recipient = String.join(", ", customer.name, address.street, address.city);
         purchase.welcome = earlierPurchases == 0;
-        purchase.total = lines.stream().mapToLong(line -> line.cents).sum();
+        purchase.total = sold.stream().mapToLong(Sale::cents).sum();
         sales.persist(purchase);
-
-        // Checkouts compete for these rows. They lock them in the order of the products, and so never deadlock.
-        for (Line line : lines) {
-            warehouse.find(Stock.class, line.product, LockModeType.PESSIMISTIC_WRITE).sold += line.quantity;
-            line.purchase = purchase;
-            sales.persist(line);
-        }
+        sold.forEach(sale -> sales.persist(lineFor(sale, purchase)));
     }
 
-    private Line lineFor(CartItem item, Customer customer) {
-        Product product = warehouse.find(Product.class, item.product);
-        Price price = warehouse
-                .createQuery("from Price where product = ?1 and currency = ?2", Price.class)
-                .setParameter(1, item.product)
-                .setParameter(2, customer.currency)
-                .getSingleResult();
-
+    private static Line lineFor(Sale sale, Purchase purchase) {
         Line line = new Line();
-        line.product = item.product;
-        line.description = product.name;
-        line.quantity = item.quantity;
-        line.cents = item.quantity * price.cents;
+        line.purchase = purchase;
+        line.product = sale.item().product();
+        line.description = sale.description();
+        line.quantity = sale.item().quantity();
+        line.cents = sale.cents();
         return line;
     }
 }
