@@ -21,9 +21,13 @@ export class Values<T> {
     return [...this.#fingerprints].some(([value, before]) => fingerprint(value) !== before);
   }
 
-  #copyOf(value: unknown): unknown {
+  #copyOf(value: unknown, enclosing: readonly object[] = []): unknown {
     if (typeof value !== "object" || value === null) return value;
-    if (Array.isArray(value)) return value.map((member) => this.#copyOf(member));
+    if (enclosing.includes(value)) return value; // the driver decides what a cycle means
+    if (Array.isArray(value)) {
+      const path = [...enclosing, value];
+      return value.map((member) => this.#copyOf(member, path));
+    }
     if (Buffer.isBuffer(value)) return Buffer.from(value);
     if (types.isTypedArray(value)) return value.slice();
 
@@ -31,8 +35,10 @@ export class Values<T> {
     if (prototype === Date.prototype || prototype === DataView.prototype) return structuredClone(value);
 
     const isPlainData = prototype === Object.prototype && !SERIALIZERS.some((name) => Object.hasOwn(value, name));
-    if (isPlainData)
-      return Object.fromEntries(Object.entries(value).map(([key, member]) => [key, this.#copyOf(member)]));
+    if (isPlainData) {
+      const path = [...enclosing, value];
+      return Object.fromEntries(Object.entries(value).map(([key, member]) => [key, this.#copyOf(member, path)]));
+    }
 
     this.#fingerprints.set(value, fingerprint(value));
     return value;
