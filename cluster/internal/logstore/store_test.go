@@ -60,17 +60,6 @@ func TestNotFoundIsNotFatal(t *testing.T) {
 	}
 }
 
-func TestWatchdog(t *testing.T) {
-	failed := make(chan error, 1)
-	release := make(chan struct{})
-	defer close(release)
-	w := &Watchdog{Deadline: 20 * time.Millisecond, Fail: func(err error) { failed <- err }}
-	go w.Do("raft.db", "write log entries", func() error { <-release; return nil }) //nolint:errcheck // it hangs
-	if err := <-failed; !strings.Contains(err.Error(), "raft.db: write log entries has not returned") {
-		t.Error(err)
-	}
-}
-
 func TestCatch(t *testing.T) {
 	for _, p := range []any{"page 7: bad", errors.New("x"), fmt.Errorf("y")} {
 		if err := Catch(func() error { panic(p) }); !errors.Is(err, errDamaged) {

@@ -20,12 +20,27 @@ type Watchdog struct {
 	Fail func(error)
 }
 
+// deadlineSteps is the number of consecutive timers that measure a Deadline. The clock keeps running while the whole
+// process is paused, as in a suspended virtual machine. However long such a pause is, it uses up only one step.
+const deadlineSteps = 10
+
 // Do runs one operation. It calls Fail for any error except "not found".
 func (w *Watchdog) Do(file, operation string, call func() error) error {
-	timer := time.AfterFunc(w.Deadline, func() {
+	returned := make(chan struct{})
+	defer close(returned)
+	step := w.Deadline / deadlineSteps
+	timer := time.AfterFunc(step, func() {
+		for range deadlineSteps - 1 {
+			select {
+			case <-returned:
+				return
+			case <-time.After(step):
+			}
+		}
 		w.Fail(fmt.Errorf("%s: %s has not returned for %v: the disk hangs or is far too slow, or this process gets almost no CPU time", file, operation, w.Deadline))
 	})
 	defer timer.Stop()
+
 	hooked := call
 	if w.Hook != nil {
 		hooked = func() error { return w.Hook(file, operation, call) }
