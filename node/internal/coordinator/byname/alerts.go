@@ -160,7 +160,12 @@ func (s *streak) describe() string {
 	return fmt.Sprintf("%d faults in %d transactions, most recently %s", s.faults, s.total, ending.Describe(s.lastCause.Kind, dependency))
 }
 
-// quote takes a name without control characters. Unlike %q, it leaves the spaces and joiners of other scripts alone.
+// quote leaves a name as it was typed, so that a search finds it. The name has no control characters. It cannot end its
+// own quotation, because the delimiter is longer than any run of quotes in it.
 func quote(name string) string {
-	return `"` + strings.NewReplacer(`"`, `\"`, `\`, `\\`).Replace(name) + `"`
+	delimiter := `"`
+	for strings.Contains(name, delimiter) {
+		delimiter += `"`
+	}
+	return delimiter + name + delimiter
 }

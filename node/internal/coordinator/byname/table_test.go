@@ -290,11 +290,32 @@ func TestAlertQuotesAFewNames(t *testing.T) {
 		}
 
 		summary := f.warning().GetSummary()
-		const first = `"0\"; and" of client/shop has 60 faults in 60 transactions, most recently UNAVAILABLE at "payments"; `
+		const first = `""0"; and"" of client/shop has 60 faults in 60 transactions, most recently UNAVAILABLE at "payments"; `
 		if !strings.Contains(summary, first) || !strings.Contains(summary, "client/later") || !strings.HasSuffix(summary, "; and 4 more") {
 			t.Error(summary)
 		}
 	})
+}
+
+// An operator copies a name from the alert into a search.
+func TestAlertShowsANameAsTyped(t *testing.T) {
+	for name, want := range map[string]string{
+		`say "hi" & 'bye' \ ok`: `""say "hi" & 'bye' \ ok""`,
+		`a"" of client/other`:   `"""a"" of client/other"""`,
+		`Shop\Checkout`:         `"Shop\Checkout"`,
+		"pay":                   `"pay"`,
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			f := newFixture(t)
+			for range 60 {
+				f.end(Key{"client/shop", name}, ending.Fault)
+				time.Sleep(time.Second)
+			}
+			if summary := f.warning().GetSummary(); !strings.Contains(summary, ": "+want+" of client/shop has") {
+				t.Error(summary)
+			}
+		})
+	}
 }
 
 // BenchmarkAdd measures what the table costs the leader for each transaction.
