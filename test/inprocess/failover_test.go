@@ -163,6 +163,55 @@ func TestTransferLeadership(t *testing.T) {
 	})
 }
 
+// A follower cancels its forwarded calls when the leader changes, which is just what these actions bring about.
+func TestChangingTheLeaderWritesOneAuditRecord(t *testing.T) {
+	t.Parallel()
+	inVirtualTime(t, func(t *testing.T) {
+		env := newEnv(t, options{nodes: 3}, "p")
+		wantOneRecord := func(result string, action func()) {
+			t.Helper()
+			env.idleIndex()
+			leader := env.members[env.leader()].id
+			for i, m := range env.members {
+				env.waitUntil("the node knows the leader and all addresses", func() (knows bool) {
+					env.view(i, func(state *fsm.Machine) { knows = len(state.Nodes()) == len(env.members) })
+					return knows && m.node.Replica().LeaderID() == leader
+				})
+			}
+
+			before := env.newestAudit().GetNumber()
+			action()
+			if r := env.newestAudit(); r.GetNumber() != before+1 || !strings.HasPrefix(r.GetResult(), result) {
+				t.Errorf("want record %d with the result %s, got %v", before+1, result, r)
+			}
+		}
+
+		// Nodes are counted from the leader. The target 0 lets the leader choose.
+		for _, c := range []struct{ through, target int }{{0, 1}, {1, 1}, {1, 2}, {1, 0}} {
+			old := env.leader()
+			req := &pb.TransferLeadershipRequest{}
+			if c.target > 0 {
+				req.Node = env.members[(old+c.target)%3].id
+			}
+			wantOneRecord("OK", func() {
+				resp, err := pb.NewClusterClient(env.members[(old+c.through)%3].conn).TransferLeadership(env.ctx(), req)
+				if now := env.leader(); now == old || resp.GetLeader() != env.members[now].id || resp.GetFormer() != env.members[old].id {
+					t.Errorf("%+v: %v, %v", c, resp, err)
+				}
+			})
+		}
+
+		wantOneRecord("INVALID_ARGUMENT", func() {
+			_, err := pb.NewClusterClient(env.members[env.follower()].conn).TransferLeadership(env.ctx(), &pb.TransferLeadershipRequest{Node: "n9"})
+			env.wantError(err, rpc.ReasonInvalidArgument, "n9")
+		})
+		wantOneRecord("OK", func() {
+			_, err := pb.NewMembershipClient(env.members[env.follower()].conn).RemoveMember(env.ctx(), &pb.RemoveMemberRequest{Node: env.members[env.leader()].id})
+			env.must(err)
+		})
+	})
+}
+
 // A leader that is stopped passes over a follower whose API is blocked, and stops promptly if all are.
 func TestStoppingLeaderChoosesAHealthySuccessor(t *testing.T) {
 	t.Parallel()

@@ -25,13 +25,23 @@ const (
 
 // TransferLeadership transfers the leadership to another node, which resumes the unfinished transactions.
 func (s *Server) TransferLeadership(ctx context.Context, req *pb.TransferLeadershipRequest) (*pb.TransferLeadershipResponse, error) {
-	return atLeaderOnce(ctx, s, pb.Cluster_TransferLeadership_FullMethodName, req,
+	former := s.Replica.LeaderID()
+	resp, err := atLeaderOnce(ctx, s, pb.Cluster_TransferLeadership_FullMethodName, req,
 		func(*coordinator.Leadership) (*pb.TransferLeadershipResponse, error) {
 			if self := s.Cluster.NodeID; req.GetFrom() != "" && req.GetFrom() != self {
 				return &pb.TransferLeadershipResponse{Leader: self, Former: req.GetFrom()}, nil
 			}
 			return s.HandOver(ctx, req.GetNode())
 		})
+
+	// A follower cancels its forwarded calls when it learns of a new leader, usually before the former one has answered.
+	// That change is the result of this call. An error would make the client repeat it, and add a second audit record.
+	leader := s.Replica.LeaderID()
+	hasMoved := former != "" && leader != "" && leader != former
+	if rpc.ReasonOf(err) == rpc.ReasonConnectionLost && hasMoved && (req.GetNode() == "" || req.GetNode() == leader) {
+		return &pb.TransferLeadershipResponse{Leader: leader, Former: former}, nil
+	}
+	return resp, err
 }
 
 // HandOver transfers this node's leadership to node to or, if that is empty, to the healthy node with the longest
