@@ -210,7 +210,7 @@ func (f *agentFlags) checkDatabase() error {
 			return prefixed("--password-file (or CONCORDAT_PASSWORD_FILE)", err)
 		}
 	}
-	return prefixed("--dsn (or CONCORDAT_DSN)", f.spec.CheckTLSChoice())
+	return prefixed("--dsn (or CONCORDAT_DSN)", f.spec.CheckDSN())
 }
 
 func newAgentPostgresCommand(a *app) *cobra.Command {

@@ -119,6 +119,40 @@ func TestCheckFindsErrorsOfTheStart(t *testing.T) {
 	}
 }
 
+func TestCheckRefusesADSNThatNoAgentCanUse(t *testing.T) {
+	t.Chdir(t.TempDir())
+	for _, c := range []struct{ kind, dsn, mistake string }{
+		{"postgres", "jdbc:postgresql://localhost/shop?password=hunter2", "cannot parse the DSN"},
+		{"postgres", "postgres://agent:hunter2/x@localhost/shop", "percent-encode"},
+		{"postgres", "postgres://agent:hunter2@localhost/shop?ssl-mode=REQUIRED", "unsupported option for TLS"},
+		{"postgres", "mysql://agent:hunter2@localhost/shop", "cannot parse the DSN"},
+		{"mysql", "postgres://agent:hunter2@localhost/shop", "must have the form"},
+		{"mysql", "agent:hunter2@tcp(localhost)/", "names no database"},
+		{"mysql", "agent:hunter2@tpc(localhost:3306)/shop", "must have the form"},
+		{"mysql", "agent:hunter2@tcp(localhost)/shop?multiStatements=true", "multiStatements"},
+		{"mysql", "agent:hunter2@tcp(localhost)/shop?allowAllFiles=true", "allowAllFiles"},
+
+		{"postgres", "postgresql+psycopg://agent:hunter2%2Fx@localhost/shop", ""},
+		{"mysql", "agent:hunter2/x@tcp6([::1]:3306)/shop?multiStatements=false", ""},
+		{"mysql", "agent@unix(mysqld.sock)/shop", ""},
+		// A file that is missing for now must not keep a node from serving the other databases.
+		{"postgres", "postgres://agent@localhost/shop?sslmode=verify-full&sslrootcert=later.pem", ""},
+		{"mysql", "mysql://agent@localhost/shop?ssl-ca=later.pem", ""},
+	} {
+		for command, file := range map[string]struct{ text, place string }{
+			"server --id a --data-dir d --peers a=127.0.0.1:1 --databases-file": {fmt.Sprintf("shop: {%s: %q}", c.kind, c.dsn), "c.yaml:1: shop: "},
+			"agent " + c.kind + " --name shop --listen 127.0.0.1:0 --config":    {fmt.Sprintf("dsn: %q", c.dsn), "--dsn"},
+		} {
+			writeConfig(t, file.text)
+			r := run(t, strings.Fields("config check "+command+" c.yaml")...)
+			isRefused := r.status == exitUsage && strings.Contains(r.stderr, file.place) && strings.Contains(r.stderr, c.mistake)
+			if c.mistake == "" && r.status != exitDone || c.mistake != "" && !isRefused || strings.Contains(r.stderr, "hunter2") {
+				t.Errorf("%s with %s: %+v", command, c.dsn, r)
+			}
+		}
+	}
+}
+
 func TestUnknownVariables(t *testing.T) {
 	for pair, nearest := range map[string]string{
 		"NODE=hunter2": "NODES", "LOGLEVEL=debug": "LOG_LEVEL", "HTTP_PORT=80": "HTTP_",

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"errors"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -33,7 +34,7 @@ func TestExamplesChooseTLS(t *testing.T) {
 				if dsn.IsPostgres(match[1]) {
 					spec = agentspec.Spec{Postgres: match[1]}
 				}
-				if spec.CheckTLSChoice() != nil {
+				if errors.Is(spec.CheckDSN(), dsn.ErrNoTLSChoice) {
 					t.Errorf("%s: %s makes no choice about TLS", file, match[1])
 				}
 			}

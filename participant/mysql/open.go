@@ -266,16 +266,11 @@ func (m *manager) Close() error {
 	return nil
 }
 
-// parseDSN is myschema.ParseDSN with the settings that an agent requires.
+// parseDSN is myschema.ParseAgentDSN with the settings that an agent requires.
 func parseDSN(dsn string, password func(context.Context) (string, error)) (*mysql.Config, error) {
-	cfg, err := myschema.ParseDSN(dsn, password)
-	switch {
-	case err != nil:
+	cfg, err := myschema.ParseAgentDSN(dsn, password)
+	if err != nil {
 		return nil, err
-	case cfg.MultiStatements:
-		return nil, fmt.Errorf("%w: multiStatements is refused, since only the first statement of several would be checked", myschema.ErrDSN)
-	case cfg.AllowAllFiles:
-		return nil, fmt.Errorf("%w: allowAllFiles is refused, since a branch could read the participant's files", myschema.ErrDSN)
 	}
 	cfg.Timeout = cmp.Or(cfg.Timeout, sqlbranch.DialTimeout)
 	if cfg.Params == nil {

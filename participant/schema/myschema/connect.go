@@ -67,6 +67,20 @@ func ParseDSN(dsn string, password func(context.Context) (string, error)) (*mysq
 	}))
 }
 
+// ParseAgentDSN is ParseDSN, but refuses the options that are unsafe in an agent's sessions.
+func ParseAgentDSN(dsn string, password func(context.Context) (string, error)) (*mysql.Config, error) {
+	cfg, err := ParseDSN(dsn, password)
+	switch {
+	case err != nil:
+		return nil, err
+	case cfg.MultiStatements:
+		return nil, fmt.Errorf("%w: multiStatements is refused, since only the first statement of several would be checked", ErrDSN)
+	case cfg.AllowAllFiles:
+		return nil, fmt.Errorf("%w: allowAllFiles is refused, since a branch could read the participant's files", ErrDSN)
+	}
+	return cfg, nil
+}
+
 var tlsOptions = dsn.TLSOptions{
 	Verified: "tls=true or, for a private CA, " + caOption + "=FILE", Encrypted: "tls=skip-verify", Disabled: "tls=false",
 	Undecided: "tls=preferred, ssl-mode=PREFERRED or allowFallbackToPlaintext",

@@ -30,6 +30,9 @@ var (
 	errTLS = errors.New("the DSN has an unsupported option for TLS: use sslmode, sslrootcert, sslcert and sslkey")
 )
 
+// ErrUnreadableFile means that a DSN may be correct, but needs a file that cannot be read now.
+var ErrUnreadableFile = errors.New("cannot read the file that sslrootcert, sslcert or sslkey names, or the service file")
+
 var tlsOption = regexp.MustCompile(`(?i)^(ssl|tls)[\w-]*$`)
 
 // ParseDSN returns a configuration for Dial, or for connections that are passed to ClaimSession. It refuses a DSN for
@@ -44,7 +47,7 @@ func ParseDSN(text string) (*pgxpool.Config, error) {
 	}
 	config, err := pgxpool.ParseConfig(text)
 	if e, isAboutFile := errors.AsType[*os.PathError](err); isAboutFile {
-		return nil, fmt.Errorf("cannot read the file that sslrootcert, sslcert or sslkey names, or the service file: %v", e.Err)
+		return nil, fmt.Errorf("%w: %v", ErrUnreadableFile, e.Err)
 	}
 	if err != nil {
 		return nil, errDSN

@@ -41,7 +41,7 @@ func ReadFile(file string, log hclog.Logger) (map[string]agent.Spec, error) {
 			errs = append(errs, err)
 		} else if err := s.check(); err != nil {
 			errs = append(errs, fmt.Errorf("%s:%d: %w", file, entry.Line, err))
-		} else if err := s.CheckTLSChoice(); err != nil {
+		} else if err := s.CheckDSN(); err != nil {
 			errs = append(errs, fmt.Errorf("%s:%d: %s: %w", file, entry.Line, name, err))
 		}
 		specs[name] = s

@@ -8,13 +8,13 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"time"
 
 	"github.com/hashicorp/go-hclog"
 
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/daemon"
-	"github.com/concordat-tx/concordat/internal/dsn"
 	"github.com/concordat-tx/concordat/internal/explain"
 	"github.com/concordat-tx/concordat/internal/retry"
 	"github.com/concordat-tx/concordat/internal/textfile"
@@ -52,17 +52,20 @@ type Spec struct {
 // DSN returns whichever DSN is set, or "" for a key-value store.
 func (s Spec) DSN() string { return cmp.Or(s.Postgres, s.MySQL) }
 
-// CheckTLSChoice finds a DSN that lacks a choice about TLS, so that a process can refuse to start with it. Open reports
-// the other mistakes in a DSN, which affect only their own agent.
-func (s Spec) CheckTLSChoice() error {
-	var err error
+// CheckDSN finds the mistakes in a DSN that need no connection, so that a process can refuse to start with them. A file
+// that cannot be read is left to Open: like a database that is down, it affects only its own agent.
+func (s Spec) CheckDSN() error {
 	switch {
 	case s.Postgres != "":
-		_, err = pgschema.ParseDSN(s.Postgres)
+		if _, err := pgschema.ParseDSN(s.Postgres); !errors.Is(err, pgschema.ErrUnreadableFile) {
+			return err
+		}
 	case s.MySQL != "":
-		_, err = myschema.ParseDSN(s.MySQL, nil)
-	}
-	if errors.Is(err, dsn.ErrNoTLSChoice) {
+		cfg, err := myschema.ParseAgentDSN(s.MySQL, nil)
+		// The driver accepts any network, because a program may register its own. This one does not.
+		if err == nil && !slices.Contains([]string{"tcp", "tcp4", "tcp6", "unix"}, cfg.Net) {
+			return myschema.ErrDSN
+		}
 		return err
 	}
 	return nil
