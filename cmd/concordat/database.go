@@ -18,6 +18,7 @@ import (
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/agentspec"
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/config"
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/dbadmin"
+	"github.com/concordat-tx/concordat/internal/explain"
 	"github.com/concordat-tx/concordat/internal/owner"
 	"github.com/concordat-tx/concordat/internal/shell"
 	"github.com/concordat-tx/concordat/participant/schema"
@@ -192,7 +193,7 @@ func (s *databaseSetup) adviceToRepeat(purpose, flag string, added []string) str
 	if !slices.ContainsFunc(words, func(word string) bool { return strings.HasPrefix(word, "--admin-dsn=") }) {
 		intro = purpose + ", run this with the same CONCORDAT_ADMIN_DSN:"
 	}
-	return intro + "\n  " + strings.Join(words, " ")
+	return intro + "\n  " + explain.Printable(strings.Join(words, " "))
 }
 
 // printOwners names the clusters that already use the database. Setup does not know the cluster for which it is run, so
@@ -237,7 +238,8 @@ and drop Concordat's tables, routines and grants. The roles that setup creates b
 are dropped too, unless another database uses them. Your own tables are not touched.
 
 Keep the agent running until this command ends. Then stop it, or remove the database from
---databases-file, and run 'concordat participants remove NAME'.`,
+--databases-file, and run 'concordat participants remove NAME'. If branches are left and no
+agent is connected, the command fails instead of waiting.`,
 		Example: "  concordat database remove --admin-dsn postgres:///bank",
 	}
 	wait := cmd.Flags().Duration("wait", 3*time.Minute, "how long to wait for the open branches")

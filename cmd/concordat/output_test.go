@@ -6,6 +6,8 @@ import (
 	"regexp"
 	"strings"
 	"testing"
+
+	"github.com/spf13/pflag"
 )
 
 func TestTable(t *testing.T) {
@@ -32,5 +34,13 @@ func TestAShellAcceptsTheCommandsOfInit(t *testing.T) {
 		`test -f "$CONCORDAT_CONFIG" && test -n "$CONCORDAT_SIGNING_KEYS"`
 	if out, err := exec.Command("sh", "-ec", script).CombinedOutput(); err != nil {
 		t.Errorf("%s\n%v: %s", script, err, out)
+	}
+}
+
+func TestSetupOffersACommandOfOneLine(t *testing.T) {
+	s := &databaseSetup{flags: pflag.NewFlagSet("", pflag.ContinueOnError)}
+	_, command, _ := strings.Cut(s.adviceToRepeat("To admit them", "app-user", []string{"a\n  b\x1b[8m", `c\d`}), "\n")
+	if want := `  concordat database setup --app-user='a   b [8m' --app-user='c\d'`; command != want {
+		t.Errorf("got %q, want %q", command, want)
 	}
 }

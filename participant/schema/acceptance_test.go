@@ -225,3 +225,20 @@ func TestCodeThatRecognizesItsTransaction(t *testing.T) {
 	d.wantFinding(d.checkAs(d.name), "code that recognizes its own transaction", schema.WrongData,
 		"function public.by_column(), function public.by_key(), function public.by_order(), function public.by_time(), function public.by_xmin(), function public.reversed()")
 }
+
+// Other roles choose these names. A line break could pass for the command that setup offers to paste.
+func TestRefusalsShowNamesAsText(t *testing.T) {
+	for name, want := range map[string]string{
+		"a\n  echo b\x1b[8m": `a\n  echo b\x1b[8m`,
+		"می\u200cرود \\ é'":  "می\u200cرود \\ é'",
+	} {
+		d := newPostgres(t)
+		d.do(d.app, `CREATE FUNCTION "`+name+`"() RETURNS void LANGUAGE sql AS 'SELECT pg_advisory_lock(1)'`)
+		d.options.AppUsers = append(d.options.AppUsers, "role "+name)
+
+		plan := d.plan()
+		d.mentions(plan.Findings.Unaccepted()[0], want) // as dev logs it
+		d.mentions(plan.Err(), `function public."`+want+`"()`, `"role `+want+`" does not exist`)
+		d.mentions(&schema.UnnamedApplications{Roles: []string{name}}, want)
+	}
+}

@@ -124,7 +124,7 @@ type UnnamedApplications struct{ Roles []string }
 
 func (e *UnnamedApplications) Error() string {
 	return "after this upgrade, only the roles named with --app-user can take part in transactions. These can take part now, and are not named: " +
-		strings.Join(e.Roles, ", ") + ". Name each that belongs to an application of this database. " +
+		oneLine(strings.Join(e.Roles, ", ")) + ". Name each that belongs to an application of this database. " +
 		"To leave one out, first revoke its access to this database or to its tables and SECURITY DEFINER functions"
 }
 
@@ -133,10 +133,10 @@ func (p *Plan) Add(format string, args ...any) {
 	p.Statements = append(p.Statements, fmt.Sprintf(format, args...))
 }
 
-// Require records a problem unless ok.
+// Require records a problem, as one line, unless ok.
 func (p *Plan) Require(ok bool, format string, args ...any) {
 	if !ok {
-		p.Problems = append(p.Problems, fmt.Errorf(format, args...))
+		p.Problems = append(p.Problems, errors.New(oneLine(fmt.Errorf(format, args...).Error())))
 	}
 }
 
@@ -222,7 +222,7 @@ func Setup(ctx context.Context, admin Admin, options Options) error {
 
 const (
 	pollInterval = 200 * time.Millisecond
-	// disconnectTime is how long a server may take to notice that an agent has exited.
+	// disconnectTime is how long a server may take to notice that an agent has exited, and an agent to reconnect.
 	disconnectTime = 3 * time.Second
 )
 
@@ -241,7 +241,7 @@ func HasLiveAgent(ctx context.Context, admin Admin) (bool, error) {
 }
 
 // Remove stops new branches, waits for the open ones for at most wait, and drops the schema. With force it abandons the
-// prepared branches instead of waiting for their decisions.
+// prepared branches instead of waiting for their decisions. It does not wait for branches that no agent is there to settle.
 func Remove(ctx context.Context, admin Admin, wait time.Duration, force bool) error {
 	if force {
 		// A running cluster may have committed the other branches of their transactions.
@@ -261,7 +261,9 @@ func Remove(ctx context.Context, admin Admin, wait time.Duration, force bool) er
 		return err
 	}
 
-	for start := time.Now(); ; {
+	start := time.Now()
+	lastUseful := start // when waiting could last have helped
+	for {
 		if force {
 			if err := admin.Abandon(ctx); err != nil {
 				return err
@@ -272,14 +274,30 @@ func Remove(ctx context.Context, admin Admin, wait time.Duration, force bool) er
 			return err
 		}
 
+		state, err := admin.Inspect(ctx)
+		if err != nil {
+			return err
+		}
+		if state.AgentConnected || force || slices.Contains(obstacles, RunningTransaction) {
+			lastUseful = time.Now()
+		} else if time.Since(lastUseful) >= disconnectTime {
+			return stillInUse(obstacles, "No agent is connected. Start one")
+		}
+
 		if time.Since(start) >= wait || retry.Sleep(ctx, pollInterval) != nil {
-			return fmt.Errorf("the database now refuses new branches, but the schema is still in use:\n- %s\n"+
-				"Check that an agent runs and that 'concordat alerts list' is empty, then repeat this command. "+
-				"If the cluster is gone for good, --force rolls the branches back. To keep using the database instead, run %s",
-				strings.Join(obstacles, "\n- "), SetupCommand)
+			return stillInUse(obstacles, "Check that an agent runs and that 'concordat alerts list' is empty")
 		}
 	}
 }
+
+func stillInUse(obstacles []string, advice string) error {
+	return fmt.Errorf("the database now refuses new branches, but the schema is still in use:\n- %s\n%s, then repeat this command. "+
+		"If the cluster is gone for good, or was that of 'concordat dev', --force rolls the branches back. To keep using the database instead, run %s",
+		strings.Join(obstacles, "\n- "), advice, SetupCommand)
+}
+
+// RunningTransaction is the only obstacle to Admin.Drop that ends without an agent.
+const RunningTransaction = "a running transaction uses Concordat's tables"
 
 // MarkersAfterRecovery explains why a removal can wait although the cluster is healthy.
 const MarkersAfterRecovery = "After a recovery or restore, the cluster keeps older markers for its --retention (an hour by default), " +

@@ -7,10 +7,12 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math"
 	"slices"
 	"strings"
 	"time"
 
+	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -89,7 +91,10 @@ func (f Finding) Advice() string {
 }
 
 // String returns the whole finding as one line, for a log or an error.
-func (f Finding) String() string { return f.Subject + ": " + f.Message() + "; " + f.Advice() }
+func (f Finding) String() string { return oneLine(f.Subject + ": " + f.Message() + "; " + f.Advice()) }
+
+// oneLine escapes the line breaks and terminal controls in a text with names, which any role of a database can choose.
+func oneLine(text string) string { return rpc.Escape(text, math.MaxInt) }
 
 // Proto returns the finding in the form that doctor prints.
 func (f Finding) Proto() *pb.Finding {

@@ -1,12 +1,16 @@
 package schema_test
 
 import (
+	"context"
 	"fmt"
+	"strings"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/concordat-tx/concordat/participant/resource"
+	"github.com/concordat-tx/concordat/participant/schema"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/branchtest"
 	"github.com/concordat-tx/concordat/test/support/eventually"
@@ -47,6 +51,52 @@ func TestRemovalStopsNewBranchesAndWaitsForOpenOnes(t *testing.T) {
 	})
 }
 
+// busyDatabase is a database whose obstacles end after a minute.
+type busyDatabase struct {
+	schema.Admin
+	start     time.Time
+	obstacles []string
+	hasAgent  func(elapsed time.Duration) bool
+}
+
+func (busyDatabase) CheckRemoval(context.Context) error  { return nil }
+func (busyDatabase) CloseInstance(context.Context) error { return nil }
+
+func (b busyDatabase) Inspect(context.Context) (schema.State, error) {
+	return schema.State{AgentConnected: b.hasAgent(time.Since(b.start))}, nil
+}
+
+func (b busyDatabase) Drop(context.Context) ([]string, error) {
+	if time.Since(b.start) < time.Minute {
+		return b.obstacles, nil
+	}
+	return nil, nil
+}
+
+func TestRemovalWaitsOnlyForAnAgentThatExists(t *testing.T) {
+	never := func(time.Duration) bool { return false }
+	markers := schema.Obstacles(nil, 1)
+	for name, c := range map[string]struct {
+		busyDatabase
+		failsWithin time.Duration // 0 if the removal succeeds
+	}{
+		"markers, and no agent":               {busyDatabase{obstacles: markers, hasAgent: never}, 4 * time.Second},
+		"a prepared branch, and no agent":     {busyDatabase{obstacles: schema.Obstacles([]string{"t"}, 0), hasAgent: never}, 4 * time.Second},
+		"the agent stops":                     {busyDatabase{obstacles: markers, hasAgent: func(d time.Duration) bool { return d < 10*time.Second }}, 14 * time.Second},
+		"the agent keeps reconnecting":        {busyDatabase{obstacles: markers, hasAgent: func(d time.Duration) bool { return d%(10*time.Second) > 2*time.Second }}, 0},
+		"a running transaction, and no agent": {busyDatabase{obstacles: []string{schema.RunningTransaction}, hasAgent: never}, 0},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			c.start = time.Now()
+			err := schema.Remove(t.Context(), c.busyDatabase, time.Hour, false)
+			gaveUp := strings.Contains(fmt.Sprint(err), "No agent is connected") && time.Since(c.start) < c.failsWithin
+			if c.failsWithin == 0 && err != nil || c.failsWithin > 0 && !gaveUp {
+				t.Errorf("%s: after %s: %v", name, time.Since(c.start), err)
+			}
+		})
+	}
+}
+
 func TestForcedRemoval(t *testing.T) {
 	onBoth(t, func(d *database) {
 		d.Parallel()
@@ -66,7 +116,7 @@ func TestForcedRemoval(t *testing.T) {
 		must(d, a.Close())
 		d.prepare()
 		untouched := other.prepare()
-		d.mentions(d.remove(0, false), "--force")
+		d.mentions(d.remove(time.Minute, false), "No agent is connected", "--force")
 		must(d, d.remove(time.Minute, true))
 
 		d.want(d.app, "SELECT n FROM item FOR UPDATE", "")

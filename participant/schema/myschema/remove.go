@@ -111,7 +111,7 @@ func (a *admin) Drop(ctx context.Context) ([]string, error) {
 		obstacles, err = a.dropBranchTables(ctx)
 	}
 	if errorNumber(err) == errLockTimeout {
-		return []string{"a running transaction uses Concordat's tables"}, nil
+		return []string{schema.RunningTransaction}, nil
 	}
 	if err != nil || len(obstacles) > 0 {
 		return obstacles, err

@@ -125,7 +125,7 @@ WHERE rolname = ANY ($1) AND rolcanlogin AND rolcreaterole AND pg_has_role(oid, 
 	}
 	return unusableSchema{fmt.Errorf("the schema concordat has the wrong owner: %s can change its objects, and could so run code as %s. "+
 		"If that comes from a grant (CREATE, TRIGGER, or the role %s), revoke it. "+
-		"Otherwise run 'concordat database remove' with the owner's DSN, and then %s with an administrator's",
+		"Otherwise, as after 'concordat dev', run 'concordat database remove' with the owner's DSN, and then %s with an administrator's",
 		strings.Join(weaker, ", "), user, ownerRole, schema.SetupCommand)}
 }
 

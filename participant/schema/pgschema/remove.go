@@ -162,7 +162,7 @@ func (a *admin) Drop(ctx context.Context) (obstacles []string, err error) {
 
 	switch code := codeOf(err); {
 	case code == lockNotAvailable, code == deadlockDetected:
-		return []string{"a running transaction uses Concordat's tables"}, nil
+		return []string{schema.RunningTransaction}, nil
 	case code == dependentObjects:
 		e, _ := errors.AsType[*pgconn.PgError](err)
 		return nil, fmt.Errorf("objects that are not Concordat's depend on its schema; drop or move them, and repeat this command: %s", e.Detail)
