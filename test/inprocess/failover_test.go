@@ -10,6 +10,8 @@ import (
 	"testing"
 	"time"
 
+	"google.golang.org/grpc/metadata"
+
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/node"
 	"github.com/concordat-tx/concordat/rpc"
@@ -194,7 +196,9 @@ func TestChangingTheLeaderWritesOneAuditRecord(t *testing.T) {
 				req.Node = env.members[(old+c.target)%3].id
 			}
 			wantOneRecord("OK", func() {
-				resp, err := pb.NewClusterClient(env.members[(old+c.through)%3].conn).TransferLeadership(env.ctx(), req)
+				// Like a client, let the node retry: a leader is not ready while its own last transfer is still ending.
+				ctx := metadata.AppendToOutgoingContext(env.ctx(), rpc.RetryKey, rpc.RetryUntilDeadline)
+				resp, err := pb.NewClusterClient(env.members[(old+c.through)%3].conn).TransferLeadership(ctx, req)
 				if now := env.leader(); now == old || resp.GetLeader() != env.members[now].id || resp.GetFormer() != env.members[old].id {
 					t.Errorf("%+v: %v, %v", c, resp, err)
 				}
