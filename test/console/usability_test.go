@@ -187,10 +187,22 @@ func TestReading(t *testing.T) {
 	eval[bool](p, `history.back(), true`)
 	p.until(`location.hash === '#/transactions' && document.querySelector('tbody') && scrollY === 300`)
 
+	// So does a reload.
+	eval[bool](p, `location.reload(), window.isOld = true`)
+	p.until(`!window.isOld && document.querySelector('tbody') && scrollY === 300`)
+
 	p.visit("transactions?min_duration=100s", "buyCommitted")
 	p.until(`document.querySelectorAll('tbody tr').length === 1`)
 	if listed := f.command("tx", "list", "--slower-than", "100s"); strings.Count(listed, "\n") != 2 || !strings.Contains(listed, "\nslow ") {
 		t.Errorf("the slow transactions are\n%s", listed)
+	}
+
+	// The menu has a duration from the URL only in that view.
+	const durations = `document.querySelector('[name=min_duration]').textContent`
+	p.until(durations + `.includes('100s')`)
+	p.visit("transactions", shown...)
+	if p.holds(durations + `.includes('100s')`) {
+		t.Error("the duration of an earlier view is still in the menu")
 	}
 
 	for text, want := range map[string]string{
@@ -209,12 +221,17 @@ func TestReading(t *testing.T) {
 	p.do(chromedp.KeyEvent("\t"))
 	p.focus(`[aria-label="Transactions by name"] tbody a`)
 	p.until(byName + `.includes('Paused at')`)
-	n := 0
+	n, headline := 0, ""
 	eventually.True(t, "the headline, the alert and the other table have the failing name", func() bool {
 		n++
 		f.reportRollback(fmt.Sprint("failing-", n), &pb.Report{Name: failing, Failure: pb.Report_SERIALIZATION_FAILURE})
-		return p.holds(fmt.Sprintf(`['h1', '.alerts', '[aria-label="Latest transactions"]'].every((part) => document.querySelector(part).textContent.includes(%q))`, failing))
+		headline = eval[string](p, `document.querySelector('h1').textContent`)
+		return strings.Contains(headline, failing) && strings.HasSuffix(headline, " firing") && // the caller has an outage too
+			p.holds(fmt.Sprintf(`['.alerts', '[aria-label="Latest transactions"]'].every((part) => document.querySelector(part).textContent.includes(%q))`, failing))
 	})
+	if !strings.Contains(headline, " other alert") {
+		t.Errorf("the headline %q seems to count all alerts, but leaves out that of the name", headline)
+	}
 	p.until(`%[1]s.includes('Paused at') && !%[1]s.includes(%[2]q)`, byName, failing)
 	p.inspect("paused")
 	p.focus("main")

@@ -1,8 +1,8 @@
 // Keeps the user's place, which is the scroll position and the keyboard focus, while the page changes.
 
-const scrollOf = new Map(); // by history entry
+const scrollOf = new Map(JSON.parse(sessionStorage.scrollOf ?? '[]')); // by history entry
 let entry = currentEntry();
-let wantedScroll; // set until the page has the content to scroll to
+let wantedScroll = scrollOf.get(entry); // set until the page has the content to scroll to
 let focusTrail = []; // the element that last had the focus, and the ancestors that can take it
 
 history.scrollRestoration = 'manual'; // the browser would try before the data has loaded
@@ -35,6 +35,11 @@ export function restorePlace() {
 document.getElementById('page').addEventListener('focusin', ({ target }) => {
   focusTrail = [];
   for (let element = target; element; element = element.parentElement.closest('[tabindex]')) focusTrail.push(element);
+});
+
+// The positions outlast a reload.
+addEventListener('pagehide', () => {
+  sessionStorage.scrollOf = JSON.stringify([...scrollOf.set(entry, wantedScroll ?? scrollY)]);
 });
 
 // The user may take the focus away on purpose, or scroll before the data arrives.

@@ -43,18 +43,18 @@ function headline(alerts, names) {
   const failing = !names.error && failingText(names);
   if (!failing) return health(alerts);
   const others = alerts.data && { ...alerts.data, alerts: alerts.data.alerts.filter(({ name }) => name !== 'failing_transactions') };
-  const [tone, title] = health({ ...alerts, data: others });
+  const [tone, title] = health({ ...alerts, data: others }, 'other alert');
   return [tone === 'bad' ? tone : 'warn', `${failing} · ${title}`];
 }
 
 // Returns the tone and the text of the worst problem.
-function health({ data, error }) {
+function health({ data, error }, noun = 'alert') {
   const { alerts = [], silent = [] } = data ?? {};
   const missing = [
     ...cluster.members.filter(({ statistics }) => !statistics).map(({ id }) => id),
     ...silent.filter((source) => source.startsWith('participant/')).map((source) => source.split('/')[1]),
   ];
-  const firing = `${format.count(alerts.length, 'alert')} firing`;
+  const firing = `${format.count(alerts.length, noun)} firing`;
   if (query('nodes').error) return ['quiet', 'Cluster state unknown'];
   if (!cluster.leader) return ['bad', 'No leader available'];
   if (alerts.some(isCritical)) return ['bad', firing];

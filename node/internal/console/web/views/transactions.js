@@ -130,9 +130,9 @@ function filters(parameters) {
   // options is a list of [value, text]. The URL may have a value that it lacks.
   const select = (label, name, options) => {
     const current = parameters[name] ?? '';
-    if (!options.some(([value]) => value === current)) options.push([current, current]);
+    const shown = options.some(([value]) => value === current) ? options : [...options, [current, current]];
     return h('select', { name, 'aria-label': label, onchange: (event) => location.assign(changed({ [name]: event.target.value })) },
-      options.map(([value, text]) => h('option', { value, selected: value === current }, text)));
+      shown.map(([value, text]) => h('option', { value, selected: value === current }, text)));
   };
   const registry = query('participants', { brief: true }, 30).data ?? [];
   const fitsReports = ({ state, needs_operator, running }) => !state && !needs_operator && !running;
