@@ -54,10 +54,20 @@ func (l *link) setRoundTrip(ctx context.Context, wanted time.Duration, nodes []i
 	}
 
 	l.exempt.Store(new(ownConnections(nodes)))
-	for range 3 { // the kernel and the processes need a part of that time
-		l.delay.Store(max(0, l.delay.Load()+int64(wanted-l.echo(15))/2))
-	}
-	l.add("echo", wanted.String(), roundTripTime, milliseconds(l.echo(25)))
+
+	// The kernel and the processes need a part of that time. A stall of the machine spoils a correction, so check each one.
+	const tolerance = 0.03
+	l.delay.Store(int64(wanted) / 2)
+	until(ctx, fmt.Sprint("a round trip takes ", wanted), func(context.Context) (bool, error) {
+		measured := l.echo(25)
+		if (measured - wanted).Abs().Seconds() <= tolerance*wanted.Seconds() {
+			l.add("echo", wanted.String(), roundTripTime, milliseconds(measured))
+			return true, nil
+		}
+
+		l.delay.Store(max(0, l.delay.Load()+int64(wanted-measured)/2))
+		return false, fmt.Errorf("it takes %s", measured)
+	})
 }
 
 // measuredRoundTrips is a paragraph with what setRoundTrip has recorded.
