@@ -3,6 +3,7 @@ package main
 import (
 	"context"
 	"database/sql"
+	"encoding/json"
 	"fmt"
 	"io"
 	"math/rand/v2"
@@ -11,6 +12,7 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/internal/localcluster"
+	"github.com/concordat-tx/concordat/internal/receipt"
 	"github.com/concordat-tx/concordat/rpc/auth"
 	concordat "github.com/concordat-tx/concordat/sdk/go"
 )
@@ -35,7 +37,10 @@ func branchCost(ctx context.Context, b *bench, db *server) {
 	c, dsns := b.newTestbed("branch").startLedgers(ctx, db)
 	check(c.Close()) // it was needed only to admit the databases
 	pools := b.openPools(db, dsns)
-	client := c.bed.clientWithoutCluster()
+	client := c.bed.clientWithoutCluster(pools[0])
+	if db.agent == "postgres" {
+		outwaitRestartCheck(ctx, pools[0])
+	}
 
 	branchIn := func(name string, wrapped *sql.DB) *system {
 		return &system{name: db.name + name, do: func(ctx context.Context, _ int, number uint64) error {
@@ -85,18 +90,42 @@ func branchCost(ctx context.Context, b *bench, db *server) {
 }
 
 // clientWithoutCluster returns a client of a server that decides COMMIT for every transaction, and keeps no log.
-// The library then commits its own branches, with the same statements as after the answer of a cluster.
-func (bed *testbed) clientWithoutCluster() *concordat.Client {
+// The library then commits its own branches, with the same statements as after the answer of a cluster. On MySQL it leaves
+// that to the agent, whose part the server plays on the pool.
+func (bed *testbed) clientWithoutCluster(pool *sql.DB) *concordat.Client {
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		answer := `{"outcome": "COMMIT"}`
 		if r.URL.Path == "/v1/cluster" {
 			answer = `{"ready": true, "cluster_id": "none"}`
+		} else if err := try(func() { commitHandedOver(r, pool) }); err != nil {
+			http.Error(w, err.Error(), http.StatusBadRequest)
+			return
 		}
 		_, _ = io.WriteString(w, answer) // the client reports a failure
 	}))
 	client := must(concordat.NewClient(concordat.Config{Nodes: []string{server.URL}, Credentials: localcluster.CredentialsIn(bed.dir).File(auth.Admin)}))
 	bed.atEnd(func() error { client.Close(); server.Close(); return nil })
 	return client
+}
+
+// commitHandedOver commits the XA branches that a request leaves to the agents.
+func commitHandedOver(r *http.Request, pool *sql.DB) {
+	var request struct{ Receipts []string }
+	check(json.NewDecoder(r.Body).Decode(&request))
+	for _, text := range request.Receipts {
+		_, branch, err := receipt.Parse("receipts", text)
+		check(err)
+		gtrid, bqual := branch.XID()
+		must(pool.ExecContext(r.Context(), fmt.Sprintf("XA COMMIT '%s','%s'", gtrid, bqual)))
+	}
+}
+
+// outwaitRestartCheck waits until PostgreSQL has run for 15 s. Until then, each begin checks that the server is admitted.
+func outwaitRestartCheck(ctx context.Context, pool *sql.DB) {
+	until(ctx, "the server's start is over", func(ctx context.Context) (isOver bool, err error) {
+		err = pool.QueryRowContext(ctx, "SELECT now() - pg_postmaster_start_time() > interval '15 s'").Scan(&isOver)
+		return isOver, err
+	})
 }
 
 // cpuOfOperations runs a closed loop for at least d, and returns the processor time of the processes for
