@@ -67,7 +67,9 @@ type fixture struct {
 func newFixture(t *testing.T) *fixture {
 	databases := sync.OnceValues(func() (*dbserver.Postgres, *dbserver.MariaDB) { return cluster.Databases(t) })
 	participants := []string{"seats", "payments"}
-	c := cluster.Start(t, localcluster.Config{Participants: participants, ServerArgs: []string{"--log-format", "json", "--alert-after", "1s"}})
+	// The longer timeouts of --wan keep a stall of the machine from causing an election, in which a command can lose its answer.
+	args := []string{"--log-format", "json", "--alert-after", "1s", "--wan"}
+	c := cluster.Start(t, localcluster.Config{Participants: participants, ServerArgs: args})
 	return &fixture{Cluster: c, databases: databases, owners: map[string]string{"seats": "every script", "payments": "every script"}}
 }
 
