@@ -608,7 +608,10 @@ type SubmitRequest struct {
 	// sessions that still run one of its branches. This is not logged, and a retry may differ in it.
 	Held bool `protobuf:"varint,11,opt,name=held,proto3" json:"held,omitempty"`
 	// What ListReports shows about the transaction. This is not logged, and a retry may differ in it.
-	Report        *Report `protobuf:"bytes,12,opt,name=report,proto3" json:"report,omitempty"`
+	Report *Report `protobuf:"bytes,12,opt,name=report,proto3" json:"report,omitempty"`
+	// What the application calls this kind of transaction, such as "book seat". Lists, statistics and alerts show it. It takes
+	// the place of the report's name. A retry may differ in it, and the first one is kept.
+	Name          string `protobuf:"bytes,13,opt,name=name,proto3" json:"name,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -718,6 +721,13 @@ func (x *SubmitRequest) GetReport() *Report {
 		return x.Report
 	}
 	return nil
+}
+
+func (x *SubmitRequest) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
 }
 
 type ReleaseRequest struct {
@@ -876,7 +886,7 @@ func (x *ReleaseResponse) GetParticipant() string {
 	return ""
 }
 
-// Report is what the caller of an interactive transaction says about it. The cluster does not verify it. It drops
+// Report is what the caller of a transaction says about it. The cluster does not verify it. It drops
 // invalid and unknown fields, so that a report never fails a commit.
 type Report struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -895,13 +905,16 @@ type Report struct {
 	// The number of that run's earlier calls, which are not listed.
 	OmittedCalls uint32 `protobuf:"varint,7,opt,name=omitted_calls,json=omittedCalls,proto3" json:"omitted_calls,omitempty"`
 	// The transactions that the caller's concurrency limit did not let begin, and that it has not reported yet. The cluster
-	// reads the first 16 entries. In the Submit of a submitted transaction, a report has only this field and the next.
+	// reads the first 16 entries. Of a submitted transaction, it reads only this field, the next and the name.
 	Rejections []*Report_Count `protobuf:"bytes,8,rep,name=rejections,proto3" json:"rejections,omitempty"`
 	// The same for the transactions that succeeded without the cluster, because they were read-only or committed in one
 	// phase. The cluster reads the first 100 entries, and counts them as commits.
 	Successes []*Report_Count `protobuf:"bytes,9,rep,name=successes,proto3" json:"successes,omitempty"`
 	// It is sent whenever the calls are.
-	Timing        *Report_Timing `protobuf:"bytes,10,opt,name=timing,proto3" json:"timing,omitempty"`
+	Timing *Report_Timing `protobuf:"bytes,10,opt,name=timing,proto3" json:"timing,omitempty"`
+	// The name of the error behind `failure`, such as cannot-prepare, if the caller's library or that of a service has raised it
+	// (docs/reference/errors.md). It has at most 48 bytes, and is made of lowercase words and hyphens.
+	ErrorName     string `protobuf:"bytes,11,opt,name=error_name,json=errorName,proto3" json:"error_name,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1004,6 +1017,13 @@ func (x *Report) GetTiming() *Report_Timing {
 		return x.Timing
 	}
 	return nil
+}
+
+func (x *Report) GetErrorName() string {
+	if x != nil {
+		return x.ErrorName
+	}
+	return ""
 }
 
 type ReportRequest struct {
@@ -4891,7 +4911,7 @@ func (x *Report_Call) GetReceipt() Report_Call_Receipt {
 // Count is a number of earlier transactions with one name, which had no request of their own to the cluster.
 type Report_Count struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// As in Report.name; "(submitted)" for submitted transactions.
+	// As in Report.name; "(submitted)" for submitted transactions without a name.
 	Name          string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	Count         uint32 `protobuf:"varint,2,opt,name=count,proto3" json:"count,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -5077,7 +5097,7 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\x1econcordat/v1/coordinator.proto\x12\fconcordat.v1\x1a\x18concordat/v1/types.proto\x1a\x1econcordat/v1/participant.proto\x1a\x18concordat/v1/waits.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"D\n" +
 	"\x06Branch\x12 \n" +
 	"\vparticipant\x18\x01 \x01(\tR\vparticipant\x12\x18\n" +
-	"\apayload\x18\x02 \x01(\fR\apayload\"\x95\x03\n" +
+	"\apayload\x18\x02 \x01(\fR\apayload\"\xa9\x03\n" +
 	"\rSubmitRequest\x12\x13\n" +
 	"\x02id\x18\x01 \x01(\tH\x00R\x02id\x88\x01\x01\x120\n" +
 	"\bbranches\x18\x02 \x03(\v2\x14.concordat.v1.BranchR\bbranches\x12&\n" +
@@ -5090,7 +5110,8 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\tchosen_id\x18\n" +
 	" \x01(\bR\bchosenId\x12\x12\n" +
 	"\x04held\x18\v \x01(\bR\x04held\x12,\n" +
-	"\x06report\x18\f \x01(\v2\x14.concordat.v1.ReportR\x06reportB\x05\n" +
+	"\x06report\x18\f \x01(\v2\x14.concordat.v1.ReportR\x06report\x12\x12\n" +
+	"\x04name\x18\r \x01(\tR\x04nameB\x05\n" +
 	"\x03_idB\b\n" +
 	"\x06_sinceJ\x04\b\x05\x10\x06\"\xa9\x01\n" +
 	"\x0eReleaseRequest\x12\x0e\n" +
@@ -5107,7 +5128,7 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\vparticipant\x18\x03 \x01(\tH\x01R\vparticipant\x88\x01\x01B\n" +
 	"\n" +
 	"\b_failureB\x0e\n" +
-	"\f_participant\"\x87\n" +
+	"\f_participant\"\xa6\n" +
 	"\n" +
 	"\x06Report\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x125\n" +
@@ -5122,7 +5143,9 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"rejections\x128\n" +
 	"\tsuccesses\x18\t \x03(\v2\x1a.concordat.v1.Report.CountR\tsuccesses\x123\n" +
 	"\x06timing\x18\n" +
-	" \x01(\v2\x1b.concordat.v1.Report.TimingR\x06timing\x1a\xf5\x01\n" +
+	" \x01(\v2\x1b.concordat.v1.Report.TimingR\x06timing\x12\x1d\n" +
+	"\n" +
+	"error_name\x18\v \x01(\tR\terrorName\x1a\xf5\x01\n" +
 	"\x04Call\x12\x18\n" +
 	"\aservice\x18\x01 \x01(\tR\aservice\x12\x16\n" +
 	"\x06status\x18\x02 \x01(\rR\x06status\x125\n" +
