@@ -17,6 +17,9 @@ var ofDrivers = regexp.MustCompile(`(?is)^(` + strings.Join([]string{
 	`SET NAMES .*`, `SET character_set_results .*`, `SET sql_mode=CONCAT.*`, `/\* mysql-connector-j.*`, `SELECT VERSION\(\),\s+@@sql_mode.*`,
 }, "|") + `)$`)
 
+// holdPing is what a service sends each second on the connections of an idle hold. No program may use this statement.
+const holdPing = "SELECT 1"
+
 const runPattern = `[\w.-]+:[A-Za-z0-9]{8,15}`
 
 // placeholders replace what differs from one run or release to the next.
@@ -62,7 +65,7 @@ func (t *Transcript) Add(trips []harness.Trip) {
 		}
 
 		switch {
-		case ofDrivers.MatchString(strings.TrimSpace(line)):
+		case ofDrivers.MatchString(strings.TrimSpace(line)), line == holdPing:
 		case strings.Contains(line, "branch_outcome"):
 			if !t.hasSettled {
 				t.poll = line + "\n"
