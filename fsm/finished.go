@@ -183,6 +183,11 @@ func (m *Machine) TxnOrOutcome(id string) *Txn {
 	if t := m.kept.dropped(id); t != nil {
 		return t
 	}
+	return m.retained(id)
+}
+
+// retained is like TxnOrOutcome, but considers only m.finished.
+func (m *Machine) retained(id string) *Txn {
 	hash := hashID(id)
 	number, ok := m.byID.find(hash)
 	if !ok {
@@ -281,5 +286,6 @@ func (m *Machine) dropOutcome(of *submitterOutcomes) {
 	o := of.at(of.first)
 	m.forgottenFinish = max(m.forgottenFinish, o.finishIndex())
 	m.byID.remove(o.id)
+	delete(m.lossMarks, o.id)
 	of.drop()
 }

@@ -23,6 +23,7 @@ type state struct {
 	txns            map[string]*Txn // not finished, or waiting for an operator
 	finished        finishedTxns    // all others
 	kept            keptCommits
+	lossMarks       map[idHash]lossMark
 	attempts        attemptSet
 	policy          *Policy
 	audit           []*AuditRecord // oldest first
@@ -55,7 +56,7 @@ type Result struct {
 // New returns an empty Machine.
 func New() *Machine {
 	return &Machine{
-		state: state{version: 1, nodes: map[string]NodeAddress{}, participants: map[string]*Participant{}, txns: map[string]*Txn{}, kept: keptCommits{}, policy: &Policy{}},
+		state: state{version: 1, nodes: map[string]NodeAddress{}, participants: map[string]*Participant{}, txns: map[string]*Txn{}, kept: keptCommits{}, lossMarks: map[idHash]lossMark{}, policy: &Policy{}},
 		byID:  outcomeIndex{byPrefix: map[uint32]uint32{}, byHash: map[idHash]uint32{}}, unsettled: map[string]int{}, lastCommits: map[string]uint64{},
 	}
 }

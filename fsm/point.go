@@ -24,6 +24,7 @@ func (m *Machine) SnapshotWithoutTransactions() *Snapshot {
 	s.audit = audit[max(0, len(audit)-pointAuditRecords):]
 	s.txns = nil
 	s.kept = nil
+	s.lossMarks = nil
 	s.finished = finishedTxns{forgottenRecord: m.index}
 	s.forgottenFinish = m.index
 	return &Snapshot{s}

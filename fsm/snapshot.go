@@ -44,6 +44,7 @@ func (m *Machine) Snapshot() *Snapshot {
 	s.txns = maps.Clone(m.txns)
 	s.finished = m.finished.clone()
 	s.kept = m.kept.clone()
+	s.lossMarks = maps.Clone(m.lossMarks)
 	s.attempts = slices.Clone(m.attempts)
 	s.audit = slices.Clone(m.audit)
 	return &Snapshot{s}
@@ -86,7 +87,7 @@ func (s *state) items(write func(*fsmpb.Item)) {
 	header := &fsmpb.Header{
 		ClusterId: s.clusterID, Generation: s.generation, Index: s.index, Term: s.term, LeaderId: s.leaderID,
 		ForgottenFinish: s.forgottenFinish, ForgottenRecord: s.finished.forgottenRecord, IdsLost: s.idsLost,
-		Policy: s.policy.proto(),
+		Policy: s.policy.proto(), Version: s.headerVersion(),
 	}
 	write(&fsmpb.Item{Kind: &fsmpb.Item_Header{Header: header}})
 	for _, n := range sortedValues(s.nodes) {
@@ -113,6 +114,10 @@ func (s *state) items(write func(*fsmpb.Item)) {
 			}}})
 		}
 	}
+	for _, id := range slices.SortedFunc(maps.Keys(s.lossMarks), idHash.compare) {
+		mark := s.lossMarks[id]
+		write(&fsmpb.Item{Kind: &fsmpb.Item_LossMark{LossMark: &fsmpb.LossMark{IdHash: id[:], Branches: mark.branches, Heuristic: uint32(mark.heuristic)}}})
+	}
 	for _, o := range s.finished.submitters {
 		block := &fsmpb.Outcomes{Submitter: o.submitter}
 		for n := o.first; n < o.end; n++ {
@@ -134,6 +139,14 @@ func (s *state) items(write func(*fsmpb.Item)) {
 	}
 }
 
+// headerVersion returns the value of Header.version.
+func (s *state) headerVersion() uint32 {
+	if s.version < versionLossMarks {
+		return 0
+	}
+	return s.version
+}
+
 // restore adds one item to the state. It reports whether the item is well-formed.
 func (m *Machine) restore(item *fsmpb.Item) bool {
 	switch k := item.GetKind().(type) {
@@ -148,6 +161,9 @@ func (m *Machine) restore(item *fsmpb.Item) bool {
 		m.finished.forgottenRecord = h.GetForgottenRecord()
 		m.idsLost = h.GetIdsLost()
 		m.policy = policyFrom(h.GetPolicy())
+		if h.GetVersion() != m.headerVersion() {
+			return false
+		}
 	case *fsmpb.Item_Node:
 		m.announce(k.Node)
 	case *fsmpb.Item_Participant:
@@ -169,6 +185,11 @@ func (m *Machine) restore(item *fsmpb.Item) bool {
 			return false
 		}
 		m.kept.put(c.GetParticipant(), keptCommit{txnFrom(t), c.GetDropped(), c.GetLostBranches(), c.GetLostIn(), c.GetAcknowledged()})
+	case *fsmpb.Item_LossMark:
+		if len(k.LossMark.GetIdHash()) != len(idHash{}) {
+			return false
+		}
+		m.lossMarks[idHash(k.LossMark.GetIdHash())] = lossMark{k.LossMark.GetBranches(), Heuristic(k.LossMark.GetHeuristic())}
 	case *fsmpb.Item_Outcomes:
 		if len(k.Outcomes.GetOutcomes())%outcomeBytes != 0 {
 			return false

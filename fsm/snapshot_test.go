@@ -133,8 +133,8 @@ func TestDamagedSnapshots(t *testing.T) {
 	for i := range b {
 		for bit := range 8 {
 			b[i] ^= 1 << bit
-			isVersion := i == len(snapshotMagic)
-			if _, err := Restore(bytes.NewReader(b)); err == nil || isVersion && errors.Is(err, ErrCorrupt) {
+			isUnknownVersion := i == len(snapshotMagic) && checkVersion(uint32(b[i])) != nil
+			if _, err := Restore(bytes.NewReader(b)); err == nil || isUnknownVersion && errors.Is(err, ErrCorrupt) {
 				t.Fatalf("byte %d, bit %d: %v", i, bit, err)
 			}
 			b[i] ^= 1 << bit
@@ -209,6 +209,8 @@ func TestMalformedItemsWithValidChecksums(t *testing.T) {
 	for _, item := range []*fsmpb.Item{
 		{Kind: &fsmpb.Item_Txn{Txn: []byte{0xff}}},
 		{Kind: &fsmpb.Item_KeptCommit{KeptCommit: &fsmpb.KeptCommit{Txn: []byte{0xff}}}},
+		{Kind: &fsmpb.Item_Header{Header: &fsmpb.Header{Version: MaxVersion - 1}}},
+		{Kind: &fsmpb.Item_LossMark{LossMark: &fsmpb.LossMark{IdHash: []byte{1}}}},
 		{Kind: &fsmpb.Item_Outcomes{Outcomes: &fsmpb.Outcomes{Outcomes: make([]byte, outcomeBytes+1)}}},
 		{Kind: &fsmpb.Item_Record{Record: &fsmpb.Record{Outcome: make([]byte, outcomeBytes+1)}}},
 	} {

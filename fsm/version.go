@@ -12,11 +12,15 @@ import (
 // The cluster version fixes the commands in the log and their effects, the format of snapshots, and the messages
 // between nodes. A change to any of them needs a new version, and must stay unused until Machine.Version has
 // reached it (ADR 0041).
-const MaxVersion = 2
+const MaxVersion = 3
 
 // versionEqualAudit is the first version in which all replicas have the same audit log. The releases that support only
 // version 1 disagree on which records a full log drops, and therefore also on the numbers of later records.
 const versionEqualAudit = 2
+
+// versionLossMarks is the first version in which a loss stays known after its acknowledgement. Its snapshots also
+// have their version in the header.
+const versionLossMarks = 3
 
 // ErrUnsupportedVersion is wrapped by errors about intact data that need a newer program.
 var ErrUnsupportedVersion = errors.New("run a newer release of Concordat")

@@ -42,6 +42,7 @@ type Item struct {
 	//	*Item_Outcomes
 	//	*Item_Record
 	//	*Item_KeptCommit
+	//	*Item_LossMark
 	Kind          isItem_Kind `protobuf_oneof:"kind"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -165,6 +166,15 @@ func (x *Item) GetKeptCommit() *KeptCommit {
 	return nil
 }
 
+func (x *Item) GetLossMark() *LossMark {
+	if x != nil {
+		if x, ok := x.Kind.(*Item_LossMark); ok {
+			return x.LossMark
+		}
+	}
+	return nil
+}
+
 type isItem_Kind interface {
 	isItem_Kind()
 }
@@ -206,6 +216,10 @@ type Item_KeptCommit struct {
 	KeptCommit *KeptCommit `protobuf:"bytes,9,opt,name=kept_commit,json=keptCommit,proto3,oneof"`
 }
 
+type Item_LossMark struct {
+	LossMark *LossMark `protobuf:"bytes,10,opt,name=loss_mark,json=lossMark,proto3,oneof"`
+}
+
 func (*Item_Header) isItem_Kind() {}
 
 func (*Item_Node) isItem_Kind() {}
@@ -224,6 +238,8 @@ func (*Item_Record) isItem_Kind() {}
 
 func (*Item_KeptCommit) isItem_Kind() {}
 
+func (*Item_LossMark) isItem_Kind() {}
+
 // Header holds the parts of the state that occur only once.
 type Header struct {
 	state           protoimpl.MessageState `protogen:"open.v1"`
@@ -236,8 +252,10 @@ type Header struct {
 	ForgottenRecord uint64                 `protobuf:"varint,7,opt,name=forgotten_record,json=forgottenRecord,proto3" json:"forgotten_record,omitempty"`
 	IdsLost         bool                   `protobuf:"varint,8,opt,name=ids_lost,json=idsLost,proto3" json:"ids_lost,omitempty"`
 	Policy          *Policy                `protobuf:"bytes,9,opt,name=policy,proto3" json:"policy,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// From version 3 on, this repeats the snapshot's version byte, which no checksum covers.
+	Version       uint32 `protobuf:"varint,10,opt,name=version,proto3" json:"version,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Header) Reset() {
@@ -331,6 +349,13 @@ func (x *Header) GetPolicy() *Policy {
 		return x.Policy
 	}
 	return nil
+}
+
+func (x *Header) GetVersion() uint32 {
+	if x != nil {
+		return x.Version
+	}
+	return 0
 }
 
 type Participant struct {
@@ -674,6 +699,66 @@ func (x *KeptCommit) GetAcknowledged() bool {
 	return false
 }
 
+type LossMark struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	IdHash        []byte                 `protobuf:"bytes,1,opt,name=id_hash,json=idHash,proto3" json:"id_hash,omitempty"`
+	Branches      uint64                 `protobuf:"varint,2,opt,name=branches,proto3" json:"branches,omitempty"`
+	Heuristic     uint32                 `protobuf:"varint,3,opt,name=heuristic,proto3" json:"heuristic,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *LossMark) Reset() {
+	*x = LossMark{}
+	mi := &file_state_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LossMark) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LossMark) ProtoMessage() {}
+
+func (x *LossMark) ProtoReflect() protoreflect.Message {
+	mi := &file_state_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LossMark.ProtoReflect.Descriptor instead.
+func (*LossMark) Descriptor() ([]byte, []int) {
+	return file_state_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *LossMark) GetIdHash() []byte {
+	if x != nil {
+		return x.IdHash
+	}
+	return nil
+}
+
+func (x *LossMark) GetBranches() uint64 {
+	if x != nil {
+		return x.Branches
+	}
+	return 0
+}
+
+func (x *LossMark) GetHeuristic() uint32 {
+	if x != nil {
+		return x.Heuristic
+	}
+	return 0
+}
+
 type Quarantine struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Claim         string                 `protobuf:"bytes,1,opt,name=claim,proto3" json:"claim,omitempty"`
@@ -684,7 +769,7 @@ type Quarantine struct {
 
 func (x *Quarantine) Reset() {
 	*x = Quarantine{}
-	mi := &file_state_proto_msgTypes[5]
+	mi := &file_state_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -696,7 +781,7 @@ func (x *Quarantine) String() string {
 func (*Quarantine) ProtoMessage() {}
 
 func (x *Quarantine) ProtoReflect() protoreflect.Message {
-	mi := &file_state_proto_msgTypes[5]
+	mi := &file_state_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -709,7 +794,7 @@ func (x *Quarantine) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Quarantine.ProtoReflect.Descriptor instead.
 func (*Quarantine) Descriptor() ([]byte, []int) {
-	return file_state_proto_rawDescGZIP(), []int{5}
+	return file_state_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *Quarantine) GetClaim() string {
@@ -737,7 +822,7 @@ type Attempts struct {
 
 func (x *Attempts) Reset() {
 	*x = Attempts{}
-	mi := &file_state_proto_msgTypes[6]
+	mi := &file_state_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -749,7 +834,7 @@ func (x *Attempts) String() string {
 func (*Attempts) ProtoMessage() {}
 
 func (x *Attempts) ProtoReflect() protoreflect.Message {
-	mi := &file_state_proto_msgTypes[6]
+	mi := &file_state_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -762,7 +847,7 @@ func (x *Attempts) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Attempts.ProtoReflect.Descriptor instead.
 func (*Attempts) Descriptor() ([]byte, []int) {
-	return file_state_proto_rawDescGZIP(), []int{6}
+	return file_state_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *Attempts) GetFirst() *Attempt {
@@ -791,7 +876,7 @@ type Outcomes struct {
 
 func (x *Outcomes) Reset() {
 	*x = Outcomes{}
-	mi := &file_state_proto_msgTypes[7]
+	mi := &file_state_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -803,7 +888,7 @@ func (x *Outcomes) String() string {
 func (*Outcomes) ProtoMessage() {}
 
 func (x *Outcomes) ProtoReflect() protoreflect.Message {
-	mi := &file_state_proto_msgTypes[7]
+	mi := &file_state_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -816,7 +901,7 @@ func (x *Outcomes) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Outcomes.ProtoReflect.Descriptor instead.
 func (*Outcomes) Descriptor() ([]byte, []int) {
-	return file_state_proto_rawDescGZIP(), []int{7}
+	return file_state_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *Outcomes) GetSubmitter() string {
@@ -846,7 +931,7 @@ type Record struct {
 
 func (x *Record) Reset() {
 	*x = Record{}
-	mi := &file_state_proto_msgTypes[8]
+	mi := &file_state_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -858,7 +943,7 @@ func (x *Record) String() string {
 func (*Record) ProtoMessage() {}
 
 func (x *Record) ProtoReflect() protoreflect.Message {
-	mi := &file_state_proto_msgTypes[8]
+	mi := &file_state_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -871,7 +956,7 @@ func (x *Record) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Record.ProtoReflect.Descriptor instead.
 func (*Record) Descriptor() ([]byte, []int) {
-	return file_state_proto_rawDescGZIP(), []int{8}
+	return file_state_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *Record) GetPosition() uint64 {
@@ -925,7 +1010,7 @@ type Txn struct {
 
 func (x *Txn) Reset() {
 	*x = Txn{}
-	mi := &file_state_proto_msgTypes[9]
+	mi := &file_state_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -937,7 +1022,7 @@ func (x *Txn) String() string {
 func (*Txn) ProtoMessage() {}
 
 func (x *Txn) ProtoReflect() protoreflect.Message {
-	mi := &file_state_proto_msgTypes[9]
+	mi := &file_state_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -950,7 +1035,7 @@ func (x *Txn) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Txn.ProtoReflect.Descriptor instead.
 func (*Txn) Descriptor() ([]byte, []int) {
-	return file_state_proto_rawDescGZIP(), []int{9}
+	return file_state_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *Txn) GetId() string {
@@ -1110,7 +1195,7 @@ type Branch struct {
 
 func (x *Branch) Reset() {
 	*x = Branch{}
-	mi := &file_state_proto_msgTypes[10]
+	mi := &file_state_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1122,7 +1207,7 @@ func (x *Branch) String() string {
 func (*Branch) ProtoMessage() {}
 
 func (x *Branch) ProtoReflect() protoreflect.Message {
-	mi := &file_state_proto_msgTypes[10]
+	mi := &file_state_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1135,7 +1220,7 @@ func (x *Branch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Branch.ProtoReflect.Descriptor instead.
 func (*Branch) Descriptor() ([]byte, []int) {
-	return file_state_proto_rawDescGZIP(), []int{10}
+	return file_state_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *Branch) GetParticipant() string {
@@ -1205,7 +1290,7 @@ var File_state_proto protoreflect.FileDescriptor
 
 const file_state_proto_rawDesc = "" +
 	"\n" +
-	"\vstate.proto\x12\x10concordat.log.v1\x1a\tlog.proto\"\xee\x03\n" +
+	"\vstate.proto\x12\x10concordat.log.v1\x1a\tlog.proto\"\xa9\x04\n" +
 	"\x04Item\x122\n" +
 	"\x06header\x18\x01 \x01(\v2\x18.concordat.log.v1.HeaderH\x00R\x06header\x123\n" +
 	"\x04node\x18\x02 \x01(\v2\x1d.concordat.log.v1.NodeAddressH\x00R\x04node\x12A\n" +
@@ -1216,8 +1301,10 @@ const file_state_proto_rawDesc = "" +
 	"\boutcomes\x18\a \x01(\v2\x1a.concordat.log.v1.OutcomesH\x00R\boutcomes\x122\n" +
 	"\x06record\x18\b \x01(\v2\x18.concordat.log.v1.RecordH\x00R\x06record\x12?\n" +
 	"\vkept_commit\x18\t \x01(\v2\x1c.concordat.log.v1.KeptCommitH\x00R\n" +
-	"keptCommitB\x06\n" +
-	"\x04kind\"\xb1\x02\n" +
+	"keptCommit\x129\n" +
+	"\tloss_mark\x18\n" +
+	" \x01(\v2\x1a.concordat.log.v1.LossMarkH\x00R\blossMarkB\x06\n" +
+	"\x04kind\"\xcb\x02\n" +
 	"\x06Header\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1e\n" +
@@ -1230,7 +1317,9 @@ const file_state_proto_rawDesc = "" +
 	"\x10forgotten_finish\x18\x06 \x01(\x04R\x0fforgottenFinish\x12)\n" +
 	"\x10forgotten_record\x18\a \x01(\x04R\x0fforgottenRecord\x12\x19\n" +
 	"\bids_lost\x18\b \x01(\bR\aidsLost\x120\n" +
-	"\x06policy\x18\t \x01(\v2\x18.concordat.log.v1.PolicyR\x06policy\"\x96\x03\n" +
+	"\x06policy\x18\t \x01(\v2\x18.concordat.log.v1.PolicyR\x06policy\x12\x18\n" +
+	"\aversion\x18\n" +
+	" \x01(\rR\aversion\"\x96\x03\n" +
 	"\vParticipant\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1c\n" +
 	"\tendpoints\x18\x02 \x03(\tR\tendpoints\x12\x12\n" +
@@ -1269,7 +1358,11 @@ const file_state_proto_rawDesc = "" +
 	"\adropped\x18\x03 \x01(\bR\adropped\x12#\n" +
 	"\rlost_branches\x18\x04 \x01(\x04R\flostBranches\x12\x17\n" +
 	"\alost_in\x18\x05 \x01(\rR\x06lostIn\x12\"\n" +
-	"\facknowledged\x18\x06 \x01(\bR\facknowledged\"S\n" +
+	"\facknowledged\x18\x06 \x01(\bR\facknowledged\"]\n" +
+	"\bLossMark\x12\x17\n" +
+	"\aid_hash\x18\x01 \x01(\fR\x06idHash\x12\x1a\n" +
+	"\bbranches\x18\x02 \x01(\x04R\bbranches\x12\x1c\n" +
+	"\theuristic\x18\x03 \x01(\rR\theuristic\"S\n" +
 	"\n" +
 	"Quarantine\x12\x14\n" +
 	"\x05claim\x18\x01 \x01(\tR\x05claim\x12/\n" +
@@ -1331,52 +1424,54 @@ func file_state_proto_rawDescGZIP() []byte {
 	return file_state_proto_rawDescData
 }
 
-var file_state_proto_msgTypes = make([]protoimpl.MessageInfo, 11)
+var file_state_proto_msgTypes = make([]protoimpl.MessageInfo, 12)
 var file_state_proto_goTypes = []any{
 	(*Item)(nil),         // 0: concordat.log.v1.Item
 	(*Header)(nil),       // 1: concordat.log.v1.Header
 	(*Participant)(nil),  // 2: concordat.log.v1.Participant
 	(*Database)(nil),     // 3: concordat.log.v1.Database
 	(*KeptCommit)(nil),   // 4: concordat.log.v1.KeptCommit
-	(*Quarantine)(nil),   // 5: concordat.log.v1.Quarantine
-	(*Attempts)(nil),     // 6: concordat.log.v1.Attempts
-	(*Outcomes)(nil),     // 7: concordat.log.v1.Outcomes
-	(*Record)(nil),       // 8: concordat.log.v1.Record
-	(*Txn)(nil),          // 9: concordat.log.v1.Txn
-	(*Branch)(nil),       // 10: concordat.log.v1.Branch
-	(*NodeAddress)(nil),  // 11: concordat.log.v1.NodeAddress
-	(*AuditRecord)(nil),  // 12: concordat.log.v1.AuditRecord
-	(*Policy)(nil),       // 13: concordat.log.v1.Policy
-	(*Attempt)(nil),      // 14: concordat.log.v1.Attempt
-	(*Disagreement)(nil), // 15: concordat.log.v1.Disagreement
-	(*Reason)(nil),       // 16: concordat.log.v1.Reason
+	(*LossMark)(nil),     // 5: concordat.log.v1.LossMark
+	(*Quarantine)(nil),   // 6: concordat.log.v1.Quarantine
+	(*Attempts)(nil),     // 7: concordat.log.v1.Attempts
+	(*Outcomes)(nil),     // 8: concordat.log.v1.Outcomes
+	(*Record)(nil),       // 9: concordat.log.v1.Record
+	(*Txn)(nil),          // 10: concordat.log.v1.Txn
+	(*Branch)(nil),       // 11: concordat.log.v1.Branch
+	(*NodeAddress)(nil),  // 12: concordat.log.v1.NodeAddress
+	(*AuditRecord)(nil),  // 13: concordat.log.v1.AuditRecord
+	(*Policy)(nil),       // 14: concordat.log.v1.Policy
+	(*Attempt)(nil),      // 15: concordat.log.v1.Attempt
+	(*Disagreement)(nil), // 16: concordat.log.v1.Disagreement
+	(*Reason)(nil),       // 17: concordat.log.v1.Reason
 }
 var file_state_proto_depIdxs = []int32{
 	1,  // 0: concordat.log.v1.Item.header:type_name -> concordat.log.v1.Header
-	11, // 1: concordat.log.v1.Item.node:type_name -> concordat.log.v1.NodeAddress
+	12, // 1: concordat.log.v1.Item.node:type_name -> concordat.log.v1.NodeAddress
 	2,  // 2: concordat.log.v1.Item.participant:type_name -> concordat.log.v1.Participant
-	12, // 3: concordat.log.v1.Item.audit:type_name -> concordat.log.v1.AuditRecord
-	6,  // 4: concordat.log.v1.Item.attempts:type_name -> concordat.log.v1.Attempts
-	7,  // 5: concordat.log.v1.Item.outcomes:type_name -> concordat.log.v1.Outcomes
-	8,  // 6: concordat.log.v1.Item.record:type_name -> concordat.log.v1.Record
+	13, // 3: concordat.log.v1.Item.audit:type_name -> concordat.log.v1.AuditRecord
+	7,  // 4: concordat.log.v1.Item.attempts:type_name -> concordat.log.v1.Attempts
+	8,  // 5: concordat.log.v1.Item.outcomes:type_name -> concordat.log.v1.Outcomes
+	9,  // 6: concordat.log.v1.Item.record:type_name -> concordat.log.v1.Record
 	4,  // 7: concordat.log.v1.Item.kept_commit:type_name -> concordat.log.v1.KeptCommit
-	13, // 8: concordat.log.v1.Header.policy:type_name -> concordat.log.v1.Policy
-	5,  // 9: concordat.log.v1.Participant.quarantine:type_name -> concordat.log.v1.Quarantine
-	3,  // 10: concordat.log.v1.Participant.database:type_name -> concordat.log.v1.Database
-	14, // 11: concordat.log.v1.Database.unchecked_attempt:type_name -> concordat.log.v1.Attempt
-	15, // 12: concordat.log.v1.Database.disagreement:type_name -> concordat.log.v1.Disagreement
-	14, // 13: concordat.log.v1.Quarantine.since:type_name -> concordat.log.v1.Attempt
-	14, // 14: concordat.log.v1.Attempts.first:type_name -> concordat.log.v1.Attempt
-	14, // 15: concordat.log.v1.Txn.attempt:type_name -> concordat.log.v1.Attempt
-	16, // 16: concordat.log.v1.Txn.reason:type_name -> concordat.log.v1.Reason
-	10, // 17: concordat.log.v1.Txn.branches:type_name -> concordat.log.v1.Branch
-	14, // 18: concordat.log.v1.Txn.first:type_name -> concordat.log.v1.Attempt
-	16, // 19: concordat.log.v1.Branch.reason:type_name -> concordat.log.v1.Reason
-	20, // [20:20] is the sub-list for method output_type
-	20, // [20:20] is the sub-list for method input_type
-	20, // [20:20] is the sub-list for extension type_name
-	20, // [20:20] is the sub-list for extension extendee
-	0,  // [0:20] is the sub-list for field type_name
+	5,  // 8: concordat.log.v1.Item.loss_mark:type_name -> concordat.log.v1.LossMark
+	14, // 9: concordat.log.v1.Header.policy:type_name -> concordat.log.v1.Policy
+	6,  // 10: concordat.log.v1.Participant.quarantine:type_name -> concordat.log.v1.Quarantine
+	3,  // 11: concordat.log.v1.Participant.database:type_name -> concordat.log.v1.Database
+	15, // 12: concordat.log.v1.Database.unchecked_attempt:type_name -> concordat.log.v1.Attempt
+	16, // 13: concordat.log.v1.Database.disagreement:type_name -> concordat.log.v1.Disagreement
+	15, // 14: concordat.log.v1.Quarantine.since:type_name -> concordat.log.v1.Attempt
+	15, // 15: concordat.log.v1.Attempts.first:type_name -> concordat.log.v1.Attempt
+	15, // 16: concordat.log.v1.Txn.attempt:type_name -> concordat.log.v1.Attempt
+	17, // 17: concordat.log.v1.Txn.reason:type_name -> concordat.log.v1.Reason
+	11, // 18: concordat.log.v1.Txn.branches:type_name -> concordat.log.v1.Branch
+	15, // 19: concordat.log.v1.Txn.first:type_name -> concordat.log.v1.Attempt
+	17, // 20: concordat.log.v1.Branch.reason:type_name -> concordat.log.v1.Reason
+	21, // [21:21] is the sub-list for method output_type
+	21, // [21:21] is the sub-list for method input_type
+	21, // [21:21] is the sub-list for extension type_name
+	21, // [21:21] is the sub-list for extension extendee
+	0,  // [0:21] is the sub-list for field type_name
 }
 
 func init() { file_state_proto_init() }
@@ -1395,6 +1490,7 @@ func file_state_proto_init() {
 		(*Item_Outcomes)(nil),
 		(*Item_Record)(nil),
 		(*Item_KeptCommit)(nil),
+		(*Item_LossMark)(nil),
 	}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
@@ -1402,7 +1498,7 @@ func file_state_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_state_proto_rawDesc), len(file_state_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   11,
+			NumMessages:   12,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

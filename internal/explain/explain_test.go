@@ -28,7 +28,7 @@ func TestDoubtOutlastsAcknowledgement(t *testing.T) {
 	for state, outcome := range map[pb.State]pb.Outcome{pb.State_STATE_COMMITTED: pb.Outcome_COMMIT, pb.State_STATE_ABORTED: pb.Outcome_ABORT} {
 		for number := range pb.Settled_name {
 			settled := pb.Settled(number)
-			if settled == pb.Settled_LOST { // a branch has this value only until the acknowledgement
+			if settled == pb.Settled_LOST { // it has texts of its own
 				continue
 			}
 			txn := &pb.TransactionResponse{Id: "t", State: state, Outcome: outcome, Attempt: &pb.Attempt{}, Branches: []*pb.BranchStatus{

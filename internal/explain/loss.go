@@ -21,8 +21,16 @@ func (e *Explanation) describeLosses(t *pb.TransactionResponse) {
 	}
 	where := strings.Join(participants, ", ")
 
-	e.Summary = "The decision is COMMIT, but " + where + " has LOST its part in a failover or restore, so the databases are inconsistent."
+	e.Summary = "The decision is COMMIT, but " + where + " has LOST its part in a failover or restore"
 	e.Advice = nil
+	if !t.GetNeedsOperator() {
+		e.Summary += "; an operator has acknowledged this."
+		e.advise("", "The acknowledgement changed no data. Check that the writes at %s were redone, or the other branches undone.", where)
+		e.advise("concordat audit list", "To see who acknowledged it, and why:")
+		return
+	}
+
+	e.Summary += ", so the databases are inconsistent."
 	for _, participant := range participants {
 		e.advise(shell.Command("concordat participants lost-commits", participant), "To list all the commits that %s has lost, and see whether it is waiting for an operator:", participant)
 	}

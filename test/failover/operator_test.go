@@ -338,6 +338,12 @@ func (s *system) wantExactly(list []lostCommit) {
 	if list := s.listLostCommits(); len(list) > 0 {
 		s.t.Errorf("these stay after the acknowledgement: %v", list)
 	}
+	if len(list) > 0 { // its record may have expired by now
+		out, _ := s.try("tx", "explain", list[0].ID)
+		if strings.Contains(out, "everywhere") || strings.Contains(out, "No action is needed") || strings.Contains(out, "are inconsistent") {
+			s.t.Errorf("tx explain does not say that the loss was acknowledged:\n%s", out)
+		}
+	}
 	s.awaitNoFailoverAlert()
 	s.wantWorking()
 }
