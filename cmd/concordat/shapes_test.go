@@ -124,7 +124,7 @@ var shapes = sync.OnceValue(func() []shape {
 			{"next", "string", "--after of the next page; empty if there is none."},
 			{"index", decimal, "The log index that the node had applied."},
 		}},
-		{"Interactive", "A recent interactive transaction.", &explain.Interactive{}},
+		{"Interactive", "A recent transaction, interactive or submitted.", &explain.Interactive{}},
 		{"Names", "The last minute's transactions, by name and caller.", []field{{"names", "list of Name", "Failing ones first, and then the most frequent."}}},
 		{"Name", "The transactions of one name and caller.", &explain.NameStatistics{}},
 		{"Ending", "How a transaction ended. The statistics, the alerts and the leader's log use the same values.", &ending.Ending{}},

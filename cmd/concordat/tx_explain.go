@@ -20,7 +20,7 @@ func newTxExplainCommand(a *app) *cobra.Command {
 participants it is waiting for, and why calls to them failed. The output ends with
 commands that an operator can run.
 
-For a recent interactive transaction, it also says why it rolled back or was retried,
+For a recent transaction, it also says why it rolled back or was retried,
 and how to avoid it. If it took a second or more, it shows where the time went.
 'concordat tx list --failed' and 'concordat tx list --slower-than 1s' show the ids.
 After a deadlock across databases, it names the other transaction and both databases.

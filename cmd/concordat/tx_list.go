@@ -38,15 +38,16 @@ chose it, and otherwise a key that is the same for all branches of a run. A clie
 its own runs, and only operators see sessions that are not branches. In JSON this table
 appears only with --unfinished.
 
-To learn why a transaction rolled back, use --failed. It lists the recent interactive
-transactions that rolled back or were retried, for example after a deadlock. A run whose
+To learn why a transaction rolled back, use --failed. It lists the recent transactions
+that were aborted, rolled back or were retried, for example after a deadlock. A run whose
 caller died appears as ABANDONED once its timeout has passed, if it had a prepared branch.
 The leader keeps this list in memory, so a failover clears it; the nodes' logs have older
 failures. In JSON they appear only with --failed, --interactive, --name or --slower-than;
 jsonl then prints one Interactive per line.
 
 To find slow transactions, use --slower-than. The leader keeps the latest 250 commits of
-each caller that took a second or more, and only a sample of faster ones.
+each caller that took a second or more, and only a sample of faster ones. The duration
+includes the delivery of the decision if that took a second or more.
 
 Any node can list its log, even without a leader, so that list may be out of date. A
 transaction must match all filters, and any one of the given states. The state
@@ -81,11 +82,11 @@ acknowledged. A ! after the state marks a transaction that needs an operator: se
 	flags.StringVar(&req.After, "after", "", "continue after this cursor from the previous page; with --order id, any transaction id works")
 	all := flags.Bool("all", false, "list all matching transactions instead of one page")
 	interactive := flags.Bool("interactive", false, "only recent interactive transactions, newest first, with name, caller, duration and retries")
-	failed := flags.Bool("failed", false, "like --interactive, but only those that rolled back or were retried")
-	name := flags.String("name", "", "like --interactive, but only those with this name")
-	slowerThan := flags.Duration("slower-than", 0, "like --interactive, but only those that took at least this long, and slow submitted transactions")
+	failed := flags.Bool("failed", false, "only recent transactions that did not commit, or were retried")
+	name := flags.String("name", "", "only recent transactions with this name")
+	slowerThan := flags.Duration("slower-than", 0, "only recent transactions that took at least this long")
 	return a.query(cmd, func(ctx context.Context, c *client.Client, _ []string) (_ *output, err error) {
-		onlyInteractive := *interactive || *failed || *name != "" || flags.Changed("slower-than")
+		onlyRecent := *interactive || *failed || *name != "" || flags.Changed("slower-than")
 		onlyLog := slices.ContainsFunc([]string{"state", "unfinished", "needs-operator", "older-than", "order", "after", "all"}, flags.Changed)
 		named := slices.DeleteFunc(slices.Clone(*states), func(name string) bool { return strings.EqualFold(name, "heuristic") })
 		req.Heuristic = len(named) < len(*states)
@@ -95,7 +96,7 @@ acknowledged. A ! after the state marks a transaction that needs an operator: se
 		switch {
 		case err != nil:
 			return nil, err
-		case onlyInteractive && onlyLog:
+		case onlyRecent && onlyLog:
 			return nil, usageErrorf("--interactive, --failed, --name and --slower-than can be combined only with --participant and --limit")
 		case !known:
 			return nil, usageErrorf("--order must be id, oldest or newest, got %q", *order)
@@ -109,8 +110,9 @@ acknowledged. A ! after the state marks a transaction that needs an operator: se
 			req.MinAge = durationpb.New(*olderThan)
 		}
 
-		if onlyInteractive {
-			return listInteractive(ctx, c, &pb.ListReportsRequest{Failed: *failed, Name: *name, Participant: req.GetParticipant(), Limit: req.GetLimit()}, *slowerThan)
+		if onlyRecent {
+			recent := &pb.ListReportsRequest{Interactive: *interactive, Failed: *failed, Name: *name, Participant: req.GetParticipant(), Limit: req.GetLimit()}
+			return listRecent(ctx, c, recent, *slowerThan)
 		}
 		if req.GetNeedsOperator() {
 			defer a.warnOfSplits(cmd.Context(), c, req.GetParticipant())
@@ -151,7 +153,7 @@ func (a *app) listPage(ctx context.Context, c *client.Client, req *pb.ListReques
 	}
 	var latest []explain.Interactive
 	if extras == withRunningAndLatest {
-		latest = latestInteractive(ctx, c, req.GetParticipant(), page)
+		latest = latestInteractive(ctx, c, req.GetParticipant())
 	}
 
 	out := pageOutput(page)
@@ -182,7 +184,7 @@ func (a *app) warnOfSplits(ctx context.Context, c *client.Client, participant st
 	}
 }
 
-func listInteractive(ctx context.Context, c *client.Client, req *pb.ListReportsRequest, slowerThan time.Duration) (*output, error) {
+func listRecent(ctx context.Context, c *client.Client, req *pb.ListReportsRequest, slowerThan time.Duration) (*output, error) {
 	switch {
 	case slowerThan < 0:
 		return nil, usageErrorf("--slower-than must not be negative, got %s", slowerThan)
@@ -205,30 +207,21 @@ func listInteractive(ctx context.Context, c *client.Client, req *pb.ListReportsR
 
 // latestInteractive complements a page of the log, because a transaction that rolled back is not in the log. It gives up
 // quickly and silently: the page must be shown without a leader.
-func latestInteractive(ctx context.Context, c *client.Client, participant string, page *pb.ListResponse) []explain.Interactive {
+func latestInteractive(ctx context.Context, c *client.Client, participant string) []explain.Interactive {
 	ctx, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
 
-	list, _, _ := explain.ListInteractive(ctx, c, &pb.ListReportsRequest{Participant: participant, Limit: 10})
-	return withoutUnfinished(list, page)
-}
-
-// withoutUnfinished removes the transactions that page shows as unfinished. A report has only the outcome, so one id
-// would appear as both COMMITTING and COMMITTED.
-func withoutUnfinished(list []explain.Interactive, page *pb.ListResponse) []explain.Interactive {
-	unfinished := map[string]bool{}
-	for _, txn := range page.GetTransactions() {
-		unfinished[txn.GetId()] = slices.Contains(jsonform.States["unfinished"], txn.GetState())
-	}
-	return slices.DeleteFunc(list, func(i explain.Interactive) bool { return unfinished[i.ID] })
+	list, _, _ := explain.ListInteractive(ctx, c, &pb.ListReportsRequest{Interactive: true, Participant: participant, Limit: 10})
+	return list
 }
 
 func appendInteractive(t *text, list []explain.Interactive) {
 	t.header("ID", "STATE", "AGE", "NAME", "CALLER", "DURATION", "RETRIES", "FAILURE", "LAST CALL")
 	for _, i := range list {
 		isReported := i.Caller != "" // only the caller knows its duration and retries
-		t.row(i.ID, i.State, explain.DurationText(time.Since(i.Ended)), i.Name, i.Caller, when(isReported, explain.SecondsText(i.Seconds)),
-			when(isReported, fmt.Sprint(i.Retries)), cmp.Or(i.Caveat(), i.Ending.String()), lastCallText(i.Calls))
+		row := i.Row()
+		t.row(i.ID, row.StateText(), explain.DurationText(time.Since(i.Ended)), i.Name, i.Caller, when(isReported, explain.SecondsText(i.Seconds)),
+			when(isReported, fmt.Sprint(i.Retries)), cmp.Or(row.Caveat(), row.Cause), lastCallText(i.Calls))
 	}
 }
 
@@ -253,11 +246,9 @@ func pageOutput(page *pb.ListResponse) *output {
 		for _, b := range txn.GetBranches() {
 			tries = max(tries, b.GetTries())
 		}
-		names := mapped(txn.GetBranches(), (*pb.BranchStatus).GetParticipant)
-		heuristic := when(txn.GetHeuristic() != pb.Heuristic_HEURISTIC_NONE, " "+txn.GetHeuristic().String())
-		state := explain.StateName(txn.GetState()) + heuristic + when(txn.GetNeedsOperator(), "!")
-		age := when(txn.GetBegunAt() != nil, explain.DurationText(time.Since(txn.GetBegunAt().AsTime())))
-		t.row(txn.GetId(), state, age, strings.Join(names, ","), strings.Join(explain.WaitsFor(txn), ","), explain.IfSet("%d", tries), explain.ProblemText(txn))
+		row := explain.RowOf(txn)
+		age := when(!row.Time.IsZero(), explain.DurationText(time.Since(row.Time)))
+		t.row(row.ID, row.StateText(), age, strings.Join(row.Participants, ","), strings.Join(row.Waiting, ","), explain.IfSet("%d", tries), row.Reason)
 	}
 	items := mapped(page.GetTransactions(), jsonValue)
 	value := object{"transactions": items, "more": page.GetMore(), "next": page.GetNext(), "index": count(page.GetIndex())}

@@ -29,6 +29,7 @@ type submitFlags struct {
 	branches []string
 	file     string
 	id       string
+	name     string
 	timeout  time.Duration
 	wait     string
 	since    uint64
@@ -48,7 +49,7 @@ Exit status: 0 committed; 3 aborted; 4 the cluster is unavailable and nothing ha
 or the outcome is unknown (the command prints the id and how to get the outcome).
 
 FILE has the same format as a request to the HTTP API:
-  {"id": "booking-42", "wait": "DECIDED", "timeout": "5s",
+  {"id": "booking-42", "name": "book a seat", "wait": "DECIDED", "timeout": "5s",
    "branches": [{"participant": "seats", "payload": {"ops": […]}}]}`,
 		Example: `  concordat tx submit --branch 'seats={"ops":[{"op":"add","key":"flight/LH1","delta":-1,"min":0}]}' \
       --branch 'payments={"ops":[{"op":"add","key":"acct/ann","delta":-120,"min":0}]}'
@@ -61,6 +62,7 @@ FILE has the same format as a request to the HTTP API:
 	flags.StringArrayVar(&f.branches, "branch", nil, "a participant and its payload, NAME=JSON (may be repeated)")
 	flags.StringVarP(&f.file, "file", "f", "", "read the transaction from a file, or - for standard input")
 	flags.StringVar(&f.id, "id", "", "the transaction's id (default: a random one)")
+	flags.StringVar(&f.name, "name", "", "what lists, statistics and alerts call this kind of transaction")
 	flags.DurationVar(&f.timeout, "timeout", fsm.DefaultTimeout, "time that participants have to vote, 50ms to 60s")
 	flags.StringVar(&f.wait, "wait", "decided", waitUsage)
 	flags.Uint64Var(&f.since, "since", 0, sinceUsage)
@@ -128,6 +130,9 @@ func (f *submitFlags) request(stdin io.Reader, changed func(flag string) bool) (
 	}
 	if changed("id") {
 		req.Id = &f.id
+	}
+	if changed("name") {
+		req.Name = f.name
 	}
 	if changed("timeout") {
 		req.Timeout = durationpb.New(f.timeout)

@@ -6,6 +6,7 @@ package ending
 import (
 	"net/http"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -13,6 +14,9 @@ import (
 
 // Slow is the duration from which a transaction counts as slow. The libraries have the same threshold (L14).
 const Slow = time.Second
+
+// Submitted is the name of the transactions that consist only of payloads, unless they have one of their own.
+const Submitted = "(submitted)"
 
 // Result is how a transaction has ended. It is also the value of the metrics' label "result".
 type Result string
@@ -48,6 +52,7 @@ type Ending struct {
 	Cause      string `json:"cause,omitempty"`      // Such as SERVICE_ERROR. After a commit: why an earlier run failed.
 	Dependency string `json:"dependency,omitempty"` // The database or service at which that happened.
 	Party      Party  `json:"party,omitempty"`      // Whose log to read, if that is known: caller, service, participant or cluster.
+	ErrorName  string `json:"error_name,omitempty"` // The name of the library's error, as in the error reference.
 }
 
 // Of classifies a transaction by its outcome, the reason of an abort in the log, and its caller's report. Either of the
@@ -58,26 +63,39 @@ func Of(outcome pb.Outcome, reason *pb.Reason, report *pb.Report) Ending {
 		return Ending{}
 	case outcome == pb.Outcome_COMMIT: // the report's calls are of the run that committed, so they explain no failure
 		e := ofReport(report.GetFailure(), report.GetParticipant(), nil)
-		e.Result = Commit
+		e.Result, e.ErrorName = Commit, report.GetErrorName()
 		return e
 	case reason != nil: // the abort came after every failure that the report can know of
 		return ofReason(reason)
 	}
-	return ofReport(report.GetFailure(), report.GetParticipant(), report)
+
+	e := ofReport(report.GetFailure(), report.GetParticipant(), report)
+	e.ErrorName = report.GetErrorName()
+	if e.IsRefusal() {
+		e.Result = Fault
+	}
+	return e
 }
 
-// String returns the cause and its place, or "" if nothing has failed.
-func (e Ending) String() string { return Describe(e.Cause, e.Dependency) }
+// IsRefusal reports whether a library has forbidden the commit, although the application did not ask for a rollback.
+func (e Ending) IsRefusal() bool {
+	return e.Cause == pb.Report_ROLLBACK_ONLY.String() && !slices.Contains([]string{"", "set-rollback-only", "rolled-back-by-code"}, e.ErrorName)
+}
 
-// Describe is like Ending.String, for statistics that keep only these two fields.
-func Describe(cause, dependency string) string {
+// String returns the cause, its place and the error's name, or "" if nothing has failed. It leaves out a name that only
+// repeats the cause.
+func (e Ending) String() string {
+	text := e.Cause
 	switch {
-	case dependency != "":
-		return cause + " at " + dependency
-	case slices.Contains(callersCauses, cause):
-		return cause + " in the caller"
+	case e.Dependency != "":
+		text += " at " + e.Dependency
+	case slices.Contains(callersCauses, e.Cause):
+		text += " in the caller"
 	}
-	return cause
+	if e.ErrorName != "" && !strings.EqualFold(e.Cause, strings.ReplaceAll(e.ErrorName, "-", "_")) {
+		text += " [" + e.ErrorName + "]"
+	}
+	return text
 }
 
 // callersCauses lie in the caller, unless a dependency is to blame.
@@ -107,13 +125,13 @@ func ofReport(failure pb.Report_Failure, participant string, run *pb.Report) End
 	switch failure {
 	case pb.Report_FAILURE_UNSPECIFIED, pb.Report_APPLICATION_ERROR, pb.Report_ROLLBACK_ONLY, pb.Report_CANCELED:
 		if cause, service := failedLastCall(run); cause != "" {
-			return Ending{Fault, cause, service, Service}
+			return Ending{Result: Fault, Cause: cause, Dependency: service, Party: Service}
 		}
 		e.Result = Rollback
 	case pb.Report_UNAVAILABLE, pb.Report_RUN_TIMEOUT, pb.Report_MISSING_RECEIPT, pb.Report_EXHAUSTED, pb.Report_LOST_HOLD:
 		// After any other failure, a failed call is one that the application has tolerated.
 		if service := serviceAtFault(run); service != "" && participant == "" {
-			return Ending{Fault, e.Cause, service, Service}
+			return Ending{Result: Fault, Cause: e.Cause, Dependency: service, Party: Service}
 		}
 	}
 

@@ -13,19 +13,27 @@ type Spent struct {
 	Calls       time.Duration // of the last run, while at least one call was in progress
 	OwnCode     time.Duration // the rest of the last run
 	Unexplained time.Duration // replaces the four parts above if the report has no timing
-	Commit      time.Duration // from the arrival of the Submit until the decision
+	Commit      time.Duration // from the arrival of the Submit until the decision, without Vote
+	Vote        time.Duration // the wait for the vote of Voter, if that was slow
+	Delivery    time.Duration // from the decision until every participant had applied it, if that was slow
+
+	Voter string
 }
 
-// TimeOf divides the duration of a transaction. report may be nil. A part that exceeds what is left of the whole, as
-// after rounding, is shortened.
-func TimeOf(report *pb.Report, commit time.Duration) Spent {
+// TimeOf divides the duration of a transaction. A part that exceeds what is left of the whole, as after rounding, is shortened.
+func TimeOf(t *pb.ReportedTransaction) Spent {
+	commit, report := t.GetCommitDuration().AsDuration(), t.GetReport()
+	s := Spent{Vote: min(t.GetVoteDuration().AsDuration(), commit), Voter: t.GetSlowVoter(), Delivery: t.GetDeliveryDuration().AsDuration()}
+	s.Commit = commit - s.Vote
+
 	left, timing := report.GetDuration().AsDuration(), report.GetTiming()
 	if timing == nil {
-		return Spent{Unexplained: left, Commit: commit}
+		s.Unexplained = left
+		return s
 	}
 
 	lastRun := min(timing.GetLastRun().AsDuration(), left)
-	s := Spent{Waiting: left - lastRun, Calls: min(timing.GetInCalls().AsDuration(), lastRun), Commit: commit}
+	s.Waiting, s.Calls = left-lastRun, min(timing.GetInCalls().AsDuration(), lastRun)
 	s.OwnCode = lastRun - s.Calls
 	if report.GetRetries() > 0 {
 		s.Waiting = min(timing.GetWaited().AsDuration(), s.Waiting)
@@ -34,7 +42,10 @@ func TimeOf(report *pb.Report, commit time.Duration) Spent {
 	return s
 }
 
-// Total returns the duration of the transaction.
-func (s Spent) Total() time.Duration {
-	return s.Waiting + s.EarlierRuns + s.Calls + s.OwnCode + s.Unexplained + s.Commit
+// UntilDecision returns the time until the decision or the rollback, for which the caller has waited.
+func (s Spent) UntilDecision() time.Duration {
+	return s.Waiting + s.EarlierRuns + s.Calls + s.OwnCode + s.Unexplained + s.Commit + s.Vote
 }
+
+// Total returns the duration of the transaction.
+func (s Spent) Total() time.Duration { return s.UntilDecision() + s.Delivery }

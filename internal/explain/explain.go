@@ -28,7 +28,7 @@ type Explanation struct {
 	Caller string        `json:"caller,omitempty"` // The identity that ran it.
 	Ending ending.Ending `json:"ending,omitzero"`  // Absent until it has an outcome.
 
-	Interactive *Interactive `json:"interactive,omitempty"` // What the caller of a recent interactive transaction has reported.
+	Interactive *Interactive `json:"interactive,omitempty"` // What the leader remembers of a recent transaction, including its caller's report.
 
 	PreparedAt []string `json:"prepared_at,omitempty"` // The participants that hold a branch of a transaction that the cluster has lost, or that was not submitted yet.
 
@@ -382,8 +382,6 @@ func doubtful(t *pb.TransactionResponse) (names []string) {
 	return names
 }
 
-const caveatFormat = "%s may not have applied the decision"
-
 // Caveat says who may not have applied the decision of t, or returns "". An operator's acknowledgement changes no data,
 // so the caveat outlasts it.
 func Caveat(t *pb.TransactionResponse) string {
@@ -391,7 +389,7 @@ func Caveat(t *pb.TransactionResponse) string {
 	if t.GetHeuristic() != pb.Heuristic_HEURISTIC_NONE {
 		who, heuristic = cmp.Or(who, "some participants"), " ("+t.GetHeuristic().String()+")"
 	}
-	return IfSet(caveatFormat, who) + heuristic
+	return IfSet("%s may not have applied the decision", who) + heuristic
 }
 
 // ProblemText is what a list says about t: why it was aborted, and its Caveat.

@@ -5,6 +5,8 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
+const errorReference = "https://github.com/concordat-tx/concordat/blob/main/docs/reference/errors.md"
+
 // failure is the text for a cause. cause is a clause in the past tense, such as "a deadlock occurred".
 type failure struct{ cause, advice string }
 
@@ -19,6 +21,16 @@ func failureOf(e ending.Ending) failure {
 		f.cause = "the service " + e.Dependency + " was unavailable"
 		f.advice = "It did not respond, could not use its database, or rejected the call because of its route options or its CONCORDAT_SIGNING_KEYS. " +
 			"See the application's error for details."
+	}
+	if e.IsRefusal() {
+		f.cause = "a library refused to let the run commit" + IfSet(" at %s", e.Dependency)
+		f.advice = "Retrying will not help. The application's error explains the cause and how to fix it."
+	}
+	if e.ErrorName != "" {
+		if e.Cause == ending.ServiceError { // the library has replaced the response
+			f.advice = "It has the error, with this transaction's id."
+		}
+		f.advice += " See " + errorReference + "#" + e.ErrorName
 	}
 	if e.Party == ending.Service {
 		f.advice = "Read the log of the service " + e.Dependency + ". " + f.advice

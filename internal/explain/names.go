@@ -23,6 +23,7 @@ type NameStatistics struct {
 	P99Seconds  *float64  `json:"p99_seconds,omitempty"` // Its 99th percentile.
 	Cause       string    `json:"cause,omitempty"`       // The most frequent cause of the faults, such as UNAVAILABLE.
 	Dependency  string    `json:"dependency,omitempty"`  // The database or service at which that happened.
+	ErrorName   string    `json:"error_name,omitempty"`  // The name of the library's error in the latest such fault.
 	Failing     bool      `json:"failing"`               // Its share of faults has stayed high, which raises an alert.
 	Recovering  bool      `json:"recovering"`            // It is failing, but its recent transactions are not, so the alert will end.
 	LastEnded   time.Time `json:"last_ended"`            // When its last transaction ended, even if that was before the last minute.
@@ -30,7 +31,9 @@ type NameStatistics struct {
 }
 
 // CauseText returns the most frequent cause and its place, or "" if there was no fault.
-func (n NameStatistics) CauseText() string { return ending.Describe(n.Cause, n.Dependency) }
+func (n NameStatistics) CauseText() string {
+	return ending.Ending{Cause: n.Cause, Dependency: n.Dependency, ErrorName: n.ErrorName}.String()
+}
 
 // ListNames returns the statistics of all names, failing ones first, and then the most frequent.
 func ListNames(ctx context.Context, c *client.Client) ([]NameStatistics, error) {
@@ -41,8 +44,8 @@ func ListNames(ctx context.Context, c *client.Client) ([]NameStatistics, error) 
 		list = append(list, NameStatistics{
 			Name: n.GetName(), Caller: n.GetCaller(), Commits: n.GetCommits(), Rollbacks: n.GetRollbacks(), Faults: n.GetFaults(),
 			PerSecond: total / max(resp.GetSeconds(), 1), CommitShare: float64(n.GetCommits()) / max(total, 1), FaultShare: float64(n.GetFaults()) / max(total, 1),
-			P50Seconds: n.P50Seconds, P99Seconds: n.P99Seconds, Cause: n.GetCause(), Dependency: n.GetDependency(), Failing: n.GetFailing(),
-			Recovering: n.GetRecovering(), LastEnded: n.GetLastEndedAt().AsTime(), LastResult: n.GetLastResult(),
+			P50Seconds: n.P50Seconds, P99Seconds: n.P99Seconds, Cause: n.GetCause(), Dependency: n.GetDependency(), ErrorName: n.GetErrorName(),
+			Failing: n.GetFailing(), Recovering: n.GetRecovering(), LastEnded: n.GetLastEndedAt().AsTime(), LastResult: n.GetLastResult(),
 		})
 	}
 	return list, err

@@ -18,19 +18,19 @@ import (
 // transaction, it has no record in the log, and its id is still free.
 const RolledBack = "ROLLED_BACK"
 
-// Interactive is a recent interactive transaction. The field comments appear in docs/reference/cli.md.
+// Interactive is a recent transaction, as the leader remembers it. The field comments appear in docs/reference/cli.md.
 type Interactive struct {
 	ID          string    `json:"id"`     // Of its last run.
-	State       string    `json:"state"`  // COMMITTED, ABORTED or UNKNOWN according to the log, or ROLLED_BACK if the log does not have it.
-	Name        string    `json:"name"`   // Its name in the application.
+	State       string    `json:"state"`  // Its present state in the log, such as COMMITTED, or ROLLED_BACK if the log does not have it.
+	Name        string    `json:"name"`   // Its name in the application, or (submitted).
 	Caller      string    `json:"caller"` // The identity that ran it. For an ABANDONED run it is unknown, like the name, the duration and the retries.
 	Ended       time.Time `json:"ended"`
-	Seconds     float64   `json:"seconds"` // From its start until its decision or rollback, including retries.
+	Seconds     float64   `json:"seconds"` // From its start until its decision or rollback, including retries. After a slow delivery: until its end.
 	Retries     uint32    `json:"retries"`
 	Failure     string    `json:"failure,omitempty"`     // What the caller reported of the latest failed run, or why the cluster aborted it. Prefer ending, which also considers the calls.
 	Participant string    `json:"participant,omitempty"` // Where that happened.
 
-	Ending ending.Ending `json:"ending,omitzero"` // Absent if the state is UNKNOWN.
+	Ending ending.Ending `json:"ending,omitzero"` // Absent if its outcome is unknown.
 	Time   []TimeSpent   `json:"time,omitempty"`  // Where its time went, if it took at least 1 s.
 
 	Participants []string `json:"participants,omitempty"` // Its databases and other participants. After a rollback: those where it had prepared work, or failed.
@@ -39,6 +39,8 @@ type Interactive struct {
 
 	Calls        []Call `json:"calls,omitempty"`         // After a rollback or a slow run: the last 16 calls of its last run, oldest first.
 	OmittedCalls uint32 `json:"omitted_calls,omitempty"` // The number of calls before those.
+
+	record *pb.TransactionResponse // nil if the log does not have it
 }
 
 // Call is a caller's request to a service. The field comments appear in docs/reference/cli.md.
@@ -67,9 +69,6 @@ func (c Call) Result() string {
 	}
 	return fmt.Sprint("answered ", c.Status)
 }
-
-// Caveat is like the function Caveat.
-func (i *Interactive) Caveat() string { return IfSet(caveatFormat, strings.Join(i.Doubtful, ", ")) }
 
 // BlamedCall returns the call that best explains a rollback: the last one to the service at fault, or else the last one,
 // if it did not succeed. A missing receipt fails the run even if the application continues, so it comes first.
@@ -108,7 +107,7 @@ const receiptRemedies = "It may have committed its writes outside the transactio
 	"and API gateways forward the Concordat-Transaction and Concordat-Receipts headers and do not answer from a cache. " +
 	"If its work may commit independently, or it only reads, make the call to it as outside work instead (Outside in Go, outside in the other libraries)."
 
-// ListInteractive returns recent interactive transactions, newest first, and whether the limit has left some out.
+// ListInteractive returns recent transactions, newest first, and whether the limit has left some out.
 func ListInteractive(ctx context.Context, c *client.Client, req *pb.ListReportsRequest) (list []Interactive, more bool, err error) {
 	resp, err := c.ListReports(ctx, req)
 	list = []Interactive{}
@@ -120,12 +119,13 @@ func ListInteractive(ctx context.Context, c *client.Client, req *pb.ListReportsR
 
 func interactiveOf(t *pb.ReportedTransaction) Interactive {
 	r := t.GetReport()
-	spent := ending.TimeOf(r, t.GetCommitDuration().AsDuration())
+	spent := ending.TimeOf(t)
 	out := Interactive{
 		ID: t.GetId(), State: Unknown, Name: r.GetName(), Caller: t.GetCaller(), Ended: t.GetEndedAt().AsTime(),
 		Seconds: spent.Total().Seconds(), Retries: r.GetRetries(),
 		Failure: EnumName(r.GetFailure().String(), "FAILURE_"), Participant: r.GetParticipant(), Participants: t.GetParticipants(),
 		OmittedCalls: r.GetOmittedCalls(), Ending: ending.Of(t.GetOutcome(), t.GetReason(), r), Time: timeOf(spent), Doubtful: t.GetDoubtful(),
+		record: t.GetTransaction(),
 	}
 	for _, call := range r.GetCalls() {
 		out.Calls = append(out.Calls, Call{
@@ -135,6 +135,8 @@ func interactiveOf(t *pb.ReportedTransaction) Interactive {
 	}
 
 	switch {
+	case out.record != nil:
+		out.State = StateName(out.record.GetState())
 	case !t.GetLogged():
 		out.State = RolledBack
 		if failedAt := out.Participant; failedAt != "" && !slices.Contains(out.Participants, failedAt) {
@@ -168,7 +170,7 @@ func (e *Explanation) describeReport(t *pb.ReportedTransaction) {
 
 	isRolledBack := e.State == Unknown && len(e.PreparedAt) == 0 && !t.GetLogged()
 	if isRolledBack || t.GetCommitDuration() != nil { // otherwise the report is of an earlier use of the id
-		e.Name, e.Caller = cmp.Or(e.Name, report.GetName()), cmp.Or(e.Caller, t.GetCaller())
+		e.Name, e.Caller = cmp.Or(e.Name, ownName(report.GetName())), cmp.Or(e.Caller, t.GetCaller())
 		e.Ending = e.Interactive.Ending
 	}
 

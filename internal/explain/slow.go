@@ -11,7 +11,7 @@ import (
 
 // TimeSpent is a part of a transaction's duration. The field comments appear in docs/reference/json.md.
 type TimeSpent struct {
-	// waiting, earlier_runs, calls, own_code or commit. If the caller has not reported the first four, run replaces them.
+	// waiting, earlier_runs, calls, own_code, vote, commit or delivery. If the caller has not reported the first four, run replaces them.
 	Part    string  `json:"part"`
 	Text    string  `json:"text"` // The same in words.
 	Seconds float64 `json:"seconds"`
@@ -29,7 +29,7 @@ func partsOf(s ending.Spent) (parts []partOfTime) {
 			parts = append(parts, partOfTime{name, text, advice, took})
 		}
 	}
-	isDivided := s.Unexplained == 0 && s.Total() > s.Commit
+	isDivided := s.Unexplained == 0 && s.UntilDecision() > s.Commit+s.Vote
 
 	add(isDivided, "waiting", s.Waiting, "waiting to begin",
 		"A transaction waits to begin while the cluster has no leader, or while the caller limits its concurrency after an overload. "+
@@ -42,8 +42,11 @@ func partsOf(s ending.Spent) (parts []partOfTime) {
 			"Move slow work out of the transaction, which holds its locks meanwhile.")
 	add(s.Unexplained > 0, "run", s.Unexplained, "in the caller and its calls",
 		"The caller lists its calls only if this part takes a second or more, and older libraries never do.")
+	add(s.Vote > 0, "vote", s.Vote, "waiting for the vote of "+s.Voter,
+		"The participant "+s.Voter+" was slow or unreachable, or its branch waited for a lock. Look in its log, and run 'concordat doctor' if that recurs.")
 	add(s.Commit > 0, "commit", s.Commit, "in the commit",
 		"The commit waits for the votes of payloads, for the cluster's log, and for any pause of commits. Run 'concordat doctor' if it stays slow.")
+	add(s.Delivery > 0, "delivery", s.Delivery, "delivering the decision", "")
 	return parts
 }
 
@@ -60,7 +63,8 @@ func timeOf(s ending.Spent) (list []TimeSpent) {
 
 // describeSlowRun says where a slow commit spent the largest part of its time. After a failure, the cause matters more.
 func (e *Explanation) describeSlowRun(t *pb.ReportedTransaction) {
-	spent := ending.TimeOf(t.GetReport(), t.GetCommitDuration().AsDuration())
+	spent := ending.TimeOf(t)
+	spent.Delivery = 0 // describeSlowDelivery takes it from the record, which outlasts a failover
 	if spent.Total() < ending.Slow || t.GetOutcome() != pb.Outcome_COMMIT || t.GetCommitDuration() == nil {
 		return
 	}

@@ -86,7 +86,7 @@ func since(index uint64, newID bool) *uint64 {
 // completeRequest validates a request and returns a shallow copy that has an id.
 func (c *Client) completeRequest(ctx context.Context, in *pb.SubmitRequest) (*pb.SubmitRequest, error) {
 	req := &pb.SubmitRequest{
-		Id: in.Id, Since: in.Since, Branches: in.Branches, Wait: in.Wait, Timeout: in.Timeout,
+		Id: in.Id, Since: in.Since, Branches: in.Branches, Wait: in.Wait, Timeout: in.Timeout, Name: in.Name,
 		Run: in.Run, Receipts: in.Receipts, OwnReceipts: in.OwnReceipts, ChosenId: in.ChosenId, Held: in.Held, Report: in.Report,
 	}
 	if req.GetRun() != "" && req.Since == nil { // a later since could let a refused run begin (A6)

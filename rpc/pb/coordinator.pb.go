@@ -905,7 +905,7 @@ type Report struct {
 	// The number of that run's earlier calls, which are not listed.
 	OmittedCalls uint32 `protobuf:"varint,7,opt,name=omitted_calls,json=omittedCalls,proto3" json:"omitted_calls,omitempty"`
 	// The transactions that the caller's concurrency limit did not let begin, and that it has not reported yet. The cluster
-	// reads the first 16 entries. Of a submitted transaction, it reads only this field, the next and the name.
+	// reads the first 16 entries. The report of a submitted transaction needs only this field, the next and the name.
 	Rejections []*Report_Count `protobuf:"bytes,8,rep,name=rejections,proto3" json:"rejections,omitempty"`
 	// The same for the transactions that succeeded without the cluster, because they were read-only or committed in one
 	// phase. The cluster reads the first 100 entries, and counts them as commits.
@@ -1129,9 +1129,10 @@ type ListReportsRequest struct {
 	Name string `protobuf:"bytes,5,opt,name=name,proto3" json:"name,omitempty"`
 	// Only transactions of this identity, as ROLE/NAME.
 	Caller string `protobuf:"bytes,6,opt,name=caller,proto3" json:"caller,omitempty"`
-	// Only transactions that took at least this long until their decision or rollback. With it, the list also has the
-	// submitted transactions that took at least 1 s, under the name "(submitted)".
-	MinDuration   *durationpb.Duration `protobuf:"bytes,7,opt,name=min_duration,json=minDuration,proto3" json:"min_duration,omitempty"`
+	// Only transactions that took at least this long, including their delivery_duration.
+	MinDuration *durationpb.Duration `protobuf:"bytes,7,opt,name=min_duration,json=minDuration,proto3" json:"min_duration,omitempty"`
+	// Only interactive transactions.
+	Interactive   bool `protobuf:"varint,8,opt,name=interactive,proto3" json:"interactive,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1215,6 +1216,13 @@ func (x *ListReportsRequest) GetMinDuration() *durationpb.Duration {
 	return nil
 }
 
+func (x *ListReportsRequest) GetInteractive() bool {
+	if x != nil {
+		return x.Interactive
+	}
+	return false
+}
+
 type ListReportsResponse struct {
 	state        protoimpl.MessageState `protogen:"open.v1"`
 	Transactions []*ReportedTransaction `protobuf:"bytes,1,rep,name=transactions,proto3" json:"transactions,omitempty"`
@@ -1278,7 +1286,8 @@ type ReportedTransaction struct {
 	EndedAt *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=ended_at,json=endedAt,proto3" json:"ended_at,omitempty"`
 	Outcome Outcome                `protobuf:"varint,4,opt,name=outcome,proto3,enum=concordat.v1.Outcome" json:"outcome,omitempty"`
 	// The outcome comes from the log. Otherwise only the caller says that it has rolled back, and the id is still free.
-	Logged bool    `protobuf:"varint,5,opt,name=logged,proto3" json:"logged,omitempty"`
+	Logged bool `protobuf:"varint,5,opt,name=logged,proto3" json:"logged,omitempty"`
+	// A submitted transaction has only a name, which is "(submitted)" by default.
 	Report *Report `protobuf:"bytes,6,opt,name=report,proto3" json:"report,omitempty"`
 	// Why the cluster aborted the transaction, if it did. The message is left out.
 	Reason *Reason `protobuf:"bytes,7,opt,name=reason,proto3" json:"reason,omitempty"`
@@ -1290,9 +1299,17 @@ type ReportedTransaction struct {
 	// The participants that may not have applied the decision, because a branch was given up, lost or settled by hand.
 	Doubtful []string `protobuf:"bytes,10,rep,name=doubtful,proto3" json:"doubtful,omitempty"`
 	// Only in a list for one id: the wait that caused the report's failure, if an agent has ended it.
-	EndedWait     *EndedWait `protobuf:"bytes,11,opt,name=ended_wait,json=endedWait,proto3" json:"ended_wait,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	EndedWait *EndedWait `protobuf:"bytes,11,opt,name=ended_wait,json=endedWait,proto3" json:"ended_wait,omitempty"`
+	// The present state of the id as in List, but without results. Unset if the log does not have it.
+	Transaction *TransactionResponse `protobuf:"bytes,12,opt,name=transaction,proto3" json:"transaction,omitempty"`
+	// The participant whose vote took at least half of commit_duration, if that is 1 s or more.
+	SlowVoter string `protobuf:"bytes,13,opt,name=slow_voter,json=slowVoter,proto3" json:"slow_voter,omitempty"`
+	// How long the leader waited for that vote.
+	VoteDuration *durationpb.Duration `protobuf:"bytes,14,opt,name=vote_duration,json=voteDuration,proto3" json:"vote_duration,omitempty"`
+	// The time from the decision until every participant had applied it, or until now. Unset if it is below 1 s.
+	DeliveryDuration *durationpb.Duration `protobuf:"bytes,15,opt,name=delivery_duration,json=deliveryDuration,proto3" json:"delivery_duration,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *ReportedTransaction) Reset() {
@@ -1398,6 +1415,34 @@ func (x *ReportedTransaction) GetDoubtful() []string {
 func (x *ReportedTransaction) GetEndedWait() *EndedWait {
 	if x != nil {
 		return x.EndedWait
+	}
+	return nil
+}
+
+func (x *ReportedTransaction) GetTransaction() *TransactionResponse {
+	if x != nil {
+		return x.Transaction
+	}
+	return nil
+}
+
+func (x *ReportedTransaction) GetSlowVoter() string {
+	if x != nil {
+		return x.SlowVoter
+	}
+	return ""
+}
+
+func (x *ReportedTransaction) GetVoteDuration() *durationpb.Duration {
+	if x != nil {
+		return x.VoteDuration
+	}
+	return nil
+}
+
+func (x *ReportedTransaction) GetDeliveryDuration() *durationpb.Duration {
+	if x != nil {
+		return x.DeliveryDuration
 	}
 	return nil
 }
@@ -2121,7 +2166,7 @@ type ListRequest struct {
 	Unfinished bool `protobuf:"varint,8,opt,name=unfinished,proto3" json:"unfinished,omitempty"`
 	// Only transactions with a heuristic, acknowledged or not.
 	Heuristic bool `protobuf:"varint,9,opt,name=heuristic,proto3" json:"heuristic,omitempty"`
-	// Only transactions with this name in the application.
+	// Only transactions with this name in the application; "(submitted)" for submitted transactions without one.
 	Name          string `protobuf:"bytes,10,opt,name=name,proto3" json:"name,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -5186,7 +5231,7 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\rReportRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12,\n" +
 	"\x06report\x18\x02 \x01(\v2\x14.concordat.v1.ReportR\x06report\"\x10\n" +
-	"\x0eReportResponse\"\xde\x01\n" +
+	"\x0eReportResponse\"\x80\x02\n" +
 	"\x12ListReportsRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x16\n" +
 	"\x06failed\x18\x02 \x01(\bR\x06failed\x12 \n" +
@@ -5194,10 +5239,11 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\x05limit\x18\x04 \x01(\rR\x05limit\x12\x12\n" +
 	"\x04name\x18\x05 \x01(\tR\x04name\x12\x16\n" +
 	"\x06caller\x18\x06 \x01(\tR\x06caller\x12<\n" +
-	"\fmin_duration\x18\a \x01(\v2\x19.google.protobuf.DurationR\vminDuration\"p\n" +
+	"\fmin_duration\x18\a \x01(\v2\x19.google.protobuf.DurationR\vminDuration\x12 \n" +
+	"\vinteractive\x18\b \x01(\bR\vinteractive\"p\n" +
 	"\x13ListReportsResponse\x12E\n" +
 	"\ftransactions\x18\x01 \x03(\v2!.concordat.v1.ReportedTransactionR\ftransactions\x12\x12\n" +
-	"\x04more\x18\x02 \x01(\bR\x04more\"\xd5\x03\n" +
+	"\x04more\x18\x02 \x01(\bR\x04more\"\xc1\x05\n" +
 	"\x13ReportedTransaction\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x16\n" +
 	"\x06caller\x18\x02 \x01(\tR\x06caller\x125\n" +
@@ -5211,7 +5257,12 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\bdoubtful\x18\n" +
 	" \x03(\tR\bdoubtful\x126\n" +
 	"\n" +
-	"ended_wait\x18\v \x01(\v2\x17.concordat.v1.EndedWaitR\tendedWait\"\xcd\x01\n" +
+	"ended_wait\x18\v \x01(\v2\x17.concordat.v1.EndedWaitR\tendedWait\x12C\n" +
+	"\vtransaction\x18\f \x01(\v2!.concordat.v1.TransactionResponseR\vtransaction\x12\x1d\n" +
+	"\n" +
+	"slow_voter\x18\r \x01(\tR\tslowVoter\x12>\n" +
+	"\rvote_duration\x18\x0e \x01(\v2\x19.google.protobuf.DurationR\fvoteDuration\x12F\n" +
+	"\x11delivery_duration\x18\x0f \x01(\v2\x19.google.protobuf.DurationR\x10deliveryDuration\"\xcd\x01\n" +
 	"\tEndedWait\x125\n" +
 	"\x06holder\x18\x01 \x01(\v2\x1d.concordat.v1.EndedWait.OtherR\x06holder\x125\n" +
 	"\x06waiter\x18\x02 \x01(\v2\x1d.concordat.v1.EndedWait.OtherR\x06waiter\x1aR\n" +
@@ -5655,138 +5706,141 @@ var file_concordat_v1_coordinator_proto_goTypes = []any{
 	(*ListPreparedResponse)(nil),          // 84: concordat.v1.ListPreparedResponse
 }
 var file_concordat_v1_coordinator_proto_depIdxs = []int32{
-	8,  // 0: concordat.v1.SubmitRequest.branches:type_name -> concordat.v1.Branch
-	0,  // 1: concordat.v1.SubmitRequest.wait:type_name -> concordat.v1.Wait
-	70, // 2: concordat.v1.SubmitRequest.timeout:type_name -> google.protobuf.Duration
-	12, // 3: concordat.v1.SubmitRequest.report:type_name -> concordat.v1.Report
-	71, // 4: concordat.v1.ReleaseResponse.outcome:type_name -> concordat.v1.Outcome
-	4,  // 5: concordat.v1.ReleaseResponse.failure:type_name -> concordat.v1.Report.Failure
-	70, // 6: concordat.v1.Report.duration:type_name -> google.protobuf.Duration
-	4,  // 7: concordat.v1.Report.failure:type_name -> concordat.v1.Report.Failure
-	66, // 8: concordat.v1.Report.calls:type_name -> concordat.v1.Report.Call
-	67, // 9: concordat.v1.Report.rejections:type_name -> concordat.v1.Report.Count
-	67, // 10: concordat.v1.Report.successes:type_name -> concordat.v1.Report.Count
-	68, // 11: concordat.v1.Report.timing:type_name -> concordat.v1.Report.Timing
-	12, // 12: concordat.v1.ReportRequest.report:type_name -> concordat.v1.Report
-	70, // 13: concordat.v1.ListReportsRequest.min_duration:type_name -> google.protobuf.Duration
-	17, // 14: concordat.v1.ListReportsResponse.transactions:type_name -> concordat.v1.ReportedTransaction
-	72, // 15: concordat.v1.ReportedTransaction.ended_at:type_name -> google.protobuf.Timestamp
-	71, // 16: concordat.v1.ReportedTransaction.outcome:type_name -> concordat.v1.Outcome
-	12, // 17: concordat.v1.ReportedTransaction.report:type_name -> concordat.v1.Report
-	73, // 18: concordat.v1.ReportedTransaction.reason:type_name -> concordat.v1.Reason
-	70, // 19: concordat.v1.ReportedTransaction.commit_duration:type_name -> google.protobuf.Duration
-	18, // 20: concordat.v1.ReportedTransaction.ended_wait:type_name -> concordat.v1.EndedWait
-	69, // 21: concordat.v1.EndedWait.holder:type_name -> concordat.v1.EndedWait.Other
-	69, // 22: concordat.v1.EndedWait.waiter:type_name -> concordat.v1.EndedWait.Other
-	25, // 23: concordat.v1.CheckResponse.transaction:type_name -> concordat.v1.TransactionResponse
-	71, // 24: concordat.v1.ResolveRequest.decision:type_name -> concordat.v1.Outcome
-	74, // 25: concordat.v1.BranchStatus.vote:type_name -> concordat.v1.Vote
-	73, // 26: concordat.v1.BranchStatus.reason:type_name -> concordat.v1.Reason
-	75, // 27: concordat.v1.BranchStatus.settled:type_name -> concordat.v1.Settled
-	70, // 28: concordat.v1.BranchStatus.next_try:type_name -> google.protobuf.Duration
-	76, // 29: concordat.v1.TransactionResponse.state:type_name -> concordat.v1.State
-	71, // 30: concordat.v1.TransactionResponse.outcome:type_name -> concordat.v1.Outcome
-	73, // 31: concordat.v1.TransactionResponse.reason:type_name -> concordat.v1.Reason
-	24, // 32: concordat.v1.TransactionResponse.branches:type_name -> concordat.v1.BranchStatus
-	1,  // 33: concordat.v1.TransactionResponse.results:type_name -> concordat.v1.Results
-	77, // 34: concordat.v1.TransactionResponse.attempt:type_name -> concordat.v1.Attempt
-	77, // 35: concordat.v1.TransactionResponse.priority:type_name -> concordat.v1.Attempt
-	72, // 36: concordat.v1.TransactionResponse.begun_at:type_name -> google.protobuf.Timestamp
-	72, // 37: concordat.v1.TransactionResponse.decided_at:type_name -> google.protobuf.Timestamp
-	72, // 38: concordat.v1.TransactionResponse.finished_at:type_name -> google.protobuf.Timestamp
-	2,  // 39: concordat.v1.TransactionResponse.heuristic:type_name -> concordat.v1.Heuristic
-	76, // 40: concordat.v1.ListRequest.states:type_name -> concordat.v1.State
-	3,  // 41: concordat.v1.ListRequest.order:type_name -> concordat.v1.Order
-	70, // 42: concordat.v1.ListRequest.min_age:type_name -> google.protobuf.Duration
-	25, // 43: concordat.v1.ListResponse.transactions:type_name -> concordat.v1.TransactionResponse
-	76, // 44: concordat.v1.WatchRequest.states:type_name -> concordat.v1.State
-	6,  // 45: concordat.v1.WatchEvent.kind:type_name -> concordat.v1.WatchEvent.Kind
-	25, // 46: concordat.v1.WatchEvent.transaction:type_name -> concordat.v1.TransactionResponse
-	78, // 47: concordat.v1.ListAlertsResponse.alerts:type_name -> concordat.v1.Alert
-	79, // 48: concordat.v1.OutcomesRequest.branches:type_name -> concordat.v1.BranchRef
-	79, // 49: concordat.v1.BranchOutcome.branch:type_name -> concordat.v1.BranchRef
-	7,  // 50: concordat.v1.BranchOutcome.answer:type_name -> concordat.v1.BranchOutcome.Answer
-	37, // 51: concordat.v1.OutcomesResponse.outcomes:type_name -> concordat.v1.BranchOutcome
-	77, // 52: concordat.v1.OutcomesResponse.floor:type_name -> concordat.v1.Attempt
-	80, // 53: concordat.v1.ApplicationOutcomesResponse.decisions:type_name -> concordat.v1.ApplicationDecision
-	42, // 54: concordat.v1.StatusResponse.nodes:type_name -> concordat.v1.NodeInfo
-	51, // 55: concordat.v1.ParticipantInfo.endpoint_states:type_name -> concordat.v1.EndpointState
-	45, // 56: concordat.v1.ParticipantInfo.database:type_name -> concordat.v1.DatabaseInfo
-	72, // 57: concordat.v1.DatabaseInfo.cannot_tell_since:type_name -> google.protobuf.Timestamp
-	45, // 58: concordat.v1.ListLostCommitsResponse.database:type_name -> concordat.v1.DatabaseInfo
-	48, // 59: concordat.v1.ListLostCommitsResponse.commits:type_name -> concordat.v1.LostCommit
-	72, // 60: concordat.v1.LostCommit.decided_at:type_name -> google.protobuf.Timestamp
-	44, // 61: concordat.v1.ListParticipantsResponse.participants:type_name -> concordat.v1.ParticipantInfo
-	59, // 62: concordat.v1.PauseResponse.databases:type_name -> concordat.v1.PausedDatabase
-	42, // 63: concordat.v1.AnnounceRequest.node:type_name -> concordat.v1.NodeInfo
-	70, // 64: concordat.v1.Report.Call.duration:type_name -> google.protobuf.Duration
-	5,  // 65: concordat.v1.Report.Call.receipt:type_name -> concordat.v1.Report.Call.Receipt
-	70, // 66: concordat.v1.Report.Timing.waited:type_name -> google.protobuf.Duration
-	70, // 67: concordat.v1.Report.Timing.last_run:type_name -> google.protobuf.Duration
-	70, // 68: concordat.v1.Report.Timing.in_calls:type_name -> google.protobuf.Duration
-	9,  // 69: concordat.v1.Coordinator.Submit:input_type -> concordat.v1.SubmitRequest
-	19, // 70: concordat.v1.Coordinator.Get:input_type -> concordat.v1.GetRequest
-	20, // 71: concordat.v1.Coordinator.Check:input_type -> concordat.v1.CheckRequest
-	26, // 72: concordat.v1.Coordinator.List:input_type -> concordat.v1.ListRequest
-	28, // 73: concordat.v1.Coordinator.Watch:input_type -> concordat.v1.WatchRequest
-	22, // 74: concordat.v1.Coordinator.Abort:input_type -> concordat.v1.AbortRequest
-	10, // 75: concordat.v1.Coordinator.Release:input_type -> concordat.v1.ReleaseRequest
-	13, // 76: concordat.v1.Coordinator.Report:input_type -> concordat.v1.ReportRequest
-	15, // 77: concordat.v1.Coordinator.ListReports:input_type -> concordat.v1.ListReportsRequest
-	23, // 78: concordat.v1.Coordinator.Resolve:input_type -> concordat.v1.ResolveRequest
-	30, // 79: concordat.v1.Coordinator.Retry:input_type -> concordat.v1.RetryRequest
-	36, // 80: concordat.v1.Coordinator.Outcomes:input_type -> concordat.v1.OutcomesRequest
-	39, // 81: concordat.v1.Coordinator.ApplicationOutcomes:input_type -> concordat.v1.ApplicationOutcomesRequest
-	81, // 82: concordat.v1.Coordinator.ReportWaits:input_type -> concordat.v1.ReportWaitsRequest
-	41, // 83: concordat.v1.Cluster.Status:input_type -> concordat.v1.StatusRequest
-	52, // 84: concordat.v1.Cluster.ListParticipants:input_type -> concordat.v1.ListParticipantsRequest
-	82, // 85: concordat.v1.Cluster.ListPrepared:input_type -> concordat.v1.ListPreparedRequest
-	54, // 86: concordat.v1.Cluster.AddParticipant:input_type -> concordat.v1.AddParticipantRequest
-	55, // 87: concordat.v1.Cluster.RemoveParticipant:input_type -> concordat.v1.RemoveParticipantRequest
-	56, // 88: concordat.v1.Cluster.AcknowledgeClaim:input_type -> concordat.v1.AcknowledgeClaimRequest
-	46, // 89: concordat.v1.Cluster.ListLostCommits:input_type -> concordat.v1.ListLostCommitsRequest
-	49, // 90: concordat.v1.Cluster.AcceptInstance:input_type -> concordat.v1.AcceptInstanceRequest
-	50, // 91: concordat.v1.Cluster.AcknowledgeLostCommits:input_type -> concordat.v1.AcknowledgeLostCommitsRequest
-	57, // 92: concordat.v1.Cluster.Pause:input_type -> concordat.v1.PauseRequest
-	60, // 93: concordat.v1.Cluster.Resume:input_type -> concordat.v1.ResumeRequest
-	62, // 94: concordat.v1.Cluster.StateHash:input_type -> concordat.v1.StateHashRequest
-	32, // 95: concordat.v1.Cluster.ListAlerts:input_type -> concordat.v1.ListAlertsRequest
-	34, // 96: concordat.v1.Cluster.TransferLeadership:input_type -> concordat.v1.TransferLeadershipRequest
-	64, // 97: concordat.v1.Cluster.Announce:input_type -> concordat.v1.AnnounceRequest
-	25, // 98: concordat.v1.Coordinator.Submit:output_type -> concordat.v1.TransactionResponse
-	25, // 99: concordat.v1.Coordinator.Get:output_type -> concordat.v1.TransactionResponse
-	21, // 100: concordat.v1.Coordinator.Check:output_type -> concordat.v1.CheckResponse
-	27, // 101: concordat.v1.Coordinator.List:output_type -> concordat.v1.ListResponse
-	29, // 102: concordat.v1.Coordinator.Watch:output_type -> concordat.v1.WatchEvent
-	25, // 103: concordat.v1.Coordinator.Abort:output_type -> concordat.v1.TransactionResponse
-	11, // 104: concordat.v1.Coordinator.Release:output_type -> concordat.v1.ReleaseResponse
-	14, // 105: concordat.v1.Coordinator.Report:output_type -> concordat.v1.ReportResponse
-	16, // 106: concordat.v1.Coordinator.ListReports:output_type -> concordat.v1.ListReportsResponse
-	25, // 107: concordat.v1.Coordinator.Resolve:output_type -> concordat.v1.TransactionResponse
-	31, // 108: concordat.v1.Coordinator.Retry:output_type -> concordat.v1.RetryResponse
-	38, // 109: concordat.v1.Coordinator.Outcomes:output_type -> concordat.v1.OutcomesResponse
-	40, // 110: concordat.v1.Coordinator.ApplicationOutcomes:output_type -> concordat.v1.ApplicationOutcomesResponse
-	83, // 111: concordat.v1.Coordinator.ReportWaits:output_type -> concordat.v1.ReportWaitsResponse
-	43, // 112: concordat.v1.Cluster.Status:output_type -> concordat.v1.StatusResponse
-	53, // 113: concordat.v1.Cluster.ListParticipants:output_type -> concordat.v1.ListParticipantsResponse
-	84, // 114: concordat.v1.Cluster.ListPrepared:output_type -> concordat.v1.ListPreparedResponse
-	44, // 115: concordat.v1.Cluster.AddParticipant:output_type -> concordat.v1.ParticipantInfo
-	44, // 116: concordat.v1.Cluster.RemoveParticipant:output_type -> concordat.v1.ParticipantInfo
-	44, // 117: concordat.v1.Cluster.AcknowledgeClaim:output_type -> concordat.v1.ParticipantInfo
-	47, // 118: concordat.v1.Cluster.ListLostCommits:output_type -> concordat.v1.ListLostCommitsResponse
-	44, // 119: concordat.v1.Cluster.AcceptInstance:output_type -> concordat.v1.ParticipantInfo
-	44, // 120: concordat.v1.Cluster.AcknowledgeLostCommits:output_type -> concordat.v1.ParticipantInfo
-	58, // 121: concordat.v1.Cluster.Pause:output_type -> concordat.v1.PauseResponse
-	61, // 122: concordat.v1.Cluster.Resume:output_type -> concordat.v1.ResumeResponse
-	63, // 123: concordat.v1.Cluster.StateHash:output_type -> concordat.v1.StateHashResponse
-	33, // 124: concordat.v1.Cluster.ListAlerts:output_type -> concordat.v1.ListAlertsResponse
-	35, // 125: concordat.v1.Cluster.TransferLeadership:output_type -> concordat.v1.TransferLeadershipResponse
-	65, // 126: concordat.v1.Cluster.Announce:output_type -> concordat.v1.AnnounceResponse
-	98, // [98:127] is the sub-list for method output_type
-	69, // [69:98] is the sub-list for method input_type
-	69, // [69:69] is the sub-list for extension type_name
-	69, // [69:69] is the sub-list for extension extendee
-	0,  // [0:69] is the sub-list for field type_name
+	8,   // 0: concordat.v1.SubmitRequest.branches:type_name -> concordat.v1.Branch
+	0,   // 1: concordat.v1.SubmitRequest.wait:type_name -> concordat.v1.Wait
+	70,  // 2: concordat.v1.SubmitRequest.timeout:type_name -> google.protobuf.Duration
+	12,  // 3: concordat.v1.SubmitRequest.report:type_name -> concordat.v1.Report
+	71,  // 4: concordat.v1.ReleaseResponse.outcome:type_name -> concordat.v1.Outcome
+	4,   // 5: concordat.v1.ReleaseResponse.failure:type_name -> concordat.v1.Report.Failure
+	70,  // 6: concordat.v1.Report.duration:type_name -> google.protobuf.Duration
+	4,   // 7: concordat.v1.Report.failure:type_name -> concordat.v1.Report.Failure
+	66,  // 8: concordat.v1.Report.calls:type_name -> concordat.v1.Report.Call
+	67,  // 9: concordat.v1.Report.rejections:type_name -> concordat.v1.Report.Count
+	67,  // 10: concordat.v1.Report.successes:type_name -> concordat.v1.Report.Count
+	68,  // 11: concordat.v1.Report.timing:type_name -> concordat.v1.Report.Timing
+	12,  // 12: concordat.v1.ReportRequest.report:type_name -> concordat.v1.Report
+	70,  // 13: concordat.v1.ListReportsRequest.min_duration:type_name -> google.protobuf.Duration
+	17,  // 14: concordat.v1.ListReportsResponse.transactions:type_name -> concordat.v1.ReportedTransaction
+	72,  // 15: concordat.v1.ReportedTransaction.ended_at:type_name -> google.protobuf.Timestamp
+	71,  // 16: concordat.v1.ReportedTransaction.outcome:type_name -> concordat.v1.Outcome
+	12,  // 17: concordat.v1.ReportedTransaction.report:type_name -> concordat.v1.Report
+	73,  // 18: concordat.v1.ReportedTransaction.reason:type_name -> concordat.v1.Reason
+	70,  // 19: concordat.v1.ReportedTransaction.commit_duration:type_name -> google.protobuf.Duration
+	18,  // 20: concordat.v1.ReportedTransaction.ended_wait:type_name -> concordat.v1.EndedWait
+	25,  // 21: concordat.v1.ReportedTransaction.transaction:type_name -> concordat.v1.TransactionResponse
+	70,  // 22: concordat.v1.ReportedTransaction.vote_duration:type_name -> google.protobuf.Duration
+	70,  // 23: concordat.v1.ReportedTransaction.delivery_duration:type_name -> google.protobuf.Duration
+	69,  // 24: concordat.v1.EndedWait.holder:type_name -> concordat.v1.EndedWait.Other
+	69,  // 25: concordat.v1.EndedWait.waiter:type_name -> concordat.v1.EndedWait.Other
+	25,  // 26: concordat.v1.CheckResponse.transaction:type_name -> concordat.v1.TransactionResponse
+	71,  // 27: concordat.v1.ResolveRequest.decision:type_name -> concordat.v1.Outcome
+	74,  // 28: concordat.v1.BranchStatus.vote:type_name -> concordat.v1.Vote
+	73,  // 29: concordat.v1.BranchStatus.reason:type_name -> concordat.v1.Reason
+	75,  // 30: concordat.v1.BranchStatus.settled:type_name -> concordat.v1.Settled
+	70,  // 31: concordat.v1.BranchStatus.next_try:type_name -> google.protobuf.Duration
+	76,  // 32: concordat.v1.TransactionResponse.state:type_name -> concordat.v1.State
+	71,  // 33: concordat.v1.TransactionResponse.outcome:type_name -> concordat.v1.Outcome
+	73,  // 34: concordat.v1.TransactionResponse.reason:type_name -> concordat.v1.Reason
+	24,  // 35: concordat.v1.TransactionResponse.branches:type_name -> concordat.v1.BranchStatus
+	1,   // 36: concordat.v1.TransactionResponse.results:type_name -> concordat.v1.Results
+	77,  // 37: concordat.v1.TransactionResponse.attempt:type_name -> concordat.v1.Attempt
+	77,  // 38: concordat.v1.TransactionResponse.priority:type_name -> concordat.v1.Attempt
+	72,  // 39: concordat.v1.TransactionResponse.begun_at:type_name -> google.protobuf.Timestamp
+	72,  // 40: concordat.v1.TransactionResponse.decided_at:type_name -> google.protobuf.Timestamp
+	72,  // 41: concordat.v1.TransactionResponse.finished_at:type_name -> google.protobuf.Timestamp
+	2,   // 42: concordat.v1.TransactionResponse.heuristic:type_name -> concordat.v1.Heuristic
+	76,  // 43: concordat.v1.ListRequest.states:type_name -> concordat.v1.State
+	3,   // 44: concordat.v1.ListRequest.order:type_name -> concordat.v1.Order
+	70,  // 45: concordat.v1.ListRequest.min_age:type_name -> google.protobuf.Duration
+	25,  // 46: concordat.v1.ListResponse.transactions:type_name -> concordat.v1.TransactionResponse
+	76,  // 47: concordat.v1.WatchRequest.states:type_name -> concordat.v1.State
+	6,   // 48: concordat.v1.WatchEvent.kind:type_name -> concordat.v1.WatchEvent.Kind
+	25,  // 49: concordat.v1.WatchEvent.transaction:type_name -> concordat.v1.TransactionResponse
+	78,  // 50: concordat.v1.ListAlertsResponse.alerts:type_name -> concordat.v1.Alert
+	79,  // 51: concordat.v1.OutcomesRequest.branches:type_name -> concordat.v1.BranchRef
+	79,  // 52: concordat.v1.BranchOutcome.branch:type_name -> concordat.v1.BranchRef
+	7,   // 53: concordat.v1.BranchOutcome.answer:type_name -> concordat.v1.BranchOutcome.Answer
+	37,  // 54: concordat.v1.OutcomesResponse.outcomes:type_name -> concordat.v1.BranchOutcome
+	77,  // 55: concordat.v1.OutcomesResponse.floor:type_name -> concordat.v1.Attempt
+	80,  // 56: concordat.v1.ApplicationOutcomesResponse.decisions:type_name -> concordat.v1.ApplicationDecision
+	42,  // 57: concordat.v1.StatusResponse.nodes:type_name -> concordat.v1.NodeInfo
+	51,  // 58: concordat.v1.ParticipantInfo.endpoint_states:type_name -> concordat.v1.EndpointState
+	45,  // 59: concordat.v1.ParticipantInfo.database:type_name -> concordat.v1.DatabaseInfo
+	72,  // 60: concordat.v1.DatabaseInfo.cannot_tell_since:type_name -> google.protobuf.Timestamp
+	45,  // 61: concordat.v1.ListLostCommitsResponse.database:type_name -> concordat.v1.DatabaseInfo
+	48,  // 62: concordat.v1.ListLostCommitsResponse.commits:type_name -> concordat.v1.LostCommit
+	72,  // 63: concordat.v1.LostCommit.decided_at:type_name -> google.protobuf.Timestamp
+	44,  // 64: concordat.v1.ListParticipantsResponse.participants:type_name -> concordat.v1.ParticipantInfo
+	59,  // 65: concordat.v1.PauseResponse.databases:type_name -> concordat.v1.PausedDatabase
+	42,  // 66: concordat.v1.AnnounceRequest.node:type_name -> concordat.v1.NodeInfo
+	70,  // 67: concordat.v1.Report.Call.duration:type_name -> google.protobuf.Duration
+	5,   // 68: concordat.v1.Report.Call.receipt:type_name -> concordat.v1.Report.Call.Receipt
+	70,  // 69: concordat.v1.Report.Timing.waited:type_name -> google.protobuf.Duration
+	70,  // 70: concordat.v1.Report.Timing.last_run:type_name -> google.protobuf.Duration
+	70,  // 71: concordat.v1.Report.Timing.in_calls:type_name -> google.protobuf.Duration
+	9,   // 72: concordat.v1.Coordinator.Submit:input_type -> concordat.v1.SubmitRequest
+	19,  // 73: concordat.v1.Coordinator.Get:input_type -> concordat.v1.GetRequest
+	20,  // 74: concordat.v1.Coordinator.Check:input_type -> concordat.v1.CheckRequest
+	26,  // 75: concordat.v1.Coordinator.List:input_type -> concordat.v1.ListRequest
+	28,  // 76: concordat.v1.Coordinator.Watch:input_type -> concordat.v1.WatchRequest
+	22,  // 77: concordat.v1.Coordinator.Abort:input_type -> concordat.v1.AbortRequest
+	10,  // 78: concordat.v1.Coordinator.Release:input_type -> concordat.v1.ReleaseRequest
+	13,  // 79: concordat.v1.Coordinator.Report:input_type -> concordat.v1.ReportRequest
+	15,  // 80: concordat.v1.Coordinator.ListReports:input_type -> concordat.v1.ListReportsRequest
+	23,  // 81: concordat.v1.Coordinator.Resolve:input_type -> concordat.v1.ResolveRequest
+	30,  // 82: concordat.v1.Coordinator.Retry:input_type -> concordat.v1.RetryRequest
+	36,  // 83: concordat.v1.Coordinator.Outcomes:input_type -> concordat.v1.OutcomesRequest
+	39,  // 84: concordat.v1.Coordinator.ApplicationOutcomes:input_type -> concordat.v1.ApplicationOutcomesRequest
+	81,  // 85: concordat.v1.Coordinator.ReportWaits:input_type -> concordat.v1.ReportWaitsRequest
+	41,  // 86: concordat.v1.Cluster.Status:input_type -> concordat.v1.StatusRequest
+	52,  // 87: concordat.v1.Cluster.ListParticipants:input_type -> concordat.v1.ListParticipantsRequest
+	82,  // 88: concordat.v1.Cluster.ListPrepared:input_type -> concordat.v1.ListPreparedRequest
+	54,  // 89: concordat.v1.Cluster.AddParticipant:input_type -> concordat.v1.AddParticipantRequest
+	55,  // 90: concordat.v1.Cluster.RemoveParticipant:input_type -> concordat.v1.RemoveParticipantRequest
+	56,  // 91: concordat.v1.Cluster.AcknowledgeClaim:input_type -> concordat.v1.AcknowledgeClaimRequest
+	46,  // 92: concordat.v1.Cluster.ListLostCommits:input_type -> concordat.v1.ListLostCommitsRequest
+	49,  // 93: concordat.v1.Cluster.AcceptInstance:input_type -> concordat.v1.AcceptInstanceRequest
+	50,  // 94: concordat.v1.Cluster.AcknowledgeLostCommits:input_type -> concordat.v1.AcknowledgeLostCommitsRequest
+	57,  // 95: concordat.v1.Cluster.Pause:input_type -> concordat.v1.PauseRequest
+	60,  // 96: concordat.v1.Cluster.Resume:input_type -> concordat.v1.ResumeRequest
+	62,  // 97: concordat.v1.Cluster.StateHash:input_type -> concordat.v1.StateHashRequest
+	32,  // 98: concordat.v1.Cluster.ListAlerts:input_type -> concordat.v1.ListAlertsRequest
+	34,  // 99: concordat.v1.Cluster.TransferLeadership:input_type -> concordat.v1.TransferLeadershipRequest
+	64,  // 100: concordat.v1.Cluster.Announce:input_type -> concordat.v1.AnnounceRequest
+	25,  // 101: concordat.v1.Coordinator.Submit:output_type -> concordat.v1.TransactionResponse
+	25,  // 102: concordat.v1.Coordinator.Get:output_type -> concordat.v1.TransactionResponse
+	21,  // 103: concordat.v1.Coordinator.Check:output_type -> concordat.v1.CheckResponse
+	27,  // 104: concordat.v1.Coordinator.List:output_type -> concordat.v1.ListResponse
+	29,  // 105: concordat.v1.Coordinator.Watch:output_type -> concordat.v1.WatchEvent
+	25,  // 106: concordat.v1.Coordinator.Abort:output_type -> concordat.v1.TransactionResponse
+	11,  // 107: concordat.v1.Coordinator.Release:output_type -> concordat.v1.ReleaseResponse
+	14,  // 108: concordat.v1.Coordinator.Report:output_type -> concordat.v1.ReportResponse
+	16,  // 109: concordat.v1.Coordinator.ListReports:output_type -> concordat.v1.ListReportsResponse
+	25,  // 110: concordat.v1.Coordinator.Resolve:output_type -> concordat.v1.TransactionResponse
+	31,  // 111: concordat.v1.Coordinator.Retry:output_type -> concordat.v1.RetryResponse
+	38,  // 112: concordat.v1.Coordinator.Outcomes:output_type -> concordat.v1.OutcomesResponse
+	40,  // 113: concordat.v1.Coordinator.ApplicationOutcomes:output_type -> concordat.v1.ApplicationOutcomesResponse
+	83,  // 114: concordat.v1.Coordinator.ReportWaits:output_type -> concordat.v1.ReportWaitsResponse
+	43,  // 115: concordat.v1.Cluster.Status:output_type -> concordat.v1.StatusResponse
+	53,  // 116: concordat.v1.Cluster.ListParticipants:output_type -> concordat.v1.ListParticipantsResponse
+	84,  // 117: concordat.v1.Cluster.ListPrepared:output_type -> concordat.v1.ListPreparedResponse
+	44,  // 118: concordat.v1.Cluster.AddParticipant:output_type -> concordat.v1.ParticipantInfo
+	44,  // 119: concordat.v1.Cluster.RemoveParticipant:output_type -> concordat.v1.ParticipantInfo
+	44,  // 120: concordat.v1.Cluster.AcknowledgeClaim:output_type -> concordat.v1.ParticipantInfo
+	47,  // 121: concordat.v1.Cluster.ListLostCommits:output_type -> concordat.v1.ListLostCommitsResponse
+	44,  // 122: concordat.v1.Cluster.AcceptInstance:output_type -> concordat.v1.ParticipantInfo
+	44,  // 123: concordat.v1.Cluster.AcknowledgeLostCommits:output_type -> concordat.v1.ParticipantInfo
+	58,  // 124: concordat.v1.Cluster.Pause:output_type -> concordat.v1.PauseResponse
+	61,  // 125: concordat.v1.Cluster.Resume:output_type -> concordat.v1.ResumeResponse
+	63,  // 126: concordat.v1.Cluster.StateHash:output_type -> concordat.v1.StateHashResponse
+	33,  // 127: concordat.v1.Cluster.ListAlerts:output_type -> concordat.v1.ListAlertsResponse
+	35,  // 128: concordat.v1.Cluster.TransferLeadership:output_type -> concordat.v1.TransferLeadershipResponse
+	65,  // 129: concordat.v1.Cluster.Announce:output_type -> concordat.v1.AnnounceResponse
+	101, // [101:130] is the sub-list for method output_type
+	72,  // [72:101] is the sub-list for method input_type
+	72,  // [72:72] is the sub-list for extension type_name
+	72,  // [72:72] is the sub-list for extension extendee
+	0,   // [0:72] is the sub-list for field type_name
 }
 
 func init() { file_concordat_v1_coordinator_proto_init() }

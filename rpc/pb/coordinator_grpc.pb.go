@@ -65,7 +65,7 @@ type CoordinatorClient interface {
 	// Report tells the leader about an interactive transaction that has rolled back without a decision in the log, so
 	// that ListReports can show it. It logs nothing, and ignores an id that the log has.
 	Report(ctx context.Context, in *ReportRequest, opts ...grpc.CallOption) (*ReportResponse, error)
-	// ListReports returns recent interactive transactions, newest first. The leader keeps them in memory, so a failover
+	// ListReports returns recent transactions with their causes and durations, newest first. The leader keeps them in memory, so a failover
 	// empties the list. Use it for diagnosis, and Get to learn an outcome.
 	ListReports(ctx context.Context, in *ListReportsRequest, opts ...grpc.CallOption) (*ListReportsResponse, error)
 	// Resolve records an operator's manual resolution: it gives up branches, acknowledges heuristics or replaces a
@@ -270,7 +270,7 @@ type CoordinatorServer interface {
 	// Report tells the leader about an interactive transaction that has rolled back without a decision in the log, so
 	// that ListReports can show it. It logs nothing, and ignores an id that the log has.
 	Report(context.Context, *ReportRequest) (*ReportResponse, error)
-	// ListReports returns recent interactive transactions, newest first. The leader keeps them in memory, so a failover
+	// ListReports returns recent transactions with their causes and durations, newest first. The leader keeps them in memory, so a failover
 	// empties the list. Use it for diagnosis, and Get to learn an outcome.
 	ListReports(context.Context, *ListReportsRequest) (*ListReportsResponse, error)
 	// Resolve records an operator's manual resolution: it gives up branches, acknowledges heuristics or replaces a

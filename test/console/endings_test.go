@@ -34,7 +34,7 @@ import (
 // story is one way in which a transaction can end, and what every view must say about it.
 type story struct {
 	name   string
-	report *pb.Report
+	report *pb.Report // nil for a submitted transaction
 	// payload makes the caller submit the transaction. Otherwise it reports a rollback.
 	payload string
 
@@ -44,7 +44,7 @@ type story struct {
 	advice string
 }
 
-const abandoned = "(abandoned)"
+const abandoned, unnamed = "(abandoned)", ending.Submitted
 
 func stories() []story {
 	s := func(n time.Duration) *durationpb.Duration { return durationpb.New(n * time.Second) }
@@ -53,6 +53,10 @@ func stories() []story {
 		for _, status := range statuses {
 			r.Calls = append(r.Calls, &pb.Report_Call{Service: "payments", Status: status})
 		}
+		return r
+	}
+	withError := func(name string, r *pb.Report) *pb.Report {
+		r.ErrorName = name
 		return r
 	}
 	at := func(failure pb.Report_Failure) *pb.Report { return &pb.Report{Failure: failure, Participant: "seats"} }
@@ -73,10 +77,13 @@ func stories() []story {
 		callersLog, servicesLog = "in the caller's output or log", "Read the log of the service payments"
 	)
 	return []story{
-		{"commit", &pb.Report{}, read, commit, "", unknown, ""},
+		{"commit", nil, read, commit, "", unknown, ""},
 		{"cured", &pb.Report{Retries: 1, Failure: pb.Report_DEADLOCK, Participant: "seats"}, read, commit, "DEADLOCK at seats", participant, "same order"},
-		{"condition", &pb.Report{}, soldOut, rollback, "CONDITION at seats", participant, "condition in the payload"},
-		{"invalid", &pb.Report{}, invalid, fault, "INVALID at seats", participant, "does not understand"},
+		{"condition", nil, soldOut, rollback, "CONDITION at seats", participant, "condition in the payload"},
+		{"invalid", nil, invalid, fault, "INVALID at seats", participant, "does not understand"},
+		{unnamed, nil, invalid, fault, "INVALID at seats", participant, "does not understand"},
+		{"refused", withError("transaction-control", after(pb.Report_ROLLBACK_ONLY)), "", fault, "ROLLBACK_ONLY [transaction-control]", unknown, "#transaction-control"},
+		{"replaced", withError("cannot-prepare", after(pb.Report_ROLLBACK_ONLY, 500)), "", fault, "SERVICE_ERROR at payments [cannot-prepare]", service, servicesLog},
 		{"own-error", after(pb.Report_APPLICATION_ERROR, 500, 200), "", rollback, "APPLICATION_ERROR in the caller", caller, callersLog},
 		{"declined", after(pb.Report_APPLICATION_ERROR, 402, 0), "", rollback, "APPLICATION_ERROR in the caller", caller, callersLog},
 		{"canceled", after(pb.Report_CANCELED, 200), "", rollback, "CANCELED in the caller", caller, "canceled the transaction"},
@@ -109,7 +116,7 @@ func (s story) caller() string {
 	if s.name == abandoned {
 		return "(unknown)"
 	}
-	return "operator/" + s.name
+	return "operator/" + strings.Trim(s.name, "()")
 }
 
 // withoutCertificate lets a token name the caller.
@@ -126,12 +133,21 @@ func (f fixture) play(s story, id, token string, ledger *pgx.Conn) {
 		return
 	}
 
-	s.report.Name = s.name
-	report := protojson.MarshalOptions{UseProtoNames: true}.Format(s.report)
-	path, body := "/v1/transactions/"+id+":report", fmt.Sprintf(`{"report": %s}`, report)
+	var description string
+	switch {
+	case s.report != nil:
+		s.report.Name = s.name
+		description = `"report": ` + protojson.MarshalOptions{UseProtoNames: true}.Format(s.report)
+	case s.name == unnamed:
+		description = `"name": ""`
+	default:
+		description = fmt.Sprintf(`"name": %q`, s.name)
+	}
+
+	path, body := "/v1/transactions/"+id+":report", "{"+description+"}"
 	if s.payload != "" {
 		path = "/v1/transactions"
-		body = fmt.Sprintf(`{"id": %q, "timeout": "60s", "branches": [{"participant": "seats", "payload": %s}], "report": %s}`, id, s.payload, report)
+		body = fmt.Sprintf(`{"id": %q, "timeout": "60s", "wait": "COMPLETED", "branches": [{"participant": "seats", "payload": %s}], %s}`, id, s.payload, description)
 	}
 	response := cluster.RequestWith(f.t.Context(), withoutCertificate(), http.MethodPost, f.URL(f.Nodes[0])+path, http.Header{"Authorization": {"Bearer " + token}}, body)
 	if response.Err != nil || response.Status != http.StatusOK && !strings.Contains(response.Body, "ABORT") {
@@ -188,16 +204,22 @@ func TestEndings(t *testing.T) {
 	p := f.openNode(f.Nodes[0], "viewer/ann")
 
 	outages := map[string]string{} // by caller
+	advised := map[string]bool{}   // the commands in the alerts
 	eventually.True(t, "every fault raises its alert", func() bool {
 		alerts, err := f.Client.ListAlerts(t.Context())
 		must(t, err)
 		for _, a := range alerts.GetAlerts() {
+			if a.GetName() == "outage" || a.GetName() == "failing_transactions" {
+				for _, match := range regexp.MustCompile(`'concordat ([^']+)'`).FindAllStringSubmatch(a.GetAction(), -1) {
+					advised[match[1]] = true
+				}
+			}
 			if a.GetName() == "outage" {
 				outages[a.GetCaller()] = strings.ReplaceAll(a.GetSummary(), `"`, "")
 			}
 		}
 
-		isDone := true
+		isDone := advised["tx list --failed --name NAME"]
 		for _, s := range all {
 			id := rand.Text()
 			first[s.name] = cmp.Or(first[s.name], id)
@@ -241,6 +263,15 @@ func TestEndings(t *testing.T) {
 		want("tx stats", stats, `^%s +%s +\S+ +%s +%s!? .* %s \S+ ago +%s$`, s.name, s.caller(), commits, faults, s.result, cmp.Or(faultCause, "-"))
 		want("Overview", overview, `^%s\|%s\|[^|]+\|%s\|%s\|[^|]+\|%s$`, s.name, s.caller(), commits, faults, cmp.Or(inWords(faultCause), "–"))
 
+		for command := range advised {
+			if args := strings.Fields(strings.Replace(command, "NAME", s.name, 1)); s.result == ending.Fault && args[1] == "list" {
+				if !slices.Contains(args, "--name") { // all stories fail at once
+					args = append(args, "--limit", "1000")
+				}
+				want(command, f.command(args...), `^\S+ +(ABORTED|ROLLED_BACK) +\S+ +%s .* %s  `, cmp.Or(strings.TrimPrefix(s.name, abandoned), "-"), s.cause)
+			}
+		}
+
 		listed := strings.Split(f.command("tx", "list", "--name", s.name, "--limit", "1"), "\n")[1]
 		want("tx list", listed, `  %s  `, cmp.Or(s.cause, "-"))
 		id := strings.Fields(listed)[0]
@@ -262,8 +293,33 @@ func TestEndings(t *testing.T) {
 
 		// The filter by the participant or service at fault must keep the transaction.
 		p.visit("transactions?reports=true&name=" + url.QueryEscape(s.name) + "&participant=" + e.Ending.Dependency)
-		want("the console's list", eval[string](p, `document.querySelector('td[data-title=Problem]')?.textContent ?? ''`), `^%s($|,| \()`, cmp.Or(inWords(s.cause), "–"))
+		want("the console's list", eval[string](p, `document.querySelector('td[data-title=Problem]')?.textContent ?? ''`), `^%s($|[,:]| \()`, cmp.Or(inWords(s.cause), "–"))
 		p.visit("transaction?id="+id, "Result"+inWords(string(s.result)), inWords(s.cause), s.advice)
+	}
+
+	f.checkUndelivered(p)
+}
+
+// checkUndelivered leaves a commit undelivered, and expects its present state under every filter that selects it.
+func (f fixture) checkUndelivered(p *page) {
+	f.report = &pb.Report{Name: "undelivered"}
+	f.leaveInDoubt("stuck")
+
+	const row = `[...document.querySelectorAll('tr')].find((tr) => tr.querySelector('a[href$="id=stuck"]'))?.textContent ?? ''`
+	for _, filter := range []string{"", "state=unfinished", "participant=payments", "reports=true&name=undelivered", "min_duration=1s", "min_duration=1s&participant=payments"} {
+		p.visit("transactions?" + filter)
+		eventually.True(f.t, "the row under "+filter+" waits for payments", func() bool {
+			text := eval[string](p, row)
+			if strings.Contains(text, "Committed") {
+				f.t.Fatalf("the row under %s is %q", filter, text)
+			}
+			return strings.Contains(text, "Committing") && strings.Contains(text, "Waiting for payments")
+		})
+	}
+	for _, filter := range []string{"--unfinished", "--name=undelivered", "--slower-than=1s"} {
+		if listed := f.command("tx", "list", filter); !regexp.MustCompile(`(?m)^stuck +COMMITTING `).MatchString(listed) {
+			f.t.Errorf("tx list %s prints:\n%s", filter, listed)
+		}
 	}
 }
 

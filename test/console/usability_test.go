@@ -170,7 +170,7 @@ func TestReading(t *testing.T) {
 	// Names stay as they were typed, except for what could hide or reorder text.
 	shown := append(slices.Clone(names), "evil\ufffd\ufffd")
 	p.visit("overview?names=all", append(shown, "99.6%0.4%")...)
-	for _, output := range []string{f.command("tx", "stats"), f.command("tx", "list", "--interactive")} {
+	for _, output := range []string{f.command("tx", "stats"), f.command("tx", "list", "--slower-than", "0s")} {
 		for _, name := range shown {
 			if !strings.Contains(output, name) {
 				t.Errorf("%q is not in\n%s", name, output)

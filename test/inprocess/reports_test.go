@@ -24,6 +24,7 @@ func (env *testEnv) report(caller pb.CoordinatorClient, id string, report *pb.Re
 
 func (env *testEnv) wantInteractive(req *pb.ListReportsRequest, want ...string) {
 	env.t.Helper()
+	env.awaitFinished()
 	list, _, err := explain.ListInteractive(env.ctx(), env.client, req)
 	var got []string
 	for _, i := range list {
@@ -67,8 +68,8 @@ func TestReports(t *testing.T) {
 		env.step("a report cannot contradict the log, whichever comes first", func() {
 			env.must(env.report(web, "web-3", deadlock))
 			env.wantInteractive(&pb.ListReportsRequest{Id: "web-3"}, "web-3 COMMITTED operator/admin")
-			env.mustCommit(env.begin("web-1", "bank").request())
-			env.wantInteractive(&pb.ListReportsRequest{Id: "web-1"}, "web-1 COMMITTED client/web DEADLOCK shop")
+			env.mustCommit(reporting(env.begin("web-1", "bank").request(), nil))
+			env.wantInteractive(&pb.ListReportsRequest{Id: "web-1"}, "web-1 COMMITTED operator/admin", "web-1 COMMITTED client/web DEADLOCK shop")
 		})
 		env.step("each kind of failure has its own advice", func() {
 			advice := map[string]bool{}

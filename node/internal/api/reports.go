@@ -3,6 +3,7 @@ package api
 import (
 	"cmp"
 	"context"
+	"slices"
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/node/internal/coordinator"
@@ -23,7 +24,7 @@ func (s *Server) Report(ctx context.Context, req *pb.ReportRequest) (*pb.ReportR
 	})
 }
 
-// ListReports returns the recent interactive transactions that the caller may see.
+// ListReports returns the recent transactions that the caller may see.
 func (s *Server) ListReports(ctx context.Context, req *pb.ListReportsRequest) (*pb.ListReportsResponse, error) {
 	err := cmp.Or(
 		checkOptional(fsm.CheckID, "id", req.GetId()),
@@ -39,10 +40,35 @@ func (s *Server) ListReports(ctx context.Context, req *pb.ListReportsRequest) (*
 	return atLeaderOnce(ctx, s, pb.Coordinator_ListReports_FullMethodName, req, func(l *coordinator.Leadership) (out *pb.ListReportsResponse, err error) {
 		err = s.scan(ctx, func() error {
 			out = l.Reports.List(access.CallerOf(ctx), req)
+			for _, t := range out.GetTransactions() {
+				s.addRecord(access.CallerOf(ctx), t)
+			}
+			if n := fitCount(out.GetTransactions(), maxListBytes); n < len(out.GetTransactions()) {
+				out.Transactions, out.More = out.GetTransactions()[:n], true
+			}
 			return nil
 		})
 		return out, err
 	})
+}
+
+// addRecord adds the present state of a reported transaction, if the log has its id.
+func (s *Server) addRecord(caller *access.Caller, t *pb.ReportedTransaction) {
+	rec := view(s, func(m *fsm.Machine) *fsm.Txn { return m.TxnOrOutcome(t.GetId()) })
+	if rec == nil {
+		return
+	}
+
+	t.Transaction = s.listed(rec, s.Since())
+	t.Transaction.Results = pb.Results_RESULTS_UNSPECIFIED
+	for _, b := range t.GetTransaction().GetBranches() {
+		b.Result = nil
+		if fsm.Settled(b.GetSettled()).NeedsOperator() && caller.SeesParticipant(b.GetParticipant()) {
+			t.Doubtful = append(t.Doubtful, b.GetParticipant())
+		}
+	}
+	slices.Sort(t.GetDoubtful())
+	t.Doubtful = slices.Compact(t.GetDoubtful())
 }
 
 // NameStatistics returns the leader's statistics for each caller and transaction name.

@@ -15,6 +15,7 @@ import (
 	"github.com/concordat-tx/concordat/node/internal/coordinator"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/deadlocks"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/history"
+	"github.com/concordat-tx/concordat/node/internal/coordinator/reports"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/access"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -132,9 +133,8 @@ func (s *Server) List(ctx context.Context, req *pb.ListRequest) (*pb.ListRespons
 	if err := cmp.Or(checkList(req), s.checkHasState()); err != nil {
 		return nil, err
 	}
-	query := listQuery(req, access.CallerOf(ctx), s.Cluster.Wall())
 	out := &pb.ListResponse{}
-	err := s.scan(ctx, func() error { return s.list(query, out) })
+	err := s.scan(ctx, func() error { return s.list(req, access.CallerOf(ctx), out) })
 	unfinished := func(t *pb.TransactionResponse) bool {
 		return t.GetState() == pb.State_STATE_PREPARING || len(t.GetPending()) > 0
 	}
@@ -157,9 +157,10 @@ func (s *Server) scan(ctx context.Context, work func() error) error {
 }
 
 // list fills out with one page.
-func (s *Server) list(query fsm.ListQuery, out *pb.ListResponse) error {
+func (s *Server) list(req *pb.ListRequest, caller *access.Caller, out *pb.ListResponse) error {
 	var snapshot *fsm.Snapshot
 	s.Replica.View(func(m *fsm.Machine) { snapshot, out.Index = m.Snapshot(), fsm.Since(m.Generation(), m.Index()) })
+	query := listQuery(req, caller, snapshot, s.Cluster.Wall())
 	if query.After != "" && !query.OnlyLive {
 		query.Sorted = s.sorted.of(snapshot, query.Order)
 	}
@@ -168,11 +169,7 @@ func (s *Server) list(query fsm.ListQuery, out *pb.ListResponse) error {
 		return err
 	}
 	for _, t := range list {
-		r := s.response(t, out.GetIndex())
-		r.Name = new(t.Name)
-		r.Caller = new(t.Submitter)
-		s.addProgress(r)
-		out.Transactions = append(out.Transactions, r)
+		out.Transactions = append(out.Transactions, s.listed(t, out.GetIndex()))
 	}
 	if n := fitCount(out.GetTransactions(), maxListBytes); more || n < len(list) {
 		out.Transactions = out.GetTransactions()[:n]
@@ -182,8 +179,17 @@ func (s *Server) list(query fsm.ListQuery, out *pb.ListResponse) error {
 	return nil
 }
 
+// listed converts a record for a list.
+func (s *Server) listed(t *fsm.Txn, index uint64) *pb.TransactionResponse {
+	r := s.response(t, index)
+	r.Name = new(t.Name)
+	r.Caller = new(t.Submitter)
+	s.addProgress(r)
+	return r
+}
+
 // fitCount returns how many leading transactions fit into limit bytes. The first one always counts.
-func fitCount(list []*pb.TransactionResponse, limit int) int {
+func fitCount[M proto.Message](list []M, limit int) int {
 	for i, t := range list {
 		if limit -= proto.Size(t); limit < 0 {
 			return max(i, 1)
@@ -207,19 +213,20 @@ func checkMinimum(field string, d *durationpb.Duration) error {
 }
 
 // listQuery converts req to a query. Ages are relative to now.
-func listQuery(req *pb.ListRequest, caller *access.Caller, now time.Time) fsm.ListQuery {
+func listQuery(req *pb.ListRequest, caller *access.Caller, snapshot *fsm.Snapshot, now time.Time) fsm.ListQuery {
 	q := fsm.ListQuery{Order: fsm.Order(req.GetOrder()), After: req.GetAfter(), Limit: cmp.Or(int(req.GetLimit()), defaultList)}
 	youngest := int64(math.MaxInt64) // latest begin time that matches
 	if req.GetMinAge() != nil {
 		youngest = now.Add(-req.GetMinAge().AsDuration()).UnixMilli()
 	}
 	finished := func(s pb.State) bool { return fsm.State(s).Finished() || s == pb.State_STATE_MAY_HAVE_COMMITTED }
-	q.OnlyLive = req.GetUnfinished() || req.GetNeedsOperator() || len(req.GetStates()) > 0 && !slices.ContainsFunc(req.GetStates(), finished)
+	mayBeLost := req.GetNeedsOperator() && snapshot.HasListedLosses() // a lost commit is among the finished records
+	q.OnlyLive = req.GetUnfinished() || req.GetNeedsOperator() && !mayBeLost || len(req.GetStates()) > 0 && !slices.ContainsFunc(req.GetStates(), finished)
 	q.Match = func(t *fsm.Txn) bool {
 		return caller.SeesID(t.ID) && matches(req, t, t.State) &&
-			(req.GetName() == "" || req.GetName() == t.Name) &&
-			(!req.GetNeedsOperator() || t.NeedsOperator()) &&
-			(!req.GetHeuristic() || t.Heuristic() != fsm.NoHeuristic) &&
+			(req.GetName() == "" || req.GetName() == reports.NameOf(t)) &&
+			(!req.GetNeedsOperator() || snapshot.WithLosses(t).NeedsOperator()) &&
+			(!req.GetHeuristic() || snapshot.WithLosses(t).Heuristic() != fsm.NoHeuristic) &&
 			(!req.GetUnfinished() || !t.State.Finished()) && t.BegunMS <= youngest
 	}
 	return q

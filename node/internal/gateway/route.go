@@ -46,7 +46,7 @@ var routes = []*route{
 	newRoute(route{method: "POST", path: "/v1/transactions/{id}:resolve", rpc: pb.Coordinator_Resolve_FullMethodName, summary: "resolve a transaction manually"}),
 	newRoute(route{method: "POST", path: "/v1/transactions/{id}:retry", rpc: pb.Coordinator_Retry_FullMethodName, summary: "retry a transaction's calls now", bodyless: true}),
 	newRoute(route{method: "GET", path: "/v1/transactions:watch", rpc: pb.Coordinator_Watch_FullMethodName, summary: "stream state changes as server-sent events"}),
-	newRoute(route{method: "GET", path: "/v1/reports", rpc: pb.Coordinator_ListReports_FullMethodName, summary: "list recent interactive transactions"}),
+	newRoute(route{method: "GET", path: "/v1/reports", rpc: pb.Coordinator_ListReports_FullMethodName, summary: "list recent transactions"}),
 	newRoute(route{method: "GET", path: "/v1/participants", rpc: pb.Cluster_ListParticipants_FullMethodName, summary: "list the participants"}),
 	newRoute(route{method: "POST", path: "/v1/participants", rpc: pb.Cluster_AddParticipant_FullMethodName, summary: "register a participant, or change its endpoints"}),
 	newRoute(route{method: "DELETE", path: "/v1/participants/{name}", rpc: pb.Cluster_RemoveParticipant_FullMethodName, summary: "drain and remove a participant"}),

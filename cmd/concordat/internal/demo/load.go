@@ -75,7 +75,7 @@ func (c *cluster) book(ctx context.Context, timeout *durationpb.Duration) result
 	customer := 1 + rand.IntN(customers)
 	flight := 1 + rand.IntN(flights)
 	b := booking{bookingID(c.bookings.Add(1)), customerName(customer), flightName(flight), int64(100 + flight)}
-	req := &pb.SubmitRequest{Id: &b.id, Timeout: timeout}
+	req := &pb.SubmitRequest{Id: &b.id, Name: "book a seat", Timeout: timeout}
 	for _, name := range participants {
 		req.Branches = append(req.Branches, &pb.Branch{Participant: name, Payload: c.stores[name].branch(b)})
 	}

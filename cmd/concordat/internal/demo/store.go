@@ -35,7 +35,7 @@ func (s *store) load(ctx context.Context, balances map[string]int64) error {
 		ops = append(ops, kvop.Op{Kind: kvop.Put, Key: name, Value: kvop.Number(amount)})
 	}
 	resp, err := s.client.Submit(ctx, &pb.SubmitRequest{
-		Wait: pb.Wait_COMPLETED, Branches: []*pb.Branch{{Participant: s.participant, Payload: kvop.Encode(ops)}},
+		Name: "set balances", Wait: pb.Wait_COMPLETED, Branches: []*pb.Branch{{Participant: s.participant, Payload: kvop.Encode(ops)}},
 	})
 	if err == nil && resp.GetOutcome() != pb.Outcome_COMMIT {
 		err = fmt.Errorf("aborted: %s", resp.GetReason())

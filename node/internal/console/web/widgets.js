@@ -41,13 +41,12 @@ export function badge(tone, text) {
 }
 
 const stateTones = {
-  STATE_PREPARING: 'info', STATE_COMMITTING: 'warn', STATE_ABORTING: 'warn', STATE_COMMITTED: 'good', STATE_MAY_HAVE_COMMITTED: 'bad',
-  RUNNING: 'info', SPLIT: 'bad',
+  PREPARING: 'info', COMMITTING: 'warn', ABORTING: 'warn', COMMITTED: 'good', MAY_HAVE_COMMITTED: 'bad', RUNNING: 'info', SPLIT: 'bad',
 };
 
 // isDoubtful means that a participant may not have applied the decision.
 export function stateBadge(state, isDoubtful, suffix) {
-  return badge(isDoubtful ? 'warn' : stateTones[state] ?? 'quiet', [format.words(state), suffix]);
+  return badge(isDoubtful ? 'warn' : stateTones[state.replace(/^STATE_/, '')] ?? 'quiet', [format.words(state), suffix]);
 }
 
 export function roleBadge({ statistics, voter }) {

@@ -157,7 +157,7 @@ func (s *streak) describe() string {
 	if dependency != "" {
 		dependency = quote(dependency)
 	}
-	return fmt.Sprintf("%d faults in %d transactions, most recently %s", s.faults, s.total, ending.Describe(s.lastCause.Kind, dependency))
+	return fmt.Sprintf("%d faults in %d transactions, most recently %s", s.faults, s.total, ending.Ending{Cause: s.lastCause.Kind, Dependency: dependency, ErrorName: s.lastError})
 }
 
 // quote leaves a name as it was typed, so that a search finds it. The name has no control characters. It cannot end its

@@ -34,6 +34,7 @@ type streak struct {
 	faults, total uint64
 	lastFault     clock
 	lastCause     Cause
+	lastError     string // its ErrorName
 
 	// isHigh means that the score has been high, first at highSince and most recently at lastHigh.
 	isHigh              bool
@@ -57,7 +58,7 @@ func (s *streak) add(e Ending, w weight, now clock) {
 
 	s.faults += uint64(e.Count)
 	s.lastFault = now
-	s.lastCause = e.Cause
+	s.lastCause, s.lastError = e.Cause, e.ErrorName
 	s.score = min(s.score+w*int64(e.Count), w*maxFaults)
 	if s.score < w*highFaults {
 		return

@@ -15,9 +15,8 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// The names that the leader gives. A caller that uses one of them affects only its own rows.
+// The names that the leader gives, besides ending.Submitted. A caller that uses one of them affects only its own rows.
 const (
-	Submitted = "(submitted)" // the transactions that consist only of payloads
 	Abandoned = "(abandoned)" // the runs whose callers have died; their caller is Unknown
 	Unnamed   = "(unnamed)"   // the interactive transactions without a reported name
 	Unknown   = "(unknown)"
@@ -26,7 +25,7 @@ const (
 
 const (
 	// A new name beyond one of these limits is counted as Other. It never takes the place of another, so a caller with
-	// too many names loses only its own. Beyond maxNames, a caller that has a row can still get one for Submitted
+	// too many names loses only its own. Beyond maxNames, a caller that has a row can still get one for ending.Submitted
 	// and one for Other.
 	maxNamesPerCaller, maxNames = 100, 500
 	// maxDependencies limits the combinations of a cause and a dependency for each name in the same way.
@@ -47,10 +46,12 @@ type Cause struct {
 // Ending describes one transaction, or several that have ended in the same way.
 type Ending struct {
 	Key
-	Result   ending.Result
-	Cause    Cause         // only of a Fault
-	Duration time.Duration // 0 if it is unknown
-	Count    uint32
+	Result ending.Result
+	Cause  Cause // only of a Fault
+	// ErrorName is not part of the Cause, because the caller chooses it. Only the latest of each cause is kept.
+	ErrorName string
+	Duration  time.Duration // 0 if it is unknown
+	Count     uint32
 	// Participants, each named once, are those at which it had a branch. Abandoned runs are compared with their other transactions.
 	Participants []string
 }
@@ -86,6 +87,7 @@ type row struct {
 // causeCount counts the faults of a row that have one cause.
 type causeCount struct {
 	lastSeen   clock
+	lastError  string // its ErrorName
 	total      prometheus.Counter
 	lastMinute window[uint64]
 }
@@ -123,7 +125,7 @@ func (t *Table) Add(e Ending) (isSample bool) {
 		r.rollbacks.Add(float64(e.Count))
 	case ending.Fault:
 		c := t.countFor(r, e.Cause)
-		c.lastSeen = now
+		c.lastSeen, c.lastError = now, e.ErrorName
 		c.total.Add(float64(e.Count))
 		*c.lastMinute.at(now) += uint64(e.Count)
 	}
@@ -141,7 +143,7 @@ func (t *Table) rowFor(key Key) *row {
 	case key.Caller == Unknown:
 	case isFull && t.rowsOf[key.Caller] == 0:
 		key = Key{Other, Other}
-	case key.Name == Submitted:
+	case key.Name == ending.Submitted:
 	case isFull, t.rowsOf[key.Caller] >= maxNamesPerCaller:
 		key.Name = Other
 	}
@@ -272,7 +274,7 @@ func (r *row) statistics(now clock, alertAfter time.Duration) *pb.NameStatistics
 		}
 		if faults > most {
 			most = faults
-			out.Cause, out.Dependency = cause.Kind, cause.Dependency
+			out.Cause, out.Dependency, out.ErrorName = cause.Kind, cause.Dependency, r.causes[cause].lastError
 		}
 	}
 	return out

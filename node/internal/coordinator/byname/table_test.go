@@ -161,7 +161,7 @@ func TestNamesAreBounded(t *testing.T) {
 			t.Errorf("%d transactions are counted as %s", excess, Other)
 		}
 
-		refund, submitted := Key{checkout.Caller, "refund"}, Key{"client/greedy", Submitted}
+		refund, submitted := Key{checkout.Caller, "refund"}, Key{"client/greedy", ending.Submitted}
 		f.end(refund, ending.Commit)
 		f.end(submitted, ending.Commit)
 		if f.row(checkout) == nil || f.row(refund) == nil || f.row(submitted) == nil {

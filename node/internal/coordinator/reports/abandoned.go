@@ -40,7 +40,7 @@ func (s *Store) NoteAbandoned(participant, id, run string) {
 	// The caller's report can arrive although its Release was lost. It then names no run.
 	isSame := func(r *reported) bool { return r.id == id && (r.run == run || r.run == "") }
 	isReleased := func(r release) bool { return r.id == id && r.run == run }
-	if len(a.latest.Find(1, isSame))+len(s.rolledBack.Find(1, isSame))+len(s.released.Find(1, isReleased)) > 0 {
+	if len(a.latest.Find(1, isSame))+len(s.faults.Find(1, isSame))+len(s.rolledBack.Find(1, isSame))+len(s.released.Find(1, isReleased)) > 0 {
 		return
 	}
 

@@ -3,6 +3,9 @@ package reports
 import (
 	"cmp"
 	"slices"
+	"time"
+
+	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/concordat-tx/concordat/internal/ending"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/byname"
@@ -20,9 +23,24 @@ func (r *reported) ending() ending.Ending {
 	return ending.Of(cmp.Or(r.outcome, pb.Outcome_ABORT), r.reason, r.report)
 }
 
-func (r *reported) spent() ending.Spent { return ending.TimeOf(r.report, r.commitTook) }
+// timing returns the fields from which ending.TimeOf divides the time until the decision.
+func (r *reported) timing() *pb.ReportedTransaction {
+	t := &pb.ReportedTransaction{Report: r.report, SlowVoter: r.slowVote.Participant}
+	if r.outcome != pb.Outcome_OUTCOME_UNSPECIFIED {
+		t.CommitDuration = durationpb.New(r.commitTook)
+	}
+	if t.GetSlowVoter() != "" {
+		t.VoteDuration = durationpb.New(r.slowVote.Waited)
+	}
+	return t
+}
 
-func (r *reported) isSlow() bool { return r.spent().Total() >= ending.Slow }
+// duration returns the time until the decision or the rollback.
+func (r *reported) duration() time.Duration {
+	return r.report.GetDuration().AsDuration() + r.commitTook
+}
+
+func (r *reported) isSlow() bool { return r.duration() >= ending.Slow }
 
 // key returns the row in which r is counted.
 func (r *reported) key() byname.Key {
@@ -47,7 +65,7 @@ func (s *Store) count(r *reported) (isSample bool) {
 	}
 	return s.ByName.Add(byname.Ending{
 		Key: r.key(), Result: e.Result, Cause: byname.Cause{Kind: e.Cause, Dependency: e.Dependency},
-		Duration: r.spent().Total(), Count: 1, Participants: r.participants,
+		ErrorName: e.ErrorName, Duration: r.duration(), Count: 1, Participants: r.participants,
 	})
 }
 

@@ -125,19 +125,22 @@ func (l *endingLog) write(r *reported) {
 
 	text("cause", e.Cause)
 	text("dependency", e.Dependency)
+	text("error_name", e.ErrorName)
 	text("party", string(e.Party))
 	text("participants", strings.Join(r.participants, ","))
 	if retries := r.report.GetRetries(); retries > 0 {
 		fields = append(fields, "retries", retries)
 	}
 
-	spent := r.spent()
+	spent := ending.TimeOf(r.timing())
 	milliseconds("duration_ms", spent.Total())
 	milliseconds("waiting_ms", spent.Waiting)
 	milliseconds("earlier_runs_ms", spent.EarlierRuns)
 	milliseconds("calls_ms", spent.Calls)
 	milliseconds("own_code_ms", spent.OwnCode)
 	milliseconds("commit_ms", spent.Commit)
+	milliseconds("vote_ms", spent.Vote)
+	text("slow_voter", spent.Voter)
 
 	var calls []string
 	for _, call := range r.report.GetCalls() {

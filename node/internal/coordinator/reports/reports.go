@@ -1,8 +1,7 @@
 package reports
 
 import (
-	"cmp"
-	"slices"
+	"regexp"
 	"strings"
 	"sync/atomic"
 	"time"
@@ -11,9 +10,8 @@ import (
 
 	"github.com/hashicorp/go-hclog"
 	"google.golang.org/protobuf/types/known/durationpb"
-	"google.golang.org/protobuf/types/known/timestamppb"
 
-	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/internal/ending"
 	"github.com/concordat-tx/concordat/internal/receipt"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/byname"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/deadlocks"
@@ -31,17 +29,20 @@ import (
 // A caller that dies sends none, so the leader adds one when an agent finds the branches of such a run.
 
 const (
-	// The leader keeps this many reports of each caller. Transactions that rolled back, that committed after a retry and
-	// that committed at once have separate lists, so that the frequent kinds do not displace the rare ones.
+	// The leader keeps this many reports of each caller. Faults, rollbacks, commits after a retry and other commits have
+	// separate lists, so that the frequent kinds do not displace the rare ones.
 	keptRollbacks, keptRetries, keptCommits = 250, 250, 100
-	// Slow commits and a sample of each name's commits have lists too, for the same reason.
+	// Slow commits, slow deliveries and a sample of each name's commits have lists too, for the same reason.
 	keptSlow, keptSamples = 250, 250
 
 	maxReportName     = 100 // characters
 	maxReportDuration = 24 * time.Hour
 	maxReportCalls    = 16
 	maxCallService    = 64 // bytes
+	maxErrorName      = 48 // bytes
 )
+
+var errorNamePattern = regexp.MustCompile(`^[a-z][a-z0-9]*(-[a-z0-9]+)*$`)
 
 // Deps is what a Store needs.
 type Deps struct {
@@ -63,18 +64,19 @@ type Store struct {
 	abandoned abandonedRuns
 	lines     *endingLog
 
-	rolledBack, retried, slow, committed, sampled recent.List[*reported] // by caller
-	slowSubmitted                                 recent.List[*reported] // by caller; listed only on request
-	released                                      recent.List[release]   // by caller
+	// These lists are by caller.
+	faults, rolledBack, retried, slow, slowlyDelivered, committed, sampled recent.List[*reported]
+	released                                                               recent.List[release]
 }
 
 // New returns an empty Store.
 func New(d Deps) *Store {
 	s := &Store{Deps: d, lines: newEndingLog(d.Log)}
+	s.faults.PerCaller = keptRollbacks
 	s.rolledBack.PerCaller = keptRollbacks
 	s.retried.PerCaller = keptRetries
 	s.slow.PerCaller = keptSlow
-	s.slowSubmitted.PerCaller = keptSlow
+	s.slowlyDelivered.PerCaller = keptSlow
 	s.committed.PerCaller = keptCommits
 	s.sampled.PerCaller = keptSamples
 	s.abandoned.latest.PerCaller = keptRollbacks
@@ -98,7 +100,7 @@ func (s *Store) Close() {
 	s.lines.flush()
 }
 
-// reported is a report with what the leader knew when it arrived. Only isWithdrawn changes.
+// reported is a report with what the leader knew when it arrived. Only its atomic fields change.
 type reported struct {
 	id, caller string // the caller of an abandoned run is unknown
 	report     *pb.Report
@@ -114,7 +116,9 @@ type reported struct {
 	outcome     pb.Outcome
 	reason      *pb.Reason
 	commitTook  time.Duration
-	isSubmitted bool // it is not interactive
+	slowVote    Vote                          // zero unless it explains a slow commit
+	isSubmitted bool                          // it is not interactive
+	delivery    atomic.Pointer[time.Duration] // nil while a branch awaits the decision
 }
 
 // release says where a run had prepared work when its caller gave it up. A report does not name these databases, but
@@ -137,11 +141,15 @@ func (s *Store) NoteRelease(caller *access.Caller, id, run string, participants 
 	s.abandoned.noteCallerLives(id, run)
 }
 
-// Clean returns the valid parts of a report, without its counts. The result has a bounded size, and is safe to print on a terminal.
-func (s *Store) Clean(caller *access.Caller, r *pb.Report) *pb.Report {
-	clean := &pb.Report{Name: cleanName(r.GetName()), Duration: cleanDuration(r.GetDuration()), Retries: r.GetRetries()}
+// Clean returns the valid parts of a report, which may be nil, with the given name and without its counts. The result has
+// a bounded size, and is safe to print on a terminal.
+func (s *Store) Clean(caller *access.Caller, name string, r *pb.Report) *pb.Report {
+	clean := &pb.Report{Name: cleanName(name), Duration: cleanDuration(r.GetDuration()), Retries: r.GetRetries()}
 	if _, known := pb.Report_Failure_name[int32(r.GetFailure())]; known && r.GetFailure() != pb.Report_ABANDONED {
 		clean.Failure = r.GetFailure()
+	}
+	if name := r.GetErrorName(); clean.GetFailure() != pb.Report_FAILURE_UNSPECIFIED && len(name) <= maxErrorName && errorNamePattern.MatchString(name) {
+		clean.ErrorName = name
 	}
 	// A caller must not blame a database that it may not use, nor learn from the list whether the database exists.
 	if name := r.GetParticipant(); name != "" && caller.SeesParticipant(name) && s.State.Participant(name) != nil {
@@ -205,149 +213,22 @@ func (s *Store) NoteRollback(caller *access.Caller, id string, report *pb.Report
 		return
 	}
 
-	r := &reported{id: id, caller: caller.String(), report: s.Clean(caller, report), endedAt: time.Now()}
+	r := &reported{id: id, caller: caller.String(), report: s.Clean(caller, report.GetName(), report), endedAt: time.Now()}
 	released := s.released.Newest(r.caller, func(run release) bool { return run.id == id })
 	r.run, r.participants = released.run, released.participants
 	r.endedWait = s.endedWaitOf(r)
 
 	s.Clients.NoteFailureAt(caller, r.report.GetParticipant())
-	s.rolledBack.Add(r.caller, r)
+	s.keepFailure(r)
 	s.abandoned.noteCallerLives(id, r.run)
 	s.count(r)
 }
 
-// NoteDecision keeps the report of the Submit that began a transaction, now that rec has its decision. Repeated Submits
-// therefore add no entry. report is a result of Clean, or nil; clients has the participant of each branch; age is
-// the time since the Submit.
-func (s *Store) NoteDecision(rec *fsm.Txn, submitter string, report *pb.Report, clients []*participants.Client, age time.Duration) {
-	if rec.MayHaveCommitted() {
-		return
-	}
-
-	names := make([]string, len(clients))
-	for i, p := range clients {
-		names[i] = p.Name
-	}
-	r := &reported{
-		id: rec.ID, caller: submitter, report: report, endedAt: time.Now(), participants: distinct(names),
-		outcome: replicated.OutcomeOf(rec.State), commitTook: age, isSubmitted: rec.Run == "" && rec.Name == "",
-	}
-	if rec.Reason != nil {
-		r.reason = &pb.Reason{Code: pb.Reason_Code(rec.Reason.Code), Participant: rec.Reason.Participant}
-	}
-	switch {
-	case r.isSubmitted:
-		r.report = submittedReport
-	case report == nil:
-		r.report = &pb.Report{Name: rec.Name}
-	}
-	r.endedWait = s.endedWaitOf(r)
-
-	switch isSample := s.count(r); {
-	case r.isSubmitted:
-		if r.isSlow() {
-			s.slowSubmitted.Add(r.caller, r)
-		}
-	case report == nil && !r.isSlow():
-	case r.outcome == pb.Outcome_ABORT:
+// keepFailure lists a transaction that has not committed.
+func (s *Store) keepFailure(r *reported) {
+	if r.ending().Result == ending.Fault {
+		s.faults.Add(r.caller, r)
+	} else {
 		s.rolledBack.Add(r.caller, r)
-	case r.report.GetRetries() > 0:
-		s.retried.Add(r.caller, r)
-		s.Counts.addRetried()
-	case r.isSlow():
-		s.slow.Add(r.caller, r)
-	case isSample:
-		s.sampled.Add(r.caller, r)
-	default:
-		s.committed.Add(r.caller, r)
-	}
-}
-
-// submittedReport stands in for the report that a submitted transaction does not have.
-var submittedReport = &pb.Report{Name: byname.Submitted}
-
-// List returns the newest reports that match req, and whose ids the caller may see.
-func (s *Store) List(caller *access.Caller, req *pb.ListReportsRequest) *pb.ListReportsResponse {
-	sources := []*recent.List[*reported]{&s.rolledBack, &s.retried, &s.abandoned.latest}
-	if !req.GetFailed() {
-		sources = append(sources, &s.slow, &s.committed, &s.sampled)
-	}
-	if req.GetMinDuration() != nil {
-		sources = append(sources, &s.slowSubmitted)
-	}
-
-	limit := int(req.GetLimit())
-	var list []*reported
-	for _, source := range sources {
-		list = append(list, source.Find(limit+1, func(r *reported) bool { return caller.SeesID(r.id) && r.matches(req) })...)
-	}
-	slices.SortFunc(list, func(a, b *reported) int { return cmp.Or(b.endedAt.Compare(a.endedAt), cmp.Compare(a.id, b.id)) })
-
-	out := &pb.ListReportsResponse{More: len(list) > limit}
-	for _, r := range list[:min(len(list), limit)] {
-		outcome, logged := s.outcomeOfReport(r)
-		t := &pb.ReportedTransaction{
-			Id: r.id, Caller: r.caller, EndedAt: timestamppb.New(r.endedAt), Outcome: outcome, Logged: logged, Report: r.report, Reason: r.reason,
-			Participants: r.participantsFor(caller),
-		}
-		if r.outcome != pb.Outcome_OUTCOME_UNSPECIFIED {
-			t.CommitDuration = durationpb.New(r.commitTook)
-			t.Doubtful = slices.DeleteFunc(s.doubtful(r.id), func(name string) bool { return !caller.SeesParticipant(name) })
-		}
-		if req.GetId() != "" {
-			t.EndedWait = s.describeWait(caller, r.endedWait)
-		}
-		out.Transactions = append(out.Transactions, t)
-	}
-	return out
-}
-
-// doubtful returns the participants that may not have applied the decision of an id.
-func (s *Store) doubtful(id string) (participants []string) {
-	s.State.Replica.View(func(m *fsm.Machine) {
-		if rec := m.Txn(id); rec != nil {
-			for _, b := range m.WithLosses(rec).Branches {
-				if b.Settled.NeedsOperator() {
-					participants = append(participants, b.Participant)
-				}
-			}
-		}
-	})
-	return distinct(participants)
-}
-
-func (r *reported) matches(req *pb.ListReportsRequest) bool {
-	if id := req.GetId(); id != "" && id != r.id || r.isWithdrawn.Load() {
-		return false
-	}
-	if key := r.key(); key.Name != cmp.Or(req.GetName(), key.Name) || key.Caller != cmp.Or(req.GetCaller(), key.Caller) {
-		return false
-	}
-	if r.spent().Total() < req.GetMinDuration().AsDuration() || req.GetFailed() && r.isSubmitted && r.outcome == pb.Outcome_COMMIT {
-		return false
-	}
-	name := req.GetParticipant()
-	return name == "" || slices.Contains(r.participants, name) || name == r.report.GetParticipant() || name == r.ending().Dependency
-}
-
-// participantsFor returns the participants that the caller may see.
-func (r *reported) participantsFor(caller *access.Caller) []string {
-	return slices.DeleteFunc(slices.Clone(r.participants), func(name string) bool { return !caller.SeesParticipant(name) })
-}
-
-// outcomeOfReport returns the outcome to show with r. A rollback leaves its id free, so the log may have the id by now.
-// In that case, the logged outcome takes precedence.
-func (s *Store) outcomeOfReport(r *reported) (_ pb.Outcome, logged bool) {
-	if r.outcome != pb.Outcome_OUTCOME_UNSPECIFIED {
-		return r.outcome, true
-	}
-
-	switch rec := s.State.RecordOrOutcome(r.id); {
-	case rec == nil:
-		return pb.Outcome_ABORT, false
-	case rec.MayHaveCommitted():
-		return pb.Outcome_OUTCOME_UNSPECIFIED, true
-	default:
-		return replicated.OutcomeOf(rec.State), true
 	}
 }

@@ -19,7 +19,7 @@ func (s *Store) endedWaitOf(r *reported) *deadlocks.Ending {
 
 	// A chosen id may have failed for the same reason in an earlier call.
 	wait := s.released.Newest(r.caller, func(run release) bool { return run.id == r.id }).endedWait
-	if wait == nil || wait.Failure != r.report.GetFailure() || r.endedAt.Sub(wait.At) > r.spent().Total()+reportDelay {
+	if wait == nil || wait.Failure != r.report.GetFailure() || r.endedAt.Sub(wait.At) > r.duration()+reportDelay {
 		return nil
 	}
 	return wait

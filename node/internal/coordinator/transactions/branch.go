@@ -50,6 +50,7 @@ func (t *transaction) cancelCalls() {
 	for i := range t.handler.branches {
 		t.handler.branches[i].inFlight.Cancel()
 		t.handler.branches[i].inFlight = nil
+		t.handler.branches[i].vote.stop(t.age())
 	}
 }
 

@@ -40,6 +40,7 @@ func (t *transaction) prepare(i int, budget time.Duration) {
 		}
 
 		t.onResponse(i, c, err, func(now time.Duration) []twophase.Effect {
+			t.handler.branches[i].vote.stop(t.age())
 			t.runner.Metrics.Votes.WithLabelValues(participant, pb.Vote(vote.Vote).String()).Inc()
 			t.handler.bytes += len(vote.Result)
 			t.runner.quotas.bytes.Add(t.submitter, len(vote.Result))
@@ -57,6 +58,7 @@ func (t *transaction) prepare(i int, budget time.Duration) {
 			return t.shared.driver.OnVote(now, i, vote)
 		})
 	}
+	t.handler.branches[i].vote.start(t.age())
 	t.send(i, c)
 }
 

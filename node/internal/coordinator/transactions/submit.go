@@ -1,6 +1,7 @@
 package transactions
 
 import (
+	"cmp"
 	"context"
 	"time"
 
@@ -75,12 +76,12 @@ func (t *transaction) noteCaller(ctx context.Context, s submission) {
 	t.span = tracing.FromContext(ctx)
 	t.own = s.own
 
-	if report := s.req.GetReport(); report != nil {
-		caller := access.CallerOf(ctx)
+	caller, report := access.CallerOf(ctx), s.req.GetReport()
+	if report != nil {
 		t.runner.Reports.NoteCounts(caller, report)
-		if hasOnlyCounts := s.req.GetRun() == "" && report.GetName() == ""; !hasOnlyCounts {
-			t.report = t.runner.Reports.Clean(caller, report)
-		}
+	}
+	if name := cmp.Or(s.req.GetName(), report.GetName()); name != "" || report != nil && s.req.GetRun() != "" {
+		t.report = t.runner.Reports.Clean(caller, name, report)
 	}
 }
 

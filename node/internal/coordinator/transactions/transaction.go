@@ -8,6 +8,7 @@ import (
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/internal/tracing"
 	"github.com/concordat-tx/concordat/node/internal/coordinator/participants"
+	"github.com/concordat-tx/concordat/node/internal/coordinator/reports"
 	"github.com/concordat-tx/concordat/node/internal/twophase"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
@@ -60,6 +61,7 @@ type handlerState struct {
 	sameBlocker int           // earlier conflicts in a row with that holder
 	phaseStart  time.Duration // age at which the current phase started
 	decideSpan  tracing.Span  // of the Decide in flight
+	reported    reports.Decided
 	timer       *time.Timer
 	wakeAt      time.Duration // when timer fires; 0 if it is not armed
 }
@@ -91,6 +93,7 @@ type partialWait struct {
 type branchState struct {
 	inFlight *participants.Call // nil if no call is in flight
 	failing  bool               // the last call failed; counted in Client.Undelivered
+	vote     voteTimer
 }
 
 // event is an input to a transaction.
@@ -255,10 +258,11 @@ func (t *transaction) execute(e twophase.Effect) {
 	case twophase.Decided:
 		t.runner.State.Attempts.Decided(t.shared.driver.Record().Attempt)
 		t.observeDecided(t.shared.driver.Record())
-		t.runner.Reports.NoteDecision(t.shared.driver.Record(), t.submitter, t.report, t.participants, t.totalAge())
+		t.handler.reported = t.runner.Reports.NoteDecision(t.shared.driver.Record(), t.report, t.totalAge(), t.slowestVote())
 		t.notify(t.decided)
 	case twophase.Completed:
 		observeCompleted(t.runner.Metrics, t.shared.driver.Record(), t.age(), t.handler.phaseStart)
+		t.runner.Reports.NoteDelivery(t.handler.reported, t.shared.driver.Record(), t.totalAge())
 		t.notify(t.completed)
 	}
 }

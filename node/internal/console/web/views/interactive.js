@@ -1,4 +1,4 @@
-// What the caller of an interactive transaction has reported.
+// What the leader remembers of a recent transaction, including its caller's report.
 
 import { h } from '../dom.js';
 import * as format from '../format.js';
@@ -13,7 +13,7 @@ export function summaryCard({ name, caller, ending, interactive: report }, cause
     'Name': name,
     'Result': ending && format.words(ending.result),
     [ending?.result === 'commit' ? 'Earlier failure' : 'Cause']: cause && format.cause(cause),
-    'Databases': isReported && [
+    'Participants': isReported && [
       databasesText(report),
       report.state === 'ROLLED_BACK' && h('p.note', 'Lists only databases with prepared work or a conflict. A service that declines a request rolls back locally.'),
     ],

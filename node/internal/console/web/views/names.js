@@ -37,9 +37,8 @@ function faults(row) {
   return row.fault_share > alertingShare ? badge('warn', text) : text;
 }
 
-// Submitted transactions have no reports, so they are only in the log. Names beyond the leader's limit have no common one.
+// Names beyond the leader's limit have no common one.
 function transactionsOf({ name, caller }) {
-  if (name === '(submitted)') return href('transactions');
   const exact = (value) => value === '(other)' ? undefined : value;
   return href('transactions', { reports: true, name: exact(name), caller: exact(caller) });
 }

@@ -31,7 +31,7 @@ const normalWait = 2;
 
 function problem({ waiting, time, reason, cause, call, report }) {
   if (waiting && age(time) > normalWait) return h('em', `Waiting for ${waiting.join(', ')}`);
-  if (reason) return h('span.excerpt', { title: reason }, reason);
+  if (reason) return h('span.excerpt', { title: reason }, format.cause(reason));
   if (!cause) return format.dash;
   return [format.cause(cause), report.retries > 0 && ', retried', call && callText(call, report.ending)];
 }
