@@ -44,7 +44,7 @@ https://github.com/concordat-tx/concordat/blob/main/docs/operate/maintenance.md
 
 Open branches are listed and allowed to finish. Once all have committed or rolled back,
 COMMAND runs, if given, and the database then accepts branches again. Local transactions are
-not affected.
+not affected. If a branch is prepared and no agent is connected, the drain fails after 3 s.
 
 If --timeout expires, or this program is interrupted or loses its terminal, it terminates
 COMMAND and its child processes, reopens the database, and fails. It also fails if COMMAND

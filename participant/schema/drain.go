@@ -115,7 +115,7 @@ func (d Drain) Run(ctx context.Context, admin Admin) error {
 		return err
 	}
 
-	err = d.awaitBranches(ctx, lock)
+	err = d.awaitBranches(ctx, admin, lock)
 	staysClosed := err == nil && d.KeepClosed
 	migrates := err == nil && d.Migration
 	switch {
@@ -181,9 +181,10 @@ func (d Drain) check(ctx context.Context, admin Admin) (drained Drained, isClose
 	return Drained{instance.Database, slices.Sorted(maps.Keys(state.Clusters))}, instance.Closed, nil
 }
 
-// awaitBranches returns nil when the earlier branches have ended.
-func (d Drain) awaitBranches(ctx context.Context, lock DrainLock) error {
+// awaitBranches returns nil when the earlier branches have ended. It does not wait for prepared ones that no agent is there to settle.
+func (d Drain) awaitBranches(ctx context.Context, admin Admin, lock DrainLock) error {
 	var remaining []string
+	lastUseful := time.Now() // when waiting could last have helped
 	for ctx.Err() == nil {
 		branches, err := lock.EarlierBranches(ctx)
 		if ctx.Err() != nil {
@@ -197,6 +198,18 @@ func (d Drain) awaitBranches(ctx context.Context, lock DrainLock) error {
 			d.OnWait(branches)
 		}
 		remaining = branches
+
+		if !slices.ContainsFunc(branches, isPrepared) {
+			lastUseful = time.Now()
+		} else if time.Since(lastUseful) >= pollInterval { // Inspect is too slow for every poll
+			// Its failure proves nothing about the agent, and the next poll notices a lost session.
+			if state, err := admin.Inspect(ctx); err != nil || state.AgentConnected {
+				lastUseful = time.Now()
+			} else if time.Since(lastUseful) >= disconnectTime {
+				return fmt.Errorf("the database was not drained: no agent is connected to settle its prepared branches. These branches had not ended:\n- %s\n"+
+					"Start an agent, then repeat this command", strings.Join(remaining, "\n- "))
+			}
+		}
 		_ = retry.Sleep(ctx, drainPollInterval) // the loop checks ctx
 	}
 
@@ -267,3 +280,5 @@ func DescribeRunning(session uint64, user, client string) string {
 
 // DescribePrepared describes a prepared branch by the id of its transaction.
 func DescribePrepared(id string) string { return "prepared for transaction " + id }
+
+func isPrepared(description string) bool { return strings.HasPrefix(description, DescribePrepared("")) }

@@ -9,6 +9,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/jackc/pgx/v5"
@@ -289,6 +290,56 @@ func TestDrainThatEndsEarlyReopens(t *testing.T) {
 			d.mentions(<-result, "not drained", "prepared for transaction t", "takes branches again")
 			d.prepare()
 		}
+	})
+}
+
+// drainable is a busyDatabase whose obstacles are the earlier branches of a drain.
+type drainable struct{ busyDatabase }
+
+func (drainable) Release(context.Context) error { return nil }
+
+func (drainable) ReadInstance(context.Context) (schema.Instance, error) {
+	return schema.Instance{Admitted: true}, nil
+}
+
+func (d drainable) LockForDrain(context.Context, time.Time, bool) (schema.DrainLock, error) {
+	return d, nil
+}
+
+func (d drainable) EarlierBranches(ctx context.Context) ([]string, error) { return d.Drop(ctx) }
+
+func TestDrainWaitsOnlyForAnAgentThatExists(t *testing.T) {
+	never := func(time.Duration) bool { return false }
+	prepared, running := []string{schema.DescribePrepared("t")}, []string{schema.DescribeRunning(1, "app", "localhost")}
+	for name, c := range map[string]struct {
+		busyDatabase
+		failsWithin time.Duration // 0 if the drain succeeds
+	}{
+		"a prepared branch, and no agent": {busyDatabase{obstacles: prepared, hasAgent: never}, 4 * time.Second},
+		"both kinds, and no agent":        {busyDatabase{obstacles: append(running, prepared...), hasAgent: never}, 4 * time.Second},
+		"the agent stops":                 {busyDatabase{obstacles: prepared, hasAgent: func(d time.Duration) bool { return d < 10*time.Second }}, 14 * time.Second},
+		"the agent keeps reconnecting":    {busyDatabase{obstacles: prepared, hasAgent: func(d time.Duration) bool { return d%(10*time.Second) > 2*time.Second }}, 0},
+		"a running branch, and no agent":  {busyDatabase{obstacles: running, hasAgent: never}, 0},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			c.start = time.Now()
+			drain := schema.Drain{Timeout: time.Hour, OnWait: func([]string) {}, Task: func(context.Context, schema.Drained) error { return nil }}
+			err := drain.Run(t.Context(), drainable{c.busyDatabase})
+			gaveUp := strings.Contains(fmt.Sprint(err), "no agent is connected") && time.Since(c.start) < c.failsWithin
+			if c.failsWithin == 0 && err != nil || c.failsWithin > 0 && !gaveUp {
+				t.Errorf("%s: after %s: %v", name, time.Since(c.start), err)
+			}
+		})
+	}
+}
+
+func TestDrainWithoutAnAgentReopens(t *testing.T) {
+	onBothAndSettle(t, func(d *database) {
+		a := d.setUpAndServe()
+		d.prepare()
+		must(d, a.Close())
+		d.mentions(d.drain(d.Context(), schema.Drain{}), "no agent is connected", "prepared for transaction t", "takes branches again")
+		d.prepare()
 	})
 }
 

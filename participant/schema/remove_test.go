@@ -63,7 +63,7 @@ func (busyDatabase) CheckRemoval(context.Context) error  { return nil }
 func (busyDatabase) CloseInstance(context.Context) error { return nil }
 
 func (b busyDatabase) Inspect(context.Context) (schema.State, error) {
-	return schema.State{AgentConnected: b.hasAgent(time.Since(b.start))}, nil
+	return schema.State{Installed: schema.Installed{Version: 1}, UpToDate: true, AgentConnected: b.hasAgent(time.Since(b.start))}, nil
 }
 
 func (b busyDatabase) Drop(context.Context) ([]string, error) {
