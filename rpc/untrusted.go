@@ -8,6 +8,7 @@ import (
 	"strings"
 	"time"
 	"unicode"
+	"unicode/utf8"
 
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/encoding/protowire"
@@ -42,6 +43,20 @@ const (
 // invisible characters that some scripts need, such as joiners and no-break spaces.
 func IsControl(r rune) bool {
 	return unicode.IsControl(r) || r > unicode.MaxLatin1 && unicode.In(r, unicode.Bidi_Control, unicode.Zl, unicode.Zp)
+}
+
+// ShortName returns a transaction's name as the cluster keeps it: a long one has an ellipsis instead of its start.
+// The libraries send only the last 100 characters, so a name of exactly that length counts as long.
+func ShortName(name string) string {
+	const limit = 100 // characters
+	if len(name) < limit {
+		return name
+	}
+	tail := []rune(name[max(0, len(name)-limit*utf8.UTFMax):])
+	if len(tail) < limit {
+		return name
+	}
+	return "…" + string(tail[len(tail)-limit+1:])
 }
 
 // Escape returns text as one line of at most limit bytes that is safe for logs and terminals. It writes the characters

@@ -302,7 +302,7 @@ func TestHostileReports(t *testing.T) {
 		hostile := &pb.Report{
 			Name: strings.Repeat("é", 1000) + "\x1b\n\u202e", Duration: durationpb.New(-time.Second), Failure: 99, Participant: "\x1b[2J",
 		}
-		cleaned := &pb.Report{Name: strings.Repeat("é", 97) + "\uFFFD\uFFFD\uFFFD"}
+		cleaned := &pb.Report{Name: "…" + strings.Repeat("é", 96) + "\uFFFD\uFFFD\uFFFD"}
 
 		req := env.begin("commits", "bank").request()
 		req.Report = hostile

@@ -7,6 +7,7 @@ import (
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/node/internal/coordinator"
+	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/access"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
@@ -36,6 +37,7 @@ func (s *Server) ListReports(ctx context.Context, req *pb.ListReportsRequest) (*
 		return nil, err
 	}
 	req.Limit = cmp.Or(req.GetLimit(), defaultList)
+	req.Name = rpc.ShortName(req.GetName())
 
 	return atLeaderOnce(ctx, s, pb.Coordinator_ListReports_FullMethodName, req, func(l *coordinator.Leadership) (out *pb.ListReportsResponse, err error) {
 		err = s.scan(ctx, func() error {

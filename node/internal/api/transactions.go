@@ -222,9 +222,10 @@ func listQuery(req *pb.ListRequest, caller *access.Caller, snapshot *fsm.Snapsho
 	finished := func(s pb.State) bool { return fsm.State(s).Finished() || s == pb.State_STATE_MAY_HAVE_COMMITTED }
 	mayBeLost := req.GetNeedsOperator() && snapshot.HasListedLosses() // a lost commit is among the finished records
 	q.OnlyLive = req.GetUnfinished() || req.GetNeedsOperator() && !mayBeLost || len(req.GetStates()) > 0 && !slices.ContainsFunc(req.GetStates(), finished)
+	name := rpc.ShortName(req.GetName())
 	q.Match = func(t *fsm.Txn) bool {
 		return caller.SeesID(t.ID) && matches(req, t, t.State) &&
-			(req.GetName() == "" || req.GetName() == reports.NameOf(t)) &&
+			(name == "" || name == reports.NameOf(t)) &&
 			(!req.GetNeedsOperator() || snapshot.WithLosses(t).NeedsOperator()) &&
 			(!req.GetHeuristic() || snapshot.WithLosses(t).Heuristic() != fsm.NoHeuristic) &&
 			(!req.GetUnfinished() || !t.State.Finished()) && t.BegunMS <= youngest

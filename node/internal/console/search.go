@@ -8,6 +8,7 @@ import (
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/internal/explain"
+	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
@@ -30,7 +31,7 @@ func readSearch(ctx context.Context, c *client.Client, r *http.Request) (any, er
 		}
 	}
 
-	names := namesLike(ctx, c, text)
+	names := namesLike(ctx, c, rpc.ShortName(text))
 	if len(names) > 0 {
 		id = ""
 	}

@@ -6,7 +6,6 @@ import (
 	"sync/atomic"
 	"time"
 	"unicode"
-	"unicode/utf8"
 
 	"github.com/hashicorp/go-hclog"
 	"google.golang.org/protobuf/types/known/durationpb"
@@ -35,7 +34,6 @@ const (
 	// Slow commits, slow deliveries and a sample of each name's commits have lists too, for the same reason.
 	keptSlow, keptSamples = 250, 250
 
-	maxReportName     = 100 // characters
 	maxReportDuration = 24 * time.Hour
 	maxReportCalls    = 16
 	maxCallService    = 64 // bytes
@@ -196,13 +194,12 @@ func cleanDuration(d *durationpb.Duration) *durationpb.Duration {
 
 // cleanName keeps only the end of a long name, and replaces the characters that control how text is shown.
 func cleanName(name string) string {
-	tail := []rune(name[max(0, len(name)-maxReportName*utf8.UTFMax):])
 	return strings.Map(func(r rune) rune {
 		if rpc.IsControl(r) {
 			return unicode.ReplacementChar
 		}
 		return r
-	}, string(tail[max(0, len(tail)-maxReportName):]))
+	}, rpc.ShortName(name))
 }
 
 // NoteRollback keeps the report of a transaction that has rolled back without a decision. If the log has the id, the
