@@ -67,9 +67,15 @@ func TestFailover(t *testing.T) {
 	must(t, err)
 	direct.shows("Sign in to Concordat")
 
-	f.signIn(direct, "viewer/bob")
+	f.signIn(direct, "operator/ann")
 	f.Kill(last.Process)
 	direct.shows("No leader available", next.ID+" has not heard from a leader since")
+
+	// An action does not wait for a quorum until its own timeout.
+	direct.visit("backups")
+	direct.act("[name=backup]", "without a quorum")
+	direct.until(`document.querySelector('dialog .notice').textContent.includes('no leader, so nothing was done') ||
+		void document.querySelector('dialog .primary').click()`) // after a stall, the error is another
 }
 
 // awaitChecks waits until the demo's checks have passed with more bookings than before.
@@ -140,6 +146,15 @@ func TestDemo(t *testing.T) {
 	p.checkLayout("overview")
 	p.inspect("demo")
 
+	// On a phone, the view begins in the upper third of the first screen, and the panel opens on request.
+	p.emulate(390, "light")
+	p.until(`document.querySelector('main').getBoundingClientRect().top + scrollY < innerHeight / 3`)
+	p.press(".demo-toggle summary")
+	p.focus(`[aria-label^="Kill the leader"]`)
+	p.saveForReview("demo-open", 390)
+	p.emulate(1280, "light")
+	p.until(`!document.querySelector('.demo-toggle')`)
+
 	for _, fault := range [][2]string{
 		{"Kill the leader", "n"}, {"Pause", "n2"}, {"Cut off", "n3"}, {"Kill", "payments"}, {"Pause", "seats"}, {"Cut off", "profiles"},
 	} {
@@ -158,4 +173,27 @@ func TestDemo(t *testing.T) {
 		t.Fatalf("%v: %s", err, out)
 	}
 	p.shows("Violated: payments: account/c001 is", `Violated: seats has "" for half`)
+}
+
+// A node that stands still, as on a stalled machine, makes the page's requests time out.
+func TestStalledNode(t *testing.T) {
+	t.Parallel()
+	f := start(t, localcluster.Config{Nodes: 1})
+	p := f.openUI()
+	must(t, f.Nodes[0].Pause())
+	p.until(`/Showing data as of.*Cluster state unknown/.test(window.text = document.querySelector('main').textContent)`)
+	must(t, f.Nodes[0].Resume())
+	if text := eval[string](p, `window.text`); strings.Contains(text, "context deadline") {
+		t.Errorf("the page shows: %.300s", text)
+	}
+
+	// A leader that succeeds itself cannot measure the pause.
+	eval[bool](p, `Response.prototype.json = async function () {
+		const changes = {term: '99', leading_seconds: 0, pause_seconds: undefined};
+		return JSON.parse(await this.text(), (name, value) => name in changes ? changes[name] : value);
+	}; true`)
+	p.shows(" took over at")
+	if text := eval[string](p, `document.querySelector('.health').textContent`); !strings.Contains(text, "after a pause") {
+		t.Errorf("the headline is %q", text)
+	}
 }

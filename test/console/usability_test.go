@@ -59,11 +59,19 @@ func TestSetbacks(t *testing.T) {
 
 	// An acknowledgement repairs nothing. The focus stays in the page although its button has gone.
 	const caveat = "payments may not have applied the decision"
+	const locks = "payments was given up. It may still hold locks."
 	p.visit("transaction?id=stuck")
+	eval[bool](p, `new MutationObserver(([{target}]) => window.firstToast ??= target.textContent).observe(document.querySelector('#toast'), {childList: true}), true`)
 	p.act("[name=give-up]", "lost")
 	p.until(isClosed + ` && document.querySelector('[name=acknowledge]')`)
+	if toast := eval[string](p, `String(window.firstToast)`); !strings.Contains(toast, caveat) || strings.Contains(toast, "COMMITTING") {
+		t.Errorf("beside a page that says Committed, the toast says %q", toast)
+	}
+	if text := eval[string](p, `document.querySelector('main').textContent`); !strings.Contains(text, locks) || strings.Contains(text, "No known lock waiters") {
+		t.Errorf("the page does not warn of the locks: %s", text)
+	}
 	p.act("[name=acknowledge]", "seen")
-	p.shows("COMMITTED, but "+caveat+"; an operator has acknowledged this.", "The acknowledgement changed no data", "stuck is COMMITTED, but "+caveat)
+	p.shows("COMMITTED, but "+caveat+"; an operator has acknowledged this.", "The acknowledgement changed no data", "stuck is COMMITTED, but "+caveat, locks)
 	p.until(`!/everywhere|No action/.test(document.querySelector('main').textContent) && document.activeElement.closest('main .card')`)
 	p.inspect("given-up")
 	p.visit("transactions", caveat)
@@ -117,8 +125,24 @@ func TestSetbacks(t *testing.T) {
 		t.Errorf("the audit log has %d records: %.300v", len(records), records)
 	}
 
+	// The audit log has room for its methods and its errors.
+	p.visit("audit", "Cluster.TransferLeadership", "does not answer")
+	for _, width := range []int64{1024, 1280} {
+		p.emulate(width, "light")
+		const isBroken = `[...document.querySelectorAll('td strong')].flatMap((e) => [...e.childNodes]).some((word) => {
+			const range = new Range();
+			range.selectNode(word);
+			return range.getClientRects().length > 1;
+		})`
+		const errorWidth = `[...document.querySelectorAll('td p')].find((e) => e.textContent.includes('does not answer')).clientWidth`
+		if broken, room := eval[bool](p, isBroken), eval[int](p, errorWidth); broken || room < 180 {
+			t.Errorf("at %d px, a word of a method is broken: %t; an error has %d px", width, broken, room)
+		}
+		p.saveForReview("audit-errors", width)
+	}
+
 	// The new leader has no reports, but the log has names and callers.
-	p.visit("transaction?id=named", "Namecheckout", "Calleroperator/admin", "CauseCondition at seats")
+	p.visit("transaction?id=named", "Namecheckout", "Calleroperator/admin", "CauseCondition at seats", "No known lock waiters")
 	p.visit("overview", "The figures start again when the leader changes")
 	p.focus(".search input")
 	p.enter("checkout")
@@ -181,11 +205,16 @@ func TestReading(t *testing.T) {
 	p.inspect("names-in-scripts")
 
 	// Back returns to the same place.
+	const row = `tbody [title=named-0]`
+	p.do(chromedp.KeyEvent("\t"))
+	p.focus(row)
 	p.until(`(scrollTo(0, 300), scrollY === 300)`)
-	p.visit("transaction?id=named-0", names[0])
+	p.enter("")
+	p.until(`document.querySelector('h1').textContent.startsWith('named-0')`)
 	p.until(`scrollY === 0`)
 	eval[bool](p, `history.back(), true`)
 	p.until(`location.hash === '#/transactions' && document.querySelector('tbody') && scrollY === 300`)
+	p.until(`document.activeElement.matches(%q)`, row)
 
 	// So does a reload.
 	eval[bool](p, `location.reload(), window.isOld = true`)

@@ -22,6 +22,10 @@ func act(ctx context.Context, c *client.Client, r *http.Request) (any, error) {
 	if strings.TrimSpace(a.Reason) == "" {
 		return nil, rpc.FieldErrorf("reason", "an explanation for the audit log", "none")
 	}
+	if err := checkLeader(ctx, c); err != nil {
+		return nil, err
+	}
+
 	ctx = access.WithReason(ctx, a.Reason)
 	switch a.Action {
 	case "abort":
@@ -46,7 +50,22 @@ func act(ctx context.Context, c *client.Client, r *http.Request) (any, error) {
 	return nil, rpc.FieldErrorf("action", "an action of the console", "%.32q", a.Action)
 }
 
+// checkLeader waits out an election, but not a lost quorum. It leaves any other error to the action.
+func checkLeader(ctx context.Context, c *client.Client) error {
+	ctx, cancel := context.WithTimeout(ctx, readTimeout)
+	defer cancel()
+	if _, err := c.ListParticipants(ctx); rpc.ReasonOf(err) == rpc.ReasonNoLeader {
+		return rpc.Errorf(rpc.ReasonNoLeader, "the cluster has no leader, so nothing was done. Check that a majority of its nodes is running")
+	}
+	return nil
+}
+
 // reportState returns the state after an action. An abort that comes too late, for example, finds COMMITTED.
+// COMMITTING and ABORTING may have ended before the user reads the text, so it has the outcome instead.
 func reportState(t *pb.TransactionResponse, err error) (any, error) {
-	return t.GetId() + " is " + explain.StateName(t.GetState()) + explain.IfSet(", but %s", explain.Caveat(t)) + ".", err
+	state := " is " + explain.StateName(t.GetState())
+	if t.GetState() == pb.State_STATE_COMMITTING || t.GetState() == pb.State_STATE_ABORTING {
+		state = " has the outcome " + explain.OutcomeName(t.GetOutcome())
+	}
+	return t.GetId() + state + explain.IfSet(", but %s", explain.Caveat(t)) + ".", err
 }

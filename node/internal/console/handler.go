@@ -8,6 +8,7 @@ import (
 	"io/fs"
 	"net"
 	"net/http"
+	"strings"
 	"time"
 
 	"google.golang.org/protobuf/encoding/protojson"
@@ -205,12 +206,12 @@ func respond(w http.ResponseWriter, r *http.Request, value any, err error) {
 	limit.WriteBody(w, r, access.CallerOf(r.Context()).String(), body)
 }
 
-// errorText returns the message of err, or "" for nil.
+// errorText returns the message of err, or "" for nil. It replaces Go's own words for a timeout.
 func errorText(err error) string {
 	if err == nil {
 		return ""
 	}
-	return rpc.FromError(err).Message
+	return strings.ReplaceAll(rpc.FromError(err).Message, context.DeadlineExceeded.Error(), "the request timed out")
 }
 
 type object = map[string]any

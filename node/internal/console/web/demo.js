@@ -2,11 +2,15 @@
 
 import { post, query } from './api.js';
 import { age, cluster } from './cluster.js';
-import { h } from './dom.js';
+import { h, redraw } from './dom.js';
 import * as format from './format.js';
 import { mark, toast } from './widgets.js';
 
 const staleSeconds = 4;
+
+// Without room for a sidebar, the panel is above the view, so it starts out collapsed.
+const narrow = matchMedia('(width < 1020px)'); // as in views.css
+narrow.onchange = redraw;
 
 export function demoPanel() {
   const { data } = query('demo');
@@ -18,8 +22,9 @@ export function demoPanel() {
     onclick: () => post('api/demo', { name, fault }).catch((error) => toast(error.message)),
   }, text);
 
-  return h('section.demo', { 'aria-label': 'Demo' },
-    h('h2', 'Demo: inject a failure'),
+  const title = h('h2', 'Demo: inject a failure');
+  const panel = h('section.demo', { 'aria-label': 'Demo' },
+    !narrow.matches && title,
     button('Kill the leader', leader, 'killed', Boolean(leader)),
     h('ul', data.processes.map(({ name, fault, can_cut_off: canCutOff }) => h('li',
       h('span.process', { class: fault ? 'bad' : 'good' }, name, h('small', fault || (name === leader && 'leader'))),
@@ -27,6 +32,7 @@ export function demoPanel() {
         ? button('Restore', name, '')
         : [button('Kill', name, 'killed'), button('Pause', name, 'paused'), button('Cut off', name, 'cut off', canCutOff)]))),
     checkList(data));
+  return narrow.matches ? h('details.demo-toggle', h('summary', title), panel) : panel;
 }
 
 function checkList({ ready, checks }) {

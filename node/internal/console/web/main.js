@@ -123,8 +123,8 @@ addEventListener('hashchange', async ({ oldURL, newURL }) => {
   document.querySelector('dialog').close(); // its action belongs to the page that the user has left
   await acceptLink();
   noteNavigation();
-  draw();
   if (oldURL.split('?')[0] !== newURL.split('?')[0]) focusContent(); // a filter keeps the focus
+  draw();
 });
 
 addEventListener('keydown', (event) => {

@@ -3,6 +3,8 @@
 const scrollOf = new Map(JSON.parse(sessionStorage.scrollOf ?? '[]')); // by history entry
 let entry = currentEntry();
 let wantedScroll = scrollOf.get(entry); // set until the page has the content to scroll to
+const linkOf = new Map(); // by history entry: {href, index} of the link that had the keyboard's focus
+let wantedLink; // set until the page has its content
 let focusTrail = []; // the element that last had the focus, and the ancestors that can take it
 
 history.scrollRestoration = 'manual'; // the browser would try before the data has loaded
@@ -13,10 +15,19 @@ function currentEntry() {
   return history.state.entry;
 }
 
+const linksTo = (href) => [...document.links].filter((link) => link.href === href);
+
+function focusedLink() {
+  const link = document.querySelector('a:focus-visible');
+  return link && { href: link.href, index: linksTo(link.href).indexOf(link) };
+}
+
 // Call it after the URL has changed, and before the new page is drawn.
 export function noteNavigation() {
   scrollOf.set(entry, wantedScroll ?? scrollY);
+  linkOf.set(entry, wantedLink ?? focusedLink());
   entry = currentEntry();
+  wantedLink = linkOf.get(entry);
   wantedScroll = scrollOf.get(entry);
   if (wantedScroll === undefined) scrollTo(0, 0);
 }
@@ -26,6 +37,10 @@ export function restorePlace() {
   if (wantedScroll !== undefined) {
     scrollTo(0, wantedScroll);
     if (!document.querySelector('[aria-busy]')) wantedScroll = undefined;
+  }
+  if (wantedLink && !document.querySelector('[aria-busy]')) {
+    linksTo(wantedLink.href)[wantedLink.index]?.focus({ preventScroll: true });
+    wantedLink = undefined;
   }
   for (const element of focusTrail) {
     if (document.activeElement === document.body) element.focus({ preventScroll: true });
@@ -44,4 +59,5 @@ addEventListener('pagehide', () => {
 
 // The user may take the focus away on purpose, or scroll before the data arrives.
 addEventListener('pointerdown', () => { if (!document.querySelector('dialog').open) focusTrail = []; });
+for (const type of ['keydown', 'pointerdown']) addEventListener(type, () => { wantedLink = undefined; });
 addEventListener('wheel', () => { wantedScroll = undefined; }, { passive: true });

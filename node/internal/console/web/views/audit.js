@@ -9,17 +9,17 @@ import { badge, card, commandLine, heading, loaded, nameText, pager, table } fro
 const time = ['Time', 'date dim', (r) => format.dateTime(r.time)];
 const caller = ['Caller', 'state wrap', (r) => h('span', { title: r.credential }, nameText(r.caller))];
 const reason = ['Reason', 'wrap', (r) => r.reason || format.dash];
-const result = ['Result', 'state wrap', (r) => {
+const result = ['Result', 'wrap', (r) => {
   if (r.result === 'OK') return badge('good', 'Done');
   return r.result ? [badge('bad', 'Failed'), h('p.note', r.result)] : badge('warn', 'Unknown');
 }];
 
 export function audit({ before }) {
-  const action = ['Action', 'wrap', (r) => [h('strong', nameText(r.method)), h('p.note.mono', r.request)]];
+  const action = ['Action and reason', 'wrap', (r) => [h('strong', nameText(r.method)), h('p.note.mono', r.request), h('p', r.reason)]];
   return [
     heading('Audit log', 'Operator actions and their reasons. The cluster records each action before it runs.'),
     loaded(query('audit', { before }, 3), ({ records, more }) => [
-      h('div.card', table([time, caller, action, reason, result], records, 'No operator actions yet.')),
+      h('div.card', table([time, caller, action, result], records, 'No operator actions yet.')),
       pager('audit', { before }, 'before', more && records.at(-1).number),
     ]),
   ];

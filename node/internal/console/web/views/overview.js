@@ -71,7 +71,8 @@ function summary() {
   const { node, term } = leader.status;
   const election = cluster.elections.find((one) => one.term === term);
   if (!election) return `Node ${node} is the leader · ${responding}`;
-  return [h('strong', { title: pauseHelp }, `${node} took over at ${format.dateTime(election.time)}${format.afterPause(election)}`), ` · ${responding}`];
+  const pause = format.afterPause(election) || ' after a pause of unknown length'; // as when a leader succeeds itself
+  return [h('strong', { title: pauseHelp }, `${node} took over at ${format.dateTime(election.time)}${pause}`), ` · ${responding}`];
 }
 
 const pauseHelp = 'The pause is the time from the last message of the previous leader until the new leader accepted requests.';

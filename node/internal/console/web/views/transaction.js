@@ -22,7 +22,7 @@ export function transaction({ id = '' }) {
         explanation.interactive && timeCard(explanation.interactive),
         branches.length > 0 && card('Two-phase commit', '', diagram(explanation, branches, outcome)),
         card('Timeline', format.dateTime(explanation.timeline[0]?.time), timeline(explanation)),
-        !rolledBack && card('Blocking', '', blocks(explanation)),
+        !rolledBack && card('Blocking', '', blocks(explanation, branches)),
         results(branches)),
       h('div.stack',
         explanation.interactive && callsCard(explanation.interactive),
@@ -105,15 +105,19 @@ function endedWait({ waited_for: holder, held_up: waiter }) {
     waiter && [h('dt', 'Held up'), h('dd', other(waiter))]));
 }
 
-function blocks({ blocks: blocked = [], waiting }) {
-  const unknown = waiting.filter(({ reachable }) => reachable === false).map(({ participant }) => participant);
+function blocks({ blocks: blocked = [], waiting }, branches) {
+  const givenUp = new Set(branches.filter(({ settled }) => settled === 'GIVEN_UP').map(({ participant }) => participant));
+  const unknown = [
+    ...waiting.filter(({ reachable }) => reachable === false).map(({ participant }) => `${participant} is not responding`),
+    ...[...givenUp].map((participant) => `${participant} was given up`),
+  ];
   if (blocked.length + unknown.length === 0) {
     return empty(cluster.newest.operator ? 'No known lock waiters.' : 'No blocked transactions. Only operators can view blocked sessions.');
   }
   return h('ul.items',
     blocked.map(({ transaction: id, participant, session }) =>
       h('li', id ? h('p', 'Transaction ', transactionLink(id)) : h('p', h('span.mono', session), ' at ', participantLink(participant)))),
-    unknown.map((name) => h('li.marked', mark('warn'), h('p', `Unknown, because ${name} is not responding. It may still hold locks.`))));
+    unknown.map((cause) => h('li.marked', mark('warn'), h('p', `Unknown, because ${cause}. It may still hold locks.`))));
 }
 
 function advice({ id, advice: list }) {
