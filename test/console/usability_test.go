@@ -209,7 +209,7 @@ func TestReading(t *testing.T) {
 	p.do(chromedp.KeyEvent("\t"))
 	p.focus(row)
 	p.until(`(scrollTo(0, 300), scrollY === 300)`)
-	p.enter("")
+	eval[bool](p, `requestAnimationFrame(() => document.activeElement.click()), dispatchEvent(new Event('redraw'))`) // draws before hashchange
 	p.until(`document.querySelector('h1').textContent.startsWith('named-0')`)
 	p.until(`scrollY === 0`)
 	eval[bool](p, `history.back(), true`)

@@ -102,6 +102,7 @@ function focusContent() {
 }
 
 function draw() {
+  noteNavigation();
   document.documentElement.className = localStorage.theme ?? '';
   patchChildren(document.getElementById('page'), h('div', page()));
   restorePlace();

@@ -22,8 +22,9 @@ function focusedLink() {
   return link && { href: link.href, index: linksTo(link.href).indexOf(link) };
 }
 
-// Call it after the URL has changed, and before the new page is drawn.
+// Call it before each draw, because one can come between a change of the URL and its hashchange event.
 export function noteNavigation() {
+  if (currentEntry() === entry) return;
   scrollOf.set(entry, wantedScroll ?? scrollY);
   linkOf.set(entry, wantedLink ?? focusedLink());
   entry = currentEntry();
