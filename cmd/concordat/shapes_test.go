@@ -215,6 +215,7 @@ var shapes = sync.OnceValue(func() []shape {
 		{"Version", "This program.", []field{
 			{"version", "string", ""}, {"commit", "string", ""}, {"go", "string", ""},
 			{"max_cluster_version", "number", "The highest cluster version that it supports."},
+			{"upgrade_level", "number", "The changelog's steps of higher levels apply when you upgrade it."},
 		}},
 		{"Alerts", "The active alerts.", &pb.ListAlertsResponse{}},
 		{"Alert", "A problem that needs attention.", &pb.Alert{}},

@@ -4,6 +4,8 @@
 // Only HTTP and unary gRPC calls carry a transaction. Work requested through any other transport, such as a message
 // queue, commits on its own, even if the caller rolls back.
 //
+// This release has upgrade level 4. The steps of higher levels in CHANGELOG.md apply when you upgrade it.
+//
 // # Getting started
 //
 // The repository has a tutorial, docs/start/go.md. Add the module to your project:

@@ -97,6 +97,7 @@
             <archive>
               <manifestEntries>
                 <Implementation-Version>${project.version}+${buildNumber}</Implementation-Version>
+                <Upgrade-Level>4</Upgrade-Level>
               </manifestEntries>
             </archive>
           </configuration>

@@ -16,7 +16,7 @@ import (
 	"testing"
 )
 
-var update = flag.Bool("update", false, "rewrite api.txt, and add new files to frozen.sha256")
+var update = flag.Bool("update", false, "rewrite api.txt and the packages' upgrade level, and add new files to frozen.sha256")
 
 // public are the packages that users import, apart from the protos in rpc/pb. Those for participants are unstable.
 var public = []string{
