@@ -21,5 +21,5 @@
 //	return v.Vote(), nil
 //
 // Commit and Rollback follow [JournalEntry.OnCommit] and [JournalEntry.OnRollback] in the same way.
-// docs/reference/participant-protocol.md in the repository links to a small, complete Manager.
+// docs/design/participant-protocol.md in the repository links to a small, complete Manager.
 package resource

@@ -1,4 +1,4 @@
-// The service that a participant implements. docs/reference/participant-protocol.md says what must be durable, and when.
+// The service that a participant implements. docs/design/participant-protocol.md says what must be durable, and when.
 //
 // This protocol is unstable: any release may change it. See docs/reference/compatibility.md.
 

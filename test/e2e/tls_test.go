@@ -31,13 +31,13 @@ func TestSeveralMachines(t *testing.T) {
 	expectAll(t, output, `"cluster_id"`)
 }
 
-// TestOwnCA runs the commands of docs/operate/security.md.
+// TestOwnCA runs the commands of docs/examples/own-ca/README.md.
 func TestOwnCA(t *testing.T) {
 	t.Parallel()
 	output := runShell(t, t.TempDir(), []string{
 		"127.0.0.1:7", cluster.Network(t) + "1:7",
 		"mkdir pki", "cd; PATH=" + cluster.Program("") + ":$PATH; mkdir pki",
-	}, "docs/operate/security.md")
+	}, "docs/examples/own-ca/README.md")
 	expectAll(t, output, "of operator/bob is revoked; check")
 }
 

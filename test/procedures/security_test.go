@@ -71,7 +71,7 @@ func TestRotateSigningKey(t *testing.T) {
 // The page's own commands issue the certificates. The root CA is then rotated while the applications keep running.
 func TestOwnCA(t *testing.T) {
 	d := plan(t, harness.Postgres)
-	page := document.Blocks(t, harness.Root(), []string{"IP:127.0.0.1", d.addresses("IP:%s")}, "docs/operate/security.md: OpenSSL example")
+	page := document.Blocks(t, harness.Root(), []string{"IP:127.0.0.1", d.addresses("IP:%s")}, "docs/examples/own-ca/README.md: Issuing the certificates")
 	d.run(`%s%s
 		rm ../ca/*.pem
 		for id in n1 n2 n3; do issue node $id east; sed -i "s|node-$id.pem|$PWD/$id|" ../ca/node-$id.yaml; done
@@ -99,7 +99,7 @@ func TestOwnCA(t *testing.T) {
 
 func TestIntermediateCA(t *testing.T) {
 	d := plan(t, harness.Postgres)
-	page := document.Blocks(t, harness.Root(), nil, "docs/operate/security.md")
+	page := document.Blocks(t, harness.Root(), nil, "docs/examples/own-ca/README.md")
 	d.run("%s%s", page[0].Commands, page[len(page)-1].Commands)
 	d.createCA("--ca pki/sub.pem")
 	d.launch(allLanguages()...)

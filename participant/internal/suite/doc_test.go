@@ -13,7 +13,7 @@ import (
 
 // The page of the protocol must say what to do with every method, answer and reason. The protos describe the fields.
 func TestProtocolPageIsComplete(t *testing.T) {
-	const path = "../../../docs/reference/participant-protocol.md"
+	const path = "../../../docs/design/participant-protocol.md"
 	page, err := os.ReadFile(path)
 	if err != nil {
 		t.Fatal(err)
