@@ -16,6 +16,8 @@ import (
 	"strings"
 	"testing"
 	"unicode/utf8"
+
+	"github.com/concordat-tx/concordat/test/support/skip"
 )
 
 const root = "../.."
@@ -53,6 +55,9 @@ func sources(t *testing.T) (list []*source) {
 		return slices.Clone(parsed)
 	}
 
+	if exec.Command("git", "-C", root, "rev-parse").Run() != nil {
+		skip.IfMissing(t, &skip.Missing{What: "git, to list the files", Advice: "run the test in a clone, or run 'git init'"})
+	}
 	out, err := exec.Command("git", "-C", root, "ls-files", "--cached", "--others", "--exclude-standard").Output()
 	if err != nil {
 		t.Fatal(err)
