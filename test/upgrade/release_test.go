@@ -1,7 +1,6 @@
 package upgrade
 
 import (
-	"encoding/json"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -90,20 +89,14 @@ func upgradeCluster(t *testing.T, s servers, tree string, older release) {
 	if !older.hasSupportedLibraries {
 		transfers = append(transfers, in.stopApplications(2)...)
 	}
-	var complaints []string
-	if older.hasSupportedLibraries {
-		complaints = in.complaints(older)
-	}
+	complaints := in.complaints(older)
 	for _, d := range slices.Concat(in.busy, in.inDoubt) {
 		in.upgradeSchema(d, older, newer)
 	}
 	in.awaitCommits()
 
-	if older.hasSupportedLibraries { // the operator keeps using the older program, and follows its advice
-		if now := in.complaints(older); !slices.Equal(now, complaints) {
-			t.Errorf("the older doctor reported %q before the setup, and reports %q now", complaints, now)
-		}
-	} else {
+	in.wantStepsForNewAdvice(older, complaints)
+	if !older.hasSupportedLibraries {
 		stale := in.transfer(olderApplication, "interactive", "stale", in.busy, busyStore, 0, "-once")
 		in.Restart(stale)
 		if stale.Wait() != nil && !strings.Contains(stale.Tail(2000), "Upgrade the library") {
@@ -211,27 +204,6 @@ func (in *installation) upgradeSchema(d *database, older, newer release) {
 	if _, err := setUp(in.t, d, older, d.users[0]); !strings.Contains(fmt.Sprint(err), "upgrade this program") {
 		in.t.Errorf("%s: the older setup did not refuse the newer schema: %v", d.participant, err)
 	}
-}
-
-// complaints returns the subjects of what doctor finds wrong with the busy databases.
-func (in *installation) complaints(with release) (subjects []string) {
-	out, _ := in.run(with, "doctor", "--all", "-o", "jsonl") // it fails, because some agents are stopped
-	isComplete := false
-	for line := range strings.Lines(out) {
-		var f struct{ About, Level, Subject string }
-		must(in.t, json.Unmarshal([]byte(line), &f))
-		if slices.ContainsFunc(in.busy, func(d *database) bool { return f.About == "participant/"+d.participant }) {
-			isComplete = true
-			if f.Level == "BROKEN" || f.Level == "ADVICE" {
-				subjects = append(subjects, f.About+" "+f.Subject)
-			}
-		}
-	}
-	if !isComplete {
-		in.t.Fatalf("doctor has checked no database: %s", out)
-	}
-	slices.Sort(subjects)
-	return slices.Compact(subjects)
 }
 
 // leaveInDoubt leaves three branches prepared in each of those databases, and their agents stopped. The cluster has committed
