@@ -890,7 +890,7 @@ func (x *ReleaseResponse) GetParticipant() string {
 // invalid and unknown fields, so that a report never fails a commit.
 type Report struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The transaction's name in the application. The cluster keeps its last 100 characters.
+	// The transaction's name in the application. From 100 characters on, the cluster replaces its start with an ellipsis.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// The time from the start of the transaction to the Submit or the rollback.
 	Duration *durationpb.Duration `protobuf:"bytes,2,opt,name=duration,proto3" json:"duration,omitempty"`
