@@ -914,7 +914,7 @@ type Report struct {
 	Timing *Report_Timing `protobuf:"bytes,10,opt,name=timing,proto3" json:"timing,omitempty"`
 	// The name of the error behind `failure`, such as cannot-prepare, if the caller's library or that of a service has raised it
 	// (docs/reference/errors.md). It has at most 48 bytes, and is made of lowercase words and hyphens.
-	ErrorName     string `protobuf:"bytes,11,opt,name=error_name,json=errorName,proto3" json:"error_name,omitempty"`
+	ErrorName     *string `protobuf:"bytes,11,opt,name=error_name,json=errorName,proto3,oneof" json:"error_name,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1020,8 +1020,8 @@ func (x *Report) GetTiming() *Report_Timing {
 }
 
 func (x *Report) GetErrorName() string {
-	if x != nil {
-		return x.ErrorName
+	if x != nil && x.ErrorName != nil {
+		return *x.ErrorName
 	}
 	return ""
 }
@@ -1303,7 +1303,7 @@ type ReportedTransaction struct {
 	// The present state of the id as in List, but without results. Unset if the log does not have it.
 	Transaction *TransactionResponse `protobuf:"bytes,12,opt,name=transaction,proto3" json:"transaction,omitempty"`
 	// The participant whose vote took at least half of commit_duration, if that is 1 s or more.
-	SlowVoter string `protobuf:"bytes,13,opt,name=slow_voter,json=slowVoter,proto3" json:"slow_voter,omitempty"`
+	SlowVoter *string `protobuf:"bytes,13,opt,name=slow_voter,json=slowVoter,proto3,oneof" json:"slow_voter,omitempty"`
 	// How long the leader waited for that vote.
 	VoteDuration *durationpb.Duration `protobuf:"bytes,14,opt,name=vote_duration,json=voteDuration,proto3" json:"vote_duration,omitempty"`
 	// The time from the decision until every participant had applied it, or until now. Unset if it is below 1 s.
@@ -1427,8 +1427,8 @@ func (x *ReportedTransaction) GetTransaction() *TransactionResponse {
 }
 
 func (x *ReportedTransaction) GetSlowVoter() string {
-	if x != nil {
-		return x.SlowVoter
+	if x != nil && x.SlowVoter != nil {
+		return *x.SlowVoter
 	}
 	return ""
 }
@@ -5173,7 +5173,7 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\vparticipant\x18\x03 \x01(\tH\x01R\vparticipant\x88\x01\x01B\n" +
 	"\n" +
 	"\b_failureB\x0e\n" +
-	"\f_participant\"\xa6\n" +
+	"\f_participant\"\xba\n" +
 	"\n" +
 	"\x06Report\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x125\n" +
@@ -5188,9 +5188,9 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"rejections\x128\n" +
 	"\tsuccesses\x18\t \x03(\v2\x1a.concordat.v1.Report.CountR\tsuccesses\x123\n" +
 	"\x06timing\x18\n" +
-	" \x01(\v2\x1b.concordat.v1.Report.TimingR\x06timing\x12\x1d\n" +
+	" \x01(\v2\x1b.concordat.v1.Report.TimingR\x06timing\x12\"\n" +
 	"\n" +
-	"error_name\x18\v \x01(\tR\terrorName\x1a\xf5\x01\n" +
+	"error_name\x18\v \x01(\tH\x00R\terrorName\x88\x01\x01\x1a\xf5\x01\n" +
 	"\x04Call\x12\x18\n" +
 	"\aservice\x18\x01 \x01(\tR\aservice\x12\x16\n" +
 	"\x06status\x18\x02 \x01(\rR\x06status\x125\n" +
@@ -5227,7 +5227,8 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\tEXHAUSTED\x10\x0f\x12\t\n" +
 	"\x05PANIC\x10\x10\x12\x0f\n" +
 	"\vINVALID_SQL\x10\x11\x12\x18\n" +
-	"\x14DATABASE_INTERRUPTED\x10\x12\"M\n" +
+	"\x14DATABASE_INTERRUPTED\x10\x12B\r\n" +
+	"\v_error_name\"M\n" +
 	"\rReportRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12,\n" +
 	"\x06report\x18\x02 \x01(\v2\x14.concordat.v1.ReportR\x06report\"\x10\n" +
@@ -5243,7 +5244,7 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\vinteractive\x18\b \x01(\bR\vinteractive\"p\n" +
 	"\x13ListReportsResponse\x12E\n" +
 	"\ftransactions\x18\x01 \x03(\v2!.concordat.v1.ReportedTransactionR\ftransactions\x12\x12\n" +
-	"\x04more\x18\x02 \x01(\bR\x04more\"\xc1\x05\n" +
+	"\x04more\x18\x02 \x01(\bR\x04more\"\xd5\x05\n" +
 	"\x13ReportedTransaction\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x16\n" +
 	"\x06caller\x18\x02 \x01(\tR\x06caller\x125\n" +
@@ -5258,11 +5259,12 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	" \x03(\tR\bdoubtful\x126\n" +
 	"\n" +
 	"ended_wait\x18\v \x01(\v2\x17.concordat.v1.EndedWaitR\tendedWait\x12C\n" +
-	"\vtransaction\x18\f \x01(\v2!.concordat.v1.TransactionResponseR\vtransaction\x12\x1d\n" +
+	"\vtransaction\x18\f \x01(\v2!.concordat.v1.TransactionResponseR\vtransaction\x12\"\n" +
 	"\n" +
-	"slow_voter\x18\r \x01(\tR\tslowVoter\x12>\n" +
+	"slow_voter\x18\r \x01(\tH\x00R\tslowVoter\x88\x01\x01\x12>\n" +
 	"\rvote_duration\x18\x0e \x01(\v2\x19.google.protobuf.DurationR\fvoteDuration\x12F\n" +
-	"\x11delivery_duration\x18\x0f \x01(\v2\x19.google.protobuf.DurationR\x10deliveryDuration\"\xcd\x01\n" +
+	"\x11delivery_duration\x18\x0f \x01(\v2\x19.google.protobuf.DurationR\x10deliveryDurationB\r\n" +
+	"\v_slow_voter\"\xcd\x01\n" +
 	"\tEndedWait\x125\n" +
 	"\x06holder\x18\x01 \x01(\v2\x1d.concordat.v1.EndedWait.OtherR\x06holder\x125\n" +
 	"\x06waiter\x18\x02 \x01(\v2\x1d.concordat.v1.EndedWait.OtherR\x06waiter\x1aR\n" +
@@ -5854,6 +5856,8 @@ func file_concordat_v1_coordinator_proto_init() {
 	file_concordat_v1_coordinator_proto_msgTypes[1].OneofWrappers = []any{}
 	file_concordat_v1_coordinator_proto_msgTypes[2].OneofWrappers = []any{}
 	file_concordat_v1_coordinator_proto_msgTypes[3].OneofWrappers = []any{}
+	file_concordat_v1_coordinator_proto_msgTypes[4].OneofWrappers = []any{}
+	file_concordat_v1_coordinator_proto_msgTypes[9].OneofWrappers = []any{}
 	file_concordat_v1_coordinator_proto_msgTypes[14].OneofWrappers = []any{}
 	file_concordat_v1_coordinator_proto_msgTypes[17].OneofWrappers = []any{}
 	file_concordat_v1_coordinator_proto_msgTypes[35].OneofWrappers = []any{}

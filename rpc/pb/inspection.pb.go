@@ -506,7 +506,7 @@ type NameStatistics struct {
 	LastEndedAt *timestamppb.Timestamp `protobuf:"bytes,12,opt,name=last_ended_at,json=lastEndedAt,proto3" json:"last_ended_at,omitempty"`
 	LastResult  string                 `protobuf:"bytes,13,opt,name=last_result,json=lastResult,proto3" json:"last_result,omitempty"`
 	// The Report.error_name of the latest fault with that cause, if it had one.
-	ErrorName     string `protobuf:"bytes,14,opt,name=error_name,json=errorName,proto3" json:"error_name,omitempty"`
+	ErrorName     *string `protobuf:"bytes,14,opt,name=error_name,json=errorName,proto3,oneof" json:"error_name,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -633,8 +633,8 @@ func (x *NameStatistics) GetLastResult() string {
 }
 
 func (x *NameStatistics) GetErrorName() string {
-	if x != nil {
-		return x.ErrorName
+	if x != nil && x.ErrorName != nil {
+		return *x.ErrorName
 	}
 	return ""
 }
@@ -1321,7 +1321,7 @@ const file_concordat_v1_inspection_proto_rawDesc = "" +
 	"\x15NameStatisticsRequest\"f\n" +
 	"\x16NameStatisticsResponse\x122\n" +
 	"\x05names\x18\x01 \x03(\v2\x1c.concordat.v1.NameStatisticsR\x05names\x12\x18\n" +
-	"\aseconds\x18\x02 \x01(\x01R\aseconds\"\xe8\x03\n" +
+	"\aseconds\x18\x02 \x01(\x01R\aseconds\"\xfc\x03\n" +
 	"\x0eNameStatistics\x12\x16\n" +
 	"\x06caller\x18\x01 \x01(\tR\x06caller\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x18\n" +
@@ -1343,11 +1343,12 @@ const file_concordat_v1_inspection_proto_rawDesc = "" +
 	"recovering\x12>\n" +
 	"\rlast_ended_at\x18\f \x01(\v2\x1a.google.protobuf.TimestampR\vlastEndedAt\x12\x1f\n" +
 	"\vlast_result\x18\r \x01(\tR\n" +
-	"lastResult\x12\x1d\n" +
+	"lastResult\x12\"\n" +
 	"\n" +
-	"error_name\x18\x0e \x01(\tR\terrorNameB\x0e\n" +
+	"error_name\x18\x0e \x01(\tH\x02R\terrorName\x88\x01\x01B\x0e\n" +
 	"\f_p50_secondsB\x0e\n" +
-	"\f_p99_seconds\"h\n" +
+	"\f_p99_secondsB\r\n" +
+	"\v_error_name\"h\n" +
 	"\x0fSessionsRequest\x12 \n" +
 	"\vparticipant\x18\x01 \x01(\tR\vparticipant\x12\x14\n" +
 	"\x05limit\x18\x02 \x01(\rR\x05limit\x12\x1d\n" +

@@ -56,7 +56,7 @@ func stories() []story {
 		return r
 	}
 	withError := func(name string, r *pb.Report) *pb.Report {
-		r.ErrorName = name
+		r.ErrorName = &name
 		return r
 	}
 	at := func(failure pb.Report_Failure) *pb.Report { return &pb.Report{Failure: failure, Participant: "seats"} }

@@ -183,7 +183,7 @@ func TestErrorNameTravelsWithTheFailure(t *testing.T) {
 			{"a\n", pb.Report_OTHER_CONFLICT, nil, "fault OTHER_CONFLICT"},
 		} {
 			id := fmt.Sprint("t", i)
-			env.must(env.report(env.coordinator(0), id, &pb.Report{Name: id, Failure: c.failure, ErrorName: c.errorName, Calls: c.calls}))
+			env.must(env.report(env.coordinator(0), id, &pb.Report{Name: id, Failure: c.failure, ErrorName: &c.errorName, Calls: c.calls}))
 			elapse(time.Second)
 
 			e := env.explanation(id)
@@ -207,7 +207,7 @@ func TestErrorNameTravelsWithTheFailure(t *testing.T) {
 
 		env.step("ever new names add no series", func() {
 			for i := range 100 {
-				env.must(env.report(env.coordinator(0), "many", &pb.Report{Name: "many", Failure: pb.Report_DEADLOCK, ErrorName: fmt.Sprint("e", i)}))
+				env.must(env.report(env.coordinator(0), "many", &pb.Report{Name: "many", Failure: pb.Report_DEADLOCK, ErrorName: new(fmt.Sprint("e", i))}))
 			}
 			if n := env.wantName("many", "operator/admin 0 0 100 DEADLOCK"); n.ErrorName != "e99" {
 				t.Errorf("the statistics have the name %q", n.ErrorName)

@@ -274,7 +274,10 @@ func (r *row) statistics(now clock, alertAfter time.Duration) *pb.NameStatistics
 		}
 		if faults > most {
 			most = faults
-			out.Cause, out.Dependency, out.ErrorName = cause.Kind, cause.Dependency, r.causes[cause].lastError
+			out.Cause, out.Dependency, out.ErrorName = cause.Kind, cause.Dependency, nil
+			if name := r.causes[cause].lastError; name != "" {
+				out.ErrorName = &name
+			}
 		}
 	}
 	return out

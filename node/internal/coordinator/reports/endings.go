@@ -25,12 +25,12 @@ func (r *reported) ending() ending.Ending {
 
 // timing returns the fields from which ending.TimeOf divides the time until the decision.
 func (r *reported) timing() *pb.ReportedTransaction {
-	t := &pb.ReportedTransaction{Report: r.report, SlowVoter: r.slowVote.Participant}
+	t := &pb.ReportedTransaction{Report: r.report}
 	if r.outcome != pb.Outcome_OUTCOME_UNSPECIFIED {
 		t.CommitDuration = durationpb.New(r.commitTook)
 	}
-	if t.GetSlowVoter() != "" {
-		t.VoteDuration = durationpb.New(r.slowVote.Waited)
+	if r.slowVote.Participant != "" {
+		t.SlowVoter, t.VoteDuration = &r.slowVote.Participant, durationpb.New(r.slowVote.Waited)
 	}
 	return t
 }

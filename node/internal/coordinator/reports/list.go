@@ -37,7 +37,7 @@ func (s *Store) List(caller *access.Caller, req *pb.ListReportsRequest) *pb.List
 			t.DeliveryDuration = durationpb.New(d)
 		}
 		if t.GetSlowVoter() != "" && !caller.SeesParticipant(t.GetSlowVoter()) {
-			t.SlowVoter, t.VoteDuration = "", nil
+			t.SlowVoter, t.VoteDuration = nil, nil
 		}
 		if req.GetId() != "" {
 			t.EndedWait = s.describeWait(caller, r.endedWait)

@@ -147,7 +147,7 @@ func (s *Store) Clean(caller *access.Caller, name string, r *pb.Report) *pb.Repo
 		clean.Failure = r.GetFailure()
 	}
 	if name := r.GetErrorName(); clean.GetFailure() != pb.Report_FAILURE_UNSPECIFIED && len(name) <= maxErrorName && errorNamePattern.MatchString(name) {
-		clean.ErrorName = name
+		clean.ErrorName = &name
 	}
 	// A caller must not blame a database that it may not use, nor learn from the list whether the database exists.
 	if name := r.GetParticipant(); name != "" && caller.SeesParticipant(name) && s.State.Participant(name) != nil {
