@@ -229,3 +229,19 @@ func TestHandlerThatIsCalledDirectlyStaysInTheRun(t *testing.T) {
 	must(t, err)
 	equal(t, "steps", short(w.matching(steps)), "prepare submit commit")
 }
+
+func TestRefusalsAreLoggedWithinBounds(t *testing.T) {
+	var logged strings.Builder
+	defer log.SetOutput(log.Writer())
+	log.SetOutput(&logged)
+
+	handler := newService(t, ServiceConfig{}).Middleware(http.NotFoundHandler())
+	for _, id := range strings.Fields("a a <b> c d e f g h i j k l") {
+		req := httptest.NewRequest(http.MethodGet, "/", nil)
+		req.Header.Set(TransactionHeader, id+":12345678")
+		handler.ServeHTTP(httptest.NewRecorder(), req)
+	}
+	for text, want := range map[string]int{"[invalid-header]\n": 10, "transaction a is refused": 1, "<b>": 0} {
+		equal(t, text, strings.Count(logged.String(), text), want)
+	}
+}

@@ -1,6 +1,7 @@
 package sdk
 
 import (
+	"math"
 	"net/http"
 	"regexp"
 	"strings"
@@ -21,7 +22,34 @@ func behindErrorPages(c *C, path string) string {
 
 var notPrintable = regexp.MustCompile(`[^\n -~]`)
 
+// logged returns the lines of the application's log about a transaction, except those of stack traces.
+func logged(app *App, id string) (lines []string) {
+	about := regexp.MustCompile(`transaction ` + id + `\b`)
+	for line := range strings.Lines(app.Tail(math.MaxInt32)) {
+		if about.MatchString(line) && !inStackTrace.MatchString(line) {
+			lines = append(lines, line)
+		}
+	}
+	return lines
+}
+
+var inStackTrace = regexp.MustCompile(`^(\s|Caused by: |[\w.$]+(Error|Exception)[\w$]*: )`)
+
 var reasonCases = []Case{
+	{Name: "L2/a service logs once why it has replaced a response, unless that is a conflict", Layer: AdapterRule, Run: func(c *C) {
+		succeeds, conflicts := c.NewRun(), c.NewRun()
+		succeeds.Call(c.Row("a").Read()).OK("100")
+		conflicts.Call(Try(c.Replies(409, "failed conflict deadlock"))).Answers(409, "failed conflict deadlock")
+
+		fails := c.NewRun()
+		fails.Call(c.Row("a").Add(1), Try(c.Replies(500, "failed rollback-only;error=cannot-prepare"))).Answers(500, "failed rollback-only")
+		c.Eventually("the failure is logged", func() bool { return len(logged(c.App, fails.ID)) > 0 })
+
+		lines := logged(c.App, fails.ID)
+		c.Check(len(lines) == 1 && strings.Contains(lines[0], "[cannot-prepare]"), "the log has %q", lines)
+		lines = append(logged(c.App, succeeds.ID), logged(c.App, conflicts.ID)...)
+		c.Check(len(lines) == 0, "the log has %q", lines)
+	}},
 	{Name: "headers/the caller's error has the reason, whatever the body", Layer: AdapterRule, BothRoles: true, Run: func(c *C) {
 		c.Request(Call(behindErrorPages(c, "/refused"))).Fails("rollback-only", "route")
 

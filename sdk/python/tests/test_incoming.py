@@ -291,3 +291,24 @@ def test_a_missing_part_of_a_framework_is_an_error_at_the_start(monkeypatch: pyt
     monkeypatch.setattr("rest_framework.VERSION", "4.0.0")
     with concordat.testing.enable(), pytest.raises(ImproperlyConfigured, match="needs Django REST framework 3"):
         concordat.django.Middleware(print)
+
+
+@pytest.mark.parametrize("fails_run", [False, True])
+def test_an_exception_whose_response_is_replaced_is_logged(fails_run: bool, caplog: pytest.LogCaptureFixture) -> None:
+    app = fastapi.FastAPI()
+    app.add_middleware(concordat.asgi.Middleware, incoming="accept")
+    app.add_exception_handler(Exception, lambda request, error: fastapi.Response(status_code=503))
+
+    @app.get("/")
+    def fail() -> None:
+        if fails_run:
+            concordat.set_rollback_only()
+        raise KeyError("seat")
+
+    client = httpx.AsyncClient(transport=httpx.ASGITransport(app, raise_app_exceptions=False))
+    assert asyncio.run(client.get("http://service/", headers=signed())).status_code == 500
+
+    [line] = [record.getMessage() for record in caplog.records if record.name == "concordat"]
+    assert line.startswith("transaction id")
+    assert line.endswith("[set-rollback-only]" if fails_run else "[handler-failed]")
+    assert "KeyError" in caplog.text

@@ -2,7 +2,9 @@ package request
 
 import (
 	"cmp"
+	"errors"
 	"log"
+	"log/slog"
 	"net/http"
 	"slices"
 	"sync/atomic"
@@ -32,6 +34,7 @@ type Incoming struct {
 	readOnly bool     // whether the request had nothing to commit; see wasReadOnly
 
 	committedWrite bool // a rollback of the request discards a write that must be reported; see declined.go
+	hasLogged      bool // whether logFailure has logged why the run cannot commit
 
 	releaseGoroutine func()                                       // undoes Request.ClaimGoroutine; may be nil
 	endSpan          func(attributes map[string]any, failed bool) // ends the trace span; nil afterwards
@@ -50,7 +53,27 @@ func (in *Incoming) Finish(status int) Answer {
 
 	receipts, err := in.respond(status)
 	in.succeeded = err == nil && status < http.StatusBadRequest
+	in.logFailure(err)
 	return *newAnswer(status, receipts, err)
+}
+
+// logFailure logs once why the run cannot commit, because the remedy usually lies in this service. err is the error that
+// replaces the response, or nil. A conflict is routine, and the caller may retry it, so its level is debug.
+func (in *Incoming) logFailure(err error) {
+	if f := in.request.Failures.Failure(); f != nil {
+		err = f
+	}
+	if err == nil || in.hasLogged {
+		return
+	}
+	in.hasLogged = true
+
+	line := (&wire.Error{ID: in.request.ID}).Because(err)
+	if errors.Is(err, wire.ErrConflict) && !errors.Is(err, wire.ErrRollbackOnly) {
+		slog.Debug(line.Error())
+	} else {
+		log.Print(line)
+	}
 }
 
 // shouldWork reports whether the request's method or route suggests that the handler writes.
@@ -111,6 +134,7 @@ func (in *Incoming) Withdraw(status int) Answer {
 	}
 
 	failure := cmp.Or(in.failure, hiddenFailure())
+	in.logFailure(failure)
 	return *newAnswer(status, in.withdraw(failure), failure)
 }
 

@@ -3,8 +3,11 @@ package request
 import (
 	"fmt"
 	"log"
+	"strings"
 	"sync"
 	"time"
+
+	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
 // A call that has lost its transaction gets status 400 from a route that requires one, and callers rarely show that
@@ -12,11 +15,11 @@ import (
 
 const maxRejectionsPerMinute = 10
 
-// rejectionLog logs requests that lack a required transaction. It is safe for concurrent use.
+// rejectionLog logs requests that are rejected before their handler runs. It is safe for concurrent use.
 type rejectionLog struct {
 	mu     sync.Mutex
 	since  time.Time       // when the current minute began
-	logged map[string]bool // the routes logged in that minute
+	logged map[string]bool // the subjects logged in that minute
 }
 
 func (l *rejectionLog) add(method, path string) {
@@ -28,16 +31,27 @@ func (l *rejectionLog) add(method, path string) {
 	}
 }
 
-func (l *rejectionLog) admit(route string, now time.Time) bool {
+// addRefusal logs why the service does not join the transaction that a header names. The header may be forged.
+func (l *rejectionLog) addRefusal(header string, why error) {
+	id, _, _ := strings.Cut(header, ":")
+	if !wire.ValidID(id) {
+		id = "?"
+	}
+	if l.admit(id, time.Now()) {
+		log.Printf("concordat: transaction %s is refused: %s [%s]", id, wire.Printable(wire.Unnamed(why)), wire.NameOf(why))
+	}
+}
+
+func (l *rejectionLog) admit(subject string, now time.Time) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 
 	if now.Sub(l.since) >= time.Minute {
 		l.since, l.logged = now, map[string]bool{}
 	}
-	if l.logged[route] || len(l.logged) >= maxRejectionsPerMinute {
+	if l.logged[subject] || len(l.logged) >= maxRejectionsPerMinute {
 		return false
 	}
-	l.logged[route] = true
+	l.logged[subject] = true
 	return true
 }

@@ -47,7 +47,7 @@ type Service struct {
 	holder *hold.Holder // the holds that this process keeps open
 	tracer wire.Tracer
 
-	rejections rejectionLog
+	rejections, refusals rejectionLog
 }
 
 // ServiceOf unwraps a *concordat.Service for the package adapter. The package concordat sets it, and so need not
@@ -138,11 +138,11 @@ func (s *Service) Join(ctx context.Context, method, path string, headers http.He
 
 	switch {
 	case run.End == "" && !route.takesPart(): // ending a hold is exempt: its calls already passed this check
-		return ctx, nil, Refusal(route.whyNot(method, path))
+		return ctx, nil, s.Refuse(headers, route.whyNot(method, path))
 	case err != nil:
-		return ctx, nil, Refusal(err)
+		return ctx, nil, s.Refuse(headers, err)
 	case run.End != "" && method != http.MethodOptions:
-		return ctx, nil, Refusal(wire.Errorf("invalid-header", "only an OPTIONS request can end a hold"))
+		return ctx, nil, s.Refuse(headers, wire.Errorf("invalid-header", "only an OPTIONS request can end a hold"))
 	case s.holder.IsElsewhere(run): // another replica owns the hold, and the caller will resend the request
 		return ctx, nil, &Answer{http.StatusMisdirectedRequest, signed.SignResponse("elsewhere " + s.holder.ID), hold.ErrElsewhere}
 	case run.End == wire.Drop:
@@ -170,6 +170,7 @@ func (s *Service) Join(ctx context.Context, method, path string, headers http.He
 	case run.End == wire.Prepare: // prepareHold also reports any error from enterHold
 		receipts, err := in.prepareHold()
 		in.succeeded = err == nil
+		in.logFailure(err)
 		return ctx, nil, newAnswer(http.StatusOK, receipts, err)
 	}
 	return ctx, nil, newAnswer(0, in.Finish(http.StatusInternalServerError).Receipts, err)
@@ -196,7 +197,7 @@ func (s *Service) joinAgain(r *Request, method, path string) *Answer {
 	}
 	if err != nil {
 		_ = r.SetRollbackOnly("middleware-twice", "the request reached a second middleware, which refuses the transaction", err)
-		return Refusal(err)
+		return refusal(err) // the outer middleware logs the failure
 	}
 
 	if err := route.apply(r); err != nil {
@@ -205,7 +206,12 @@ func (s *Service) joinAgain(r *Request, method, path string) *Answer {
 	return nil
 }
 
-// Refusal returns the answer to a request whose transaction the service will not join.
-func Refusal(why error) *Answer {
+// Refuse logs that the service will not join a request's transaction, and returns the answer.
+func (s *Service) Refuse(headers http.Header, why error) *Answer {
+	s.refusals.addRefusal(headers.Get(wire.TransactionName), why)
+	return refusal(why)
+}
+
+func refusal(why error) *Answer {
 	return &Answer{http.StatusForbidden, wire.Refusal(why), wire.Errorf("route-not-enabled", "concordat: the transaction is refused: %w", why)}
 }

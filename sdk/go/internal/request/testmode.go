@@ -29,10 +29,10 @@ func (s *Service) joinTest(ctx context.Context, run *Request, method, path strin
 	case route.Incoming == Ignore:
 		return ordinaryContext(ctx, method, route.Route), nil, nil
 	case !route.takesPart():
-		return ctx, nil, Refusal(route.whyNot(method, path))
+		return ctx, nil, refusal(route.whyNot(method, path))
 	case run.IsSerializable():
 		if err := route.checkSerializable(method, path); err != nil {
-			return ctx, nil, Refusal(err)
+			return ctx, nil, refusal(err)
 		}
 	}
 

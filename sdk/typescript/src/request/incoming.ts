@@ -4,6 +4,7 @@
 // rolled back. If the caller asked for a hold, the database transactions stay open for further calls instead. The
 // header then carries a "ticket", a token that the next call presents in order to continue from this point.
 
+import { debuglog } from "node:util";
 import type { Hold } from "../hold/hold.js";
 import type { Holder } from "../hold/holder.js";
 import type { OrdinaryWaits } from "../localtx/ordinary-waits.js";
@@ -20,6 +21,8 @@ import { type ScopedCallback, trackCallbacks } from "./callback.js";
 import { hasCommittedWrite } from "./declined.js";
 import type { Request } from "./request.js";
 import type { Route } from "./route.js";
+
+const debug = debuglog("concordat");
 
 /**
  * An incoming request to a service, with or without a transaction.
@@ -196,6 +199,7 @@ export class JoinedRequest implements IncomingRequest {
     }
 
     await this.#close(true);
+    if (request.failure) this.#log(request.failure);
     return this.#headers();
   }
 
@@ -248,8 +252,20 @@ export class JoinedRequest implements IncomingRequest {
     await this.#close(true);
 
     const error = this.request.failure ?? cause;
+    this.#log(error);
+
     const isConflict = error instanceof ConcordatError && ["conflict", "second-call"].includes(error.kind);
     return reply(isConflict ? 409 : 500, problemOf(error), this.#headers());
+  }
+
+  /**
+   * Logs why the run cannot commit, because the remedy usually lies in this service. A conflict is routine, and the
+   * caller may retry it, so it is logged only with NODE_DEBUG=concordat.
+   */
+  #log(error: unknown): void {
+    const line = String(named("internal-error", `transaction ${this.request.id} cannot commit`).because(error));
+    if (error instanceof ConcordatError && error.kind === "conflict") debug("%s", line);
+    else process.emitWarning(line, "ConcordatWarning");
   }
 
   /** Rolls back whatever is neither prepared nor held. After a failure, also starts the afterRollback callbacks. */

@@ -80,6 +80,7 @@ export class Service {
   readonly #maxTimeout: number;
   readonly #mayHold: boolean;
   readonly #rejections = new RejectionLog();
+  readonly #refusals = new RejectionLog();
   /** The registry of this service's holds. Absent without a `serviceName`, because tickets are keyed by that name. */
   readonly #holder?: Holder<ScopedCallback>;
 
@@ -129,16 +130,16 @@ export class Service {
     const route = this.#routeOf(head);
     const verified = this.#verify(head, route);
     if (!verified) return withoutTransaction(head, route, this.#rejections);
-    if ("refusal" in verified) return answered(refusal(verified.refusal));
+    if ("refusal" in verified) return this.#refuse(head, verified.refusal);
 
     // Check this before the route's options: OPTIONS must be able to end a hold that began on a POST-only route.
     const withoutHandler = this.#replyWithoutHandler(verified);
     if (withoutHandler) return withoutHandler.then(answered);
 
-    if (!route.incoming) return takesNoPart(head);
+    if (!route.incoming) return this.#refuse(head, takesNoPart(head));
 
     const obstacle = verified.parameters.serializable && whyNotSerializable(route, `${head.method} ${head.path}`);
-    if (obstacle) return answered(refusal(obstacle));
+    if (obstacle) return this.#refuse(head, obstacle);
 
     return this.#modeOf(verified) === "holding" ? this.#admit(verified) : this.#join(verified);
   }
@@ -156,6 +157,11 @@ export class Service {
     const hasTickets = head.header(TRANSACTION_HEADER)?.includes("@");
     const verified = hasTickets && this.#verify(head, this.#routeOf(head));
     return verified && "call" in verified && verified.ticket ? this.#replyWithoutHandler(verified) : undefined;
+  }
+
+  #refuse(head: RequestHead, why: Problem): IncomingRequest {
+    this.#refusals.addRefusal(head.header(TRANSACTION_HEADER) ?? "", why);
+    return answered(refusal(why));
   }
 
   #routeOf(head: RequestHead): Route {
@@ -302,17 +308,15 @@ export class Service {
   }
 }
 
-function takesNoPart({ method, effectiveMethod = method, path }: RequestHead): IncomingRequest {
+function takesNoPart({ method, effectiveMethod = method, path }: RequestHead): Problem {
   const advice =
     'list it in the routes option with incoming: "require", or call it as outside work if it may commit independently';
-  return answered(
-    refusal(named("route-not-enabled", `${effectiveMethod} ${path} does not accept transactions; ${advice}`)),
-  );
+  return named("route-not-enabled", `${effectiveMethod} ${path} does not accept transactions; ${advice}`);
 }
 
 /** In test mode, lets a test client's request run directly in the test's transaction, if the route allows it. */
 function joinTest(run: Request, head: RequestHead, route: Route): IncomingRequest {
-  if (!route.incoming) return takesNoPart(head);
+  if (!route.incoming) return answered(refusal(takesNoPart(head)));
 
   const obstacle = run.serializable && whyNotSerializable(route, `${head.method} ${head.path}`);
   if (obstacle) return answered(refusal(obstacle));

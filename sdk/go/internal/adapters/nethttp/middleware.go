@@ -23,7 +23,7 @@ func Middleware(s *request.Service, next http.Handler) http.Handler {
 			serveWith(next, w, req, forHandler(ctx, req))
 		case inFiber: // Fiber runs the handler after we return, too late for the transaction
 			incoming.Close()
-			writeAnswer(w, req, request.Refusal(errFiber))
+			writeAnswer(w, req, s.Refuse(req.Header, errFiber))
 		default:
 			// Buffer the response, because its header must carry receipts that exist only after the handler returns.
 			// The gin and Echo adapters report a handler's failure through buffered.outcome, which they find in the

@@ -9,6 +9,7 @@ A service is never told the outcome. If the handler registered callbacks, the se
 of one prepared branch, the *watched* branch.
 """
 
+import logging
 import math
 import sys
 import time
@@ -40,6 +41,15 @@ from .warnings import MANY_SUBTRANSACTIONS, NO_WORK
 Headers = Iterable[tuple[str, str]]
 
 _MAX_BUFFERED = 1 << 20
+
+
+def log_failure(id: str, failure: Failure, exception: BaseException | None = None) -> None:
+    """Log why a run cannot commit, with the handler's exception, which the server may never see.
+
+    A conflict is routine, and the caller may retry it, so its level is DEBUG.
+    """
+    level = logging.DEBUG if failure.kind is ConflictError else logging.WARNING
+    logger.log(level, "transaction %s cannot commit: %s", id, failure.problem, exc_info=exception)
 
 
 class IncomingRequest:
@@ -134,6 +144,8 @@ class IncomingRequest:
 
     async def aend(self, status: int | None, headers: Headers = (), *, responds: bool = True) -> Reply | None:
         """The asyncio version of ``end``. It runs to completion even if the calling task is cancelled."""
+        if status is None and sys.exception() is not self._older_exception:
+            self._exception = sys.exception() or self._exception
         return await self._request.runtime.shield(self._end(status, headers, responds))
 
     async def _end(self, status: int | None, headers: Headers, responds: bool) -> Reply | None:
@@ -178,11 +190,15 @@ class IncomingRequest:
             outcome, service=self._holder.service_name, leaf=is_leaf, discarded=discarded, omitted=request.omitted
         )
         self.receipts = self._signature.sign_response(str(outcome))
+        if not failure and status is not None:
+            return None
         if not failure:
-            return text_reply(500, "the handler failed", self.receipts) if status is None else None
+            if responds:  # the exception goes on to the server, which logs its traceback
+                how = f"raised {self._exception!r}" if self._exception else "sent no response"
+                logger.warning("transaction %s: the handler %s [handler-failed]", request.id, how)
+            return text_reply(500, "the handler failed", self.receipts)
 
-        if failure.kind is not ConflictError:
-            logger.warning("transaction %s cannot commit: %s", request.id, failure.problem)
+        log_failure(request.id, failure, self._exception)
 
         # Keep the application's own error response, but replace a generic 500 page, which would hide the reason.
         is_error_page = status == 500 and self._exception is not None

@@ -42,7 +42,7 @@ from ..wire.trace import Span
 from . import testmode
 from .arrival import Arrival
 from .context import current, outside, waiting
-from .incoming import IncomingRequest, RequestFromTest, current_incoming
+from .incoming import IncomingRequest, RequestFromTest, current_incoming, log_failure
 from .rejections import RejectionLog
 from .request import Request
 from .route import Route, RouteEntry, ServiceOptions, check_options, has_dot_segment, normalize
@@ -276,6 +276,7 @@ class Service:
             header, signature = self._verify(method, path, route, arrival)
         except ValueError as error:
             problem = problem_of(error)
+            self._rejections.add_refusal(arrival.headers.get(TRANSACTION_HEADER.lower(), ""), problem)
             refusal = ReceiptsHeader("refused", reason=problem.message, error_name=problem.name)
             return text_reply(403, problem, str(refusal))
 
@@ -549,8 +550,11 @@ class _Admission:
         finally:
             budget.release(self.signature)
 
+        if reply:
+            return reply
         failure = lost_hold("the worker process that held the transaction exited, or did not finish its response")
-        return reply or text_reply(409, failure.problem, self.signature.sign_response(str(failure.header)))
+        log_failure(self.header.id, failure)
+        return text_reply(409, failure.problem, self.signature.sign_response(str(failure.header)))
 
     async def _busy(self) -> Reply:
         """Respond with status 429, which makes the sender try again after a short delay."""

@@ -7,7 +7,9 @@ import io.github.concordattx.http.ConcordatHttpClient;
 import io.github.concordattx.internal.request.Admission;
 import io.github.concordattx.internal.request.Context;
 import java.net.http.HttpClient;
+import java.util.ArrayList;
 import java.util.List;
+import java.util.logging.Logger;
 import org.junit.jupiter.api.Test;
 
 class ServiceTest {
@@ -56,6 +58,26 @@ class ServiceTest {
 
         assertThatThrownBy(() -> Context.call(context, inner)).hasMessageEndingWith("[middleware-twice]");
         assertThat(outer.finish(200).receipts()).startsWith("failed rollback-only");
+    }
+
+    @Test
+    void refusalsAreLoggedWithinBounds() {
+        List<String> lines = new ArrayList<>();
+        Logger logger = Logger.getLogger("io.github.concordattx.Service");
+        logger.setFilter(entry -> !lines.add(entry.getMessage()));
+        try {
+            for (String id : "a a <b> c d e f g h i j k l".split(" ", -1)) {
+                assertThatThrownBy(() -> service.join(Route.ACCEPT, "GET", "/", name -> List.of(id + ":12345678")))
+                        .isInstanceOf(Service.Answered.class);
+            }
+        } finally {
+            logger.setFilter(null);
+        }
+
+        assertThat(lines).hasSize(10).allMatch(line -> line.endsWith("[invalid-header]") && !line.contains("<b>"));
+        assertThat(lines)
+                .filteredOn(line -> line.contains("transaction a is refused"))
+                .hasSize(1);
     }
 
     private String requestWithoutWork() throws Service.Answered {

@@ -66,6 +66,7 @@ public final class Admission {
     private final Set<String> warned = ConcurrentHashMap.newKeySet();
 
     private final RejectionLog rejections = new RejectionLog(Timers::now, line -> LOG.log(Level.WARNING, line));
+    private final RejectionLog refusals = new RejectionLog(Timers::now, line -> LOG.log(Level.WARNING, line));
 
     public Admission(Keys keys, Tracing tracing, Holder holder, boolean testMode) {
         this.keys = keys;
@@ -96,6 +97,7 @@ public final class Admission {
         boolean hasHeader = !headers.values(SignedHeader.HEADER).isEmpty();
         if (hasHeader && DOT_SEGMENT.matcher(path).find()) {
             throw refuse(
+                    headers,
                     "route-not-enabled",
                     "routers disagree about the path " + path
                             + ", so its route is unknown. Send it without the segments \".\" and \"..\"");
@@ -107,7 +109,7 @@ public final class Admission {
             // In test mode, a client such as MockMvc invokes the handler on the test's own thread and sends no header.
             Request testRun = openRequest(RunState.Role.TEST);
             if (testRun != null && !ignores(route)) {
-                return joinTest(testRun, route, method, path);
+                return joinTest(testRun, route, method, path, headers);
             }
 
             if (route != null && route.incoming() == Route.Incoming.REQUIRE && !testMode) {
@@ -123,12 +125,12 @@ public final class Admission {
         // endHold throws Answered instead of returning.
         endHold(route, method, headers);
         if (route == null) {
-            throw takesNoPart(method, path);
+            throw takesNoPart(method, path, headers);
         }
 
         Arrival arrival = new Arrival(verify(method, headers), route, method, path, headers);
         if (arrival.header.terms().serializable()) {
-            checkSerializable(route, method, path);
+            checkSerializable(route, method, path, headers);
         }
 
         // If the header has a ticket for this service, an earlier call opened a hold, and this call resumes it.
@@ -154,7 +156,7 @@ public final class Admission {
 
         SignedHeader header = verify(method, headers);
         if (!method.equals("OPTIONS")) {
-            throw refuse("invalid-header", "only an OPTIONS request can end a hold");
+            throw refuse(headers, "invalid-header", "only an OPTIONS request can end a hold");
         }
 
         if (header.end() == SignedHeader.End.PREPARE) {
@@ -182,13 +184,14 @@ public final class Admission {
      * PostgreSQL detects this conflict only if the writer is also serializable, and the ordinary request still uses
      * READ COMMITTED.
      */
-    private static void checkSerializable(Route route, String method, String path) throws Answered {
+    private void checkSerializable(Route route, String method, String path, Transport.Headers headers) throws Answered {
         if (route.independent()) {
             Failure failure = Failure.independentInSerializable();
-            throw refuse(failure.name(), failure.text());
+            throw refuse(headers, failure.name(), failure.text());
         }
         if (route.isolation() != Isolation.SERIALIZABLE) {
             throw refuse(
+                    headers,
                     "not-serializable",
                     "the transaction is serializable, but " + method + " " + path + " does not declare that level."
                             + " In PostgreSQL, first move every writer of the route's tables to SERIALIZABLE, with retries,"
@@ -220,20 +223,22 @@ public final class Admission {
     }
 
     /** Lets a test client's request share the test's run, after applying the same route checks as in production. */
-    private static Joined joinTest(Request testRun, Route route, String method, String path) throws Answered {
+    private Joined joinTest(Request testRun, Route route, String method, String path, Transport.Headers headers)
+            throws Answered {
         if (route == null) {
-            throw takesNoPart(method, path);
+            throw takesNoPart(method, path, headers);
         }
         if (testRun.run.terms.serializable()) {
-            checkSerializable(route, method, path);
+            checkSerializable(route, method, path, headers);
         }
 
         testRun.branches.scope.requireIsolation(route.isolation());
         return new RequestFromTest(testRun);
     }
 
-    private static Answered takesNoPart(String method, String path) {
+    private Answered takesNoPart(String method, String path, Transport.Headers headers) {
         return refuse(
+                headers,
                 "route-not-enabled",
                 method + " " + path
                         + " does not accept transactions. List it in concordat.routes with incoming=require (without Spring, in"
@@ -263,7 +268,7 @@ public final class Admission {
             return Signing.verify(
                     method, String.join(",", headers.values(SignedHeader.HEADER)), keys, System.currentTimeMillis());
         } catch (InvalidHeader e) {
-            throw refuse(e.name, e.text);
+            throw refuse(headers, e.name, e.text);
         }
     }
 
@@ -397,7 +402,16 @@ public final class Admission {
         }
     }
 
-    private static Answered refuse(String name, String reason) {
+    /**
+     * Logs why a run cannot commit, because the remedy usually lies in this service. A conflict is routine, and the
+     * caller may retry it, so its level is DEBUG.
+     */
+    static void logFailure(ConcordatException error) {
+        LOG.log(error instanceof ConcordatException.Conflict ? Level.DEBUG : Level.WARNING, error.getMessage(), error);
+    }
+
+    private Answered refuse(Transport.Headers headers, String name, String reason) {
+        refusals.addRefusal(String.join(",", headers.values(SignedHeader.HEADER)), name, reason);
         ResponseHeader refusal = ResponseHeader.of(ResponseHeader.REFUSED).withReason(name, reason);
         return new Answered(new ServiceReply(
                 refusal.toString(), 403, ErrorNames.message(name, "the transaction is refused: " + reason)));
@@ -413,6 +427,7 @@ public final class Admission {
     }
 
     private static Answered fail(SignedHeader header, Failure failure) {
+        logFailure(failure.toException(header.terms().id(), null));
         return answer(header, failure.header(List.of()).toString(), failure.status(), failure.message());
     }
 

@@ -5,7 +5,6 @@ import io.github.concordattx.ConcordatException;
 import io.github.concordattx.internal.branch.Branch;
 import io.github.concordattx.internal.hold.HeldBranch;
 import io.github.concordattx.internal.hold.Holder;
-import io.github.concordattx.internal.support.Log;
 import io.github.concordattx.internal.support.Timers;
 import io.github.concordattx.internal.wire.Failure;
 import io.github.concordattx.internal.wire.Receipt;
@@ -15,7 +14,6 @@ import io.github.concordattx.internal.wire.ServiceReply;
 import io.github.concordattx.internal.wire.SignedHeader;
 import io.github.concordattx.internal.wire.Target;
 import io.github.concordattx.internal.wire.Ticket;
-import java.lang.System.Logger.Level;
 import java.util.ArrayList;
 import java.util.Comparator;
 import java.util.List;
@@ -318,10 +316,9 @@ public final class Incoming implements Joined {
     private ServiceReply reportFailure(int status) {
         rollBack();
 
-        // Log the failure here too. The reason is sent to the caller, but the fix often belongs in this service.
         Failure failure = request.run.failure();
         ConcordatException error = failure.toException(request.run.id, handlerError);
-        Log.LOG.log(failure.isConflict() ? Level.DEBUG : Level.WARNING, error.getMessage(), error);
+        Admission.logFailure(error);
 
         String signed = sign(failure.header(request.run.receipts.protectedReads()));
         return status >= 400

@@ -11,8 +11,12 @@ public final class Names {
 
     private Names() {}
 
+    public static boolean isId(String text) {
+        return ID.matcher(text).matches();
+    }
+
     public static String checkId(String id) {
-        if (!ID.matcher(id).matches()) {
+        if (!isId(id)) {
             throw new IllegalArgumentException(
                     "id must be 1 to 48 characters from [A-Za-z0-9._-], and not only dots: \"" + id + "\"");
         }

@@ -161,7 +161,7 @@ public record ResponseHeader(
     }
 
     /** Sanitizes text for headers, logs and terminals by reducing it to one bounded line of printable ASCII. */
-    static String printable(String text) {
+    public static String printable(String text) {
         String line = text.replaceAll("[^!-~]+", " ").strip();
         return line.substring(0, Math.min(line.length(), MAX_REASON)).strip();
     }
