@@ -440,3 +440,16 @@ func TestCredentials(t *testing.T) {
 	is(t, err, ErrNotFound)
 	equal(t, "caller", caller.Load(), "/client/renewed")
 }
+
+// generatedError has a method that some frameworks give their errors.
+type generatedError struct{ error }
+
+func (generatedError) ErrorName() string { return "card-stolen" }
+
+func TestReportHasNoNameFromTheApplication(t *testing.T) {
+	w := newWorld(t)
+	own := generatedError{errors.New("declined [card-stolen]")}
+	_, err := w.Transaction(background, func(context.Context) error { return own })
+	is(t, err, own)
+	equal(t, "the report", w.matching(`APPLICATION_ERROR|card-stolen`)+w.matching("error_name"), "APPLICATION_ERROR")
+}

@@ -40,7 +40,7 @@ func WithMaxRetries(n int) Option { return func(o *caller.Options) { o.MaxRetrie
 //
 // After a deadlock or a lock timeout, the client assumes for 10 s that transactions with this name tend to deadlock, and
 // gives those that may be retried a short lock timeout. The name defaults to the function's name, so set it explicitly
-// if a shared wrapper passes the same function literal for different kinds of work.
+// if a shared wrapper passes the same function literal for different kinds of work. [Client.Submit] has no default name.
 func WithName(name string) Option { return func(o *caller.Options) { o.Name = name } }
 
 // WithIsolation sets the isolation level in the caller's own databases. By default, the first statement or BeginTx

@@ -153,7 +153,7 @@ func (k counter) is(c *C, want string) {
 // votesNo is a payload that its participant refuses.
 var votesNo = Payload(kv, `{"ops": [{"op": "unheard-of"}]}`)
 
-var clusterCases = slices.Concat(submitCases, endCases, nodeCases, trustCases, detectorCases)
+var clusterCases = slices.Concat(submitCases, refusalCases, endCases, nodeCases, trustCases, detectorCases)
 
 // slowCases wait for the fixed times of docs/design/libraries.
 var slowCases = []Case{

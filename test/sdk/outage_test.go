@@ -104,6 +104,14 @@ var outageCases = []Case{
 
 		c.PostTo(app, "/run", nil, proxy(c, on{status: dropped}).with(Transaction())).FailsWith("cluster", "no-leader", inOutage)
 	}},
+	{Name: "L8/a client that reads every Status too late reports no outage", Once: true, Run: func(c *C) {
+		p := proxy(c, on{status: func(_ int, request *Message) *Message {
+			response := c.ToNode(request)
+			time.Sleep(1200 * time.Millisecond) // paces: longer than a search, as for a client that is short of CPU time
+			return response
+		}})
+		p.transaction().OK().Ran(1)
+	}},
 	{Name: "L8/an election fails no transaction", Once: true, Run: func(c *C) {
 		x := c.Row("a")
 		p := proxy(c, on{status: func(n int, request *Message) *Message {

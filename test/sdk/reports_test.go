@@ -19,6 +19,7 @@ import (
 // callerReport is what a caller tells the cluster about a transaction.
 type callerReport struct {
 	Name, Duration, Failure, Participant string
+	ErrorName                            string `json:"error_name"`
 	Retries                              int
 
 	Calls []struct {
@@ -251,7 +252,7 @@ var reportCases = []Case{
 		r := k.lastReport(report)
 		c.Check(r.Failure == "CLUSTER_ERROR" && r.Rejections == nil, "%+v", r)
 	}},
-	{Name: "L14/a submitted transaction has a report only for counts", Once: true, Run: func(c *C) {
+	{Name: "L14/a submitted transaction without a name has a report only for counts", Once: true, Run: func(c *C) {
 		k := rejects(c, nil)
 		submitted := k.with(Op("submit", counter(Unique("key")).add()))
 		c.Script(submitted, submitted).OK()
@@ -262,7 +263,37 @@ var reportCases = []Case{
 		}
 		c.Check(bodies[0].Report["name"] == nil && bytes.Contains(bodies[0].Report["rejections"], []byte(k.name)) && bodies[1].Report == nil, "the reports are %s", bodies)
 	}},
-	{Name: "L14/rejected submitted transactions have a fixed name", Once: true, Run: func(c *C) {
+	{Name: "L14/a submitted transaction reports its name", Once: true, Run: func(c *C) {
+		p := proxy(c, nil)
+		name := strings.Repeat("n", 91) + "book seat"
+		k := counter(Unique("key"))
+		c.Script(p.with(Op("submit", k.add()).With("name", "shop."+name))).OK()
+		k.is(c, "1")
+		c.Check(p.lastReport(submit).Name == name, "the Submit is %s", p.sent(submit)[0].Body)
+	}},
+	{Name: "L14/a report has the name of the library's error, and none of the application's", Once: true, BothRoles: true, Run: func(c *C) {
+		for _, test := range []struct {
+			want string
+			work Step
+		}{
+			{"set-rollback-only", Op("set_rollback_only")},
+			{"route-not-enabled", Call(c.App.URL + "/refused")},
+			{"missing-receipt", c.Replies(200)},
+			{"deadlock", c.Replies(409, "failed conflict deadlock")},
+			{"cannot-prepare", c.Replies(500, "failed rollback-only;error=cannot-prepare")},
+			{"", Fail(500)},
+		} {
+			p := proxy(c, nil)
+			work := test.work
+			if c.InService {
+				work = c.Call(work)
+			}
+			c.Script(p.with(WithoutRetries(work))).Fails(Any)
+			got := p.lastReport(report).ErrorName
+			c.Check(got == test.want, "%s is reported as %q, want %q", JSON(test.work), got, test.want)
+		}
+	}},
+	{Name: "L14/rejected submitted transactions share a limit, and count under their names", Once: true, Run: func(c *C) {
 		// After a long wait for a leader, the limit is at its minimum.
 		leaderReturns := sync.OnceValue(func() time.Time { return time.Now().Add(2500 * time.Millisecond) })
 		mayCommit := c.Event("the Submits may commit")
@@ -280,12 +311,13 @@ var reportCases = []Case{
 		committed := c.Go(func() { Concurrently(minLimit, func(int) { c.Script(submitted()).OK() }) })
 		c.Eventually("the limit is reached", func() bool { return len(p.sent(submit)) >= minLimit })
 		c.Script(submitted().With("deadline", time.Second)).Fails("overloaded")
+		c.Script(submitted().With("deadline", time.Second).With("name", "book seat")).Fails("overloaded")
 		mayCommit.Set()
 		committed()
 
 		c.Script(submitted()).OK()
 		got := fmt.Sprint(p.lastReport(submit).Rejections)
-		c.Check(got == "[{(submitted) 1}]", "the rejections are %s", got)
+		c.Check(got == "[{(submitted) 1} {book seat 1}]" || got == "[{book seat 1} {(submitted) 1}]", "the rejections are %s", got)
 	}},
 	{Name: "L14/the cluster can name the databases of a rollback", Once: true, Run: func(c *C) {
 		p := proxy(c, nil)
@@ -338,11 +370,14 @@ var reportCases = []Case{
 	{Name: "L14/a timeout and an error of the cluster are reported", Once: true, Run: func(c *C) {
 		p := proxy(c, nil)
 		c.Script(p.with(Transaction(Sleep(300*time.Millisecond), c.Row("a").Add(1)).With("timeout", 100*time.Millisecond))).Fails(Any)
-		c.Check(p.lastReport(report).Failure == "RUN_TIMEOUT", "%+v", p.lastReport(report))
+		r := p.lastReport(report)
+		c.Check(r.Failure == "RUN_TIMEOUT" && r.ErrorName == "transaction-timeout", "%+v", r)
 
 		p = proxy(c, on{submit: func(int, *Message) *Message { return rejection(403, "NOT_GRANTED", "FAIL") }})
 		p.transaction(c.Row("a").Add(1)).Fails("cluster")
-		p.lastReport(report).failed(c, "CLUSTER_ERROR", "")
+		r = p.lastReport(report)
+		r.failed(c, "CLUSTER_ERROR", "")
+		c.Check(r.ErrorName == "cluster-error", "%+v", r)
 	}},
 	{Name: "L14/a service that cannot take part is told from one that declines", Once: true, BothRoles: true, Run: func(c *C) {
 		noResponse := Call(c.Listen(func(*Message) *Message { return nil }))

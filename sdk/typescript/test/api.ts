@@ -37,7 +37,7 @@ type Kind =
   | "cluster";
 type Route = { incoming: "accept" | "require" | "ignore"; isolation: Level };
 type Call = { deadline: number; signal: AbortSignal };
-type Submit = Call & { id: string; timeout: number };
+type Submit = Call & { id: string; timeout: number; name: string };
 type Result = { id: string; onePhase: boolean; pending: string[]; results: Record<string, unknown> };
 type Headers = Record<string, string>;
 type Header = (name: string) => string | null | undefined;
@@ -54,7 +54,7 @@ export type AllOptions = Fits<
     Options<concordat.SubmitOptions, Submit>,
     Options<
       concordat.TransactionOptions,
-      Submit & { maxRetries: number; name: string; hold: boolean; isolation: Level; onePhaseCommit: boolean }
+      Submit & { maxRetries: number; hold: boolean; isolation: Level; onePhaseCommit: boolean }
     >,
     Options<concordat.RouteOptions | adapter.RouteOptions, Route>,
     Options<

@@ -28,25 +28,25 @@ func (t *transaction) abandon(ctx context.Context, st *cluster.Status, r *reques
 	f := r.Failures.Failure()
 	switch {
 	case f != nil && f.Name == wire.ConnectionLost:
-		if cause = endedWait(t.ID, t.release(ctx, st, r)); cause != nil {
+		if cause = endedWait(t.ID, t.release(ctx, st, r, false)); cause != nil {
 			r.Failures.Replace(cause)
 		}
 	case r.Effects.Summary().Exposed: // the run made a call or sent a prepare, so branches may remain
-		t.release(ctx, st, r)
+		t.release(ctx, st, r, false)
 	}
 	return cause
 }
 
 // release asks the cluster to abandon the run. The outcome is "ABORT" if the cluster confirms the abort, "COMMIT" if an
-// earlier Submit has already committed the run, or "" if it is uncertain.
-func (t *transaction) release(ctx context.Context, st *cluster.Status, r *request.Request) cluster.Response {
+// earlier Submit has already committed the run, or "" if it is uncertain. See cluster.Client.Release for patient.
+func (t *transaction) release(ctx context.Context, st *cluster.Status, r *request.Request, patient bool) cluster.Response {
 	sum := r.Effects.Summary()
 	receipts := slices.Concat(sum.Receipts, sum.Own)
 	body := cluster.Submission{Run: r.Run, Since: st.Index, Held: t.Hold, Receipts: receipts[:min(len(receipts), request.MaxReceipts)]}
 	if f := r.Failures.Failure(); f != nil {
 		body.Participant = f.Participant()
 	}
-	return t.cluster.Release(ctx, st, t.ID, &body)
+	return t.cluster.Release(ctx, st, t.ID, &body, patient)
 }
 
 // commit submits a prepared run and acts on the response. retry is true if the run did not commit and a new run may
@@ -59,7 +59,7 @@ func (t *transaction) commit(ctx context.Context, st *cluster.Status, r *request
 	}
 	if nothingToCommit := len(sum.Receipts)+len(sum.Own)+len(sum.Payloads) == 0; nothingToCommit {
 		if sum.Exposed { // a failed call, whether ours or a service's, may have left a branch behind
-			t.release(ctx, st, r)
+			t.release(ctx, st, r, false)
 		}
 		t.countSuccess()
 		return cluster.Result{ID: t.ID, Committed: true}, false, nil
@@ -96,7 +96,10 @@ func (t *transaction) commit(ctx context.Context, st *cluster.Status, r *request
 	// and has nothing to release.
 	aborted := false
 	if body.Run != "" {
-		switch t.release(ctx, st, r).Outcome {
+		// After RETRY, there is a leader, and its answer can spare the application an unknown outcome. It is worth waiting
+		// for, because a new leader first checks that its log is complete.
+		patient := submit.Unanswered && err.Details.Action == "RETRY"
+		switch t.release(ctx, st, r, patient).Outcome {
 		case "COMMIT":
 			result, err := t.complete(ctx, st, r, body, nil)
 			return result, false, err

@@ -36,30 +36,31 @@ var (
 	}
 )
 
-// classify returns the failure code for a run that ended before its Submit. own is the function's error, if any.
+// classify returns the failure code for a run that ended before its Submit, and the name of the library's error behind
+// it, if there is one. own is the function's error, if any.
 //
 // A panic takes precedence, followed by a failure that the library recorded, cancellation, timeouts, outages and invalid
 // SQL. The rollback is the application's choice only if none of these explains it.
-func classify(ctx context.Context, r *request.Request, own error) string {
+func classify(ctx context.Context, r *request.Request, own error) (failure, errorName string) {
 	switch f := r.Failures.Overriding(own); {
 	case own == errPanicked:
-		return failurePanic
+		return failurePanic, ""
 	case f != nil && f.Kind == wire.ErrRollbackOnly && r.Failures.Unavailable():
-		return "UNAVAILABLE"
+		return "UNAVAILABLE", f.Name
 	case f != nil && f.Kind == wire.ErrRollbackOnly && r.Failures.InvalidSQL() != nil:
-		return failureInvalidSQL
+		return failureInvalidSQL, f.Name
 	case f != nil:
-		return failureCode(f)
+		return failureCode(f), f.Name
 	case canceled(ctx):
-		return "CANCELED"
+		return "CANCELED", "cancelled"
 	case r.Remaining() <= 0 || over(ctx):
-		return "RUN_TIMEOUT"
+		return "RUN_TIMEOUT", "transaction-timeout"
 	case r.Failures.Unavailable():
-		return "UNAVAILABLE"
+		return "UNAVAILABLE", wire.NameOf(own)
 	case r.Failures.InvalidSQL() != nil:
-		return failureInvalidSQL
+		return failureInvalidSQL, wire.NameOf(own)
 	}
-	return "APPLICATION_ERROR"
+	return "APPLICATION_ERROR", wire.NameOf(own)
 }
 
 func failureCode(f *wire.Failure) string {
@@ -77,9 +78,9 @@ func (t *transaction) noteRun(r *request.Request, now time.Time) {
 
 // noteFailure records why a run was rolled back before its Submit. When the transaction ends, reportRollback sends this
 // information to the node that st describes. It sends nothing if the cluster has logged a later run by then.
-func (t *transaction) noteFailure(st *cluster.Status, r *request.Request, failure string) {
+func (t *transaction) noteFailure(st *cluster.Status, r *request.Request, failure, errorName string) {
 	t.unlogged = st
-	t.lastFailure = cluster.FailureReport{Failure: failure}
+	t.lastFailure = cluster.FailureReport{Failure: failure, ErrorName: errorName}
 	if pool := r.Failures.InvalidSQL(); pool != nil && failure == failureInvalidSQL {
 		t.lastFailure.Participant = pool.ParticipantName()
 	} else if f := r.Failures.Failure(); f != nil {
@@ -106,6 +107,7 @@ func (t *transaction) noteCommitFailure(ctx context.Context, st *cluster.Status,
 	case canceled(ctx):
 		t.lastFailure.Failure = "CANCELED"
 	}
+	t.lastFailure.ErrorName = wire.NameOf(err)
 }
 
 // shortName truncates a name from the front, because a function's name starts with its long package path.
@@ -131,10 +133,10 @@ func (t *transaction) report(withCalls bool) *cluster.Report {
 		}
 		return report
 	}
-	if rejections == nil && successes == nil {
+	if t.Name == "" && rejections == nil && successes == nil {
 		return nil
 	}
-	return &cluster.Report{Rejections: rejections, Successes: successes}
+	return &cluster.Report{Name: shortName(t.Name), Rejections: rejections, Successes: successes}
 }
 
 // countSuccess records that the transaction has succeeded without a Submit.

@@ -61,13 +61,13 @@ func (t *transaction) run(ctx context.Context, f func(context.Context) error) (_
 	// The function literal runs only if f or the prepare fails. Its argument is the error that f returned, if any.
 	var victim *wire.Error // the run's error, if an agent has ended its wait for a lock
 	retry, err = t.work(ctx, r, f, func(own error) {
-		failure := classify(ctx, r, own) // classify first, since the run could time out during the rollback
+		failure, errorName := classify(ctx, r, own) // classify first, since the run could time out during the rollback
 		if cause := t.abandon(ctx, st, r); cause != nil {
 			victim = cause.AsError(t.ID).Because(own)
-			failure = classify(ctx, r, own)
+			failure, errorName = classify(ctx, r, own)
 		}
 		t.noteContention(run.Waits, r.Failures.Failure())
-		t.noteFailure(st, r, failure)
+		t.noteFailure(st, r, failure, errorName)
 		runCallbacks(r, false)
 	})
 	permit.exhausted = r.Failures.ExhaustedResource()
@@ -116,11 +116,11 @@ func (t *transaction) admit(ctx context.Context) (*permit, error) {
 		return nil, err
 	}
 
-	name := t.Name
-	if t.submitted {
-		name = submittedName
+	limitName := t.Name
+	if t.submitted { // they share one limit, whatever their names
+		limitName = submittedName
 	}
-	permit, resource := t.limiter.acquire(ctx, name, time.Since(arrived), t.maxWait(ctx))
+	permit, resource := t.limiter.acquire(ctx, limitName, time.Since(arrived), t.maxWait(ctx))
 	switch {
 	case permit != nil:
 		return permit, nil
@@ -130,7 +130,7 @@ func (t *transaction) admit(ctx context.Context) (*permit, error) {
 		return nil, (&wire.Error{ID: t.ID}).Because(ctx.Err())
 	}
 
-	t.rejections.add(name, 1)
+	t.rejections.add(cmp.Or(t.Name, limitName), 1)
 	return nil, &wire.Error{ID: t.ID, Kind: wire.ErrOverloaded, Name: "overloaded", Message: "the transaction was not started, because its concurrency limit was reached; try again later. The cause: " + resource}
 }
 

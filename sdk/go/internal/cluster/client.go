@@ -15,7 +15,7 @@ import (
 
 // These timeouts are variables so that tests can raise them, to stay reliable on a busy machine.
 var (
-	StatusTimeout = time.Second     // the limit for asking one node for its Status
+	StatusTimeout = time.Second     // how long a search or a probe waits for a Status
 	TryTimeout    = 5 * time.Second // the limit for one try of a request
 	ReleaseWait   = time.Second     // how long a caller waits for the cluster to confirm a rollback
 )

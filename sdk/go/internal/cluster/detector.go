@@ -97,7 +97,7 @@ func (c *Client) probeAll() bool {
 		if d.unanswered[address]++; d.unanswered[address] == silentAfter {
 			c.CloseIdleConnections() // pooled connections may all lead to the dead machine
 		}
-		go func() { c.learn(c.statusAt(address)) }()
+		go func() { c.learn(c.statusAt(address, StatusTimeout)) }()
 	}
 	return true
 }

@@ -69,16 +69,22 @@ func (c *Client) ask(s *search, failed string) {
 	answers := make(chan answer, len(c.nodes))
 	for _, node := range c.nodes {
 		go func() {
-			st, err := c.statusAt(node)
+			st, err := c.statusAt(node, max(TryTimeout, StatusTimeout)) // the request outlives the search
+			if err == nil {
+				c.noteLateStatus(st)
+			}
 			answers <- answer{st, err}
 		}()
 	}
 
-	var enough <-chan time.Time // ends the search early, so that a hung node does not delay every run
+	enough := time.After(StatusTimeout) // ends the search, so that a hung node does not delay every run
 	for waiting := len(c.nodes); waiting > 0; waiting-- {
 		select {
 		case <-enough:
 			waiting = 0
+			if s.err == nil || s.err.permanent() {
+				s.err = &TryError{Message: "no node answered within 1 s: they are unreachable, or this process is short of CPU time"}
+			}
 		case a := <-answers:
 			switch {
 			case a.err != nil:
@@ -97,10 +103,13 @@ func (c *Client) ask(s *search, failed string) {
 		}
 	}
 
+	c.mu.Lock()
+	if s.status == nil && c.outage != nil {
+		s.status = c.outage.late
+	}
 	if s.status != nil {
 		s.err = nil
 	}
-	c.mu.Lock()
 	c.status = s.status
 	c.search = nil
 	c.failed = ""
@@ -110,9 +119,9 @@ func (c *Client) ask(s *search, failed string) {
 }
 
 // statusAt fetches the Status from one address. It fails unless that node is the leader or can forward to it.
-func (c *Client) statusAt(address string) (*Status, *TryError) {
+func (c *Client) statusAt(address string, timeout time.Duration) (*Status, *TryError) {
 	st := &Status{address: address, at: time.Now()}
-	if err := c.try(context.Background(), StatusTimeout, address+"/v1/cluster", "", nil, st); err != nil {
+	if err := c.try(context.Background(), timeout, address+"/v1/cluster", "", nil, st); err != nil {
 		if hungUp := err.status == 0 && err.sent() && !errors.Is(err.cause, context.DeadlineExceeded); hungUp {
 			err.Message = address + " sent no HTTP response, so it may be a node's gRPC port; use the HTTP port, which is 7201 by default"
 		}

@@ -24,6 +24,17 @@ type outage struct {
 	confirmed time.Time // when the last search ended
 	needed    time.Time // when a transaction last asked about it
 	cause     *TryError
+	late      *Status // a Status with a leader that has arrived since the first search ended, or nil
+}
+
+// noteLateStatus keeps a Status for the next search that finds none in time. A process that is short of CPU time may
+// read every answer too late, and must not take that for an outage.
+func (c *Client) noteLateStatus(st *Status) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.outage != nil {
+		c.outage.late = st
+	}
 }
 
 // noteSearch records the result of a search. It requires c.mu.
@@ -67,7 +78,7 @@ func (c *Client) outageError() *TryError {
 		return nil
 	}
 	o.needed = time.Now()
-	if o.confirmed.Sub(o.since) < outageAfter || time.Since(o.confirmed) > outageEvidence {
+	if o.late != nil || o.confirmed.Sub(o.since) < outageAfter || time.Since(o.confirmed) > outageEvidence {
 		return nil
 	}
 

@@ -4,6 +4,7 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
+	"net/http"
 	"time"
 
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
@@ -13,7 +14,11 @@ import (
 // Release abandons a run, so that its prepared branches are rolled back promptly. Report describes a rollback for
 // display in the console.
 
-const reportTimeout = time.Second
+const (
+	reportTimeout = time.Second
+
+	maxPayload, maxPayloads = 64 << 10, 256 << 10 // the bytes of one branch, and of all together
+)
 
 // Submission is the body of a Check, a Submit, a Release or a Report.
 type Submission struct {
@@ -76,6 +81,7 @@ type Count struct {
 type FailureReport struct {
 	Failure     string `json:"failure,omitempty"`
 	Participant string `json:"participant,omitempty"`
+	ErrorName   string `json:"error_name,omitempty"`
 }
 
 // Seconds formats a duration for the cluster.
@@ -88,6 +94,10 @@ func Seconds(d time.Duration) string { return fmt.Sprintf("%.3fs", d.Seconds()) 
 // decided. A Submit with payloads does not block new runs, because it may merely be waiting for one slow participant's
 // vote.
 func (c *Client) Submit(ctx context.Context, st *Status, body *Submission, repeated func()) (*Response, Delivery, *TryError) {
+	if err := checkSize(body.Branches); err != nil {
+		return nil, Delivery{}, err
+	}
+
 	var unblock func()
 	submit := &call{path: "/v1/transactions", body: body}
 	submit.repeated = func() {
@@ -110,6 +120,28 @@ func (c *Client) Submit(ctx context.Context, st *Status, body *Submission, repea
 	return &resp, submit.Delivery, err
 }
 
+// checkSize refuses payloads that every node would refuse, with the node's error. A node closes the connection of a very
+// large request, which would leave the outcome unknown.
+func checkSize(branches []wire.Payload) *TryError {
+	total := 0
+	for i, b := range branches {
+		if len(b.Payload) > maxPayload {
+			return invalidArgument(fmt.Sprintf("branches[%d].payload: expected at most %d bytes, got %d bytes", i, maxPayload, len(b.Payload)))
+		}
+		total += len(b.Payload)
+	}
+	if total > maxPayloads {
+		return invalidArgument(fmt.Sprintf("branches: expected payloads of at most %d bytes together, got %d bytes", maxPayloads, total))
+	}
+	return nil
+}
+
+func invalidArgument(message string) *TryError {
+	err := &TryError{Message: message, status: http.StatusBadRequest}
+	err.Details.Reason, err.Details.Action = "INVALID_ARGUMENT", "FAIL"
+	return err
+}
+
 // AwaitBranches resends a committed run's Submit to wait until its branches have applied the commit. It returns nil if
 // that fails.
 func (c *Client) AwaitBranches(ctx context.Context, st *Status, body *Submission) *Response {
@@ -125,16 +157,16 @@ func (c *Client) AwaitBranches(ctx context.Context, st *Status, body *Submission
 
 // Release asks the cluster to abandon a run, and returns a response whose outcome is empty unless it is certain. If no
 // answer arrives within ReleaseWait, it keeps trying in the background, so that the locks are freed before the run's
-// timeout.
-func (c *Client) Release(ctx context.Context, st *Status, id string, body *Submission) Response {
+// timeout. If patient is set, it waits for those tries too, until ctx ends.
+func (c *Client) Release(ctx context.Context, st *Status, id string, body *Submission, patient bool) Response {
 	release := &call{path: "/v1/transactions/" + id + ":release", body: body}
 
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), 10*ReleaseWait)
+	detached, cancel := context.WithTimeout(context.WithoutCancel(ctx), 10*ReleaseWait)
 	answer := make(chan Response, 1)
 	go func() {
 		defer cancel()
 		var resp Response
-		err := c.do(ctx, st, release, &resp)
+		err := c.do(detached, st, release, &resp)
 		if err != nil {
 			resp = Response{}
 		}
@@ -145,8 +177,16 @@ func (c *Client) Release(ctx context.Context, st *Status, id string, body *Submi
 	case resp := <-answer:
 		return resp
 	case <-time.After(ReleaseWait):
-		return Response{}
 	}
+
+	if patient {
+		select {
+		case resp := <-answer:
+			return resp
+		case <-ctx.Done():
+		}
+	}
+	return Response{}
 }
 
 // Report tells the cluster about a transaction that is not in the Raft log. The request is only diagnostic, so it is

@@ -36,7 +36,7 @@ func Errorf(name, format string, args ...any) error {
 }
 
 func (e *namedError) Error() string     { return withName(Unnamed(e.err), e.name) }
-func (e *namedError) ErrorName() string { return e.name }
+func (e *namedError) errorName() string { return e.name }
 func (e *namedError) Unwrap() error     { return e.err }
 
 func (e *namedError) As(target any) bool {
@@ -45,9 +45,9 @@ func (e *namedError) As(target any) bool {
 
 // NameOf returns the name of err, or "" if it is nil or does not come from Concordat.
 func NameOf(err error) string {
-	var named interface{ ErrorName() string }
+	var named interface{ errorName() string } // unexported, so that no error of the application can match
 	if errors.As(err, &named) {
-		return named.ErrorName()
+		return named.errorName()
 	}
 	for ; err != nil; err = errors.Unwrap(err) {
 		if match := namedMessage.FindStringSubmatch(err.Error()); match != nil {

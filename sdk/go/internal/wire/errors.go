@@ -87,6 +87,8 @@ func (e *Error) ErrorName() string {
 	return ""
 }
 
+func (e *Error) errorName() string { return e.ErrorName() }
+
 // Unwrap returns the kind and the causes.
 func (e *Error) Unwrap() []error {
 	if e.Kind == nil {

@@ -70,8 +70,7 @@ func (f *Failure) Participant() string {
 
 func (f *Failure) Error() string { return withName(f.Kind.Error()+": "+f.reason(), f.Name) }
 
-// ErrorName returns the name of the failure.
-func (f *Failure) ErrorName() string { return f.Name }
+func (f *Failure) errorName() string { return f.Name }
 
 // AsError returns the error for the application. id may be empty.
 func (f *Failure) AsError(id string) *Error {

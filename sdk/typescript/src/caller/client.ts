@@ -153,7 +153,8 @@ export class Client {
     if (branches.length === 0) throw new RangeError("Submit needs 1 to 64 branches, got none");
 
     const addAll = () => branches.forEach(addBranch);
-    const { id, pending, results } = await this.#execute(addAll, { ...options, label: "submit", onlyPayloads: true });
+    const label = options.name || "submit";
+    const { id, pending, results } = await this.#execute(addAll, { ...options, label, onlyPayloads: true });
     return { id, onePhase: false, pending, results };
   }
 

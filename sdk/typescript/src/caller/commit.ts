@@ -16,7 +16,7 @@ import { within } from "../support/time.js";
 import { ConcordatError, messageOf, named } from "../wire/errors.js";
 import { MAX_RECEIPTS, participantOf, randomName } from "../wire/names.js";
 import type { Unreported } from "./counts.js";
-import type { Report } from "./report.js";
+import { type Report, shortName } from "./report.js";
 import { type Coordinator, type Decision, type Outcome, type Result, Retry, type RunPlan } from "./transaction.js";
 
 /** The Coordinator that uses a real cluster. `begin` waits for a leader, and returns the object that ends the run. */
@@ -129,14 +129,14 @@ class ClusterDecision implements Decision {
 
   /**
    * Asks the cluster to roll back the run. The response has an outcome if the cluster is certain of it. That can
-   * be COMMIT if an earlier Submit took effect.
+   * be COMMIT if an earlier Submit took effect. With `patient`, this waits for the response until the deadline.
    */
-  #release(request: Request): Promise<Released> {
+  #release(request: Request, patient = false): Promise<Released> {
     const receipts = [...request.sender.receipts, ...request.ownReceipts].slice(0, MAX_RECEIPTS);
     const participant = request.failure?.participant ?? request.failures.participant;
     const held = this.plan.hold || undefined;
     const body = { run: request.run, since: this.status.index, receipts, held, participant };
-    return release(this.cluster, this.status, this.id, body);
+    return release(this.cluster, this.status, this.id, body, patient ? this.signal : undefined);
   }
 
   report(report: Report): Promise<void> {
@@ -169,7 +169,8 @@ class ClusterDecision implements Decision {
       return this.#countSuccess(resultOf(id, {}));
     }
 
-    body.report = this.unreported.moveInto(plan.onlyPayloads ? undefined : report);
+    const onlyName = plan.name ? { name: shortName(plan.name) } : undefined;
+    body.report = this.unreported.moveInto(plan.onlyPayloads ? onlyName : report);
     const answer = await this.#submit(request, body);
     checkHeuristic(id, answer);
     return resultOf(id, answer);
@@ -225,7 +226,11 @@ class ClusterDecision implements Decision {
     // Even if the cluster rejected our Submit, a proxy may have delivered a second copy that succeeds. Ask the cluster
     // to roll the run back, and act on the outcome that it reports. If the cluster reports no outcome and at least one
     // copy of the Submit went unanswered, the outcome is unknown.
-    const outcome = body.run && (await this.#release(request)).outcome;
+    //
+    // After RETRY, there is a leader, and its answer can spare the application an unknown outcome. It is worth waiting
+    // for, because a new leader first checks that its log is complete.
+    const patient = tries.unanswered && failure.action === "RETRY";
+    const outcome = body.run && (await this.#release(request, patient)).outcome;
     if (outcome === "COMMIT") return this.#complete(request, body);
     if (outcome === "ABORT") await request.rollBack();
     else if (tries.unanswered) throw failure.as("unknown-outcome", this.id);

@@ -3,7 +3,7 @@
 
 import type { Request } from "../request/request.js";
 import { type LoggedCall, serviceOf, timeInCalls } from "../wire/call-log.js";
-import { ConcordatError } from "../wire/errors.js";
+import { ConcordatError, NamedError } from "../wire/errors.js";
 import type { ConflictKind } from "../wire/failures.js";
 
 export interface Report {
@@ -13,6 +13,8 @@ export interface Report {
   retries: number;
   /** The cause of the most recent failure, in any of the transaction's runs. */
   failure?: string;
+  /** The name of the library's error behind `failure`, if there is one. */
+  error_name?: string;
   participant?: string;
   /**
    * The final run's most recent calls; `omitted_calls` counts the earlier ones. Like `timing`, both are sent only after
@@ -57,7 +59,7 @@ export function withCalls(report: Report, logged: readonly LoggedCall[], waited:
   return { ...report, calls, omitted_calls: logged.length - calls.length, timing };
 }
 
-export type Failure = Pick<Report, "failure" | "participant">;
+export type Failure = Pick<Report, "failure" | "error_name" | "participant">;
 
 const CONFLICTS: Record<ConflictKind, string> = {
   deadlock: "DEADLOCK",
@@ -82,6 +84,14 @@ export function failureOf({ failures, signal }: Request, error: unknown): string
   if (failure) return failure.kind.toUpperCase().replace("-", "_");
   if (!signal.aborted) return rootCause ?? "APPLICATION_ERROR";
   return signal.reason instanceof ConcordatError && signal.reason.kind === "timeout" ? "RUN_TIMEOUT" : "CANCELED";
+}
+
+/** Returns the name of the error behind the result of `failureOf`. The application's own errors have none. */
+export function errorNameOf({ failures }: Request, error: unknown, failure: string): string | undefined {
+  if (failure === "CANCELED") return "cancelled";
+  if (failure === "RUN_TIMEOUT") return "transaction-timeout";
+  const cause = failures.overriding(error) ?? error;
+  return cause instanceof ConcordatError || cause instanceof NamedError ? cause.errorName : undefined;
 }
 
 /** Returns the participant to report with the result of `failureOf`. Call it after the rollback. */

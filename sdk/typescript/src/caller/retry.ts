@@ -196,7 +196,7 @@ export class Transaction<T> {
     } catch (error) {
       if (options.signal?.aborted) throw error;
       if (!lastError) {
-        client.unreported.rejections.add(name);
+        client.unreported.rejections.add(options.name || name);
         throw error;
       }
 

@@ -11,13 +11,13 @@ import { Request } from "../request/request.js";
 import { enter } from "../support/storage.js";
 import { race } from "../support/time.js";
 import type { LoggedCall } from "../wire/call-log.js";
-import { ConcordatError, named, problemOf } from "../wire/errors.js";
+import { ConcordatError, named, nameOf, problemOf } from "../wire/errors.js";
 import { isLockConflict, SLOW_STATEMENT } from "../wire/failures.js";
 import { DEFAULT_TIMEOUT, participantOf, TEST_TIMEOUT } from "../wire/names.js";
 import type { Unreported } from "./counts.js";
 import type { Limiter, Permit } from "./limiter.js";
 import type { LockWaits } from "./lock-timeout.js";
-import { type Failure, failureOf, participantAtFault, type Report } from "./report.js";
+import { errorNameOf, type Failure, failureOf, participantAtFault, type Report } from "./report.js";
 import { type Coordinator, type Decision, type Result, Retry, type RunPlan, type Work } from "./transaction.js";
 
 /**
@@ -135,6 +135,7 @@ export class Run<T> {
       // Give running statements a moment to finish, because interrupting one closes its connection.
       await request.drainBriefly();
       const hidesRollback = isNextRedirect(reported) && (await hasCommittedWrite(request));
+      const redirect = hidesRollback ? redirectAfterWrite(request.id) : undefined;
       if (await decision.rollBack(request)) {
         reported = this.#explain(request, error);
         failure = failureOf(request, error);
@@ -142,9 +143,13 @@ export class Run<T> {
       if (reported instanceof Retry && isLockConflict(request.failures.conflict)) lockWaits.noteConflict(name, waits);
       this.history.errorName = request.failure?.errorName;
       this.attempt.permit.exhausted = request.failures.exhaustedResource;
-      this.history.failure = { failure, participant: participantAtFault(request, failure) };
+      this.history.failure = {
+        failure,
+        error_name: redirect?.errorName ?? errorNameOf(request, error, failure),
+        participant: participantAtFault(request, failure),
+      };
       await request.effects.runCallbacks("rollback");
-      throw hidesRollback ? redirectAfterWrite(request.id) : reported;
+      throw redirect ?? reported;
     });
     this.attempt.permit.exhausted = request.failures.exhaustedResource;
 
@@ -174,11 +179,12 @@ export class Run<T> {
       return await decision.commit(request, report());
     } catch (thrown) {
       // Classify the error for the diagnostic report.
-      const { kind, reason, participant } = Object(thrown instanceof Retry ? thrown.error : thrown);
+      const error = thrown instanceof Retry ? thrown.error : thrown;
+      const { kind, reason, participant } = Object(error);
       const failure = kind === "conflict" || reason === "CONFLICT" ? "OTHER_CONFLICT" : "CLUSTER_ERROR";
       this.history.failure = request.onePhase
-        ? { failure: "UNAVAILABLE" }
-        : { failure: this.options.signal?.aborted ? "CANCELED" : failure, participant };
+        ? { failure: "UNAVAILABLE", error_name: nameOf(error) }
+        : { failure: this.options.signal?.aborted ? "CANCELED" : failure, error_name: nameOf(error), participant };
       throw thrown;
     } finally {
       await request.close();

@@ -35,6 +35,8 @@ export interface SubmitOptions extends CallOptions {
    * default. For `submit`, this is the time limit for voting instead: 50 to 60000 ms, 5000 by default.
    */
   timeout?: number;
+  /** The transaction's name in `concordat tx list`, the statistics and the console. */
+  name?: string;
 }
 
 export interface TransactionOptions extends SubmitOptions {

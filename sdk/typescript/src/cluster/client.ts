@@ -9,7 +9,7 @@
 import { race, sleep, within } from "../support/time.js";
 import { ConcordatError, named } from "../wire/errors.js";
 import { FailureDetector } from "./detector.js";
-import { type Status, statusAt } from "./nodes.js";
+import { STATUS_TIMEOUT, type Status, statusAt } from "./nodes.js";
 import { OutageWatch } from "./outage.js";
 import { type Transport, TryError } from "./try.js";
 
@@ -66,7 +66,8 @@ export class Cluster {
   /** Returns the Status of a node that knows the leader. Concurrent callers share one search. */
   async #node(signal: AbortSignal, maxAge = Number.POSITIVE_INFINITY): Promise<Status | TryError> {
     if (this.#status && performance.now() - this.#status.at <= maxAge) return this.#status;
-    this.#search ??= this.#ask().then((found) => {
+    this.#search ??= this.#ask().then((inTime) => {
+      const found = inTime instanceof TryError ? (this.#outage.lateStatus ?? inTime) : inTime;
       this.#status = found instanceof TryError ? undefined : found;
       this.#search = this.#failedNode = undefined;
       this.#outage.noteSearch(found instanceof TryError ? found : undefined);
@@ -83,9 +84,11 @@ export class Cluster {
     // This error is a placeholder, which the first real error must overwrite. HTTP status 400 ensures that it does: the
     // status makes the placeholder `permanent`, and the code below always overwrites a permanent error.
     let error = new TryError("no node responded", 400);
-    return new Promise((resolve) => {
+    const search = new Promise<Status | TryError>((resolve) => {
       const answers = this.transport.nodes.map(async (node) => {
-        const status = await statusAt(this.transport, node);
+        const status = await statusAt(this.transport, node, TRY_TIMEOUT); // the request outlives the search
+        if (!(status instanceof TryError)) this.#outage.noteStatus(status);
+
         if (status instanceof TryError) {
           // Report a permanent error, such as a bad certificate, only if all the nodes fail permanently. Among
           // temporary errors, prefer an HTTP response to a network failure.
@@ -101,6 +104,11 @@ export class Cluster {
       });
       void Promise.all(answers).then(() => resolve(best ?? error));
     });
+
+    const tooSlow = "no node answered within 1 s: they are unreachable, or this process is short of CPU time";
+    return race(search, undefined, STATUS_TIMEOUT).catch(
+      () => best ?? (error.permanent ? new TryError(tooSlow) : error),
+    );
   }
 
   /** Invalidates a cached Status. Returns false if it had already been invalidated or replaced. */

@@ -34,10 +34,17 @@ function withAdviceOnPort(node: string, error: TryError): TryError {
   return new TryError(message, error.status, error.details, error.sent);
 }
 
+/** How long a search or a probe waits for a Status, in milliseconds. */
+export const STATUS_TIMEOUT = 1000;
+
 /** Fetches the Status from one URL. Returns an error unless the node is the leader or can forward requests to one. */
-export async function statusAt(transport: Transport, node: string): Promise<Status | TryError> {
+export async function statusAt(
+  transport: Transport,
+  node: string,
+  timeout = STATUS_TIMEOUT,
+): Promise<Status | TryError> {
   const at = performance.now();
-  const status = await transport.send<Status>(`${node}/v1/cluster`, 1000).answer;
+  const status = await transport.send<Status>(`${node}/v1/cluster`, timeout).answer;
   if (status instanceof TryError) return withAdviceOnPort(node, status);
 
   if (!status.leader && !status.ready) return new TryError(`${node} has no known leader`, 503, { reason: "NO_LEADER" });

@@ -4,6 +4,7 @@
 // docs/design/libraries/cluster.md.
 
 import { setTimeout as delay } from "node:timers/promises";
+import type { Status } from "./nodes.js";
 import { TryError } from "./try.js";
 
 /** How long no node must have reported a leader. */
@@ -24,6 +25,8 @@ interface Outage {
   /** When a transaction last asked about it. */
   needed: number;
   cause: string;
+  /** A Status with a leader that has arrived since the first search ended. */
+  late?: Status;
 }
 
 /** Follows a client's searches for a leader. */
@@ -32,6 +35,18 @@ export class OutageWatch {
 
   /** @param search makes one search, whose result must reach `noteSearch` */
   constructor(private readonly search: () => Promise<unknown>) {}
+
+  /**
+   * Keeps a Status for the next search that finds none in time. A process that is short of CPU time may read every
+   * answer too late, and must not take that for an outage.
+   */
+  noteStatus(status: Status): void {
+    if (this.#outage) this.#outage.late = status;
+  }
+
+  get lateStatus(): Status | undefined {
+    return this.#outage?.late;
+  }
 
   noteSearch(error?: TryError): void {
     if (!error || error.permanent) {
@@ -51,7 +66,7 @@ export class OutageWatch {
   /** Returns the error for a run that should not wait for a leader. */
   check(): TryError | undefined {
     const outage = this.#outage;
-    if (!outage) return undefined;
+    if (!outage || outage.late) return undefined;
 
     outage.needed = performance.now();
     if (outage.confirmed - outage.since < OUTAGE_AFTER || outage.needed - outage.confirmed > EVIDENCE) return undefined;

@@ -25,6 +25,22 @@ export interface Submission {
   branches: Payload[];
 }
 
+/** The bytes of one branch, and of all together. */
+const MAX_PAYLOAD = 64 << 10;
+const MAX_PAYLOADS = 256 << 10;
+
+/** Returns the words with which every node would refuse the payloads as too large. */
+function sizeProblem(branches: Payload[]): string | undefined {
+  let total = 0;
+  for (const [i, { payload }] of branches.entries()) {
+    const size = Buffer.byteLength(JSON.stringify(payload) ?? "");
+    if (size > MAX_PAYLOAD) return `branches[${i}].payload: expected at most ${MAX_PAYLOAD} bytes, got ${size} bytes`;
+    total += size;
+  }
+  if (total <= MAX_PAYLOADS) return undefined;
+  return `branches: expected payloads of at most ${MAX_PAYLOADS} bytes together, got ${total} bytes`;
+}
+
 /**
  * Sends a Submit, and repeats it until the cluster responds. Once a Submit has gone unanswered, new runs wait for it to
  * finish. The cluster is probably down, so they would only hold locks without being able to commit.
@@ -36,6 +52,11 @@ export function submit(
   body: Submission,
   tries: Tries,
 ): Promise<Answer | TryError> {
+  // A node closes the connection of a very large request, which would leave the outcome unknown.
+  const problem = sizeProblem(body.branches);
+  if (problem)
+    return Promise.resolve(new TryError(problem, 400, { reason: "INVALID_ARGUMENT", action: "FAIL" }, false));
+
   const { onRepeat } = tries;
   tries.onRepeat = () => {
     onRepeat?.();
@@ -56,10 +77,21 @@ export interface Released {
   participant?: string;
 }
 
-/** Asks the cluster to roll back a run. Returns its response, which is empty unless it arrives within one second. */
-export async function release(cluster: Cluster, status: Status, id: string, body: object): Promise<Released> {
+/**
+ * Asks the cluster to roll back a run. Returns its response, which is empty unless it arrives within one second, or
+ * before `patience` aborts.
+ */
+export async function release(
+  cluster: Cluster,
+  status: Status,
+  id: string,
+  body: object,
+  patience?: AbortSignal,
+): Promise<Released> {
   // Keep trying in the background after the wait ends, or the locks would be held until the run times out.
   const tries = within(10_000, undefined, (signal) => cluster.call<Released>(status, signal, `/${id}:release`, body));
-  const answer = await race(tries, undefined, 1000).catch(() => undefined);
+  const answer = await race(tries, undefined, 1000)
+    .catch(() => patience && race(tries, patience))
+    .catch(() => undefined);
   return answer instanceof TryError ? {} : (answer ?? {});
 }

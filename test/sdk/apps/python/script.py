@@ -462,7 +462,7 @@ class Scope:
 
     async def do_submit(self, step):
         payloads = {each["participant"]: each["payload"] for each in step["steps"]}
-        result = await self.call_client(step, "submit", payloads, id=step.get("id"))
+        result = await self.call_client(step, "submit", payloads, id=step.get("id"), name=step.get("name"))
         self.report |= {"id": result.id, "pending": result.pending, "returned": result.results}
 
     async def do_get(self, step):

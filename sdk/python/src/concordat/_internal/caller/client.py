@@ -181,19 +181,22 @@ class Client:
         )
         return await _arun(self, options, function)
 
-    def submit(self, payloads: Mapping[str, object], *, id: str | None = None, deadline: float = 30) -> Result[None]:
+    def submit(
+        self, payloads: Mapping[str, object], *, id: str | None = None, name: str | None = None, deadline: float = 30
+    ) -> Result[None]:
         """Atomically commit JSON payloads, keyed by participant name.
 
-        Repeating the call with the same ``id`` reports the original outcome.
+        Repeating the call with the same ``id`` reports the original outcome. ``name`` groups similar transactions in
+        ``concordat tx list``, the statistics and the console.
         """
-        begun = _begin(self, Threads(), Options(id, deadline=deadline))
+        begun = _begin(self, Threads(), Options(id, name or "", deadline=deadline))
         return begun.complete(begun.submit(payloads))
 
     async def asubmit(
-        self, payloads: Mapping[str, object], *, id: str | None = None, deadline: float = 30
+        self, payloads: Mapping[str, object], *, id: str | None = None, name: str | None = None, deadline: float = 30
     ) -> Result[None]:
         """The asyncio version of ``submit``."""
-        begun = _begin(self, Asyncio(), Options(id, deadline=deadline))
+        begun = _begin(self, Asyncio(), Options(id, name or "", deadline=deadline))
         return await begun.acomplete(begun.submit(payloads))
 
     def get(self, id: str, *, deadline: float = 30) -> Outcome:

@@ -20,10 +20,12 @@ from ..wire.errors import AbortedError, AlreadyCommittedError, ClusterError, Con
 from ..wire.failure import CONNECTION_LOST, ended_wait
 from ..wire.names import participant_of
 from ..wire.problem import Problem, caused, problem_of
-from .counts import Unreported
+from .counts import MAX_NAME, Unreported
 from .options import DEFAULT_DEADLINE, Outcome, Result
 from .report import Report
 from .run import Attempts, RequestedCommit, RetryError, Run
+
+_RELEASE_TIMEOUT = 10  # seconds for which a Release is resent
 
 
 def _aborted(id: str, answer: Json) -> AbortedError:
@@ -122,7 +124,8 @@ class Committer:
     async def submit_payloads(self, branches: list[Json], id: str, since: str) -> Result[None]:
         """Commit a transaction that consists only of payloads."""
         body: Json = {"since": since, "branches": branches}
-        if report := self._unreported.take():
+        name = self._attempts.options.name[-MAX_NAME:]
+        if report := self._unreported.take() | ({"name": name} if name else {}):
             body["report"] = report
 
         tries = Tries()
@@ -199,7 +202,7 @@ class Committer:
             await self._release(run)
 
     def _unknown_in_one_phase(self, run: Run) -> UnknownOutcomeError:
-        self.report.note_failure("UNAVAILABLE")
+        self.report.note_failure("UNAVAILABLE", "unknown-outcome-one-phase")
         cause = run.branches[0].commit_error
         message = Problem(
             "unknown-outcome-one-phase",
@@ -258,7 +261,11 @@ class Committer:
 
         # Even if the cluster rejected our Submit, a proxy may have delivered a second copy that succeeds. Ask the
         # cluster to roll the run back, and act on the outcome that it reports.
-        outcome = (await self._release(run)).get("outcome")
+        #
+        # After RETRY, there is a leader, and its answer can spare the application an unknown outcome. It is worth
+        # waiting for, because a new leader first checks that its log is complete.
+        patient = tries.unanswered and error.details.get("action") == "RETRY"
+        outcome = (await self._release(run, patient=patient)).get("outcome")
         if outcome == "COMMIT":
             participants = [*map(participant_of, left_to_agents), *(branch["participant"] for branch in run.payloads)]
             return {"outcome": outcome, "pending": sorted(set(participants))}
@@ -279,10 +286,10 @@ class Committer:
 
         # The action is RETRY if a new run may succeed, for example when this run was refused after a database failover.
         if error.details.get("action") != "RETRY":
-            self.report.note_failure("CLUSTER_ERROR")
+            self.report.note_failure("CLUSTER_ERROR", error.error_name)
             return error
 
-        self.report.note_failure("OTHER_CONFLICT", error.details.get("participant", ""))
+        self.report.note_failure("OTHER_CONFLICT", "cluster-error", error.details.get("participant", ""))
         # Make the next run fetch the cluster's current status.
         self._cluster.invalidate_status()
         conflict = ConflictError(problem_of(error).renamed("cluster-error"), error.id)
@@ -305,18 +312,20 @@ class Committer:
             raise ClusterError(Problem("unknown-outcome", "the response has no outcome"), id)
         return answer
 
-    async def _release(self, run: Run) -> Json:
+    async def _release(self, run: Run, *, patient: bool = False) -> Json:
         """Ask the cluster to roll back the run. Return its response, which is empty if none has arrived."""
-        # Wait at most 1 s for a response, and then keep trying in the background. Giving up would leave rows locked
-        # until the run's timeout.
-        return await self._attempts.runtime.wait(self._send_release(run), 1) or {}
+        # Wait at most 1 s for a response, or until the deadline if ``patient``, and then keep trying in the background.
+        # Giving up would leave rows locked until the run's timeout.
+        seconds = max(1, min(self._attempts.deadline - time.monotonic(), _RELEASE_TIMEOUT)) if patient else 1
+        return await self._attempts.runtime.wait(self._send_release(run), seconds) or {}
 
     async def _send_release(self, run: Run) -> Json:
         body = {**run.identity(), "receipts": run.all_receipts()}
         if run.state.failure and run.state.failure.participant:
             body["participant"] = run.state.failure.participant
         try:
-            return await self._cluster.release(self._attempts.runtime, self._start, run.id, body, time.monotonic() + 10)
+            deadline = time.monotonic() + _RELEASE_TIMEOUT
+            return await self._cluster.release(self._attempts.runtime, self._start, run.id, body, deadline)
         except ClusterError:
             return {}  # the agents roll back at the run's timeout
 
@@ -326,7 +335,7 @@ class Committer:
             self._attempts.requested_commit = None
             error = _aborted(id, answer)
             if error.code == "CONFLICT" and not self._chosen_id:  # an aborted idempotency key cannot be reused
-                self.report.note_failure("OTHER_CONFLICT", error.participant)
+                self.report.note_failure("OTHER_CONFLICT", "conflict", error.participant)
                 raise RetryError(ConflictError(problem_of(error).renamed("conflict"), id))
             raise error
 

@@ -75,17 +75,19 @@ class Report:
         }
         return {"calls": listed, "omitted_calls": len(calls) - len(listed), "timing": timing}
 
-    def note_failure(self, kind: str, participant: str = "") -> None:
-        self._last_failure = {"failure": kind, **({"participant": participant} if participant else {})}
+    def note_failure(self, kind: str, error_name: str, participant: str = "") -> None:
+        """Record a failure. ``error_name`` is empty unless a library's error is behind it."""
+        fields = {"failure": kind, "error_name": error_name, "participant": participant}
+        self._last_failure = {field: value for field, value in fields.items() if value}
 
-    def note_unexplained_failure(self, state: RunState, kind: str, participant: str = "") -> None:
+    def note_unexplained_failure(self, state: RunState, kind: str, error_name: str, participant: str = "") -> None:
         """Record APPLICATION_ERROR or ROLLBACK_ONLY, unless an outage or invalid SQL explains the failure."""
         if state.unavailable:
-            self.note_failure("UNAVAILABLE", participant)
+            self.note_failure("UNAVAILABLE", error_name, participant)
         elif state.invalid_sql:
-            self.note_failure("INVALID_SQL", state.invalid_sql.participant)
+            self.note_failure("INVALID_SQL", error_name, state.invalid_sql.participant)
         else:
-            self.note_failure(kind, participant)
+            self.note_failure(kind, error_name, participant)
 
     def count_success(self) -> None:
         """Record that the transaction has succeeded without a Submit."""
@@ -103,7 +105,7 @@ class Report:
 
         cancelled = not isinstance(error, Exception)
         if cancelled:
-            self.note_failure("CANCELED")
+            self.note_failure("CANCELED", "cancelled")
 
         sending = self._cluster.report(self._attempts.runtime, self.last_id, self.body_to_send(rolled_back=True))
 

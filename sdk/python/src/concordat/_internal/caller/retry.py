@@ -29,7 +29,7 @@ from ..wire.errors import (
     SecondCallError,
     UnknownOutcomeError,
 )
-from ..wire.failure import Failure
+from ..wire.failure import Failure, name_of
 from ..wire.names import participant_of, random_name
 from ..wire.problem import Problem, problem_of
 from ..wire.signing import Waits
@@ -252,7 +252,7 @@ class Transaction:
             return await self._limiter.acquire(self._attempts.runtime, name, now - arrived, self._max_wait(now))
         except OverloadedError as error:
             if not self._attempts.last_error:
-                self._limiter.unreported.rejections.add(name)
+                self._limiter.unreported.rejections.add(self._attempts.options.name or name)
                 error.id = self._chosen_id
                 raise
 
@@ -322,7 +322,7 @@ class Transaction:
         # The run was rolled back. Raise the function's own exception, unless the library has recorded a deeper cause.
         if raised and not run.state.failure_overrides(raised):
             self._report.was_raised_by_function = True
-            self._report.note_unexplained_failure(run.state, "APPLICATION_ERROR")
+            self._report.note_unexplained_failure(run.state, "APPLICATION_ERROR", name_of(raised))
             if isinstance(raised, Exception) and not run.in_test_mode:
                 _add_note(raised, Problem("rolled-back-by-code", f"concordat: transaction {id} was rolled back"))
             raise raised
@@ -355,9 +355,11 @@ class Transaction:
     def _record_failure(self, run: Run, failure: Failure) -> None:
         """Add the failure to the report for the cluster, and track suspected deadlocks and duplicate calls."""
         if failure.kind is RollbackOnlyError:
-            self._report.note_unexplained_failure(run.state, failure.reported_kind, failure.participant)
+            self._report.note_unexplained_failure(
+                run.state, failure.reported_kind, failure.problem.name, failure.participant
+            )
         else:
-            self._report.note_failure(failure.reported_kind, failure.participant)
+            self._report.note_failure(failure.reported_kind, failure.problem.name, failure.participant)
 
         if failure.is_lock_conflict and run.header.waits is Waits.LIMITED:
             self._deadlocks.add(self._attempts.options.name)

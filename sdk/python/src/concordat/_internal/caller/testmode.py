@@ -37,7 +37,7 @@ class CommitterInTestMode(Committer):
         if id in self._mode._committed_ids:
             raise AlreadyCommittedError(Problem("already-committed", f"another call has already committed {id}"), id)
 
-    async def _release(self, run: Run) -> Json:
+    async def _release(self, run: Run, *, patient: bool = False) -> Json:
         """Do nothing, because there are no prepared branches for a cluster to roll back."""
         return {}
 

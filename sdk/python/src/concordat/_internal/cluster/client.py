@@ -28,6 +28,9 @@ from .outage import OutageWatch
 
 TRY_TIMEOUT = 5.0
 
+_MAX_PAYLOAD = 64 << 10  # the bytes of one branch
+_MAX_PAYLOADS = 256 << 10  # the bytes of all branches together
+
 
 @dataclass
 class Tries:
@@ -41,6 +44,17 @@ class Tries:
     sent: bool = False
     # A failed try may have taken effect.
     unanswered: bool = False
+
+
+def _size_problem(branches: Sequence[Json]) -> str:
+    """Return the words with which every node would refuse the payloads as too large, or ""."""
+    sizes = [len(json.dumps(branch["payload"])) for branch in branches]  # the text is ASCII, exactly as it is sent
+    for i, size in enumerate(sizes):
+        if size > _MAX_PAYLOAD:
+            return f"branches[{i}].payload: expected at most {_MAX_PAYLOAD} bytes, got {size} bytes"
+    if sum(sizes) > _MAX_PAYLOADS:
+        return f"branches: expected payloads of at most {_MAX_PAYLOADS} bytes together, got {sum(sizes)} bytes"
+    return ""
 
 
 class Cluster:
@@ -101,6 +115,10 @@ class Cluster:
 
     async def submit(self, runtime: Runtime, start: Status | None, body: Json, deadline: float, tries: Tries) -> Json:
         """Ask the cluster to commit the transaction described in the body."""
+        # A node closes the connection of a very large request, which would leave the outcome unknown.
+        if problem := _size_problem(body.get("branches", ())):
+            details = {"reason": "INVALID_ARGUMENT", "action": "FAIL", "rejected": "true"}
+            raise TryError(problem, sent=False, details=details).as_cluster_error(body["id"])
         return await self._call(runtime, start, body["id"], "", body, deadline, tries)
 
     async def release(self, runtime: Runtime, start: Status | None, id: str, body: Json, deadline: float) -> Json:
@@ -212,10 +230,16 @@ class Cluster:
         finally:
             search.release()
 
+    def _probe(self, node: Node) -> Status:
+        """Fetch a node's Status for a search. The request may outlive that search."""
+        status = node.status(TRY_TIMEOUT)
+        self.outage.note_status(status)
+        return status
+
     def _ask(self, deadline: float) -> Status:
         """Query all nodes in parallel. Prefer the leader, and use the node that just failed only as a last resort."""
-        failed, timeout = self._failed, min(STATUS_TIMEOUT, max(0.001, deadline - time.monotonic()))
-        probes = {in_background(functools.partial(node.status, timeout)) for node in self.nodes}
+        failed, until = self._failed, min(deadline, time.monotonic() + STATUS_TIMEOUT)
+        probes = {in_background(functools.partial(self._probe, node)) for node in self.nodes}
 
         found: Status | None = None
         errors = []
@@ -224,8 +248,12 @@ class Cluster:
         # a Status is usable too, because it forwards requests to the leader.
         while probes and not (found and found.body.get("ready") and found.node is not failed):
             # Once a usable node is known, wait only briefly, so that a hung node does not delay every run.
-            answered, probes = futures.wait(probes, 0.1 if found else None, futures.FIRST_COMPLETED)
+            timeout = 0.1 if found else max(0, until - time.monotonic())
+            answered, probes = futures.wait(probes, timeout, futures.FIRST_COMPLETED)
             if not answered:
+                errors.append(
+                    TryError("a node did not answer in time: it is unreachable, or this process is short of CPU time")
+                )
                 break
             for probe in answered:
                 try:
@@ -237,7 +265,7 @@ class Cluster:
                 if is_leader or not found or found.node is failed:
                     found = status
 
-        if found:
+        if found := found or self.outage.late_status():
             self._failed = None
             return found
         if not any(error.repeatable for error in errors):

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 
 from ..wire.errors import ClusterError
 from ..wire.problem import Problem, problem_of
-from .nodes import TryError
+from .nodes import Status, TryError
 
 _OUTAGE_AFTER = 5  # seconds for which no node must have reported a leader
 _INTERVAL = 0.5  # seconds between background searches
@@ -31,6 +31,7 @@ class _Outage:
     confirmed: float  # when the last search ended
     needed: float  # when a transaction last asked about it
     cause: str = ""
+    late: Status | None = None  # a Status with a leader that has arrived since the first search ended
 
 
 class OutageWatch:
@@ -42,6 +43,18 @@ class OutageWatch:
 
     def end(self) -> None:
         self._outage = None
+
+    def note_status(self, status: Status) -> None:
+        """Keep a Status for the next search that finds none in time.
+
+        A process that is short of CPU time may read every answer too late, and must not take that for an outage.
+        """
+        if outage := self._outage:
+            outage.late = status
+
+    def late_status(self) -> Status | None:
+        outage = self._outage
+        return outage.late if outage and outage.process == os.getpid() else None
 
     def note_failure(self, error: TryError) -> None:
         """Record a failed search. Searches must not overlap."""
@@ -58,7 +71,7 @@ class OutageWatch:
 
     def check(self) -> None:
         """Raise ClusterError if a run should not wait for a leader."""
-        if not (outage := self._outage):
+        if not (outage := self._outage) or outage.late:
             return
 
         now = outage.needed = time.monotonic()

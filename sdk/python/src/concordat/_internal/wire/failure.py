@@ -98,7 +98,7 @@ class Failure:
 
     def __post_init__(self) -> None:
         own_name = self.problem.name
-        self.adopt_name(_name_of(self.cause))
+        self.adopt_name(name_of(self.cause))
         if self.conflict == "lost-hold":  # the remedy does not depend on the cause
             self.adopt_name(own_name)
 
@@ -156,7 +156,7 @@ class Failure:
         return error
 
 
-def _name_of(error: BaseException | None) -> str:
+def name_of(error: BaseException | None) -> str:
     """Return the name of an error of the library or of a SQL routine. Any other error has none, whatever its text."""
     if isinstance(error, Error):
         return error.error_name

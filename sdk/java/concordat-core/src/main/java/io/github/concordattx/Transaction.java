@@ -122,7 +122,7 @@ public final class Transaction {
     /**
      * Sets the name under which the transaction appears in the console and in traces. The client also tracks deadlocks
      * by name, and shortens the lock waits of transactions that tend to deadlock. The default name is the location
-     * of the transaction function in the source code.
+     * of the transaction function in the source code; {@link #submit} has none.
      */
     public Transaction name(String name) {
         Objects.requireNonNull(name, "name");

@@ -11,6 +11,7 @@ import io.github.concordattx.internal.wire.Keys;
 import io.github.concordattx.internal.wire.Trace;
 import io.github.concordattx.internal.wire.UnknownOutcomes;
 import java.util.Collections;
+import java.util.HashMap;
 import java.util.LinkedHashMap;
 import java.util.Map;
 
@@ -73,7 +74,10 @@ public final class ClusterCoordinator implements Coordinator {
         String id = options.idFor(status);
 
         Map<String, Object> body = Run.submission(id, options.id() != null, status, payloads);
-        Map<String, Object> report = unreported.take();
+        Map<String, Object> report = new HashMap<>(unreported.take());
+        if (options.hasName()) {
+            report.put("name", Report.shortName(options.name()));
+        }
         if (!report.isEmpty()) {
             body.put("report", report);
         }

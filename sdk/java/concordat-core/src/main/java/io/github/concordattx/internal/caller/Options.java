@@ -23,6 +23,10 @@ public record Options(
         return isolation == Isolation.SERIALIZABLE;
     }
 
+    boolean hasName() {
+        return name != null && !name.isEmpty();
+    }
+
     /** Returns whether the transaction waits through an outage of the cluster (L8). */
     boolean outwaits() {
         return deadline > DEFAULT.deadline;

@@ -35,6 +35,8 @@ final class Report {
     private String failure;
     /** The participant in which that failure occurred, or "". */
     private String participant = "";
+    /** The name of the library's error behind that failure, or "". */
+    private String errorName = "";
 
     /** The latest run's id. Like {@code status} and {@code calls}, it is null before the first run. */
     private String id;
@@ -70,6 +72,7 @@ final class Report {
     /** Records an exception thrown by the transaction function, or an interrupt or exception during the prepare. */
     void functionFailed(Request request, Throwable error) {
         boolean cancelled = Thread.currentThread().isInterrupted() || error instanceof InterruptedException;
+        errorName = cancelled ? "cancelled" : Failure.nameOf(error);
         if (cancelled) {
             set("CANCELED", "", true);
         } else {
@@ -79,6 +82,7 @@ final class Report {
 
     /** Records a failure raised by the library or the cluster, and whether the cluster still needs to be told. */
     void runFailed(Request request, ConcordatException error) {
+        errorName = error.errorName();
         if (error instanceof ConcordatException.Aborted aborted) {
             // The cluster decided to abort, so it already has a record of the transaction.
             set(
@@ -141,6 +145,9 @@ final class Report {
         if (failure != null) {
             fields.put("failure", failure);
             fields.put("participant", participant);
+            if (!errorName.isEmpty()) {
+                fields.put("error_name", errorName);
+            }
         }
         fields.putAll(unreported.take());
         return fields;

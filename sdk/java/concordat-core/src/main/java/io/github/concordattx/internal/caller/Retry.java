@@ -188,7 +188,7 @@ final class Retry {
             return limiter.acquire(name, options.id(), now - arrived, maxWait(options, deadline - now, isRetry));
         } catch (ConcordatException.Overloaded e) {
             if (!isRetry) {
-                unreported.rejections.add(name, 1);
+                unreported.rejections.add(options.hasName() ? options.name() : name, 1);
             }
             throw e;
         }

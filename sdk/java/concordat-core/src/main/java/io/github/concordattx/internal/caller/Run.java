@@ -240,13 +240,18 @@ final class Run {
 
     /** Sends a Release, and returns the cluster's answer if that arrives in time. */
     private Optional<ClusterClient.Reply> release() {
+        return release(0);
+    }
+
+    /** See {@link ClusterClient#release} for {@code patience}. */
+    private Optional<ClusterClient.Reply> release(long patience) {
         List<String> receipts = texts(all());
         Map<String, Object> body = describeRun(receipts.subList(0, Math.min(receipts.size(), Receipts.MAX)));
         if (request.run.failure() != null
                 && !request.run.failure().participant().isEmpty()) {
             body.put("participant", request.run.failure().participant());
         }
-        return cluster.release(status, request.run.id, body);
+        return cluster.release(status, request.run.id, body, patience);
     }
 
     /** Returns the fields that identify the run in a Submit or Release. */
@@ -341,8 +346,13 @@ final class Run {
      * conclusive.
      */
     private List<String> resolveError(ClusterClient.Tries tries, ConcordatException error) throws Failed {
-        Outcome released =
-                namesRun() ? release().map(ClusterClient.Reply::outcome).orElse(Outcome.UNDECIDED) : Outcome.UNDECIDED;
+        // After RETRY, there is a leader, and its answer can spare the application an unknown outcome. It is worth
+        // waiting for, because a new leader first checks that its log is complete.
+        boolean patient = tries.unanswered && tries.last.action() == ClusterClient.NextAction.RETRY;
+        long patience = patient ? deadline - Timers.now() : 0;
+        Outcome released = namesRun()
+                ? release(patience).map(ClusterClient.Reply::outcome).orElse(Outcome.UNDECIDED)
+                : Outcome.UNDECIDED;
         if (released == Outcome.COMMIT) {
             settle(true);
             return awaitAll();

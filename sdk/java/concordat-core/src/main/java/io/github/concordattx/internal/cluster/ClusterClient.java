@@ -33,9 +33,11 @@ import java.util.Set;
 import java.util.concurrent.BlockingQueue;
 import java.util.concurrent.CancellationException;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.ExecutionException;
 import java.util.concurrent.Flow;
 import java.util.concurrent.LinkedBlockingQueue;
 import java.util.concurrent.TimeUnit;
+import java.util.concurrent.TimeoutException;
 import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.concurrent.atomic.AtomicInteger;
 import java.util.concurrent.locks.ReentrantLock;
@@ -364,7 +366,10 @@ public final class ClusterClient {
         if (status != null || (error != null && isFinal(error))) {
             outage.end();
         } else {
-            outage.noteFailure(error != null ? error.text("/message") : "no leader is responding");
+            outage.noteFailure(
+                    error != null
+                            ? error.text("/message")
+                            : "no leader answered within 1 s: there is none, or this process is short of CPU time");
         }
     }
 
@@ -382,7 +387,11 @@ public final class ClusterClient {
             int node = i;
             // Let the request outlive this discovery, so that a slow handshake can finish and the next discovery can
             // reuse the connection.
-            Timers.after(0, () -> replies.add(Map.entry(node, askStatus(node, TRY_TIMEOUT))));
+            Timers.after(0, () -> {
+                Reply reply = askStatus(node, TRY_TIMEOUT);
+                outage.noteStatus(Status.of(node, reply, time));
+                replies.add(Map.entry(node, reply));
+            });
         }
 
         long until = deadline;
@@ -410,7 +419,7 @@ public final class ClusterClient {
         searchError = errors.size() < nodes.size()
                 ? null
                 : Collections.min(errors, Comparator.comparing(ClusterClient::isFinal));
-        return best;
+        return best != null ? best : outage.lateStatus();
     }
 
     Reply askStatus(int node, long timeout) {
@@ -514,21 +523,41 @@ public final class ClusterClient {
      * because a participant is slow.
      */
     public Tries submit(Status start, Map<String, Object> body, long deadline, boolean blocksRuns) {
-        return call(start, message(SUBMIT, body), deadline, blocksRuns);
+        Message message = message(SUBMIT, body);
+
+        // A node closes the connection of a very large request, which would leave the outcome unknown.
+        Optional<String> problem = PayloadLimits.problem(message.body.at("/branches"));
+        if (problem.isPresent()) {
+            Map<String, String> details = Map.of("reason", "INVALID_ARGUMENT", "action", "FAIL");
+            Tries none = new Tries();
+            none.last = new Reply(400, new Json(Map.of("message", problem.get(), "details", details)), false, null);
+            return none;
+        }
+        return call(start, message, deadline, blocksRuns);
     }
 
     /**
-     * Asks the cluster to abandon a run, even if this thread is interrupted. This method waits at most 1 s. After that,
-     * the request continues in the background, so that the run's locks can still be freed. If the request never
-     * succeeds, the agents roll back the branches when the run times out.
+     * Asks the cluster to abandon a run, even if this thread is interrupted. This method waits for 1 s, or
+     * for {@code patience} if that is longer and the thread is not interrupted. After that, the request continues in
+     * the background, so that the run's locks can still be freed. If the request never succeeds, the agents roll back
+     * the branches when the run times out.
      */
     @SuppressWarnings("FutureReturnValueIgnored")
-    public Optional<Reply> release(Status start, String id, Map<String, Object> body) {
+    public Optional<Reply> release(Status start, String id, Map<String, Object> body, long patience) {
         Message message = message(SUBMIT + "/" + id + RELEASE, body);
         long deadline = Timers.now() + RELEASE_TIMEOUT;
 
         CompletableFuture<Optional<Reply>> reply = new CompletableFuture<>();
         Timers.after(0, () -> reply.complete(Optional.of(call(start, message, deadline, false).last)));
+        if (patience > RELEASE_WAIT) {
+            try {
+                return reply.get(patience, TimeUnit.MILLISECONDS);
+            } catch (InterruptedException e) {
+                Thread.currentThread().interrupt();
+            } catch (ExecutionException | TimeoutException e) {
+                return Optional.empty();
+            }
+        }
         Timers.after(RELEASE_WAIT, () -> reply.complete(Optional.empty()));
         return reply.join();
     }

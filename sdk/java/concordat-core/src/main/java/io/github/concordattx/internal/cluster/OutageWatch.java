@@ -30,6 +30,8 @@ final class OutageWatch {
         long needed;
 
         String cause;
+        /** A status with a leader that has arrived since the first discovery ended, or null. */
+        ClusterClient.Status late;
 
         Outage(long since) {
             this.since = since;
@@ -48,6 +50,20 @@ final class OutageWatch {
 
     synchronized void end() {
         current = null;
+    }
+
+    /**
+     * Keeps a status, unless it is null, for the next discovery that finds none in time. A process that is short of CPU
+     * time may read every answer too late, and must not take that for an outage.
+     */
+    synchronized void noteStatus(ClusterClient.Status status) {
+        if (current != null && status != null) {
+            current.late = status;
+        }
+    }
+
+    synchronized ClusterClient.Status lateStatus() {
+        return current == null ? null : current.late;
     }
 
     synchronized void noteFailure(String cause) {
@@ -69,7 +85,9 @@ final class OutageWatch {
 
         synchronized (this) {
             outage.needed = Timers.now();
-            if (outage.confirmed - outage.since >= OUTAGE_AFTER && outage.needed - outage.confirmed <= EVIDENCE) {
+            if (outage.late == null
+                    && outage.confirmed - outage.since >= OUTAGE_AFTER
+                    && outage.needed - outage.confirmed <= EVIDENCE) {
                 String problem = "no run was started, because no node has reported a leader for 5 s or more: ";
                 throw new ConcordatException.ClusterError(id, "NO_LEADER", problem + outage.cause, null);
             }

@@ -112,7 +112,7 @@ public record Failure(Kind kind, String participant, String name, String text, T
      * Returns the name of the first error of the library or of a SQL routine in a chain of causes, or "". Any other
      * error has no name, whatever its text.
      */
-    private static String nameOf(Throwable error) {
+    public static String nameOf(Throwable error) {
         Throwable cause = error;
         for (int i = 0; cause != null && i < MAX_CAUSES; i++, cause = cause.getCause()) {
             if (cause instanceof ConcordatException own) {
