@@ -207,7 +207,7 @@ func (s *databaseSetup) printOwners(plan *schema.Plan) {
 	}
 
 	if owners.String() != "" {
-		fmt.Fprint(s.stderr, owners.line("'concordat cluster status -o json' shows a cluster's id. Before another cluster can use the database, run 'concordat database remove' and repeat the setup."))
+		fmt.Fprint(s.stderr, owners.line("'concordat cluster status -o json' shows a cluster's id. If that is your cluster, nothing needs to be done. To move the database to another one, run 'concordat database remove' and repeat the setup."))
 	}
 }
 
