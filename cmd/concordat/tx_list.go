@@ -112,7 +112,7 @@ acknowledged. A ! after the state marks a transaction that needs an operator: se
 
 		if onlyRecent {
 			recent := &pb.ListReportsRequest{Interactive: *interactive, Failed: *failed, Name: *name, Participant: req.GetParticipant(), Limit: req.GetLimit()}
-			return listRecent(ctx, c, recent, *slowerThan)
+			return listRecent(ctx, c, recent, *slowerThan, a.format == formatTable)
 		}
 		if req.GetNeedsOperator() {
 			defer a.warnOfSplits(cmd.Context(), c, req.GetParticipant())
@@ -184,7 +184,7 @@ func (a *app) warnOfSplits(ctx context.Context, c *client.Client, participant st
 	}
 }
 
-func listRecent(ctx context.Context, c *client.Client, req *pb.ListReportsRequest, slowerThan time.Duration) (*output, error) {
+func listRecent(ctx context.Context, c *client.Client, req *pb.ListReportsRequest, slowerThan time.Duration, isTable bool) (*output, error) {
 	switch {
 	case slowerThan < 0:
 		return nil, usageErrorf("--slower-than must not be negative, got %s", slowerThan)
@@ -201,6 +201,8 @@ func listRecent(ctx context.Context, c *client.Client, req *pb.ListReportsReques
 	appendInteractive(out.text, list)
 	if more {
 		out.note = line("Older ones are left out: raise --limit.")
+	} else if len(list) == 0 && err == nil && isTable {
+		out.note = line("The leader knows only the transactions since its election. The nodes' logs have older failures.")
 	}
 	return out, err
 }

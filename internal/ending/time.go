@@ -13,19 +13,25 @@ type Spent struct {
 	Calls       time.Duration // of the last run, while at least one call was in progress
 	OwnCode     time.Duration // the rest of the last run
 	Unexplained time.Duration // replaces the four parts above if the report has no timing
-	Commit      time.Duration // from the arrival of the Submit until the decision, without Vote
-	Vote        time.Duration // the wait for the vote of Voter, if that was slow
-	Delivery    time.Duration // from the decision until every participant had applied it, if that was slow
+	Commit      time.Duration // from the arrival of the Submit until the decision, without Conflicts and Vote
 
-	Voter string
+	Conflicts, Vote, Delivery Delay // as in pb.ReportedTransaction
 }
+
+// Delay is a time for which the leader has waited, and the participant that caused it, if that is known.
+type Delay struct {
+	Took        time.Duration
+	Participant string
+}
+
+func delayOf(d *pb.Delay) Delay { return Delay{d.GetDuration().AsDuration(), d.GetParticipant()} }
 
 // TimeOf divides the duration of a transaction. A part that exceeds what is left of the whole, as after rounding, is shortened.
 func TimeOf(t *pb.ReportedTransaction) Spent {
-	commit, report := t.GetCommitDuration().AsDuration(), t.GetReport()
-	s := Spent{Vote: min(t.GetVoteDuration().AsDuration(), commit), Voter: t.GetSlowVoter(), Delivery: t.GetDeliveryDuration().AsDuration()}
-	s.Commit = commit - s.Vote
+	s := Spent{Conflicts: delayOf(t.GetConflicts()), Vote: delayOf(t.GetVote()), Delivery: delayOf(t.GetDelivery())}
+	s.Commit = max(t.GetCommitDuration().AsDuration()-s.Conflicts.Took-s.Vote.Took, 0)
 
+	report := t.GetReport()
 	left, timing := report.GetDuration().AsDuration(), report.GetTiming()
 	if timing == nil {
 		s.Unexplained = left
@@ -42,10 +48,12 @@ func TimeOf(t *pb.ReportedTransaction) Spent {
 	return s
 }
 
-// UntilDecision returns the time until the decision or the rollback, for which the caller has waited.
-func (s Spent) UntilDecision() time.Duration {
-	return s.Waiting + s.EarlierRuns + s.Calls + s.OwnCode + s.Unexplained + s.Commit + s.Vote
+// InCaller returns the time before the Submit or the rollback.
+func (s Spent) InCaller() time.Duration {
+	return s.Waiting + s.EarlierRuns + s.Calls + s.OwnCode + s.Unexplained
 }
 
 // Total returns the duration of the transaction.
-func (s Spent) Total() time.Duration { return s.UntilDecision() + s.Delivery }
+func (s Spent) Total() time.Duration {
+	return s.InCaller() + s.Conflicts.Took + s.Vote.Took + s.Commit + s.Delivery.Took
+}

@@ -122,7 +122,7 @@ func interactiveOf(t *pb.ReportedTransaction) Interactive {
 	spent := ending.TimeOf(t)
 	out := Interactive{
 		ID: t.GetId(), State: Unknown, Name: r.GetName(), Caller: t.GetCaller(), Ended: t.GetEndedAt().AsTime(),
-		Seconds: spent.Total().Seconds(), Retries: r.GetRetries(),
+		Seconds: spent.Total().Seconds(), Retries: r.GetRetries() + t.GetRestarts(),
 		Failure: EnumName(r.GetFailure().String(), "FAILURE_"), Participant: r.GetParticipant(), Participants: t.GetParticipants(),
 		OmittedCalls: r.GetOmittedCalls(), Ending: ending.Of(t.GetOutcome(), t.GetReason(), r), Time: timeOf(spent), Doubtful: t.GetDoubtful(),
 		record: t.GetTransaction(),

@@ -11,7 +11,7 @@ import (
 
 // TimeSpent is a part of a transaction's duration. The field comments appear in docs/reference/json.md.
 type TimeSpent struct {
-	// waiting, earlier_runs, calls, own_code, vote, commit or delivery. If the caller has not reported the first four, run replaces them.
+	// waiting, earlier_runs, calls, own_code, conflicts, vote, commit or delivery. If the caller has not reported the first four, run replaces them.
 	Part    string  `json:"part"`
 	Text    string  `json:"text"` // The same in words.
 	Seconds float64 `json:"seconds"`
@@ -29,7 +29,7 @@ func partsOf(s ending.Spent) (parts []partOfTime) {
 			parts = append(parts, partOfTime{name, text, advice, took})
 		}
 	}
-	isDivided := s.Unexplained == 0 && s.UntilDecision() > s.Commit+s.Vote
+	isDivided := s.Unexplained == 0 && s.InCaller() > 0
 
 	add(isDivided, "waiting", s.Waiting, "waiting to begin",
 		"A transaction waits to begin while the cluster has no leader, or while the caller limits its concurrency after an overload. "+
@@ -42,11 +42,13 @@ func partsOf(s ending.Spent) (parts []partOfTime) {
 			"Move slow work out of the transaction, which holds its locks meanwhile.")
 	add(s.Unexplained > 0, "run", s.Unexplained, "in the caller and its calls",
 		"The caller lists its calls only if this part takes a second or more, and older libraries never do.")
-	add(s.Vote > 0, "vote", s.Vote, "waiting for the vote of "+s.Voter,
-		"The participant "+s.Voter+" was slow or unreachable, or its branch waited for a lock. Look in its log, and run 'concordat doctor' if that recurs.")
+	add(s.Conflicts.Took > 0, "conflicts", s.Conflicts.Took, "waiting for locks"+IfSet(" at %s", s.Conflicts.Participant),
+		"Another transaction held a lock that a payload needed, so the cluster retried. Run 'concordat tx explain' during such a wait to see the holder.")
+	add(s.Vote.Took > 0, "vote", s.Vote.Took, "waiting for the vote of "+cmp.Or(s.Vote.Participant, "a participant"),
+		"That participant was slow or unreachable, or its branch waited for a lock. Look in its log, and run 'concordat doctor' if that recurs.")
 	add(s.Commit > 0, "commit", s.Commit, "in the commit",
 		"The commit waits for the votes of payloads, for the cluster's log, and for any pause of commits. Run 'concordat doctor' if it stays slow.")
-	add(s.Delivery > 0, "delivery", s.Delivery, "delivering the decision", "")
+	add(s.Delivery.Took > 0, "delivery", s.Delivery.Took, "delivering the decision"+IfSet(" to %s", s.Delivery.Participant), "")
 	return parts
 }
 
@@ -64,13 +66,16 @@ func timeOf(s ending.Spent) (list []TimeSpent) {
 // describeSlowRun says where a slow commit spent the largest part of its time. After a failure, the cause matters more.
 func (e *Explanation) describeSlowRun(t *pb.ReportedTransaction) {
 	spent := ending.TimeOf(t)
-	spent.Delivery = 0 // describeSlowDelivery takes it from the record, which outlasts a failover
+	until := ""
+	if spent.Delivery.Took > 0 { // describeSlowDelivery takes that time from the record, which outlasts a failover
+		spent.Delivery, until = ending.Delay{}, " until the decision"
+	}
 	if spent.Total() < ending.Slow || t.GetOutcome() != pb.Outcome_COMMIT || t.GetCommitDuration() == nil {
 		return
 	}
 
 	longest := slices.MaxFunc(partsOf(spent), func(a, b partOfTime) int { return cmp.Compare(a.took, b.took) })
-	e.Summary += " It took " + DurationText(spent.Total()) + ", of which " + DurationText(longest.took) + " was spent " + longest.text + "."
+	e.Summary += " It took " + DurationText(spent.Total()) + until + ", of which " + DurationText(longest.took) + " was spent " + longest.text + "."
 	if longest.name == "calls" {
 		longest.advice = IfSet("The slowest service was %s, so look in its log. ", ending.SlowService(t.GetReport())) + longest.advice
 	}

@@ -456,7 +456,7 @@ func (x WatchEvent_Kind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use WatchEvent_Kind.Descriptor instead.
 func (WatchEvent_Kind) EnumDescriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{21, 0}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{22, 0}
 }
 
 type BranchOutcome_Answer int32
@@ -522,7 +522,7 @@ func (x BranchOutcome_Answer) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use BranchOutcome_Answer.Descriptor instead.
 func (BranchOutcome_Answer) EnumDescriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{29, 0}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{30, 0}
 }
 
 type Branch struct {
@@ -1129,7 +1129,7 @@ type ListReportsRequest struct {
 	Name string `protobuf:"bytes,5,opt,name=name,proto3" json:"name,omitempty"`
 	// Only transactions of this identity, as ROLE/NAME.
 	Caller string `protobuf:"bytes,6,opt,name=caller,proto3" json:"caller,omitempty"`
-	// Only transactions that took at least this long, including their delivery_duration.
+	// Only transactions that took at least this long, including a slow delivery.
 	MinDuration *durationpb.Duration `protobuf:"bytes,7,opt,name=min_duration,json=minDuration,proto3" json:"min_duration,omitempty"`
 	// Only interactive transactions.
 	Interactive   bool `protobuf:"varint,8,opt,name=interactive,proto3" json:"interactive,omitempty"`
@@ -1302,14 +1302,16 @@ type ReportedTransaction struct {
 	EndedWait *EndedWait `protobuf:"bytes,11,opt,name=ended_wait,json=endedWait,proto3" json:"ended_wait,omitempty"`
 	// The present state of the id as in List, but without results. Unset if the log does not have it.
 	Transaction *TransactionResponse `protobuf:"bytes,12,opt,name=transaction,proto3" json:"transaction,omitempty"`
-	// The participant whose vote took at least half of commit_duration, if that is 1 s or more.
-	SlowVoter *string `protobuf:"bytes,13,opt,name=slow_voter,json=slowVoter,proto3,oneof" json:"slow_voter,omitempty"`
-	// How long the leader waited for that vote.
-	VoteDuration *durationpb.Duration `protobuf:"bytes,14,opt,name=vote_duration,json=voteDuration,proto3" json:"vote_duration,omitempty"`
+	// The attempts that met a lock, and the waits for it. It is a part of commit_duration, and set only if that is 1 s or more.
+	Conflicts *Delay `protobuf:"bytes,13,opt,name=conflicts,proto3" json:"conflicts,omitempty"`
+	// The same for the slowest vote of the last attempt, if it took most of the remaining time.
+	Vote *Delay `protobuf:"bytes,14,opt,name=vote,proto3" json:"vote,omitempty"`
 	// The time from the decision until every participant had applied it, or until now. Unset if it is below 1 s.
-	DeliveryDuration *durationpb.Duration `protobuf:"bytes,15,opt,name=delivery_duration,json=deliveryDuration,proto3" json:"delivery_duration,omitempty"`
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
+	Delivery *Delay `protobuf:"bytes,15,opt,name=delivery,proto3" json:"delivery,omitempty"`
+	// How often the cluster has restarted the transaction after a lock conflict. Unset if it never has.
+	Restarts      *uint32 `protobuf:"varint,16,opt,name=restarts,proto3,oneof" json:"restarts,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ReportedTransaction) Reset() {
@@ -1426,25 +1428,86 @@ func (x *ReportedTransaction) GetTransaction() *TransactionResponse {
 	return nil
 }
 
-func (x *ReportedTransaction) GetSlowVoter() string {
-	if x != nil && x.SlowVoter != nil {
-		return *x.SlowVoter
+func (x *ReportedTransaction) GetConflicts() *Delay {
+	if x != nil {
+		return x.Conflicts
+	}
+	return nil
+}
+
+func (x *ReportedTransaction) GetVote() *Delay {
+	if x != nil {
+		return x.Vote
+	}
+	return nil
+}
+
+func (x *ReportedTransaction) GetDelivery() *Delay {
+	if x != nil {
+		return x.Delivery
+	}
+	return nil
+}
+
+func (x *ReportedTransaction) GetRestarts() uint32 {
+	if x != nil && x.Restarts != nil {
+		return *x.Restarts
+	}
+	return 0
+}
+
+// Delay is a time for which the leader has waited.
+type Delay struct {
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Duration *durationpb.Duration   `protobuf:"bytes,1,opt,name=duration,proto3" json:"duration,omitempty"`
+	// The participant for which it waited last, if that is known and the caller may see it.
+	Participant   *string `protobuf:"bytes,2,opt,name=participant,proto3,oneof" json:"participant,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Delay) Reset() {
+	*x = Delay{}
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Delay) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Delay) ProtoMessage() {}
+
+func (x *Delay) ProtoReflect() protoreflect.Message {
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Delay.ProtoReflect.Descriptor instead.
+func (*Delay) Descriptor() ([]byte, []int) {
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *Delay) GetDuration() *durationpb.Duration {
+	if x != nil {
+		return x.Duration
+	}
+	return nil
+}
+
+func (x *Delay) GetParticipant() string {
+	if x != nil && x.Participant != nil {
+		return *x.Participant
 	}
 	return ""
-}
-
-func (x *ReportedTransaction) GetVoteDuration() *durationpb.Duration {
-	if x != nil {
-		return x.VoteDuration
-	}
-	return nil
-}
-
-func (x *ReportedTransaction) GetDeliveryDuration() *durationpb.Duration {
-	if x != nil {
-		return x.DeliveryDuration
-	}
-	return nil
 }
 
 // EndedWait names the other runs in a deadlock, or in a wait that took too long.
@@ -1460,7 +1523,7 @@ type EndedWait struct {
 
 func (x *EndedWait) Reset() {
 	*x = EndedWait{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[10]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1472,7 +1535,7 @@ func (x *EndedWait) String() string {
 func (*EndedWait) ProtoMessage() {}
 
 func (x *EndedWait) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[10]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1485,7 +1548,7 @@ func (x *EndedWait) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EndedWait.ProtoReflect.Descriptor instead.
 func (*EndedWait) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{10}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *EndedWait) GetHolder() *EndedWait_Other {
@@ -1513,7 +1576,7 @@ type GetRequest struct {
 
 func (x *GetRequest) Reset() {
 	*x = GetRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[11]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1525,7 +1588,7 @@ func (x *GetRequest) String() string {
 func (*GetRequest) ProtoMessage() {}
 
 func (x *GetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[11]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1538,7 +1601,7 @@ func (x *GetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetRequest.ProtoReflect.Descriptor instead.
 func (*GetRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{11}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *GetRequest) GetId() string {
@@ -1566,7 +1629,7 @@ type CheckRequest struct {
 
 func (x *CheckRequest) Reset() {
 	*x = CheckRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[12]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1578,7 +1641,7 @@ func (x *CheckRequest) String() string {
 func (*CheckRequest) ProtoMessage() {}
 
 func (x *CheckRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[12]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1591,7 +1654,7 @@ func (x *CheckRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckRequest.ProtoReflect.Descriptor instead.
 func (*CheckRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{12}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *CheckRequest) GetId() string {
@@ -1621,7 +1684,7 @@ type CheckResponse struct {
 
 func (x *CheckResponse) Reset() {
 	*x = CheckResponse{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[13]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1633,7 +1696,7 @@ func (x *CheckResponse) String() string {
 func (*CheckResponse) ProtoMessage() {}
 
 func (x *CheckResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[13]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1646,7 +1709,7 @@ func (x *CheckResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckResponse.ProtoReflect.Descriptor instead.
 func (*CheckResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{13}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *CheckResponse) GetFree() bool {
@@ -1676,7 +1739,7 @@ type AbortRequest struct {
 
 func (x *AbortRequest) Reset() {
 	*x = AbortRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[14]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1688,7 +1751,7 @@ func (x *AbortRequest) String() string {
 func (*AbortRequest) ProtoMessage() {}
 
 func (x *AbortRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[14]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1701,7 +1764,7 @@ func (x *AbortRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AbortRequest.ProtoReflect.Descriptor instead.
 func (*AbortRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{14}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *AbortRequest) GetId() string {
@@ -1747,7 +1810,7 @@ type ResolveRequest struct {
 
 func (x *ResolveRequest) Reset() {
 	*x = ResolveRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[15]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1759,7 +1822,7 @@ func (x *ResolveRequest) String() string {
 func (*ResolveRequest) ProtoMessage() {}
 
 func (x *ResolveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[15]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1772,7 +1835,7 @@ func (x *ResolveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveRequest.ProtoReflect.Descriptor instead.
 func (*ResolveRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{15}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ResolveRequest) GetId() string {
@@ -1841,7 +1904,7 @@ type BranchStatus struct {
 
 func (x *BranchStatus) Reset() {
 	*x = BranchStatus{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[16]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1853,7 +1916,7 @@ func (x *BranchStatus) String() string {
 func (*BranchStatus) ProtoMessage() {}
 
 func (x *BranchStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[16]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1866,7 +1929,7 @@ func (x *BranchStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BranchStatus.ProtoReflect.Descriptor instead.
 func (*BranchStatus) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{16}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *BranchStatus) GetParticipant() string {
@@ -1980,7 +2043,7 @@ type TransactionResponse struct {
 
 func (x *TransactionResponse) Reset() {
 	*x = TransactionResponse{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[17]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1992,7 +2055,7 @@ func (x *TransactionResponse) String() string {
 func (*TransactionResponse) ProtoMessage() {}
 
 func (x *TransactionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[17]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2005,7 +2068,7 @@ func (x *TransactionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransactionResponse.ProtoReflect.Descriptor instead.
 func (*TransactionResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{17}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *TransactionResponse) GetId() string {
@@ -2174,7 +2237,7 @@ type ListRequest struct {
 
 func (x *ListRequest) Reset() {
 	*x = ListRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[18]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2186,7 +2249,7 @@ func (x *ListRequest) String() string {
 func (*ListRequest) ProtoMessage() {}
 
 func (x *ListRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[18]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2199,7 +2262,7 @@ func (x *ListRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListRequest.ProtoReflect.Descriptor instead.
 func (*ListRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{18}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ListRequest) GetStates() []State {
@@ -2285,7 +2348,7 @@ type ListResponse struct {
 
 func (x *ListResponse) Reset() {
 	*x = ListResponse{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[19]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2297,7 +2360,7 @@ func (x *ListResponse) String() string {
 func (*ListResponse) ProtoMessage() {}
 
 func (x *ListResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[19]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2310,7 +2373,7 @@ func (x *ListResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListResponse.ProtoReflect.Descriptor instead.
 func (*ListResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{19}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *ListResponse) GetTransactions() []*TransactionResponse {
@@ -2359,7 +2422,7 @@ type WatchRequest struct {
 
 func (x *WatchRequest) Reset() {
 	*x = WatchRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[20]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2371,7 +2434,7 @@ func (x *WatchRequest) String() string {
 func (*WatchRequest) ProtoMessage() {}
 
 func (x *WatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[20]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2384,7 +2447,7 @@ func (x *WatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchRequest.ProtoReflect.Descriptor instead.
 func (*WatchRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{20}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *WatchRequest) GetId() string {
@@ -2435,7 +2498,7 @@ type WatchEvent struct {
 
 func (x *WatchEvent) Reset() {
 	*x = WatchEvent{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[21]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2447,7 +2510,7 @@ func (x *WatchEvent) String() string {
 func (*WatchEvent) ProtoMessage() {}
 
 func (x *WatchEvent) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[21]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2460,7 +2523,7 @@ func (x *WatchEvent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchEvent.ProtoReflect.Descriptor instead.
 func (*WatchEvent) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{21}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *WatchEvent) GetKind() WatchEvent_Kind {
@@ -2496,7 +2559,7 @@ type RetryRequest struct {
 
 func (x *RetryRequest) Reset() {
 	*x = RetryRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[22]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2508,7 +2571,7 @@ func (x *RetryRequest) String() string {
 func (*RetryRequest) ProtoMessage() {}
 
 func (x *RetryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[22]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2521,7 +2584,7 @@ func (x *RetryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetryRequest.ProtoReflect.Descriptor instead.
 func (*RetryRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{22}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *RetryRequest) GetId() string {
@@ -2548,7 +2611,7 @@ type RetryResponse struct {
 
 func (x *RetryResponse) Reset() {
 	*x = RetryResponse{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[23]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2560,7 +2623,7 @@ func (x *RetryResponse) String() string {
 func (*RetryResponse) ProtoMessage() {}
 
 func (x *RetryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[23]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2573,7 +2636,7 @@ func (x *RetryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetryResponse.ProtoReflect.Descriptor instead.
 func (*RetryResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{23}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *RetryResponse) GetTransactions() uint32 {
@@ -2593,7 +2656,7 @@ type ListAlertsRequest struct {
 
 func (x *ListAlertsRequest) Reset() {
 	*x = ListAlertsRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[24]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2605,7 +2668,7 @@ func (x *ListAlertsRequest) String() string {
 func (*ListAlertsRequest) ProtoMessage() {}
 
 func (x *ListAlertsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[24]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2618,7 +2681,7 @@ func (x *ListAlertsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListAlertsRequest.ProtoReflect.Descriptor instead.
 func (*ListAlertsRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{24}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *ListAlertsRequest) GetLocal() bool {
@@ -2639,7 +2702,7 @@ type ListAlertsResponse struct {
 
 func (x *ListAlertsResponse) Reset() {
 	*x = ListAlertsResponse{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[25]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2651,7 +2714,7 @@ func (x *ListAlertsResponse) String() string {
 func (*ListAlertsResponse) ProtoMessage() {}
 
 func (x *ListAlertsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[25]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2664,7 +2727,7 @@ func (x *ListAlertsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListAlertsResponse.ProtoReflect.Descriptor instead.
 func (*ListAlertsResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{25}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ListAlertsResponse) GetAlerts() []*Alert {
@@ -2693,7 +2756,7 @@ type TransferLeadershipRequest struct {
 
 func (x *TransferLeadershipRequest) Reset() {
 	*x = TransferLeadershipRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[26]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2705,7 +2768,7 @@ func (x *TransferLeadershipRequest) String() string {
 func (*TransferLeadershipRequest) ProtoMessage() {}
 
 func (x *TransferLeadershipRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[26]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2718,7 +2781,7 @@ func (x *TransferLeadershipRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeadershipRequest.ProtoReflect.Descriptor instead.
 func (*TransferLeadershipRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{26}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *TransferLeadershipRequest) GetNode() string {
@@ -2747,7 +2810,7 @@ type TransferLeadershipResponse struct {
 
 func (x *TransferLeadershipResponse) Reset() {
 	*x = TransferLeadershipResponse{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[27]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2759,7 +2822,7 @@ func (x *TransferLeadershipResponse) String() string {
 func (*TransferLeadershipResponse) ProtoMessage() {}
 
 func (x *TransferLeadershipResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[27]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2772,7 +2835,7 @@ func (x *TransferLeadershipResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeadershipResponse.ProtoReflect.Descriptor instead.
 func (*TransferLeadershipResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{27}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *TransferLeadershipResponse) GetLeader() string {
@@ -2805,7 +2868,7 @@ type OutcomesRequest struct {
 
 func (x *OutcomesRequest) Reset() {
 	*x = OutcomesRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[28]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2817,7 +2880,7 @@ func (x *OutcomesRequest) String() string {
 func (*OutcomesRequest) ProtoMessage() {}
 
 func (x *OutcomesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[28]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2830,7 +2893,7 @@ func (x *OutcomesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OutcomesRequest.ProtoReflect.Descriptor instead.
 func (*OutcomesRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{28}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *OutcomesRequest) GetClusterId() string {
@@ -2880,7 +2943,7 @@ type BranchOutcome struct {
 
 func (x *BranchOutcome) Reset() {
 	*x = BranchOutcome{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[29]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2892,7 +2955,7 @@ func (x *BranchOutcome) String() string {
 func (*BranchOutcome) ProtoMessage() {}
 
 func (x *BranchOutcome) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[29]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2905,7 +2968,7 @@ func (x *BranchOutcome) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BranchOutcome.ProtoReflect.Descriptor instead.
 func (*BranchOutcome) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{29}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *BranchOutcome) GetBranch() *BranchRef {
@@ -2944,7 +3007,7 @@ type OutcomesResponse struct {
 
 func (x *OutcomesResponse) Reset() {
 	*x = OutcomesResponse{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[30]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2956,7 +3019,7 @@ func (x *OutcomesResponse) String() string {
 func (*OutcomesResponse) ProtoMessage() {}
 
 func (x *OutcomesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[30]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2969,7 +3032,7 @@ func (x *OutcomesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OutcomesResponse.ProtoReflect.Descriptor instead.
 func (*OutcomesResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{30}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *OutcomesResponse) GetOutcomes() []*BranchOutcome {
@@ -3031,7 +3094,7 @@ type ApplicationOutcomesRequest struct {
 
 func (x *ApplicationOutcomesRequest) Reset() {
 	*x = ApplicationOutcomesRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[31]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3043,7 +3106,7 @@ func (x *ApplicationOutcomesRequest) String() string {
 func (*ApplicationOutcomesRequest) ProtoMessage() {}
 
 func (x *ApplicationOutcomesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[31]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3056,7 +3119,7 @@ func (x *ApplicationOutcomesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplicationOutcomesRequest.ProtoReflect.Descriptor instead.
 func (*ApplicationOutcomesRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{31}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *ApplicationOutcomesRequest) GetClusterId() string {
@@ -3133,7 +3196,7 @@ type ApplicationOutcomesResponse struct {
 
 func (x *ApplicationOutcomesResponse) Reset() {
 	*x = ApplicationOutcomesResponse{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[32]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3145,7 +3208,7 @@ func (x *ApplicationOutcomesResponse) String() string {
 func (*ApplicationOutcomesResponse) ProtoMessage() {}
 
 func (x *ApplicationOutcomesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[32]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3158,7 +3221,7 @@ func (x *ApplicationOutcomesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplicationOutcomesResponse.ProtoReflect.Descriptor instead.
 func (*ApplicationOutcomesResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{32}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *ApplicationOutcomesResponse) GetDecisions() []*ApplicationDecision {
@@ -3204,7 +3267,7 @@ type StatusRequest struct {
 
 func (x *StatusRequest) Reset() {
 	*x = StatusRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[33]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3216,7 +3279,7 @@ func (x *StatusRequest) String() string {
 func (*StatusRequest) ProtoMessage() {}
 
 func (x *StatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[33]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3229,7 +3292,7 @@ func (x *StatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusRequest.ProtoReflect.Descriptor instead.
 func (*StatusRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{33}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{34}
 }
 
 type NodeInfo struct {
@@ -3246,7 +3309,7 @@ type NodeInfo struct {
 
 func (x *NodeInfo) Reset() {
 	*x = NodeInfo{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[34]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3258,7 +3321,7 @@ func (x *NodeInfo) String() string {
 func (*NodeInfo) ProtoMessage() {}
 
 func (x *NodeInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[34]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3271,7 +3334,7 @@ func (x *NodeInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeInfo.ProtoReflect.Descriptor instead.
 func (*NodeInfo) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{34}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *NodeInfo) GetId() string {
@@ -3361,7 +3424,7 @@ type StatusResponse struct {
 
 func (x *StatusResponse) Reset() {
 	*x = StatusResponse{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[35]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3373,7 +3436,7 @@ func (x *StatusResponse) String() string {
 func (*StatusResponse) ProtoMessage() {}
 
 func (x *StatusResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[35]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3386,7 +3449,7 @@ func (x *StatusResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse.ProtoReflect.Descriptor instead.
 func (*StatusResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{35}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *StatusResponse) GetClusterId() string {
@@ -3610,7 +3673,7 @@ type ParticipantInfo struct {
 
 func (x *ParticipantInfo) Reset() {
 	*x = ParticipantInfo{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[36]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3622,7 +3685,7 @@ func (x *ParticipantInfo) String() string {
 func (*ParticipantInfo) ProtoMessage() {}
 
 func (x *ParticipantInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[36]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3635,7 +3698,7 @@ func (x *ParticipantInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ParticipantInfo.ProtoReflect.Descriptor instead.
 func (*ParticipantInfo) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{36}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *ParticipantInfo) GetName() string {
@@ -3736,7 +3799,7 @@ type DatabaseInfo struct {
 
 func (x *DatabaseInfo) Reset() {
 	*x = DatabaseInfo{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[37]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3748,7 +3811,7 @@ func (x *DatabaseInfo) String() string {
 func (*DatabaseInfo) ProtoMessage() {}
 
 func (x *DatabaseInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[37]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3761,7 +3824,7 @@ func (x *DatabaseInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DatabaseInfo.ProtoReflect.Descriptor instead.
 func (*DatabaseInfo) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{37}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *DatabaseInfo) GetInstance() string {
@@ -3817,7 +3880,7 @@ type ListLostCommitsRequest struct {
 
 func (x *ListLostCommitsRequest) Reset() {
 	*x = ListLostCommitsRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[38]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3829,7 +3892,7 @@ func (x *ListLostCommitsRequest) String() string {
 func (*ListLostCommitsRequest) ProtoMessage() {}
 
 func (x *ListLostCommitsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[38]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3842,7 +3905,7 @@ func (x *ListLostCommitsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListLostCommitsRequest.ProtoReflect.Descriptor instead.
 func (*ListLostCommitsRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{38}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *ListLostCommitsRequest) GetParticipant() string {
@@ -3872,7 +3935,7 @@ type ListLostCommitsResponse struct {
 
 func (x *ListLostCommitsResponse) Reset() {
 	*x = ListLostCommitsResponse{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[39]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3884,7 +3947,7 @@ func (x *ListLostCommitsResponse) String() string {
 func (*ListLostCommitsResponse) ProtoMessage() {}
 
 func (x *ListLostCommitsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[39]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3897,7 +3960,7 @@ func (x *ListLostCommitsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListLostCommitsResponse.ProtoReflect.Descriptor instead.
 func (*ListLostCommitsResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{39}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *ListLostCommitsResponse) GetDatabase() *DatabaseInfo {
@@ -3939,7 +4002,7 @@ type LostCommit struct {
 
 func (x *LostCommit) Reset() {
 	*x = LostCommit{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[40]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3951,7 +4014,7 @@ func (x *LostCommit) String() string {
 func (*LostCommit) ProtoMessage() {}
 
 func (x *LostCommit) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[40]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3964,7 +4027,7 @@ func (x *LostCommit) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LostCommit.ProtoReflect.Descriptor instead.
 func (*LostCommit) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{40}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *LostCommit) GetId() string {
@@ -4017,7 +4080,7 @@ type AcceptInstanceRequest struct {
 
 func (x *AcceptInstanceRequest) Reset() {
 	*x = AcceptInstanceRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[41]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4029,7 +4092,7 @@ func (x *AcceptInstanceRequest) String() string {
 func (*AcceptInstanceRequest) ProtoMessage() {}
 
 func (x *AcceptInstanceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[41]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4042,7 +4105,7 @@ func (x *AcceptInstanceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AcceptInstanceRequest.ProtoReflect.Descriptor instead.
 func (*AcceptInstanceRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{41}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *AcceptInstanceRequest) GetName() string {
@@ -4078,7 +4141,7 @@ type AcknowledgeLostCommitsRequest struct {
 
 func (x *AcknowledgeLostCommitsRequest) Reset() {
 	*x = AcknowledgeLostCommitsRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[42]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4090,7 +4153,7 @@ func (x *AcknowledgeLostCommitsRequest) String() string {
 func (*AcknowledgeLostCommitsRequest) ProtoMessage() {}
 
 func (x *AcknowledgeLostCommitsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[42]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4103,7 +4166,7 @@ func (x *AcknowledgeLostCommitsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AcknowledgeLostCommitsRequest.ProtoReflect.Descriptor instead.
 func (*AcknowledgeLostCommitsRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{42}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *AcknowledgeLostCommitsRequest) GetName() string {
@@ -4135,7 +4198,7 @@ type EndpointState struct {
 
 func (x *EndpointState) Reset() {
 	*x = EndpointState{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[43]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4147,7 +4210,7 @@ func (x *EndpointState) String() string {
 func (*EndpointState) ProtoMessage() {}
 
 func (x *EndpointState) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[43]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4160,7 +4223,7 @@ func (x *EndpointState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EndpointState.ProtoReflect.Descriptor instead.
 func (*EndpointState) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{43}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *EndpointState) GetAddress() string {
@@ -4192,7 +4255,7 @@ type ListParticipantsRequest struct {
 
 func (x *ListParticipantsRequest) Reset() {
 	*x = ListParticipantsRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[44]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4204,7 +4267,7 @@ func (x *ListParticipantsRequest) String() string {
 func (*ListParticipantsRequest) ProtoMessage() {}
 
 func (x *ListParticipantsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[44]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4217,7 +4280,7 @@ func (x *ListParticipantsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListParticipantsRequest.ProtoReflect.Descriptor instead.
 func (*ListParticipantsRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{44}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{45}
 }
 
 type ListParticipantsResponse struct {
@@ -4229,7 +4292,7 @@ type ListParticipantsResponse struct {
 
 func (x *ListParticipantsResponse) Reset() {
 	*x = ListParticipantsResponse{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[45]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4241,7 +4304,7 @@ func (x *ListParticipantsResponse) String() string {
 func (*ListParticipantsResponse) ProtoMessage() {}
 
 func (x *ListParticipantsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[45]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4254,7 +4317,7 @@ func (x *ListParticipantsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListParticipantsResponse.ProtoReflect.Descriptor instead.
 func (*ListParticipantsResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{45}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *ListParticipantsResponse) GetParticipants() []*ParticipantInfo {
@@ -4278,7 +4341,7 @@ type AddParticipantRequest struct {
 
 func (x *AddParticipantRequest) Reset() {
 	*x = AddParticipantRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[46]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4290,7 +4353,7 @@ func (x *AddParticipantRequest) String() string {
 func (*AddParticipantRequest) ProtoMessage() {}
 
 func (x *AddParticipantRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[46]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4303,7 +4366,7 @@ func (x *AddParticipantRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddParticipantRequest.ProtoReflect.Descriptor instead.
 func (*AddParticipantRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{46}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *AddParticipantRequest) GetName() string {
@@ -4348,7 +4411,7 @@ type RemoveParticipantRequest struct {
 
 func (x *RemoveParticipantRequest) Reset() {
 	*x = RemoveParticipantRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[47]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4360,7 +4423,7 @@ func (x *RemoveParticipantRequest) String() string {
 func (*RemoveParticipantRequest) ProtoMessage() {}
 
 func (x *RemoveParticipantRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[47]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4373,7 +4436,7 @@ func (x *RemoveParticipantRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveParticipantRequest.ProtoReflect.Descriptor instead.
 func (*RemoveParticipantRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{47}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *RemoveParticipantRequest) GetName() string {
@@ -4410,7 +4473,7 @@ type AcknowledgeClaimRequest struct {
 
 func (x *AcknowledgeClaimRequest) Reset() {
 	*x = AcknowledgeClaimRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[48]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4422,7 +4485,7 @@ func (x *AcknowledgeClaimRequest) String() string {
 func (*AcknowledgeClaimRequest) ProtoMessage() {}
 
 func (x *AcknowledgeClaimRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[48]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4435,7 +4498,7 @@ func (x *AcknowledgeClaimRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AcknowledgeClaimRequest.ProtoReflect.Descriptor instead.
 func (*AcknowledgeClaimRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{48}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *AcknowledgeClaimRequest) GetName() string {
@@ -4465,7 +4528,7 @@ type PauseRequest struct {
 
 func (x *PauseRequest) Reset() {
 	*x = PauseRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[49]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4477,7 +4540,7 @@ func (x *PauseRequest) String() string {
 func (*PauseRequest) ProtoMessage() {}
 
 func (x *PauseRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[49]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4490,7 +4553,7 @@ func (x *PauseRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PauseRequest.ProtoReflect.Descriptor instead.
 func (*PauseRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{49}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *PauseRequest) GetParticipants() []string {
@@ -4519,7 +4582,7 @@ type PauseResponse struct {
 
 func (x *PauseResponse) Reset() {
 	*x = PauseResponse{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[50]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4531,7 +4594,7 @@ func (x *PauseResponse) String() string {
 func (*PauseResponse) ProtoMessage() {}
 
 func (x *PauseResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[50]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4544,7 +4607,7 @@ func (x *PauseResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PauseResponse.ProtoReflect.Descriptor instead.
 func (*PauseResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{50}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *PauseResponse) GetToken() string {
@@ -4573,7 +4636,7 @@ type PausedDatabase struct {
 
 func (x *PausedDatabase) Reset() {
 	*x = PausedDatabase{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[51]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4585,7 +4648,7 @@ func (x *PausedDatabase) String() string {
 func (*PausedDatabase) ProtoMessage() {}
 
 func (x *PausedDatabase) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[51]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4598,7 +4661,7 @@ func (x *PausedDatabase) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PausedDatabase.ProtoReflect.Descriptor instead.
 func (*PausedDatabase) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{51}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *PausedDatabase) GetParticipant() string {
@@ -4625,7 +4688,7 @@ type ResumeRequest struct {
 
 func (x *ResumeRequest) Reset() {
 	*x = ResumeRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[52]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4637,7 +4700,7 @@ func (x *ResumeRequest) String() string {
 func (*ResumeRequest) ProtoMessage() {}
 
 func (x *ResumeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[52]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4650,7 +4713,7 @@ func (x *ResumeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResumeRequest.ProtoReflect.Descriptor instead.
 func (*ResumeRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{52}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *ResumeRequest) GetToken() string {
@@ -4670,7 +4733,7 @@ type ResumeResponse struct {
 
 func (x *ResumeResponse) Reset() {
 	*x = ResumeResponse{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[53]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4682,7 +4745,7 @@ func (x *ResumeResponse) String() string {
 func (*ResumeResponse) ProtoMessage() {}
 
 func (x *ResumeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[53]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4695,7 +4758,7 @@ func (x *ResumeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResumeResponse.ProtoReflect.Descriptor instead.
 func (*ResumeResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{53}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *ResumeResponse) GetHeldSeconds() float64 {
@@ -4713,7 +4776,7 @@ type StateHashRequest struct {
 
 func (x *StateHashRequest) Reset() {
 	*x = StateHashRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[54]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4725,7 +4788,7 @@ func (x *StateHashRequest) String() string {
 func (*StateHashRequest) ProtoMessage() {}
 
 func (x *StateHashRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[54]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4738,7 +4801,7 @@ func (x *StateHashRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StateHashRequest.ProtoReflect.Descriptor instead.
 func (*StateHashRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{54}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{55}
 }
 
 type StateHashResponse struct {
@@ -4751,7 +4814,7 @@ type StateHashResponse struct {
 
 func (x *StateHashResponse) Reset() {
 	*x = StateHashResponse{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[55]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4763,7 +4826,7 @@ func (x *StateHashResponse) String() string {
 func (*StateHashResponse) ProtoMessage() {}
 
 func (x *StateHashResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[55]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4776,7 +4839,7 @@ func (x *StateHashResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StateHashResponse.ProtoReflect.Descriptor instead.
 func (*StateHashResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{55}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *StateHashResponse) GetIndex() uint64 {
@@ -4803,7 +4866,7 @@ type AnnounceRequest struct {
 
 func (x *AnnounceRequest) Reset() {
 	*x = AnnounceRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[56]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4815,7 +4878,7 @@ func (x *AnnounceRequest) String() string {
 func (*AnnounceRequest) ProtoMessage() {}
 
 func (x *AnnounceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[56]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4828,7 +4891,7 @@ func (x *AnnounceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AnnounceRequest.ProtoReflect.Descriptor instead.
 func (*AnnounceRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{56}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *AnnounceRequest) GetNode() *NodeInfo {
@@ -4853,7 +4916,7 @@ type AnnounceResponse struct {
 
 func (x *AnnounceResponse) Reset() {
 	*x = AnnounceResponse{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[57]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4865,7 +4928,7 @@ func (x *AnnounceResponse) String() string {
 func (*AnnounceResponse) ProtoMessage() {}
 
 func (x *AnnounceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[57]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4878,7 +4941,7 @@ func (x *AnnounceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AnnounceResponse.ProtoReflect.Descriptor instead.
 func (*AnnounceResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{57}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{58}
 }
 
 // Call is a request of the caller to a service. It has no path, body or error text, which may be personal data.
@@ -4897,7 +4960,7 @@ type Report_Call struct {
 
 func (x *Report_Call) Reset() {
 	*x = Report_Call{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[58]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4909,7 +4972,7 @@ func (x *Report_Call) String() string {
 func (*Report_Call) ProtoMessage() {}
 
 func (x *Report_Call) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[58]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4965,7 +5028,7 @@ type Report_Count struct {
 
 func (x *Report_Count) Reset() {
 	*x = Report_Count{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[59]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4977,7 +5040,7 @@ func (x *Report_Count) String() string {
 func (*Report_Count) ProtoMessage() {}
 
 func (x *Report_Count) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[59]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5022,7 +5085,7 @@ type Report_Timing struct {
 
 func (x *Report_Timing) Reset() {
 	*x = Report_Timing{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[60]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5034,7 +5097,7 @@ func (x *Report_Timing) String() string {
 func (*Report_Timing) ProtoMessage() {}
 
 func (x *Report_Timing) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[60]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5086,7 +5149,7 @@ type EndedWait_Other struct {
 
 func (x *EndedWait_Other) Reset() {
 	*x = EndedWait_Other{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[61]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5098,7 +5161,7 @@ func (x *EndedWait_Other) String() string {
 func (*EndedWait_Other) ProtoMessage() {}
 
 func (x *EndedWait_Other) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[61]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5111,7 +5174,7 @@ func (x *EndedWait_Other) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EndedWait_Other.ProtoReflect.Descriptor instead.
 func (*EndedWait_Other) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{10, 0}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{11, 0}
 }
 
 func (x *EndedWait_Other) GetParticipant() string {
@@ -5259,12 +5322,16 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	" \x03(\tR\bdoubtful\x126\n" +
 	"\n" +
 	"ended_wait\x18\v \x01(\v2\x17.concordat.v1.EndedWaitR\tendedWait\x12C\n" +
-	"\vtransaction\x18\f \x01(\v2!.concordat.v1.TransactionResponseR\vtransaction\x12\"\n" +
-	"\n" +
-	"slow_voter\x18\r \x01(\tH\x00R\tslowVoter\x88\x01\x01\x12>\n" +
-	"\rvote_duration\x18\x0e \x01(\v2\x19.google.protobuf.DurationR\fvoteDuration\x12F\n" +
-	"\x11delivery_duration\x18\x0f \x01(\v2\x19.google.protobuf.DurationR\x10deliveryDurationB\r\n" +
-	"\v_slow_voter\"\xcd\x01\n" +
+	"\vtransaction\x18\f \x01(\v2!.concordat.v1.TransactionResponseR\vtransaction\x121\n" +
+	"\tconflicts\x18\r \x01(\v2\x13.concordat.v1.DelayR\tconflicts\x12'\n" +
+	"\x04vote\x18\x0e \x01(\v2\x13.concordat.v1.DelayR\x04vote\x12/\n" +
+	"\bdelivery\x18\x0f \x01(\v2\x13.concordat.v1.DelayR\bdelivery\x12\x1f\n" +
+	"\brestarts\x18\x10 \x01(\rH\x00R\brestarts\x88\x01\x01B\v\n" +
+	"\t_restarts\"u\n" +
+	"\x05Delay\x125\n" +
+	"\bduration\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\bduration\x12%\n" +
+	"\vparticipant\x18\x02 \x01(\tH\x00R\vparticipant\x88\x01\x01B\x0e\n" +
+	"\f_participant\"\xcd\x01\n" +
 	"\tEndedWait\x125\n" +
 	"\x06holder\x18\x01 \x01(\v2\x1d.concordat.v1.EndedWait.OtherR\x06holder\x125\n" +
 	"\x06waiter\x18\x02 \x01(\v2\x1d.concordat.v1.EndedWait.OtherR\x06waiter\x1aR\n" +
@@ -5619,7 +5686,7 @@ func file_concordat_v1_coordinator_proto_rawDescGZIP() []byte {
 }
 
 var file_concordat_v1_coordinator_proto_enumTypes = make([]protoimpl.EnumInfo, 8)
-var file_concordat_v1_coordinator_proto_msgTypes = make([]protoimpl.MessageInfo, 62)
+var file_concordat_v1_coordinator_proto_msgTypes = make([]protoimpl.MessageInfo, 63)
 var file_concordat_v1_coordinator_proto_goTypes = []any{
 	(Wait)(0),                             // 0: concordat.v1.Wait
 	(Results)(0),                          // 1: concordat.v1.Results
@@ -5639,210 +5706,213 @@ var file_concordat_v1_coordinator_proto_goTypes = []any{
 	(*ListReportsRequest)(nil),            // 15: concordat.v1.ListReportsRequest
 	(*ListReportsResponse)(nil),           // 16: concordat.v1.ListReportsResponse
 	(*ReportedTransaction)(nil),           // 17: concordat.v1.ReportedTransaction
-	(*EndedWait)(nil),                     // 18: concordat.v1.EndedWait
-	(*GetRequest)(nil),                    // 19: concordat.v1.GetRequest
-	(*CheckRequest)(nil),                  // 20: concordat.v1.CheckRequest
-	(*CheckResponse)(nil),                 // 21: concordat.v1.CheckResponse
-	(*AbortRequest)(nil),                  // 22: concordat.v1.AbortRequest
-	(*ResolveRequest)(nil),                // 23: concordat.v1.ResolveRequest
-	(*BranchStatus)(nil),                  // 24: concordat.v1.BranchStatus
-	(*TransactionResponse)(nil),           // 25: concordat.v1.TransactionResponse
-	(*ListRequest)(nil),                   // 26: concordat.v1.ListRequest
-	(*ListResponse)(nil),                  // 27: concordat.v1.ListResponse
-	(*WatchRequest)(nil),                  // 28: concordat.v1.WatchRequest
-	(*WatchEvent)(nil),                    // 29: concordat.v1.WatchEvent
-	(*RetryRequest)(nil),                  // 30: concordat.v1.RetryRequest
-	(*RetryResponse)(nil),                 // 31: concordat.v1.RetryResponse
-	(*ListAlertsRequest)(nil),             // 32: concordat.v1.ListAlertsRequest
-	(*ListAlertsResponse)(nil),            // 33: concordat.v1.ListAlertsResponse
-	(*TransferLeadershipRequest)(nil),     // 34: concordat.v1.TransferLeadershipRequest
-	(*TransferLeadershipResponse)(nil),    // 35: concordat.v1.TransferLeadershipResponse
-	(*OutcomesRequest)(nil),               // 36: concordat.v1.OutcomesRequest
-	(*BranchOutcome)(nil),                 // 37: concordat.v1.BranchOutcome
-	(*OutcomesResponse)(nil),              // 38: concordat.v1.OutcomesResponse
-	(*ApplicationOutcomesRequest)(nil),    // 39: concordat.v1.ApplicationOutcomesRequest
-	(*ApplicationOutcomesResponse)(nil),   // 40: concordat.v1.ApplicationOutcomesResponse
-	(*StatusRequest)(nil),                 // 41: concordat.v1.StatusRequest
-	(*NodeInfo)(nil),                      // 42: concordat.v1.NodeInfo
-	(*StatusResponse)(nil),                // 43: concordat.v1.StatusResponse
-	(*ParticipantInfo)(nil),               // 44: concordat.v1.ParticipantInfo
-	(*DatabaseInfo)(nil),                  // 45: concordat.v1.DatabaseInfo
-	(*ListLostCommitsRequest)(nil),        // 46: concordat.v1.ListLostCommitsRequest
-	(*ListLostCommitsResponse)(nil),       // 47: concordat.v1.ListLostCommitsResponse
-	(*LostCommit)(nil),                    // 48: concordat.v1.LostCommit
-	(*AcceptInstanceRequest)(nil),         // 49: concordat.v1.AcceptInstanceRequest
-	(*AcknowledgeLostCommitsRequest)(nil), // 50: concordat.v1.AcknowledgeLostCommitsRequest
-	(*EndpointState)(nil),                 // 51: concordat.v1.EndpointState
-	(*ListParticipantsRequest)(nil),       // 52: concordat.v1.ListParticipantsRequest
-	(*ListParticipantsResponse)(nil),      // 53: concordat.v1.ListParticipantsResponse
-	(*AddParticipantRequest)(nil),         // 54: concordat.v1.AddParticipantRequest
-	(*RemoveParticipantRequest)(nil),      // 55: concordat.v1.RemoveParticipantRequest
-	(*AcknowledgeClaimRequest)(nil),       // 56: concordat.v1.AcknowledgeClaimRequest
-	(*PauseRequest)(nil),                  // 57: concordat.v1.PauseRequest
-	(*PauseResponse)(nil),                 // 58: concordat.v1.PauseResponse
-	(*PausedDatabase)(nil),                // 59: concordat.v1.PausedDatabase
-	(*ResumeRequest)(nil),                 // 60: concordat.v1.ResumeRequest
-	(*ResumeResponse)(nil),                // 61: concordat.v1.ResumeResponse
-	(*StateHashRequest)(nil),              // 62: concordat.v1.StateHashRequest
-	(*StateHashResponse)(nil),             // 63: concordat.v1.StateHashResponse
-	(*AnnounceRequest)(nil),               // 64: concordat.v1.AnnounceRequest
-	(*AnnounceResponse)(nil),              // 65: concordat.v1.AnnounceResponse
-	(*Report_Call)(nil),                   // 66: concordat.v1.Report.Call
-	(*Report_Count)(nil),                  // 67: concordat.v1.Report.Count
-	(*Report_Timing)(nil),                 // 68: concordat.v1.Report.Timing
-	(*EndedWait_Other)(nil),               // 69: concordat.v1.EndedWait.Other
-	(*durationpb.Duration)(nil),           // 70: google.protobuf.Duration
-	(Outcome)(0),                          // 71: concordat.v1.Outcome
-	(*timestamppb.Timestamp)(nil),         // 72: google.protobuf.Timestamp
-	(*Reason)(nil),                        // 73: concordat.v1.Reason
-	(Vote)(0),                             // 74: concordat.v1.Vote
-	(Settled)(0),                          // 75: concordat.v1.Settled
-	(State)(0),                            // 76: concordat.v1.State
-	(*Attempt)(nil),                       // 77: concordat.v1.Attempt
-	(*Alert)(nil),                         // 78: concordat.v1.Alert
-	(*BranchRef)(nil),                     // 79: concordat.v1.BranchRef
-	(*ApplicationDecision)(nil),           // 80: concordat.v1.ApplicationDecision
-	(*ReportWaitsRequest)(nil),            // 81: concordat.v1.ReportWaitsRequest
-	(*ListPreparedRequest)(nil),           // 82: concordat.v1.ListPreparedRequest
-	(*ReportWaitsResponse)(nil),           // 83: concordat.v1.ReportWaitsResponse
-	(*ListPreparedResponse)(nil),          // 84: concordat.v1.ListPreparedResponse
+	(*Delay)(nil),                         // 18: concordat.v1.Delay
+	(*EndedWait)(nil),                     // 19: concordat.v1.EndedWait
+	(*GetRequest)(nil),                    // 20: concordat.v1.GetRequest
+	(*CheckRequest)(nil),                  // 21: concordat.v1.CheckRequest
+	(*CheckResponse)(nil),                 // 22: concordat.v1.CheckResponse
+	(*AbortRequest)(nil),                  // 23: concordat.v1.AbortRequest
+	(*ResolveRequest)(nil),                // 24: concordat.v1.ResolveRequest
+	(*BranchStatus)(nil),                  // 25: concordat.v1.BranchStatus
+	(*TransactionResponse)(nil),           // 26: concordat.v1.TransactionResponse
+	(*ListRequest)(nil),                   // 27: concordat.v1.ListRequest
+	(*ListResponse)(nil),                  // 28: concordat.v1.ListResponse
+	(*WatchRequest)(nil),                  // 29: concordat.v1.WatchRequest
+	(*WatchEvent)(nil),                    // 30: concordat.v1.WatchEvent
+	(*RetryRequest)(nil),                  // 31: concordat.v1.RetryRequest
+	(*RetryResponse)(nil),                 // 32: concordat.v1.RetryResponse
+	(*ListAlertsRequest)(nil),             // 33: concordat.v1.ListAlertsRequest
+	(*ListAlertsResponse)(nil),            // 34: concordat.v1.ListAlertsResponse
+	(*TransferLeadershipRequest)(nil),     // 35: concordat.v1.TransferLeadershipRequest
+	(*TransferLeadershipResponse)(nil),    // 36: concordat.v1.TransferLeadershipResponse
+	(*OutcomesRequest)(nil),               // 37: concordat.v1.OutcomesRequest
+	(*BranchOutcome)(nil),                 // 38: concordat.v1.BranchOutcome
+	(*OutcomesResponse)(nil),              // 39: concordat.v1.OutcomesResponse
+	(*ApplicationOutcomesRequest)(nil),    // 40: concordat.v1.ApplicationOutcomesRequest
+	(*ApplicationOutcomesResponse)(nil),   // 41: concordat.v1.ApplicationOutcomesResponse
+	(*StatusRequest)(nil),                 // 42: concordat.v1.StatusRequest
+	(*NodeInfo)(nil),                      // 43: concordat.v1.NodeInfo
+	(*StatusResponse)(nil),                // 44: concordat.v1.StatusResponse
+	(*ParticipantInfo)(nil),               // 45: concordat.v1.ParticipantInfo
+	(*DatabaseInfo)(nil),                  // 46: concordat.v1.DatabaseInfo
+	(*ListLostCommitsRequest)(nil),        // 47: concordat.v1.ListLostCommitsRequest
+	(*ListLostCommitsResponse)(nil),       // 48: concordat.v1.ListLostCommitsResponse
+	(*LostCommit)(nil),                    // 49: concordat.v1.LostCommit
+	(*AcceptInstanceRequest)(nil),         // 50: concordat.v1.AcceptInstanceRequest
+	(*AcknowledgeLostCommitsRequest)(nil), // 51: concordat.v1.AcknowledgeLostCommitsRequest
+	(*EndpointState)(nil),                 // 52: concordat.v1.EndpointState
+	(*ListParticipantsRequest)(nil),       // 53: concordat.v1.ListParticipantsRequest
+	(*ListParticipantsResponse)(nil),      // 54: concordat.v1.ListParticipantsResponse
+	(*AddParticipantRequest)(nil),         // 55: concordat.v1.AddParticipantRequest
+	(*RemoveParticipantRequest)(nil),      // 56: concordat.v1.RemoveParticipantRequest
+	(*AcknowledgeClaimRequest)(nil),       // 57: concordat.v1.AcknowledgeClaimRequest
+	(*PauseRequest)(nil),                  // 58: concordat.v1.PauseRequest
+	(*PauseResponse)(nil),                 // 59: concordat.v1.PauseResponse
+	(*PausedDatabase)(nil),                // 60: concordat.v1.PausedDatabase
+	(*ResumeRequest)(nil),                 // 61: concordat.v1.ResumeRequest
+	(*ResumeResponse)(nil),                // 62: concordat.v1.ResumeResponse
+	(*StateHashRequest)(nil),              // 63: concordat.v1.StateHashRequest
+	(*StateHashResponse)(nil),             // 64: concordat.v1.StateHashResponse
+	(*AnnounceRequest)(nil),               // 65: concordat.v1.AnnounceRequest
+	(*AnnounceResponse)(nil),              // 66: concordat.v1.AnnounceResponse
+	(*Report_Call)(nil),                   // 67: concordat.v1.Report.Call
+	(*Report_Count)(nil),                  // 68: concordat.v1.Report.Count
+	(*Report_Timing)(nil),                 // 69: concordat.v1.Report.Timing
+	(*EndedWait_Other)(nil),               // 70: concordat.v1.EndedWait.Other
+	(*durationpb.Duration)(nil),           // 71: google.protobuf.Duration
+	(Outcome)(0),                          // 72: concordat.v1.Outcome
+	(*timestamppb.Timestamp)(nil),         // 73: google.protobuf.Timestamp
+	(*Reason)(nil),                        // 74: concordat.v1.Reason
+	(Vote)(0),                             // 75: concordat.v1.Vote
+	(Settled)(0),                          // 76: concordat.v1.Settled
+	(State)(0),                            // 77: concordat.v1.State
+	(*Attempt)(nil),                       // 78: concordat.v1.Attempt
+	(*Alert)(nil),                         // 79: concordat.v1.Alert
+	(*BranchRef)(nil),                     // 80: concordat.v1.BranchRef
+	(*ApplicationDecision)(nil),           // 81: concordat.v1.ApplicationDecision
+	(*ReportWaitsRequest)(nil),            // 82: concordat.v1.ReportWaitsRequest
+	(*ListPreparedRequest)(nil),           // 83: concordat.v1.ListPreparedRequest
+	(*ReportWaitsResponse)(nil),           // 84: concordat.v1.ReportWaitsResponse
+	(*ListPreparedResponse)(nil),          // 85: concordat.v1.ListPreparedResponse
 }
 var file_concordat_v1_coordinator_proto_depIdxs = []int32{
 	8,   // 0: concordat.v1.SubmitRequest.branches:type_name -> concordat.v1.Branch
 	0,   // 1: concordat.v1.SubmitRequest.wait:type_name -> concordat.v1.Wait
-	70,  // 2: concordat.v1.SubmitRequest.timeout:type_name -> google.protobuf.Duration
+	71,  // 2: concordat.v1.SubmitRequest.timeout:type_name -> google.protobuf.Duration
 	12,  // 3: concordat.v1.SubmitRequest.report:type_name -> concordat.v1.Report
-	71,  // 4: concordat.v1.ReleaseResponse.outcome:type_name -> concordat.v1.Outcome
+	72,  // 4: concordat.v1.ReleaseResponse.outcome:type_name -> concordat.v1.Outcome
 	4,   // 5: concordat.v1.ReleaseResponse.failure:type_name -> concordat.v1.Report.Failure
-	70,  // 6: concordat.v1.Report.duration:type_name -> google.protobuf.Duration
+	71,  // 6: concordat.v1.Report.duration:type_name -> google.protobuf.Duration
 	4,   // 7: concordat.v1.Report.failure:type_name -> concordat.v1.Report.Failure
-	66,  // 8: concordat.v1.Report.calls:type_name -> concordat.v1.Report.Call
-	67,  // 9: concordat.v1.Report.rejections:type_name -> concordat.v1.Report.Count
-	67,  // 10: concordat.v1.Report.successes:type_name -> concordat.v1.Report.Count
-	68,  // 11: concordat.v1.Report.timing:type_name -> concordat.v1.Report.Timing
+	67,  // 8: concordat.v1.Report.calls:type_name -> concordat.v1.Report.Call
+	68,  // 9: concordat.v1.Report.rejections:type_name -> concordat.v1.Report.Count
+	68,  // 10: concordat.v1.Report.successes:type_name -> concordat.v1.Report.Count
+	69,  // 11: concordat.v1.Report.timing:type_name -> concordat.v1.Report.Timing
 	12,  // 12: concordat.v1.ReportRequest.report:type_name -> concordat.v1.Report
-	70,  // 13: concordat.v1.ListReportsRequest.min_duration:type_name -> google.protobuf.Duration
+	71,  // 13: concordat.v1.ListReportsRequest.min_duration:type_name -> google.protobuf.Duration
 	17,  // 14: concordat.v1.ListReportsResponse.transactions:type_name -> concordat.v1.ReportedTransaction
-	72,  // 15: concordat.v1.ReportedTransaction.ended_at:type_name -> google.protobuf.Timestamp
-	71,  // 16: concordat.v1.ReportedTransaction.outcome:type_name -> concordat.v1.Outcome
+	73,  // 15: concordat.v1.ReportedTransaction.ended_at:type_name -> google.protobuf.Timestamp
+	72,  // 16: concordat.v1.ReportedTransaction.outcome:type_name -> concordat.v1.Outcome
 	12,  // 17: concordat.v1.ReportedTransaction.report:type_name -> concordat.v1.Report
-	73,  // 18: concordat.v1.ReportedTransaction.reason:type_name -> concordat.v1.Reason
-	70,  // 19: concordat.v1.ReportedTransaction.commit_duration:type_name -> google.protobuf.Duration
-	18,  // 20: concordat.v1.ReportedTransaction.ended_wait:type_name -> concordat.v1.EndedWait
-	25,  // 21: concordat.v1.ReportedTransaction.transaction:type_name -> concordat.v1.TransactionResponse
-	70,  // 22: concordat.v1.ReportedTransaction.vote_duration:type_name -> google.protobuf.Duration
-	70,  // 23: concordat.v1.ReportedTransaction.delivery_duration:type_name -> google.protobuf.Duration
-	69,  // 24: concordat.v1.EndedWait.holder:type_name -> concordat.v1.EndedWait.Other
-	69,  // 25: concordat.v1.EndedWait.waiter:type_name -> concordat.v1.EndedWait.Other
-	25,  // 26: concordat.v1.CheckResponse.transaction:type_name -> concordat.v1.TransactionResponse
-	71,  // 27: concordat.v1.ResolveRequest.decision:type_name -> concordat.v1.Outcome
-	74,  // 28: concordat.v1.BranchStatus.vote:type_name -> concordat.v1.Vote
-	73,  // 29: concordat.v1.BranchStatus.reason:type_name -> concordat.v1.Reason
-	75,  // 30: concordat.v1.BranchStatus.settled:type_name -> concordat.v1.Settled
-	70,  // 31: concordat.v1.BranchStatus.next_try:type_name -> google.protobuf.Duration
-	76,  // 32: concordat.v1.TransactionResponse.state:type_name -> concordat.v1.State
-	71,  // 33: concordat.v1.TransactionResponse.outcome:type_name -> concordat.v1.Outcome
-	73,  // 34: concordat.v1.TransactionResponse.reason:type_name -> concordat.v1.Reason
-	24,  // 35: concordat.v1.TransactionResponse.branches:type_name -> concordat.v1.BranchStatus
-	1,   // 36: concordat.v1.TransactionResponse.results:type_name -> concordat.v1.Results
-	77,  // 37: concordat.v1.TransactionResponse.attempt:type_name -> concordat.v1.Attempt
-	77,  // 38: concordat.v1.TransactionResponse.priority:type_name -> concordat.v1.Attempt
-	72,  // 39: concordat.v1.TransactionResponse.begun_at:type_name -> google.protobuf.Timestamp
-	72,  // 40: concordat.v1.TransactionResponse.decided_at:type_name -> google.protobuf.Timestamp
-	72,  // 41: concordat.v1.TransactionResponse.finished_at:type_name -> google.protobuf.Timestamp
-	2,   // 42: concordat.v1.TransactionResponse.heuristic:type_name -> concordat.v1.Heuristic
-	76,  // 43: concordat.v1.ListRequest.states:type_name -> concordat.v1.State
-	3,   // 44: concordat.v1.ListRequest.order:type_name -> concordat.v1.Order
-	70,  // 45: concordat.v1.ListRequest.min_age:type_name -> google.protobuf.Duration
-	25,  // 46: concordat.v1.ListResponse.transactions:type_name -> concordat.v1.TransactionResponse
-	76,  // 47: concordat.v1.WatchRequest.states:type_name -> concordat.v1.State
-	6,   // 48: concordat.v1.WatchEvent.kind:type_name -> concordat.v1.WatchEvent.Kind
-	25,  // 49: concordat.v1.WatchEvent.transaction:type_name -> concordat.v1.TransactionResponse
-	78,  // 50: concordat.v1.ListAlertsResponse.alerts:type_name -> concordat.v1.Alert
-	79,  // 51: concordat.v1.OutcomesRequest.branches:type_name -> concordat.v1.BranchRef
-	79,  // 52: concordat.v1.BranchOutcome.branch:type_name -> concordat.v1.BranchRef
-	7,   // 53: concordat.v1.BranchOutcome.answer:type_name -> concordat.v1.BranchOutcome.Answer
-	37,  // 54: concordat.v1.OutcomesResponse.outcomes:type_name -> concordat.v1.BranchOutcome
-	77,  // 55: concordat.v1.OutcomesResponse.floor:type_name -> concordat.v1.Attempt
-	80,  // 56: concordat.v1.ApplicationOutcomesResponse.decisions:type_name -> concordat.v1.ApplicationDecision
-	42,  // 57: concordat.v1.StatusResponse.nodes:type_name -> concordat.v1.NodeInfo
-	51,  // 58: concordat.v1.ParticipantInfo.endpoint_states:type_name -> concordat.v1.EndpointState
-	45,  // 59: concordat.v1.ParticipantInfo.database:type_name -> concordat.v1.DatabaseInfo
-	72,  // 60: concordat.v1.DatabaseInfo.cannot_tell_since:type_name -> google.protobuf.Timestamp
-	45,  // 61: concordat.v1.ListLostCommitsResponse.database:type_name -> concordat.v1.DatabaseInfo
-	48,  // 62: concordat.v1.ListLostCommitsResponse.commits:type_name -> concordat.v1.LostCommit
-	72,  // 63: concordat.v1.LostCommit.decided_at:type_name -> google.protobuf.Timestamp
-	44,  // 64: concordat.v1.ListParticipantsResponse.participants:type_name -> concordat.v1.ParticipantInfo
-	59,  // 65: concordat.v1.PauseResponse.databases:type_name -> concordat.v1.PausedDatabase
-	42,  // 66: concordat.v1.AnnounceRequest.node:type_name -> concordat.v1.NodeInfo
-	70,  // 67: concordat.v1.Report.Call.duration:type_name -> google.protobuf.Duration
-	5,   // 68: concordat.v1.Report.Call.receipt:type_name -> concordat.v1.Report.Call.Receipt
-	70,  // 69: concordat.v1.Report.Timing.waited:type_name -> google.protobuf.Duration
-	70,  // 70: concordat.v1.Report.Timing.last_run:type_name -> google.protobuf.Duration
-	70,  // 71: concordat.v1.Report.Timing.in_calls:type_name -> google.protobuf.Duration
-	9,   // 72: concordat.v1.Coordinator.Submit:input_type -> concordat.v1.SubmitRequest
-	19,  // 73: concordat.v1.Coordinator.Get:input_type -> concordat.v1.GetRequest
-	20,  // 74: concordat.v1.Coordinator.Check:input_type -> concordat.v1.CheckRequest
-	26,  // 75: concordat.v1.Coordinator.List:input_type -> concordat.v1.ListRequest
-	28,  // 76: concordat.v1.Coordinator.Watch:input_type -> concordat.v1.WatchRequest
-	22,  // 77: concordat.v1.Coordinator.Abort:input_type -> concordat.v1.AbortRequest
-	10,  // 78: concordat.v1.Coordinator.Release:input_type -> concordat.v1.ReleaseRequest
-	13,  // 79: concordat.v1.Coordinator.Report:input_type -> concordat.v1.ReportRequest
-	15,  // 80: concordat.v1.Coordinator.ListReports:input_type -> concordat.v1.ListReportsRequest
-	23,  // 81: concordat.v1.Coordinator.Resolve:input_type -> concordat.v1.ResolveRequest
-	30,  // 82: concordat.v1.Coordinator.Retry:input_type -> concordat.v1.RetryRequest
-	36,  // 83: concordat.v1.Coordinator.Outcomes:input_type -> concordat.v1.OutcomesRequest
-	39,  // 84: concordat.v1.Coordinator.ApplicationOutcomes:input_type -> concordat.v1.ApplicationOutcomesRequest
-	81,  // 85: concordat.v1.Coordinator.ReportWaits:input_type -> concordat.v1.ReportWaitsRequest
-	41,  // 86: concordat.v1.Cluster.Status:input_type -> concordat.v1.StatusRequest
-	52,  // 87: concordat.v1.Cluster.ListParticipants:input_type -> concordat.v1.ListParticipantsRequest
-	82,  // 88: concordat.v1.Cluster.ListPrepared:input_type -> concordat.v1.ListPreparedRequest
-	54,  // 89: concordat.v1.Cluster.AddParticipant:input_type -> concordat.v1.AddParticipantRequest
-	55,  // 90: concordat.v1.Cluster.RemoveParticipant:input_type -> concordat.v1.RemoveParticipantRequest
-	56,  // 91: concordat.v1.Cluster.AcknowledgeClaim:input_type -> concordat.v1.AcknowledgeClaimRequest
-	46,  // 92: concordat.v1.Cluster.ListLostCommits:input_type -> concordat.v1.ListLostCommitsRequest
-	49,  // 93: concordat.v1.Cluster.AcceptInstance:input_type -> concordat.v1.AcceptInstanceRequest
-	50,  // 94: concordat.v1.Cluster.AcknowledgeLostCommits:input_type -> concordat.v1.AcknowledgeLostCommitsRequest
-	57,  // 95: concordat.v1.Cluster.Pause:input_type -> concordat.v1.PauseRequest
-	60,  // 96: concordat.v1.Cluster.Resume:input_type -> concordat.v1.ResumeRequest
-	62,  // 97: concordat.v1.Cluster.StateHash:input_type -> concordat.v1.StateHashRequest
-	32,  // 98: concordat.v1.Cluster.ListAlerts:input_type -> concordat.v1.ListAlertsRequest
-	34,  // 99: concordat.v1.Cluster.TransferLeadership:input_type -> concordat.v1.TransferLeadershipRequest
-	64,  // 100: concordat.v1.Cluster.Announce:input_type -> concordat.v1.AnnounceRequest
-	25,  // 101: concordat.v1.Coordinator.Submit:output_type -> concordat.v1.TransactionResponse
-	25,  // 102: concordat.v1.Coordinator.Get:output_type -> concordat.v1.TransactionResponse
-	21,  // 103: concordat.v1.Coordinator.Check:output_type -> concordat.v1.CheckResponse
-	27,  // 104: concordat.v1.Coordinator.List:output_type -> concordat.v1.ListResponse
-	29,  // 105: concordat.v1.Coordinator.Watch:output_type -> concordat.v1.WatchEvent
-	25,  // 106: concordat.v1.Coordinator.Abort:output_type -> concordat.v1.TransactionResponse
-	11,  // 107: concordat.v1.Coordinator.Release:output_type -> concordat.v1.ReleaseResponse
-	14,  // 108: concordat.v1.Coordinator.Report:output_type -> concordat.v1.ReportResponse
-	16,  // 109: concordat.v1.Coordinator.ListReports:output_type -> concordat.v1.ListReportsResponse
-	25,  // 110: concordat.v1.Coordinator.Resolve:output_type -> concordat.v1.TransactionResponse
-	31,  // 111: concordat.v1.Coordinator.Retry:output_type -> concordat.v1.RetryResponse
-	38,  // 112: concordat.v1.Coordinator.Outcomes:output_type -> concordat.v1.OutcomesResponse
-	40,  // 113: concordat.v1.Coordinator.ApplicationOutcomes:output_type -> concordat.v1.ApplicationOutcomesResponse
-	83,  // 114: concordat.v1.Coordinator.ReportWaits:output_type -> concordat.v1.ReportWaitsResponse
-	43,  // 115: concordat.v1.Cluster.Status:output_type -> concordat.v1.StatusResponse
-	53,  // 116: concordat.v1.Cluster.ListParticipants:output_type -> concordat.v1.ListParticipantsResponse
-	84,  // 117: concordat.v1.Cluster.ListPrepared:output_type -> concordat.v1.ListPreparedResponse
-	44,  // 118: concordat.v1.Cluster.AddParticipant:output_type -> concordat.v1.ParticipantInfo
-	44,  // 119: concordat.v1.Cluster.RemoveParticipant:output_type -> concordat.v1.ParticipantInfo
-	44,  // 120: concordat.v1.Cluster.AcknowledgeClaim:output_type -> concordat.v1.ParticipantInfo
-	47,  // 121: concordat.v1.Cluster.ListLostCommits:output_type -> concordat.v1.ListLostCommitsResponse
-	44,  // 122: concordat.v1.Cluster.AcceptInstance:output_type -> concordat.v1.ParticipantInfo
-	44,  // 123: concordat.v1.Cluster.AcknowledgeLostCommits:output_type -> concordat.v1.ParticipantInfo
-	58,  // 124: concordat.v1.Cluster.Pause:output_type -> concordat.v1.PauseResponse
-	61,  // 125: concordat.v1.Cluster.Resume:output_type -> concordat.v1.ResumeResponse
-	63,  // 126: concordat.v1.Cluster.StateHash:output_type -> concordat.v1.StateHashResponse
-	33,  // 127: concordat.v1.Cluster.ListAlerts:output_type -> concordat.v1.ListAlertsResponse
-	35,  // 128: concordat.v1.Cluster.TransferLeadership:output_type -> concordat.v1.TransferLeadershipResponse
-	65,  // 129: concordat.v1.Cluster.Announce:output_type -> concordat.v1.AnnounceResponse
-	101, // [101:130] is the sub-list for method output_type
-	72,  // [72:101] is the sub-list for method input_type
-	72,  // [72:72] is the sub-list for extension type_name
-	72,  // [72:72] is the sub-list for extension extendee
-	0,   // [0:72] is the sub-list for field type_name
+	74,  // 18: concordat.v1.ReportedTransaction.reason:type_name -> concordat.v1.Reason
+	71,  // 19: concordat.v1.ReportedTransaction.commit_duration:type_name -> google.protobuf.Duration
+	19,  // 20: concordat.v1.ReportedTransaction.ended_wait:type_name -> concordat.v1.EndedWait
+	26,  // 21: concordat.v1.ReportedTransaction.transaction:type_name -> concordat.v1.TransactionResponse
+	18,  // 22: concordat.v1.ReportedTransaction.conflicts:type_name -> concordat.v1.Delay
+	18,  // 23: concordat.v1.ReportedTransaction.vote:type_name -> concordat.v1.Delay
+	18,  // 24: concordat.v1.ReportedTransaction.delivery:type_name -> concordat.v1.Delay
+	71,  // 25: concordat.v1.Delay.duration:type_name -> google.protobuf.Duration
+	70,  // 26: concordat.v1.EndedWait.holder:type_name -> concordat.v1.EndedWait.Other
+	70,  // 27: concordat.v1.EndedWait.waiter:type_name -> concordat.v1.EndedWait.Other
+	26,  // 28: concordat.v1.CheckResponse.transaction:type_name -> concordat.v1.TransactionResponse
+	72,  // 29: concordat.v1.ResolveRequest.decision:type_name -> concordat.v1.Outcome
+	75,  // 30: concordat.v1.BranchStatus.vote:type_name -> concordat.v1.Vote
+	74,  // 31: concordat.v1.BranchStatus.reason:type_name -> concordat.v1.Reason
+	76,  // 32: concordat.v1.BranchStatus.settled:type_name -> concordat.v1.Settled
+	71,  // 33: concordat.v1.BranchStatus.next_try:type_name -> google.protobuf.Duration
+	77,  // 34: concordat.v1.TransactionResponse.state:type_name -> concordat.v1.State
+	72,  // 35: concordat.v1.TransactionResponse.outcome:type_name -> concordat.v1.Outcome
+	74,  // 36: concordat.v1.TransactionResponse.reason:type_name -> concordat.v1.Reason
+	25,  // 37: concordat.v1.TransactionResponse.branches:type_name -> concordat.v1.BranchStatus
+	1,   // 38: concordat.v1.TransactionResponse.results:type_name -> concordat.v1.Results
+	78,  // 39: concordat.v1.TransactionResponse.attempt:type_name -> concordat.v1.Attempt
+	78,  // 40: concordat.v1.TransactionResponse.priority:type_name -> concordat.v1.Attempt
+	73,  // 41: concordat.v1.TransactionResponse.begun_at:type_name -> google.protobuf.Timestamp
+	73,  // 42: concordat.v1.TransactionResponse.decided_at:type_name -> google.protobuf.Timestamp
+	73,  // 43: concordat.v1.TransactionResponse.finished_at:type_name -> google.protobuf.Timestamp
+	2,   // 44: concordat.v1.TransactionResponse.heuristic:type_name -> concordat.v1.Heuristic
+	77,  // 45: concordat.v1.ListRequest.states:type_name -> concordat.v1.State
+	3,   // 46: concordat.v1.ListRequest.order:type_name -> concordat.v1.Order
+	71,  // 47: concordat.v1.ListRequest.min_age:type_name -> google.protobuf.Duration
+	26,  // 48: concordat.v1.ListResponse.transactions:type_name -> concordat.v1.TransactionResponse
+	77,  // 49: concordat.v1.WatchRequest.states:type_name -> concordat.v1.State
+	6,   // 50: concordat.v1.WatchEvent.kind:type_name -> concordat.v1.WatchEvent.Kind
+	26,  // 51: concordat.v1.WatchEvent.transaction:type_name -> concordat.v1.TransactionResponse
+	79,  // 52: concordat.v1.ListAlertsResponse.alerts:type_name -> concordat.v1.Alert
+	80,  // 53: concordat.v1.OutcomesRequest.branches:type_name -> concordat.v1.BranchRef
+	80,  // 54: concordat.v1.BranchOutcome.branch:type_name -> concordat.v1.BranchRef
+	7,   // 55: concordat.v1.BranchOutcome.answer:type_name -> concordat.v1.BranchOutcome.Answer
+	38,  // 56: concordat.v1.OutcomesResponse.outcomes:type_name -> concordat.v1.BranchOutcome
+	78,  // 57: concordat.v1.OutcomesResponse.floor:type_name -> concordat.v1.Attempt
+	81,  // 58: concordat.v1.ApplicationOutcomesResponse.decisions:type_name -> concordat.v1.ApplicationDecision
+	43,  // 59: concordat.v1.StatusResponse.nodes:type_name -> concordat.v1.NodeInfo
+	52,  // 60: concordat.v1.ParticipantInfo.endpoint_states:type_name -> concordat.v1.EndpointState
+	46,  // 61: concordat.v1.ParticipantInfo.database:type_name -> concordat.v1.DatabaseInfo
+	73,  // 62: concordat.v1.DatabaseInfo.cannot_tell_since:type_name -> google.protobuf.Timestamp
+	46,  // 63: concordat.v1.ListLostCommitsResponse.database:type_name -> concordat.v1.DatabaseInfo
+	49,  // 64: concordat.v1.ListLostCommitsResponse.commits:type_name -> concordat.v1.LostCommit
+	73,  // 65: concordat.v1.LostCommit.decided_at:type_name -> google.protobuf.Timestamp
+	45,  // 66: concordat.v1.ListParticipantsResponse.participants:type_name -> concordat.v1.ParticipantInfo
+	60,  // 67: concordat.v1.PauseResponse.databases:type_name -> concordat.v1.PausedDatabase
+	43,  // 68: concordat.v1.AnnounceRequest.node:type_name -> concordat.v1.NodeInfo
+	71,  // 69: concordat.v1.Report.Call.duration:type_name -> google.protobuf.Duration
+	5,   // 70: concordat.v1.Report.Call.receipt:type_name -> concordat.v1.Report.Call.Receipt
+	71,  // 71: concordat.v1.Report.Timing.waited:type_name -> google.protobuf.Duration
+	71,  // 72: concordat.v1.Report.Timing.last_run:type_name -> google.protobuf.Duration
+	71,  // 73: concordat.v1.Report.Timing.in_calls:type_name -> google.protobuf.Duration
+	9,   // 74: concordat.v1.Coordinator.Submit:input_type -> concordat.v1.SubmitRequest
+	20,  // 75: concordat.v1.Coordinator.Get:input_type -> concordat.v1.GetRequest
+	21,  // 76: concordat.v1.Coordinator.Check:input_type -> concordat.v1.CheckRequest
+	27,  // 77: concordat.v1.Coordinator.List:input_type -> concordat.v1.ListRequest
+	29,  // 78: concordat.v1.Coordinator.Watch:input_type -> concordat.v1.WatchRequest
+	23,  // 79: concordat.v1.Coordinator.Abort:input_type -> concordat.v1.AbortRequest
+	10,  // 80: concordat.v1.Coordinator.Release:input_type -> concordat.v1.ReleaseRequest
+	13,  // 81: concordat.v1.Coordinator.Report:input_type -> concordat.v1.ReportRequest
+	15,  // 82: concordat.v1.Coordinator.ListReports:input_type -> concordat.v1.ListReportsRequest
+	24,  // 83: concordat.v1.Coordinator.Resolve:input_type -> concordat.v1.ResolveRequest
+	31,  // 84: concordat.v1.Coordinator.Retry:input_type -> concordat.v1.RetryRequest
+	37,  // 85: concordat.v1.Coordinator.Outcomes:input_type -> concordat.v1.OutcomesRequest
+	40,  // 86: concordat.v1.Coordinator.ApplicationOutcomes:input_type -> concordat.v1.ApplicationOutcomesRequest
+	82,  // 87: concordat.v1.Coordinator.ReportWaits:input_type -> concordat.v1.ReportWaitsRequest
+	42,  // 88: concordat.v1.Cluster.Status:input_type -> concordat.v1.StatusRequest
+	53,  // 89: concordat.v1.Cluster.ListParticipants:input_type -> concordat.v1.ListParticipantsRequest
+	83,  // 90: concordat.v1.Cluster.ListPrepared:input_type -> concordat.v1.ListPreparedRequest
+	55,  // 91: concordat.v1.Cluster.AddParticipant:input_type -> concordat.v1.AddParticipantRequest
+	56,  // 92: concordat.v1.Cluster.RemoveParticipant:input_type -> concordat.v1.RemoveParticipantRequest
+	57,  // 93: concordat.v1.Cluster.AcknowledgeClaim:input_type -> concordat.v1.AcknowledgeClaimRequest
+	47,  // 94: concordat.v1.Cluster.ListLostCommits:input_type -> concordat.v1.ListLostCommitsRequest
+	50,  // 95: concordat.v1.Cluster.AcceptInstance:input_type -> concordat.v1.AcceptInstanceRequest
+	51,  // 96: concordat.v1.Cluster.AcknowledgeLostCommits:input_type -> concordat.v1.AcknowledgeLostCommitsRequest
+	58,  // 97: concordat.v1.Cluster.Pause:input_type -> concordat.v1.PauseRequest
+	61,  // 98: concordat.v1.Cluster.Resume:input_type -> concordat.v1.ResumeRequest
+	63,  // 99: concordat.v1.Cluster.StateHash:input_type -> concordat.v1.StateHashRequest
+	33,  // 100: concordat.v1.Cluster.ListAlerts:input_type -> concordat.v1.ListAlertsRequest
+	35,  // 101: concordat.v1.Cluster.TransferLeadership:input_type -> concordat.v1.TransferLeadershipRequest
+	65,  // 102: concordat.v1.Cluster.Announce:input_type -> concordat.v1.AnnounceRequest
+	26,  // 103: concordat.v1.Coordinator.Submit:output_type -> concordat.v1.TransactionResponse
+	26,  // 104: concordat.v1.Coordinator.Get:output_type -> concordat.v1.TransactionResponse
+	22,  // 105: concordat.v1.Coordinator.Check:output_type -> concordat.v1.CheckResponse
+	28,  // 106: concordat.v1.Coordinator.List:output_type -> concordat.v1.ListResponse
+	30,  // 107: concordat.v1.Coordinator.Watch:output_type -> concordat.v1.WatchEvent
+	26,  // 108: concordat.v1.Coordinator.Abort:output_type -> concordat.v1.TransactionResponse
+	11,  // 109: concordat.v1.Coordinator.Release:output_type -> concordat.v1.ReleaseResponse
+	14,  // 110: concordat.v1.Coordinator.Report:output_type -> concordat.v1.ReportResponse
+	16,  // 111: concordat.v1.Coordinator.ListReports:output_type -> concordat.v1.ListReportsResponse
+	26,  // 112: concordat.v1.Coordinator.Resolve:output_type -> concordat.v1.TransactionResponse
+	32,  // 113: concordat.v1.Coordinator.Retry:output_type -> concordat.v1.RetryResponse
+	39,  // 114: concordat.v1.Coordinator.Outcomes:output_type -> concordat.v1.OutcomesResponse
+	41,  // 115: concordat.v1.Coordinator.ApplicationOutcomes:output_type -> concordat.v1.ApplicationOutcomesResponse
+	84,  // 116: concordat.v1.Coordinator.ReportWaits:output_type -> concordat.v1.ReportWaitsResponse
+	44,  // 117: concordat.v1.Cluster.Status:output_type -> concordat.v1.StatusResponse
+	54,  // 118: concordat.v1.Cluster.ListParticipants:output_type -> concordat.v1.ListParticipantsResponse
+	85,  // 119: concordat.v1.Cluster.ListPrepared:output_type -> concordat.v1.ListPreparedResponse
+	45,  // 120: concordat.v1.Cluster.AddParticipant:output_type -> concordat.v1.ParticipantInfo
+	45,  // 121: concordat.v1.Cluster.RemoveParticipant:output_type -> concordat.v1.ParticipantInfo
+	45,  // 122: concordat.v1.Cluster.AcknowledgeClaim:output_type -> concordat.v1.ParticipantInfo
+	48,  // 123: concordat.v1.Cluster.ListLostCommits:output_type -> concordat.v1.ListLostCommitsResponse
+	45,  // 124: concordat.v1.Cluster.AcceptInstance:output_type -> concordat.v1.ParticipantInfo
+	45,  // 125: concordat.v1.Cluster.AcknowledgeLostCommits:output_type -> concordat.v1.ParticipantInfo
+	59,  // 126: concordat.v1.Cluster.Pause:output_type -> concordat.v1.PauseResponse
+	62,  // 127: concordat.v1.Cluster.Resume:output_type -> concordat.v1.ResumeResponse
+	64,  // 128: concordat.v1.Cluster.StateHash:output_type -> concordat.v1.StateHashResponse
+	34,  // 129: concordat.v1.Cluster.ListAlerts:output_type -> concordat.v1.ListAlertsResponse
+	36,  // 130: concordat.v1.Cluster.TransferLeadership:output_type -> concordat.v1.TransferLeadershipResponse
+	66,  // 131: concordat.v1.Cluster.Announce:output_type -> concordat.v1.AnnounceResponse
+	103, // [103:132] is the sub-list for method output_type
+	74,  // [74:103] is the sub-list for method input_type
+	74,  // [74:74] is the sub-list for extension type_name
+	74,  // [74:74] is the sub-list for extension extendee
+	0,   // [0:74] is the sub-list for field type_name
 }
 
 func init() { file_concordat_v1_coordinator_proto_init() }
@@ -5858,16 +5928,17 @@ func file_concordat_v1_coordinator_proto_init() {
 	file_concordat_v1_coordinator_proto_msgTypes[3].OneofWrappers = []any{}
 	file_concordat_v1_coordinator_proto_msgTypes[4].OneofWrappers = []any{}
 	file_concordat_v1_coordinator_proto_msgTypes[9].OneofWrappers = []any{}
-	file_concordat_v1_coordinator_proto_msgTypes[14].OneofWrappers = []any{}
-	file_concordat_v1_coordinator_proto_msgTypes[17].OneofWrappers = []any{}
-	file_concordat_v1_coordinator_proto_msgTypes[35].OneofWrappers = []any{}
+	file_concordat_v1_coordinator_proto_msgTypes[10].OneofWrappers = []any{}
+	file_concordat_v1_coordinator_proto_msgTypes[15].OneofWrappers = []any{}
+	file_concordat_v1_coordinator_proto_msgTypes[18].OneofWrappers = []any{}
+	file_concordat_v1_coordinator_proto_msgTypes[36].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_concordat_v1_coordinator_proto_rawDesc), len(file_concordat_v1_coordinator_proto_rawDesc)),
 			NumEnums:      8,
-			NumMessages:   62,
+			NumMessages:   63,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

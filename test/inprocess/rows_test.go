@@ -92,6 +92,21 @@ func TestSubmittedTransactionsAreVisible(t *testing.T) {
 				}
 			})
 		}
+		env.step("a wait for the lock of a transaction that waits for a vote", func() {
+			vote := env.participants["payments"].hold(prepare, nil)
+			holder := env.submitAsync(book("", "holder"))
+			env.waitUntil("the holder has its lock", func() bool { return env.participants["seats"].held() == 1 })
+			waiter := env.submitAsync(named("", request("waiter", pb.Wait_COMPLETED, branch("seats", add("holder", 1)))))
+			elapse(4 * time.Second)
+			vote.release()
+			env.awaitOutcome(holder, pb.Outcome_COMMIT)
+			env.awaitOutcome(waiter, pb.Outcome_COMMIT)
+
+			e := env.explanation("waiter")
+			if !strings.Contains(e.Summary, "waiting for locks at seats") || e.Interactive.Retries == 0 || len(env.rowsOf("waiter", &pb.ListReportsRequest{Failed: true})) != 1 {
+				t.Errorf("it has the summary %q and %d retries, or is not listed as retried", e.Summary, e.Interactive.Retries)
+			}
+		})
 		env.step("a list of interactive transactions has none of them", func() { env.wantInteractive(&pb.ListReportsRequest{Interactive: true}) })
 	})
 }
@@ -156,6 +171,11 @@ func TestEveryListShowsThePresentState(t *testing.T) {
 				}
 				env.awaitFinished()
 				want(c.finished)
+
+				parts := env.explanation("t").Interactive.Time
+				if text := parts[len(parts)-1].Text; strings.HasSuffix(text, "the decision to payments") == c.givesUp {
+					t.Errorf("its time ends with %q", text)
+				}
 			})
 		})
 	}

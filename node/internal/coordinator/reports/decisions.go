@@ -12,10 +12,11 @@ import (
 
 // This file keeps the transactions that have a decision in the log, whether they are interactive or submitted.
 
-// Vote is the time for which the leader has waited for a participant to vote.
-type Vote struct {
-	Participant string
-	Waited      time.Duration
+// Voting says what a transaction has waited for before its decision.
+type Voting struct {
+	Restarts    uint32       // after lock conflicts
+	Conflicts   ending.Delay // until its last attempt began, or ended in a conflict too
+	SlowestVote ending.Delay // of that attempt
 }
 
 // Decided is a transaction that NoteDecision has seen. The zero value is one that an earlier leader has decided.
@@ -23,14 +24,18 @@ type Decided struct{ reported *reported }
 
 // NoteDecision keeps the report of the Submit that began a transaction, now that rec has its decision. Repeated Submits
 // therefore add no entry. report is a result of Clean, or nil; age is the time since the Submit.
-func (s *Store) NoteDecision(rec *fsm.Txn, report *pb.Report, age time.Duration, slowest Vote) Decided {
+func (s *Store) NoteDecision(rec *fsm.Txn, report *pb.Report, age time.Duration, v Voting) Decided {
 	if rec.MayHaveCommitted() {
 		return Decided{}
 	}
 
 	r := newDecided(rec, report, age)
-	if age >= ending.Slow && 2*slowest.Waited >= age {
-		r.slowVote = slowest
+	r.restarts = v.Restarts
+	if age >= ending.Slow {
+		r.conflicts = v.Conflicts
+		if 2*v.SlowestVote.Took > age-v.Conflicts.Took {
+			r.slowVote = v.SlowestVote
+		}
 	}
 	r.endedWait = s.endedWaitOf(r)
 
@@ -42,6 +47,8 @@ func (s *Store) NoteDecision(rec *fsm.Txn, report *pb.Report, age time.Duration,
 		s.Counts.addRetried()
 	case r.isSlow():
 		s.slow.Add(r.caller, r)
+	case r.restarts > 0:
+		s.retried.Add(r.caller, r)
 	case isSample:
 		s.sampled.Add(r.caller, r)
 	default:
@@ -50,8 +57,9 @@ func (s *Store) NoteDecision(rec *fsm.Txn, report *pb.Report, age time.Duration,
 	return Decided{r}
 }
 
-// NoteDelivery is called when no branch of rec awaits the decision any longer. age is the time since the Submit.
-func (s *Store) NoteDelivery(d Decided, rec *fsm.Txn, age time.Duration) {
+// NoteDelivery is called when no branch of rec awaits the decision any longer. age is the time since the Submit, and
+// last is the participant whose acknowledgement came last, or "".
+func (s *Store) NoteDelivery(d Decided, rec *fsm.Txn, age time.Duration, last string) {
 	r := d.reported
 	if r == nil {
 		if rec.MayHaveCommitted() {
@@ -62,8 +70,8 @@ func (s *Store) NoteDelivery(d Decided, rec *fsm.Txn, age time.Duration) {
 		r.endedAt = r.endedAt.Add(decidedAfter - age)
 	}
 
-	r.delivery.Store(new(time.Since(r.endedAt)))
-	if r.slowDelivery() > 0 {
+	r.delivery.Store(&ending.Delay{Took: time.Since(r.endedAt), Participant: last})
+	if r.slowDelivery().Took > 0 {
 		s.slowlyDelivered.Add(r.caller, r)
 	}
 }
@@ -101,11 +109,11 @@ func newDecided(rec *fsm.Txn, report *pb.Report, commitTook time.Duration) *repo
 	return r
 }
 
-// slowDelivery returns the time since the decision during which a branch has awaited it, or 0 if that is short.
-func (r *reported) slowDelivery() time.Duration {
-	took := *cmp.Or(r.delivery.Load(), new(time.Since(r.endedAt)))
-	if r.outcome == pb.Outcome_OUTCOME_UNSPECIFIED || took < ending.Slow {
-		return 0
+// slowDelivery returns the time since the decision during which a branch has awaited it, or zero if that is short.
+func (r *reported) slowDelivery() ending.Delay {
+	d := cmp.Or(r.delivery.Load(), &ending.Delay{Took: time.Since(r.endedAt)})
+	if r.outcome == pb.Outcome_OUTCOME_UNSPECIFIED || d.Took < ending.Slow {
+		return ending.Delay{}
 	}
-	return took
+	return *d
 }

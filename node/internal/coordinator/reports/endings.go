@@ -25,20 +25,32 @@ func (r *reported) ending() ending.Ending {
 
 // timing returns the fields from which ending.TimeOf divides the time until the decision.
 func (r *reported) timing() *pb.ReportedTransaction {
-	t := &pb.ReportedTransaction{Report: r.report}
+	t := &pb.ReportedTransaction{Report: r.report, Conflicts: delayProto(r.conflicts), Vote: delayProto(r.slowVote)}
 	if r.outcome != pb.Outcome_OUTCOME_UNSPECIFIED {
 		t.CommitDuration = durationpb.New(r.commitTook)
 	}
-	if r.slowVote.Participant != "" {
-		t.SlowVoter, t.VoteDuration = &r.slowVote.Participant, durationpb.New(r.slowVote.Waited)
-	}
 	return t
+}
+
+// delayProto returns nil for the zero Delay.
+func delayProto(d ending.Delay) *pb.Delay {
+	if d.Took == 0 {
+		return nil
+	}
+	p := &pb.Delay{Duration: durationpb.New(d.Took)}
+	if d.Participant != "" {
+		p.Participant = &d.Participant
+	}
+	return p
 }
 
 // duration returns the time until the decision or the rollback.
 func (r *reported) duration() time.Duration {
 	return r.report.GetDuration().AsDuration() + r.commitTook
 }
+
+// retries counts those of the caller and those of the cluster.
+func (r *reported) retries() uint32 { return r.report.GetRetries() + r.restarts }
 
 func (r *reported) isSlow() bool { return r.duration() >= ending.Slow }
 

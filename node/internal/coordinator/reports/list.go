@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"slices"
 
-	"google.golang.org/protobuf/types/known/durationpb"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/concordat-tx/concordat/node/internal/coordinator/recent"
@@ -33,11 +32,14 @@ func (s *Store) List(caller *access.Caller, req *pb.ListReportsRequest) *pb.List
 		t := r.timing()
 		t.Id, t.Caller, t.EndedAt, t.Reason, t.Participants = r.id, r.caller, timestamppb.New(r.endedAt), r.reason, r.participantsFor(caller)
 		t.Outcome, t.Logged = s.outcomeOfReport(r)
-		if d := r.slowDelivery(); d > 0 {
-			t.DeliveryDuration = durationpb.New(d)
+		t.Delivery = delayProto(r.slowDelivery())
+		for _, d := range []*pb.Delay{t.GetConflicts(), t.GetVote(), t.GetDelivery()} {
+			if name := d.GetParticipant(); name != "" && !caller.SeesParticipant(name) {
+				d.Participant = nil
+			}
 		}
-		if t.GetSlowVoter() != "" && !caller.SeesParticipant(t.GetSlowVoter()) {
-			t.SlowVoter, t.VoteDuration = nil, nil
+		if r.restarts > 0 {
+			t.Restarts = new(r.restarts)
 		}
 		if req.GetId() != "" {
 			t.EndedWait = s.describeWait(caller, r.endedWait)
@@ -54,10 +56,10 @@ func (r *reported) matches(req *pb.ListReportsRequest) bool {
 	if key := r.key(); key.Name != cmp.Or(req.GetName(), key.Name) || key.Caller != cmp.Or(req.GetCaller(), key.Caller) {
 		return false
 	}
-	if succeededAtOnce := r.outcome == pb.Outcome_COMMIT && r.report.GetRetries() == 0; req.GetFailed() && succeededAtOnce || req.GetInteractive() && r.isSubmitted {
+	if succeededAtOnce := r.outcome == pb.Outcome_COMMIT && r.retries() == 0; req.GetFailed() && succeededAtOnce || req.GetInteractive() && r.isSubmitted {
 		return false
 	}
-	if minimum := req.GetMinDuration(); minimum != nil && r.duration()+r.slowDelivery() < minimum.AsDuration() {
+	if minimum := req.GetMinDuration(); minimum != nil && r.duration()+r.slowDelivery().Took < minimum.AsDuration() {
 		return false
 	}
 	name := req.GetParticipant()

@@ -128,7 +128,7 @@ func (l *endingLog) write(r *reported) {
 	text("error_name", e.ErrorName)
 	text("party", string(e.Party))
 	text("participants", strings.Join(r.participants, ","))
-	if retries := r.report.GetRetries(); retries > 0 {
+	if retries := r.retries(); retries > 0 {
 		fields = append(fields, "retries", retries)
 	}
 
@@ -139,8 +139,10 @@ func (l *endingLog) write(r *reported) {
 	milliseconds("calls_ms", spent.Calls)
 	milliseconds("own_code_ms", spent.OwnCode)
 	milliseconds("commit_ms", spent.Commit)
-	milliseconds("vote_ms", spent.Vote)
-	text("slow_voter", spent.Voter)
+	milliseconds("conflicts_ms", spent.Conflicts.Took)
+	text("locked_at", spent.Conflicts.Participant)
+	milliseconds("vote_ms", spent.Vote.Took)
+	text("slow_voter", spent.Vote.Participant)
 
 	var calls []string
 	for _, call := range r.report.GetCalls() {

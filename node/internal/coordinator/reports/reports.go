@@ -111,12 +111,13 @@ type reported struct {
 	isWithdrawn atomic.Bool // the caller of this abandoned run has turned up
 
 	// The remaining fields are set only if the transaction has a decision.
-	outcome     pb.Outcome
-	reason      *pb.Reason
-	commitTook  time.Duration
-	slowVote    Vote                          // zero unless it explains a slow commit
-	isSubmitted bool                          // it is not interactive
-	delivery    atomic.Pointer[time.Duration] // nil while a branch awaits the decision
+	outcome             pb.Outcome
+	reason              *pb.Reason
+	commitTook          time.Duration
+	restarts            uint32
+	conflicts, slowVote ending.Delay                 // zero unless they explain a slow commit
+	isSubmitted         bool                         // it is not interactive
+	delivery            atomic.Pointer[ending.Delay] // nil while a branch awaits the decision
 }
 
 // release says where a run had prepared work when its caller gave it up. A report does not name these databases, but

@@ -68,6 +68,7 @@ func (t *transaction) conflictsUntil() time.Duration {
 // it. A retried Restart reuses its attempt.
 func (t *transaction) restart() {
 	t.cancelCalls() // votes for the old attempt no longer count
+	t.noteRestart()
 	t.releaseWaiters()
 	if t.shared.blockedBy == "" {
 		t.runner.markInOrder(t.runner.State.Now(), t.shared.driver.Record())

@@ -58,7 +58,7 @@ func (t *transaction) prepare(i int, budget time.Duration) {
 			return t.shared.driver.OnVote(now, i, vote)
 		})
 	}
-	t.handler.branches[i].vote.start(t.age())
+	t.notePrepare(i)
 	t.send(i, c)
 }
 

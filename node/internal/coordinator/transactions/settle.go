@@ -30,7 +30,13 @@ func (t *transaction) settle(i int, op twophase.Op) {
 
 	c.Done = func(err error) {
 		ack, err := t.runner.readAck(ref, response, err)
-		t.onResponse(i, c, err, func(now time.Duration) []twophase.Effect { return t.shared.driver.OnAck(now, i, ack) })
+		t.onResponse(i, c, err, func(now time.Duration) []twophase.Effect {
+			effects := t.shared.driver.OnAck(now, i, ack)
+			if slices.ContainsFunc(effects, func(e twophase.Effect) bool { return e.Op == twophase.Completed }) {
+				t.handler.delays.lastToApply = t.participants[i].Name
+			}
+			return effects
+		})
 	}
 	t.send(i, c)
 }

@@ -62,6 +62,7 @@ type handlerState struct {
 	phaseStart  time.Duration // age at which the current phase started
 	decideSpan  tracing.Span  // of the Decide in flight
 	reported    reports.Decided
+	delays      delays
 	timer       *time.Timer
 	wakeAt      time.Duration // when timer fires; 0 if it is not armed
 }
@@ -258,11 +259,11 @@ func (t *transaction) execute(e twophase.Effect) {
 	case twophase.Decided:
 		t.runner.State.Attempts.Decided(t.shared.driver.Record().Attempt)
 		t.observeDecided(t.shared.driver.Record())
-		t.handler.reported = t.runner.Reports.NoteDecision(t.shared.driver.Record(), t.report, t.totalAge(), t.slowestVote())
+		t.handler.reported = t.runner.Reports.NoteDecision(t.shared.driver.Record(), t.report, t.totalAge(), t.voting())
 		t.notify(t.decided)
 	case twophase.Completed:
 		observeCompleted(t.runner.Metrics, t.shared.driver.Record(), t.age(), t.handler.phaseStart)
-		t.runner.Reports.NoteDelivery(t.handler.reported, t.shared.driver.Record(), t.totalAge())
+		t.runner.Reports.NoteDelivery(t.handler.reported, t.shared.driver.Record(), t.totalAge(), t.handler.delays.lastToApply)
 		t.notify(t.completed)
 	}
 }

@@ -20,9 +20,10 @@ export const columns = {
   duration: ['Open for', 'narrow dim', (t) => format.duration(age(t.time))], // of an unfinished transaction, since its Submit
 };
 
-// The transactions of one name differ only in these. A row from the log has no report.
+// The transactions of one name differ only in their ids and durations. A row from the log has no report.
 const reportColumns = {
   id: ['Transaction', 'name', ({ id }) => transactionLink(id)],
+  name: ['Name', 'name', ({ name }) => nameText(name ?? format.dash)],
   duration: ['Duration', 'narrow dim', ({ report }) => format.duration(report?.seconds || undefined)],
 };
 
@@ -75,7 +76,9 @@ export function transactions(parameters) {
   const { finished, preparing, deciding } = cluster.newest.status;
   const { id, state, participants, detail, caller, time } = columns;
   const isOneName = parameters.reports && parameters.name;
-  const shown = [isOneName ? reportColumns.id : id, state, participants, detail, isOneName || parameters.min_duration ? reportColumns.duration : caller, time];
+  let shown = [id, state, participants, detail, caller, time];
+  if (isOneName) shown = [reportColumns.id, state, participants, detail, reportColumns.duration, time];
+  else if (parameters.min_duration) shown = [reportColumns.id, reportColumns.name, state, detail, reportColumns.duration, time];
   return [
     heading('Transactions', `In the cluster's log: ${format.number(Number(preparing) + Number(deciding))} unfinished, ${format.number(finished)} finished`,
       h('span.note.pace', held ? 'Paused' : `Updates every ${list.seconds} s`),
