@@ -21,7 +21,11 @@ func (e *Explanation) describeLosses(t *pb.TransactionResponse) {
 	}
 	where := strings.Join(participants, ", ")
 
-	e.Summary = "The decision is COMMIT, but " + where + " has LOST its part in a failover or restore"
+	lost := " has LOST its part"
+	if len(participants) > 1 {
+		lost = " have LOST their parts"
+	}
+	e.Summary = "The decision is COMMIT, but " + where + lost + " in a failover or restore"
 	e.Advice = nil
 	if !t.GetNeedsOperator() {
 		e.Summary += "; an operator has acknowledged this."
