@@ -39,7 +39,7 @@ func TestQuickstart(t *testing.T) {
 
 	p.press(`tbody a[href^="#/transaction?"]`)
 	p.shows(rolledBack, "The application returned an error, so the transaction rolled back.",
-		"The work prepared in payments was undone.", "Databasespayments", "Concordat does not receive its text")
+		"The work prepared in payments was undone.", "Participantspayments", "Concordat does not receive its text")
 	p.shows("The service seats answered 409.", "payments200", "seats409")
 	p.inspect("quickstart-rollback")
 

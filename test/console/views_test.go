@@ -41,8 +41,8 @@ func TestViews(t *testing.T) {
 	f.signIn(p, "operator/ann")
 	for _, view := range [][]string{
 		{"overview", "No response from payments", "Leader", "Disk used", "Settling1", "undelivered",
-			"booking-42Committingpayments, seats", "sold-outAbortedseatsCONDITION at seats"},
-		{"transactions", "Waiting for payments", "CONDITION at seats"},
+			"booking-42Committingpayments, seats", "sold-outAbortedseatsCondition at seats"},
+		{"transactions", "Waiting for payments", "Condition at seats"},
 		{"participants", "Unreachable", "Healthy"},
 		{"members", "Current fault tolerance1", f.Nodes[0].Raft},
 		{"audit", "Access.CreateToken"},
