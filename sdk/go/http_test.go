@@ -37,7 +37,8 @@ func headerOf(options wire.Run) string {
 	return keys.Sign(http.MethodGet, run).Value
 }
 
-var services = &http.Client{Transport: Transport(nil)}
+// When a parallel test closes an httptest.Server, that can break a call on http.DefaultTransport.
+var services = &http.Client{Transport: Transport(&http.Transport{})}
 
 func serve(t testing.TB, handler http.Handler) string {
 	server := httptest.NewUnstartedServer(handler)

@@ -49,7 +49,7 @@ func startTCCService(t *testing.T) tccService {
 
 // flight returns the service's seat counts for a flight, by state.
 func (s tccService) flight(name string) (map[string]int, error) {
-	client := http.Client{Timeout: cluster.Patience}
+	client := http.Client{Timeout: cluster.Patience, Transport: tccTransport}
 	resp, err := client.Get(s.url + "/flights/" + name)
 	if err != nil {
 		return nil, err

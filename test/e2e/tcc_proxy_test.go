@@ -101,13 +101,16 @@ func (p *tccProxy) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	_, _ = w.Write(answer) // the agent may be gone
 }
 
+// When a parallel test closes an httptest.Server, that can break a call on http.DefaultTransport.
+var tccTransport = &http.Transport{}
+
 func (p *tccProxy) forward(r *http.Request, body []byte) (*http.Response, []byte, error) {
 	req, err := http.NewRequest(r.Method, p.target+r.URL.Path, bytes.NewReader(body))
 	if err != nil {
 		return nil, nil, err
 	}
 	req.Header = r.Header.Clone()
-	resp, err := http.DefaultTransport.RoundTrip(req)
+	resp, err := tccTransport.RoundTrip(req)
 	if err != nil {
 		return nil, nil, err
 	}

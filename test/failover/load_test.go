@@ -137,10 +137,13 @@ func (s *system) prepareSlowTransfer() (finish func()) {
 	}
 }
 
+// When a parallel test closes an httptest.Server, that can break a call on http.DefaultTransport.
+var services = &http.Client{Transport: concordat.Transport(&http.Transport{IdleConnTimeout: time.Minute})}
+
 // callService calls a service in the transaction of ctx.
 func callService(ctx context.Context, url string) error {
 	req, _ := http.NewRequestWithContext(ctx, http.MethodPost, url, nil) // the URL is valid
-	resp, err := (&http.Client{Transport: concordat.Transport(http.DefaultTransport)}).Do(req)
+	resp, err := services.Do(req)
 	if err != nil {
 		return err
 	}
